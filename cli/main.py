@@ -70,6 +70,7 @@ COMMANDS = {
     "forget": Command("cli.commands.forget", "forget", JOBS),
     "explain": Command("cli.commands.jobs", "explain", JOBS),
     "tasks": Command("cli.commands.watching.tasks", "tasks", JOBS),
+    "stack": Command("cli.commands.watching.stack", "stack", JOBS),
     "report": Command("cli.commands.watching.report", "report", JOBS),
     "put": Command("cli.commands.fs_transfer", "put", FILES),
     "get": Command("cli.commands.fs_transfer", "get", FILES),

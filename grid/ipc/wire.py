@@ -247,6 +247,10 @@ class Forget(ToChild, tag=16, frozen=True):
     fn: int
 
 
+class DumpStack(ToChild, tag=19, frozen=True):
+    """Orders a process to write where its threads are (see `grid.worker.child.stacks`)."""
+
+
 class LimitMemory(ToChild, tag=18, frozen=True):
     """Orders a worker to set a kernel limit on the memory of its next tasks.
 

@@ -94,6 +94,7 @@ from grid.peer.takeover.successors import Candidates
 from grid.peer.usage.accounts import Accounts
 from grid.peer.watching.load import LoadMeter
 from grid.peer.watching.polls import Polls
+from grid.peer.watching.stacks import Stacks
 from grid.peer.watching.traces import Traces
 from grid.peer.wheels.exchange import WheelExchange
 from grid.platform import resources
@@ -453,6 +454,7 @@ class Peer:
         )
         queries = JobQueries(answers, mesh, membership.grid)
         traces = Traces(jobs, queries, services, mesh)
+        stacks = Stacks(jobs, queries, services.slots, mesh)
         owner_requests = OwnerRequests(jobs, queries, membership, overseer)
         answers.machines = functools.partial(self.inventory.machines, runs=may_run)
         answers.for_owner = owner_requests.answer
@@ -573,6 +575,7 @@ class Peer:
             messages.Prepare: readiness.answer,
             messages.WheelsWanted: wheels.answer,
             messages.TraceWanted: traces.answer,
+            messages.StacksWanted: stacks.answer,
             **members.requests,
             **self._accounts.requests,
             **dict.fromkeys((messages.Enlist, messages.Survey, messages.Endorse), replicas.request),
@@ -642,6 +645,7 @@ class Peer:
             home, self._profile, services, helper, on_jobs.secrets_changed, manners.apply
         )
         commands |= {"set": settings.set, "usage": self._accounts.usage, "trace": traces.command}
+        commands["stack"] = stacks.command
         commands["admit"] = newcomers.admit
         commands["explain"] = releases.with_updates(commands["explain"])
         await nursery.start(machine.control(home).serve, commands)

@@ -41,7 +41,8 @@ from grid.protocol.job import WHEELS_MAX, SignedSpec, WheelRef
 from grid.protocol.lineage import Lineage
 from grid.protocol.occupancy import Occupancy
 from grid.protocol.policy import Policy
-from grid.protocol.reports.trace import LANES_MAX, LaneKey, PackedLane
+from grid.protocol.reports.stacks import Stack
+from grid.protocol.reports.trace import LANES_MAX, Count, LaneKey, PackedLane
 from grid.protocol.reports.usage import Ledger
 from grid.protocol.resources import Gpus, Resources
 from grid.protocol.signed import Signed
@@ -833,6 +834,24 @@ class TracePart(Message, tag=131, frozen=True):
     is_final: bool
 
 
+class StacksWanted(Message, tag=135, frozen=True):
+    """A request for the stacks of a job's processes on a machine. The reply is `MachineStacks`."""
+
+    job: codec.Bytes32
+
+
+class MachineStacks(Message, tag=136, frozen=True):
+    """The stacks of a job's running tasks on the sender's machine, and of its script if there."""
+
+    stacks: list[Stack]
+    omitted: Count
+    """The number of stacks that did not fit into the message."""
+    helpers: Annotated[list[codec.Bytes20], msgspec.Meta(max_length=LANES_MAX)]
+    """The other machines that hold tasks of the job, if the sender leads it."""
+    is_attached: bool
+    """True if the script is a user's own process on that machine, which `grid.connect` serves."""
+
+
 AnyMessage: TypeAlias = (
     Announcement
     | JobsWanted
@@ -889,6 +908,8 @@ AnyMessage: TypeAlias = (
     | Wheels
     | TraceWanted
     | TracePart
+    | StacksWanted
+    | MachineStacks
 )
 
 _decoder: msgpack.Decoder[AnyMessage] = msgpack.Decoder(AnyMessage)

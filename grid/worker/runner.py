@@ -505,7 +505,7 @@ class TaskRunner:
                 if timeout_s and bundle is worker.running:
                     index, started_ns = worker.child.progress()
                     if bundle.at <= index < bundle.hi and now_ns - started_ns > timeout_s * 1e9:
-                        worker.end("timeout")
+                        worker.time_out(bundle, index)
         return timed
 
     def end_evicted_workers(self) -> None:

@@ -115,7 +115,7 @@ class WorkerTracer:
 
     def ended(self, worker: WorkerHandle, death: wire.Failed | None = None) -> None:
         """Record the last task of a worker that has exited. `death` is given if the task failed."""
-        task = self._running(worker)
+        task = self.running(worker)
         del self._seen[worker]
         if task is None:
             return
@@ -138,7 +138,7 @@ class WorkerTracer:
         largest: Task | None = None
         size = 0
         for worker, seen in self._seen.items():
-            task = self._running(worker)
+            task = self.running(worker)
             seen.last_bytes = worker.child.used_bytes
             seen.peak_bytes = max(seen.peak_bytes, seen.last_bytes)
             if task is not None and seen.last_bytes > size:
@@ -152,9 +152,10 @@ class WorkerTracer:
             self.lane.add(span)
 
     def _running_tasks(self) -> list[Task]:
-        return [task for worker in self._seen if (task := self._running(worker))]
+        return [task for worker in self._seen if (task := self.running(worker))]
 
-    def _running(self, worker: WorkerHandle) -> Task | None:
+    def running(self, worker: WorkerHandle) -> Task | None:
+        """Return the record of the task that a worker is running, if any."""
         bundle = worker.running
         if bundle is None:
             return None

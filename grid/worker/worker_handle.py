@@ -21,6 +21,7 @@ import trio
 
 from grid.ipc import wire
 from grid.ipc.ranges import RangeSet
+from grid.protocol.reports.stacks import traceback_text
 from grid.protocol.reports.trace import OUT_OF_MEMORY
 from grid.storage import payload as payloads
 from grid.storage.payload import FileSlice, Payload, SharedFile, Spool
@@ -30,6 +31,9 @@ from grid.worker.sharing.gpus import Lease
 
 if TYPE_CHECKING:
     from grid.worker.processes.pool import Child
+
+ABORT_S: Final = 1.0
+"""The time that a worker gets to write its stack and die, when its task has run out of time."""
 
 
 class Bundle(msgspec.Struct):
@@ -99,6 +103,9 @@ class WorkerHandle:
         self._functions: set[int] = set()
         self._first_task: tuple[int, int] | None = None
         """The bundle number and the index of the first task that the worker received."""
+        self._overdue: tuple[int, int] | None = None
+        """The bundle number and the index of the task that has run out of time."""
+        self._aborted_s = 0.0
 
     @property
     def idle(self) -> bool:
@@ -143,6 +150,17 @@ class WorkerHandle:
         """Kill the worker. The supervisor deals with its tasks once its channel has closed."""
         self.gone = True
         self.child.kill(why)
+
+    def time_out(self, bundle: Bundle, index: int) -> None:
+        """Stop a task that has run out of time. Call this repeatedly for as long as the task runs.
+
+        The worker is first told to write its stack and die. If it doesn't, it is killed.
+        """
+        if self._overdue != (bundle.number, index):
+            self._overdue, self._aborted_s = (bundle.number, index), trio.current_time()
+            self.child.abort()
+        elif trio.current_time() - self._aborted_s > ABORT_S:
+            self.end("timeout")
 
     def retire(self) -> None:
         """Kill the worker, and let its unreported tasks run again without counting a failure."""
@@ -278,7 +296,7 @@ class WorkerHandle:
 
         `failure` is the error that the task raised, or None if the worker died while running it.
         """
-        if (bundle.number, index) == self._first_task:
+        if (bundle.number, index) in (self._first_task, self._overdue):
             return False
         # The kernel refuses an allocation only if the task declares a memory limit. After such a
         # refusal, Python code raises an error, but C code often crashes. If a task with a limit
@@ -296,12 +314,15 @@ class WorkerHandle:
 
     def death(self, bundle: Bundle, index: int) -> wire.Failed:
         """Build the failure message for the task that the worker was running when it died."""
+        if self._overdue == (bundle.number, index):
+            message = "the task ran longer than its time limit"
+            stack = traceback_text(self.child.last_stack(), f"TaskTimeout: {message}")
+            return wire.Failed(bundle.number, index, wire.TIMEOUT, "", message, stack, 0, False)
         status, why = self.child.status, self.child.why
         how = why or (
             f"signal {-status}" if status is not None and status < 0 else f"exit status {status}"
         )
-        kind, message = {
-            "timeout": (wire.TIMEOUT, "the task ran longer than its time limit"),
-            "memory": (wire.MEMORY, OUT_OF_MEMORY),
-        }.get(why, (wire.DIED, f"the worker process died while it ran the task ({how})"))
+        kind, message = wire.DIED, f"the worker process died while it ran the task ({how})"
+        if why == "memory":
+            kind, message = wire.MEMORY, OUT_OF_MEMORY
         return wire.Failed(bundle.number, index, kind, "", message, "", 0, False)

@@ -142,6 +142,18 @@ class SimChild:
     def limit_memory(self, size: int) -> None:
         """Do nothing, because a simulated child uses no memory."""
 
+    async def stack(self) -> list[Any]:
+        """Return no threads, because a simulated child has none."""
+        return []
+
+    def last_stack(self) -> list[Any]:
+        """Return no threads, because a simulated child has none."""
+        return []
+
+    def abort(self) -> None:
+        """See `Child.abort`."""
+        self.kill("timeout")
+
     def kill(self, reason: str = "killed") -> None:
         """See `Child.kill`."""
         if not self.exited.is_set():

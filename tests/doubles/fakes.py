@@ -88,6 +88,12 @@ class FakeChild:
             self.why = self.why or why
             self.die(-9)
 
+    def abort(self) -> None:
+        self.die(-29)
+
+    def last_stack(self) -> list[Any]:
+        return []
+
     def die(self, status: int) -> None:
         """Simulate the worker's exit with this status."""
         self.status = status

@@ -58,7 +58,7 @@ REPLIES = {
     "Chunks",
     "RosterPage",
 }
-REPLIES |= {"Prepared", "Described", "Usage", "Wheels", "TracePart"}
+REPLIES |= {"Prepared", "Described", "Usage", "Wheels", "TracePart", "MachineStacks"}
 FOR_ALL = {
     "Announcement",
     "JobsWanted",
@@ -73,6 +73,7 @@ FOR_ALL = {
     "RosterWanted",
 }
 FOR_ALL |= {"Evidence", "Survey", "UsageWanted", "KeepUsage", "WheelsWanted", "TraceWanted"}
+FOR_ALL |= {"StacksWanted"}
 
 
 def grant(giver: Identity, to: Identity, epoch: int = 1, job: bytes = JOB) -> signed.Signed:

@@ -369,6 +369,21 @@ async def test_task_over_its_time_limit(make: Make, scheduler: FakeScheduler) ->
     assert held(place.runner) == [(1, 3)]
 
 
+async def test_task_that_ignores_the_signal_at_its_time_limit_is_killed(
+    make: Make, scheduler: FakeScheduler, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("grid.worker.worker_handle.ABORT_S", -1.0)
+    place = make(task_timeout_s=5.0)
+    child = await started(place, 3)
+    monkeypatch.setattr(child, "abort", lambda: None)
+    child.cell = (0, time.monotonic_ns() - 6_000_000_000)
+    place.runner.check_timeouts()
+    assert not child.exited.is_set()
+    place.runner.check_timeouts()
+    await settle()
+    assert [(failure.index, failure.kind) for _, failure in scheduler.failures] == [(0, TIMEOUT)]
+
+
 # ---- cancel, drop ----
 
 

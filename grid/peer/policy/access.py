@@ -70,8 +70,9 @@ RULES: Final[dict[type[messages.Message], Who]] = {
     messages.Renew: Who.MEMBER,
     messages.UsageWanted: Who.MEMBER,
     messages.KeepUsage: Who.MEMBER,
-    # Any member may read a job's trace, as it may read the job's output.
+    # Any member may read a job's trace and stacks, as it may read the job's output.
     messages.TraceWanted: Who.MEMBER,
+    messages.StacksWanted: Who.MEMBER,
     messages.RosterDigest: Who.MEMBER,
     messages.RosterWanted: Who.MEMBER,
     # Evidence that a peer returned a wrong result is signed, so its sender doesn't matter.

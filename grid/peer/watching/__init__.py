@@ -2,5 +2,6 @@
 
 - `load.py` measures this machine's load, and `polls.py` answers the polls of `grid ui`.
 - `metrics/` serves this machine's metrics to Prometheus.
+- `stacks.py` collects where a job's script and running tasks are now.
 - `traces.py` collects and stores the record of what each machine did for a job.
 """

@@ -11,6 +11,7 @@ Starting a process:
 - `zygote.py` forks and kills processes, following the messages in `orders.py`.
 - `start.py` sets up each new process, which then runs `driver.py` or `worker.py`.
 - `import_path.py` puts the folders of the user's own code on `sys.path`.
+- `stacks.py` lets the daemon ask where the process's threads are.
 
 Running tasks in a worker:
 

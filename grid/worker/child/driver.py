@@ -29,7 +29,7 @@ from grid.api.session.session import Session
 from grid.api.stages import ordered_wait
 from grid.ipc import wire
 from grid.ipc.channel import Channel
-from grid.worker.child import import_path
+from grid.worker.child import import_path, stacks
 from grid.worker.child.prints import errors_of
 from grid.worker.child.seeding import Seeder
 from grid.worker.child.start import start_child
@@ -75,13 +75,21 @@ def _attach(channel: Channel, setup: wire.Setup) -> Session:
     the recorded ones. The session of a replay therefore also answers the daemon's requests to
     compare those arguments.
     """
-    if not setup.replay:
-        return current.attach(channel, setup)
-    from grid.api.pickling.compare import Comparer
+    comparer = None
+    if setup.replay:
+        from grid.api.pickling.compare import Comparer
 
-    comparer = Comparer(channel.send)
-    session = current.attach(channel, setup, comparer.take)
-    session.on_close.append(comparer.stop)
+        comparer = Comparer(channel.send)
+
+    def take(message: Any, body: Any) -> None:
+        if type(message) is wire.DumpStack:
+            stacks.dump()
+        elif comparer is not None:
+            comparer.take(message, body)
+
+    session = current.attach(channel, setup, take)
+    if comparer is not None:
+        session.on_close.append(comparer.stop)
     return session
 
 

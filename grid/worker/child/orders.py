@@ -24,9 +24,9 @@ FDS_MAX = 8
 class Fork(wire.Message, tag=1, frozen=True):
     """An order to fork a child, which later messages identify by the number `child`.
 
-    One descriptor is attached for each name in `fds`. The child keeps "channel" and "progress" for
-    talking to the daemon. "stdin", "stdout" and "stderr" become its standard streams, and default
-    to /dev/null.
+    One descriptor is attached for each name in `fds`. The child keeps "channel", "progress" and
+    "stack" for talking to the daemon. "stdin", "stdout" and "stderr" become its standard streams,
+    and default to /dev/null.
     """
 
     child: int

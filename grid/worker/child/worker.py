@@ -24,6 +24,7 @@ from typing import Any, Final, NoReturn
 from grid.ipc import frames, wire
 from grid.ipc.channel import Channel, ChannelClosed
 from grid.platform.processes import limit_allocations
+from grid.worker.child import stacks
 from grid.worker.child.start import start_child
 from grid.worker.child.tasks import TaskLoop
 
@@ -104,6 +105,9 @@ class Worker:
             return
         if kind is wire.LimitMemory:
             limit_allocations(message.size)
+            return
+        if kind is wire.DumpStack:
+            stacks.dump()
             return
         if kind is wire.Forget:
             self._tasks.loader.forget(message.fn)

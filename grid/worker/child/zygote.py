@@ -36,6 +36,7 @@ from grid.ipc import frames
 from grid.ipc.wire import RESERVED_BYTES
 from grid.platform import appends, files, processes
 from grid.worker.child import orders as control
+from grid.worker.child import stacks
 
 API_MODULES = ("calls", "context", "errors", "files", "refs")
 """The modules of `grid.api` that scripts and tasks are likely to import."""
@@ -257,6 +258,7 @@ def enter_child(order: control.Fork, fds: dict[str, int], parent: int) -> Callab
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)
     signal.signal(signal.SIGINT, signal.default_int_handler)
     kept = _arrange_descriptors(fds)
+    stacks.install(kept["stack"])
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
     if order.holds_gpus:
         processes.set_mark(os.getpid())
@@ -281,7 +283,7 @@ def _arrange_descriptors(fds: dict[str, int]) -> dict[str, int]:
     null = os.open(os.devnull, os.O_RDWR)
     # Copy them to high numbers first, so that none is overwritten before it has been moved.
     floor = 16 + max([null, *fds.values()])
-    kept = [name for name in ("channel", "progress", "appends") if name in fds]
+    kept = [name for name in ("channel", "progress", "appends", "stack") if name in fds]
     places = [
         fds.get("stdin", null),
         fds.get("stdout", null),

@@ -40,6 +40,7 @@ from grid.worker.processes.low_priority import keep_low
 from grid.worker.processes.process import Child
 from grid.worker.processes.sandbox_spec import SandboxSpec
 from grid.worker.processes.spares import Spares
+from grid.worker.processes.stacks import StackFile
 from grid.worker.processes.watch import LimitError, Watch, shrink
 
 __all__ = ["Child", "ChildGone", "JobProcesses", "WorkerPool", "WorkerStartError"]
@@ -429,6 +430,8 @@ class JobProcesses:
         self._roots += 1
         setup = with_root(setup, f"{role}-{self._roots}")
         async with _open_child(role, fds) as (child, handed, pipes):
+            child.stack_file = StackFile(setup, self._setup.code)
+            handed["stack"] = child.stack_file.fd
             number, pid = await server.fork(
                 role,
                 handed,

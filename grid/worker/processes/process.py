@@ -9,12 +9,24 @@ from __future__ import annotations
 
 import contextlib
 import mmap
+import os
 import socket
 from collections.abc import Callable
+from functools import partial
+from typing import Final
 
-from grid.ipc.wire import RESERVED_BYTES, LimitMemory
+import trio
+
+from grid.ipc.wire import RESERVED_BYTES, DumpStack, LimitMemory
 from grid.platform import resources
+from grid.protocol.reports.stacks import Thread
+from grid.worker.child.stacks import DUMP_SIGNAL, LAST_SIGNAL
 from grid.worker.processes.channel import ChildChannel, ChildGone
+from grid.worker.processes.stacks import StackFile
+
+STACK_S: Final = 1.0
+"""The time that a process has to write its stack, after a message and again after a signal."""
+STACK_POLL_S: Final = 0.02
 
 
 class Child(ChildChannel):
@@ -46,6 +58,9 @@ class Child(ChildChannel):
         """The number of bytes of the driver's shared memory that this process has mapped. These
         bytes don't count against the process's memory limit.
         """
+        self.stack_file: StackFile | None = None
+        """This is None for a process of the user's own, which the pool has not started."""
+        self._stack_lock = trio.Lock()
         self._kill: Callable[[], None] = lambda: None
 
     def rss_bytes(self) -> int:
@@ -85,6 +100,52 @@ class Child(ChildChannel):
         if not self.exited.is_set():
             self.why = self.why or reason
             self._kill()
+
+    async def stack(self) -> list[Thread]:
+        """Return where the process's threads are now, or [] if the process doesn't answer.
+
+        `child/stacks.py` explains why a message is tried before a signal.
+        """
+        if (file := self.stack_file) is None:
+            return []
+        # Users who ask at the same time share one dump, so that none of them has to wait longer.
+        is_first = not self._stack_lock.locked()
+        async with self._stack_lock:
+            for ask in (partial(self.post, DumpStack()), partial(self._signal, DUMP_SIGNAL)):
+                if not is_first or self.closed:
+                    break
+                file.clear()
+                with trio.move_on_after(STACK_S), contextlib.suppress(ChildGone):
+                    ask()
+                    while not file.is_complete and not self.closed:  # noqa: ASYNC110
+                        await trio.sleep(STACK_POLL_S)
+                    break
+            return file.threads()
+
+    def abort(self) -> None:
+        """Tell the process to write its stack for `last_stack` and to die, without waiting.
+
+        Unlike `kill`, this has no effect on a process that blocks or handles the signal.
+        """
+        if self.stack_file is not None:
+            self.stack_file.clear()
+            self._signal(LAST_SIGNAL)
+
+    def last_stack(self) -> list[Thread]:
+        """Return where the process's threads were at `abort`, or [] if that is unknown."""
+        return self.stack_file.threads() if self.stack_file is not None else []
+
+    def _signal(self, number: int) -> None:
+        # The id is 0 if it is unknown, and `os.kill` would take that for the daemon's own group.
+        if self.pid > 0 and not self.exited.is_set():
+            with contextlib.suppress(OSError):
+                os.kill(self.pid, number)
+
+    def close(self) -> None:
+        """Close the socket and the stack file."""
+        super().close()
+        if self.stack_file is not None:
+            self.stack_file.close()
 
     def on_fork(self, pid: int, kill: Callable[[], None]) -> None:
         """Record the new process's id, and the function that kills it. Called by the pool."""

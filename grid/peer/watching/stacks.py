@@ -1,0 +1,148 @@
+"""Collects the stacks of a job's script and running tasks from all machines, for `grid stack`.
+
+The command is typed when something hangs, so it must not depend on any one machine. The command's
+peer therefore asks the machines itself, all at once. It asks the job's leader, the helpers that the
+leader names, and every connected member too, since the leader may be the one that hangs.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any, Final
+
+import trio
+
+from dht.core.identity import PeerId
+from grid.protocol import codec, features, messages
+from grid.protocol.codec import CodecError
+from grid.protocol.job import FINAL, JobId
+from grid.protocol.messages import MachineStacks, StacksWanted
+from grid.protocol.reports.stacks import Stack
+from grid.transport.errors import TransportError
+
+if TYPE_CHECKING:
+    from grid.peer.control import Call
+    from grid.peer.job_registry import JobRegistry
+    from grid.peer.jobs.queries import JobQueries
+    from grid.transport.mesh import Mesh
+    from grid.worker.processes.process import Child
+    from grid.worker.slots import Runner, Slots
+    from grid.worker.worker_handle import WorkerHandle
+
+DESCRIBE_S: Final = 1.0
+"""The time to wait for a job's description. After that, its latest announcement has to do."""
+ANSWER_S: Final = 4.0
+"""The time that a machine has to answer. It gives each of its processes half as much."""
+ANSWER_BYTES_MAX: Final = 1 << 20
+"""The size of the stacks in one machine's answer, which must fit into a message."""
+OUTDATED: Final = "outdated"
+SILENT: Final = "silent"
+"""The reasons why a machine's stacks are missing."""
+
+
+class Stacks:
+    """Answers requests for the stacks on this machine, and asks other machines for theirs."""
+
+    def __init__(self, jobs: JobRegistry, queries: JobQueries, slots: Slots, mesh: Mesh) -> None:
+        self._jobs, self._queries, self._slots, self._mesh = jobs, queries, slots, mesh
+
+    async def answer(self, peer: PeerId, wanted: StacksWanted) -> MachineStacks:
+        """Return the stacks of a job's script and running tasks on this machine."""
+        run = self._jobs.running(JobId(wanted.job))
+        found: list[Stack] = []
+
+        async def of_script(driver: Child) -> None:
+            found.insert(0, Stack(None, await driver.stack()))
+
+        async def of_task(runner: Runner, worker: WorkerHandle) -> None:
+            before = runner.tracer.running(worker)
+            threads = await worker.child.stack()
+            if not worker.gone and (task := runner.tracer.running(worker) or before):
+                found.append(Stack(task, threads))
+
+        async with trio.open_nursery() as nursery:
+            for child in run.place.processes.children if run is not None and run.place else ():
+                if child.role == "driver":
+                    nursery.start_soon(of_script, child)
+            for runner in self._slots.runners:
+                for worker in runner.workers if runner.party.job == wanted.job else ():
+                    if worker.bundles and not worker.gone:
+                        nursery.start_soon(of_task, runner, worker)
+        room = ANSWER_BYTES_MAX
+        fitting = [stack for stack in found if (room := room - len(codec.encode(stack))) >= 0]
+        claims = run.scheduler.claims if run is not None and run.scheduler is not None else None
+        return MachineStacks(
+            fitting,
+            len(found) - len(fitting),
+            [each for each in claims.peers() if claims.total(each)] if claims is not None else [],
+            run is not None and run.caller is not None,
+        )
+
+    async def command(self, call: Call) -> Any:
+        """Send each machine's stacks as an event. Return the job's state and its missing machines.
+
+        Raises ControlError if the job is unknown.
+        """
+        job = JobId(bytes.fromhex(str(call.params["job"])))
+        shown = await self._describe(job)
+        result = {"name": shown["name"], "state": shown["state"], "missing": []}
+        if shown["state"] in FINAL:
+            return result
+        leader = PeerId(bytes.fromhex(shown["leader"]))
+        # The job's description also lists machines that have long left, so it is the second choice.
+        involved = [PeerId(bytes.fromhex(peer)) for peer in shown["peers"]]
+        answers: dict[PeerId, MachineStacks | str] = {}
+
+        def ask_all(peers: Iterable[PeerId]) -> None:
+            for peer in filter(None, peers):
+                if peer not in answers:
+                    answers[peer] = SILENT
+                    nursery.start_soon(ask, peer)
+
+        async def ask(peer: PeerId) -> None:
+            answer = answers[peer] = await self._ask(peer, job)
+            if peer == leader:
+                if isinstance(answer, MachineStacks):
+                    involved[:] = map(PeerId, answer.helpers)
+                ask_all(involved)
+
+        with trio.move_on_after(ANSWER_S + ANSWER_S / 2):
+            async with trio.open_nursery() as nursery:
+                ask_all([leader, self._jobs.me, *self._mesh.connected()])
+        for peer, answer in answers.items():
+            about = {"peer": peer.hex(), "machine": self._jobs.names([peer])}
+            if isinstance(answer, MachineStacks):
+                await call.event("stacks", about, codec.encode(answer))
+            elif peer == leader or peer in involved:
+                result["missing"].append(about | {"reason": answer, "leads": peer == leader})
+        return result
+
+    async def _describe(self, job: JobId) -> dict[str, Any]:
+        """Return a job's name, state, leader and peers, as in `grid show --json`."""
+        entry = self._jobs.board.get(job)
+        if entry is None:
+            return dict((await self._queries.ask(job, "show", {}))[0])
+        with trio.move_on_after(DESCRIBE_S):
+            return dict((await self._queries.ask(job, "show", {}))[0])
+        return {
+            "name": entry.spec.name,
+            "state": entry.announcement.state,
+            "leader": entry.leader.hex(),
+            "peers": [peer.hex() for peer in sorted(entry.helpers)],
+        }
+
+    async def _ask(self, peer: PeerId, job: JobId) -> MachineStacks | str:
+        """Return a machine's stacks, or the reason why it gave none."""
+        if peer == self._jobs.me:
+            return await self.answer(peer, StacksWanted(job))
+        with trio.move_on_after(ANSWER_S), suppress(TransportError, CodecError, trio.TooSlowError):
+            await self._mesh.connect(peer)
+            hello = self._mesh.hello(peer)
+            if hello is not None and features.TRACE not in hello.features:
+                return OUTDATED
+            wanted = messages.encode(StacksWanted(job))
+            answer = messages.decode(await self._mesh.request(peer, wanted, ANSWER_S))
+            if isinstance(answer, MachineStacks):
+                return answer
+        return SILENT

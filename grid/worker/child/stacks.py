@@ -1,0 +1,67 @@
+"""Makes a worker or a driver write down where its threads are, when the daemon asks for that.
+
+The stacks go to the process's *stack file*, which it shares with the daemon. The file has a fixed
+size, so writing never blocks. The format is that of `faulthandler`, and `processes/stacks.py` reads
+it. There are three ways to ask:
+
+- After a `wire.DumpStack`, the thread that reads the channel calls `dump`. The user's threads don't
+  notice that, so the daemon always tries it first.
+- `DUMP_SIGNAL` works even while C code holds the GIL. It is only the second choice, because any
+  signal ends `signal.pause()` and some sleeps in C. Also, `faulthandler` reads the frames without a
+  lock, which is safe only while no thread runs Python code.
+- `LAST_SIGNAL` ends the process right after the dump. A task that is woken by the signal therefore
+  can't go on to return a result.
+
+Nothing here costs time until the daemon asks. If the user's code installs its own handler for one
+of the signals, that handler stays, and the daemon gets no answer to that signal.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import faulthandler
+import os
+import signal
+import sys
+import threading
+from itertools import islice
+from traceback import walk_stack
+from typing import Final
+
+DUMP_SIGNAL: Final = signal.SIGURG
+"""Hardly any program uses this signal, and a process without a handler ignores it."""
+LAST_SIGNAL: Final = signal.SIGIO
+"""Hardly any program uses this signal, and on Linux it ends a process without a core dump."""
+FRAMES_MAX: Final = 100
+"""The number of most recent frames that are written for each thread, as in `faulthandler`."""
+END: Final = "End of the dump\n"
+
+_file = -1
+
+
+def install(stack_file: int) -> None:
+    """Make this process answer both signals, and `dump` write to the descriptor `stack_file`."""
+    global _file
+    _file = stack_file
+    faulthandler.register(DUMP_SIGNAL, stack_file)
+    faulthandler.register(LAST_SIGNAL, stack_file, chain=True)
+
+
+def dump() -> None:
+    """Write the stacks of all threads, beginning with the main thread. This never raises."""
+    # Memory may be short, or the user's code may have closed the file. The task must go on anyway.
+    with contextlib.suppress(Exception):
+        frames, main = sys._current_frames(), threading.main_thread().ident
+        # Start at the caller. A frame that refers to itself would keep the user's frames alive.
+        frames[threading.get_ident()] = sys._getframe(1)
+        names = {each.ident: each.name for each in threading.enumerate()} | {main: "MainThread"}
+        lines = []
+        for ident in sorted(frames, key=lambda ident: ident != main):
+            lines.append(f"Thread {ident:#x} [{names.get(ident, '')}] (most recent call first):")
+            calls = walk_stack(frames[ident])
+            lines += [
+                f'  File "{frame.f_code.co_filename}", line {line} in {frame.f_code.co_name}'
+                for frame, line in islice(calls, FRAMES_MAX)
+            ]
+            lines += ["  ..." for _ in islice(calls, 1)]
+        os.write(_file, "\n".join([*lines, END]).encode("ascii", "backslashreplace"))
