@@ -19,6 +19,7 @@ PROGRAMS = {
     "sandbox": "benchmarks.sandbox",
     "commands": "benchmarks.commands",
     "page": "benchmarks.page",
+    "open-page": "benchmarks.open_page",
     "data": "benchmarks.data.program",
 }
 

@@ -7,6 +7,7 @@ daemon that `grid join` runs on each machine, and they print the answer.
 - `commands/` implements the commands.
 - `display/` formats and prints all output.
 - `peer_process/` starts peers and prepares their data folders.
+- `trace/` reads the traces of jobs, and `ui/` is the page of `grid ui` with its server.
 - `options.py` declares shared options, and `option_types.py` makes parsing them fast.
 - `errors.py` maps errors to exit statuses, and `interrupts.py` handles signals.
 - `follow.py` shows a submitted job until it ends.

@@ -20,7 +20,7 @@ from grid.ipc.control_client import Client, ControlError
 from grid.protocol.job import FINAL
 
 STATUS_S: Final = 3.0
-STATUS_S_PER_MACHINE: Final = 1.0
+STATUS_S_PER_MACHINE: Final = 0.5
 STATUS_S_PER_JOB: Final = 0.2
 """The request `status` crawls the DHT, and asks every machine and every job's leader. Its answer is
 therefore used for the sum of these times.

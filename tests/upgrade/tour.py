@@ -92,6 +92,12 @@ def _jobs(tour: Tour, machine: Machine) -> None:
     for command in ("wait", "show", "logs", "result"):
         tour.step(command, machine, command, "last")
     tour.step("jobs", machine, "jobs")
+    if tour.step("report", machine, "report", "last"):
+        # The page came in the same release.
+        serving = machine.begin("ui", "--json", "--no-open")
+        tour.note("ui", json.loads(serving.lines_until("stdout", '"url"')))
+        serving.interrupt()
+        tour.facts["ui: exit status"] = serving.finish().status
     tour.facts["submit, exit 7: exit status"] = machine.job("raise SystemExit(7)").status
     tour.step("result, exit 7", machine, "result", "last")
     machine.job("import grid\ngrid.submit(int, 'x').result()")

@@ -57,7 +57,7 @@ def ui(
         serving.start()
         _print_link(new_link())
         if _is_remote() or not _has_browser():
-            console.say(f"To open it on another machine, first type there: {_forwarding(port)}")
+            console.say(f"To open it on another machine, first type there:\n  {_forwarding(port)}")
         if not no_open and _has_browser():
             # The browser gets a code of its own, so that the printed link still works.
             threading.Thread(target=_open, args=(new_link(),), daemon=True).start()
