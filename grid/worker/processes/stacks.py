@@ -40,6 +40,8 @@ _STARTERS: Final = re.compile(
     r".*/threading\.py (_bootstrap|_bootstrap_inner|run)|<frozen runpy> .*"
 )
 """The frames with which every thread or every `python -m` begins, as "FILE FUNCTION"."""
+_WAIT: Final = (f"{_OWN_CODE}api/channel/reading.py", "wait")
+"""The function in which every thread waits for the grid."""
 _WAITS: Final = {
     "api/stages/map_stage.py": "the results of grid.map",
     "api/stages/submit_stage.py": "the results of submitted calls",
@@ -134,12 +136,11 @@ def _parse(text: str) -> list[Thread]:
 def _hide_own_frames(thread: Thread) -> bool:
     """Remove peergrid's frames from a thread. Return False if the thread itself is peergrid's."""
     frames = thread.frames
-    own = [
-        (frame.file.removeprefix(_OWN_CODE), frame.function) for frame in filter(_is_own, frames)
-    ]
-    if ("api/channel/reading.py", "wait") in own:
-        frames = frames[: max(at for at, frame in enumerate(frames) if _is_own(frame))]
-        thread.waits_for = next((_WAITS[file] for file, _ in own if file in _WAITS), "the grid")
+    own = [frame.file.removeprefix(_OWN_CODE) for frame in frames if _is_own(frame)]
+    calls = [(frame.file, frame.function) for frame in frames]
+    if _WAIT in calls:
+        frames = frames[: calls.index(_WAIT)]
+        thread.waits_for = next((_WAITS[file] for file in own if file in _WAITS), "the grid")
     thread.frames = tuple(
         frame
         for frame in frames

@@ -44,7 +44,8 @@ def test_only_the_users_threads_and_frames_stay(read):
         ("/copy/jöb.py", 1, "<module>"),
         (f"{OWN}/api/stages/map_stage.py", 7, "_take"),
         (f"{OWN}/api/channel/reading.py", 8, "wait"),
-        (THREADING, 5, "wait"),
+        (THREADING, 5, "wait_for"),
+        (f"{OWN}/api/patches.py", 9, "wait"),
     ]
     main, other = read(users, ours, users, script)
     assert main.frames == (Frame("jöb.py", 1, "<module>", "import grid"),)
