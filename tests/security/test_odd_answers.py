@@ -78,6 +78,8 @@ class Asker:
         return self.odd.pop(method, self.honest[method]), b""
 
     def stream(self, method: str, **params: Any) -> Events:
+        if method == "trace":  # Traces are not JSON answers, and the commands do without them.
+            raise ControlError("unknown-method", "this peer keeps no traces")
         commands, events = object.__new__(Commands), Events()
         vars(commands).update(
             queries=self, presence=PRESENCE, job_list=job_list(self.odd.get("jobs"))

@@ -109,11 +109,8 @@ def test_job_waits_for_the_replica_that_is_off_and_not_for_the_revoked_one(stric
         await revoke(owner, thief)
         await trio.sleep(SOON_S)
         text = str((await story.ask(owner, "explain"))["reasons"])
-        off, revoked = (
-            each.identity.id.hex()[:8] if strict else each.name for each in (other, thief)
-        )
-        assert off in text
-        assert revoked not in text
+        assert other.name in text
+        assert thief.name not in text
         other.start(story.nursery)
         await story.finishes(owner)
 
