@@ -112,12 +112,14 @@ def _jobs(tour: Tour, machine: Machine) -> None:
     machine.detached(GATE + "gate()", *gate.options)
     until(lambda: gate.seen(machine.id), "the job runs")
     tour.step("explain", machine, "explain", "last")
+    tour.step("stack", machine, "stack", "last")
     # The peer looks for news at intervals, and an empty list would not show the keys of its items.
     until(lambda: machine("status", "--json").json.get("news") != [], "the peer has news")
     tour.step("status with a job", machine, "status")
     tour.step("wait, timed out", machine, "wait", "--timeout", "0.1s", "last")
     tour.step("cancel", machine, "cancel", "last")
     tour.step("wait, cancelled", machine, "wait", "last")
+    tour.step("stack, ended", machine, "stack", "last")
     tour.step("forget", machine, "forget", "last")
 
 

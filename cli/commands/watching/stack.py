@@ -103,7 +103,7 @@ def _entries(found: Row) -> Iterator[list[Line]]:
 
 
 def _heading(row: Row) -> Line:
-    call = f"{row['function']}({row['arguments']})" if row["arguments"] else row["function"]
+    call = row["function"] + row["arguments"]
     where = f" on {row['machine']}, running for {format_duration(row['seconds'])}"
     return [(f"Task {row['stage']}:{row['index']}", "bold"), (f" {call}", "cyan"), (where, "")]
 

@@ -47,7 +47,7 @@ def task(index, line, arguments=""):
 def test_tasks_at_the_same_place_share_an_entry_and_text_stays_text(printed, monkeypatch):
     monkeypatch.setattr(command, "TASKS_NAMED_MAX", 2)
     shown = printed(
-        desk=MachineStacks([task(3, 0), task(2, 7), task(0, 7, "'\x1b[2J\a'")], 0, [], True),
+        desk=MachineStacks([task(3, 0), task(2, 7), task(0, 7, "('\x1b[2J\a')")], 0, [], True),
         spot=MachineStacks([task(1, 7), task(4, 7)], 0, [], False),
     )
     assert shown.out.splitlines() == [
