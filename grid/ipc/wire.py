@@ -228,6 +228,8 @@ class Setup(ToChild, tag=1, frozen=True):
     """The environment variables that assign GPUs. They override `env` and a task's caller."""
     models: str = ""
     """The folder with the job's Hugging Face cache, or "" if no model travels with the job."""
+    traces: bool = False
+    """True if the peer understands `Slow`. A running peer of an earlier release does not."""
     counts_ended: bool = False
     """True if the peer answers `CountEnded`. An earlier release would end the job instead."""
 
@@ -564,7 +566,8 @@ class Failed(FromChild, tag=28, frozen=True):
 class Slow(FromChild, tag=62, frozen=True):
     """Describes a single task for the job's trace, before the task is reported.
 
-    A worker sends this when it finds a task still running, and when a slow or failed task ends.
+    A worker may send this before a task starts and while it runs. It sends it with `has_ended` when
+    a slow or failed task ends.
     """
 
     bundle: int

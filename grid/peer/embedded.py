@@ -143,6 +143,7 @@ async def _serve(
         name=socket.gethostname().split(".")[0],
         inherited=bytes.fromhex(origin["inherited"]),
         logged=False,
+        traces=True,
         counts_ended=True,
     )
     defaults = StageOptions(

@@ -11,6 +11,7 @@ import re
 import resource
 import signal
 import sys
+import time
 from collections.abc import Callable
 from contextlib import suppress
 
@@ -178,6 +179,12 @@ def unbuffer_c_stdout() -> None:
         with suppress(ValueError):
             libc().setvbuf(ctypes.c_void_p.in_dll(libc(), name), None, _IONBF, ctypes.c_size_t(0))
             return
+
+
+def own_cpu_us() -> int:
+    """Return the CPU time that this process and its ended subprocesses have used."""
+    ended = resource.getrusage(resource.RUSAGE_CHILDREN)
+    return int((time.process_time() + ended.ru_utime + ended.ru_stime) * 1e6)
 
 
 class OwnUsage:

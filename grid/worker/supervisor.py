@@ -260,6 +260,7 @@ class WorkerSupervisor:
         if bundle is None or message.index != bundle.at or bundle.at >= bundle.hi:
             worker.end("broke the protocol")
             return
+        message = self._runner.tracer.noted(worker, bundle, message)
         self._progress(worker, bundle, message.index + 1, message)
         if not worker.may_blame_leak(bundle, message.index, message):
             self._runner.scheduler.failure(bundle.stage, message, data)
@@ -340,7 +341,9 @@ class WorkerSupervisor:
         if self._runner.closed or worker.child.why == "given back":
             self._runner.tracer.ended(worker)
             return
-        self._runner.tracer.ended(worker, worker.death(culprit, index) if culprit else None)
+        tracer = self._runner.tracer
+        death = tracer.noted(worker, culprit, worker.death(culprit, index)) if culprit else None
+        tracer.ended(worker, death)
         for bundle in bundles:
             worker.close(bundle)
             if bundle is culprit:
@@ -350,8 +353,8 @@ class WorkerSupervisor:
                 self._requeue(bundle, bundle.at, bundle.hi)
         if culprit is not None and worker.may_blame_leak(culprit, index):
             self._rerun_in_fresh_worker(worker, culprit, index)
-        elif culprit is not None:
-            self._runner.scheduler.failure(culprit.stage, worker.death(culprit, index), b"")
+        elif culprit is not None and death is not None:
+            self._runner.scheduler.failure(culprit.stage, death, b"")
         # The worker died outside any task. If that keeps happening, the first task that was sent to
         # the worker must eventually fail. Otherwise the job would start new workers forever.
         elif bundles and blamed:

@@ -13,8 +13,9 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from grid.ipc import wire
+from grid.ipc.watching import task_notes
 from grid.protocol.reports import trace
-from grid.protocol.reports.lane_recorder import ROWS_MAX, LaneRecorder
+from grid.protocol.reports.lane_recorder import ROWS_MAX, TEXT_CHARS_MAX, LaneRecorder
 from grid.protocol.reports.trace import Span, Task
 from grid.worker.segment_store import SegmentStore
 from grid.worker.worker_handle import Bundle, WorkerHandle
@@ -79,9 +80,19 @@ class WorkerTracer:
         if bundle is None or not bundle.at <= message.index < bundle.hi:
             return
         task = self._task(seen, bundle, message.index, message.elapsed_us)
-        task.arguments, task.cpu_us = message.arguments, _limited(message.cpu_us)
+        task.arguments, task.cpu_us = message.arguments[:TEXT_CHARS_MAX], _limited(message.cpu_us)
         if message.has_ended and len(seen.ended) < ENDED_MAX:
             seen.ended[task.index], seen.current = task, None
+
+    def noted(self, worker: WorkerHandle, bundle: Bundle, failure: wire.Failed) -> wire.Failed:
+        """Return a failure with the note that names its task. Call this before recording it."""
+        seen = self._seen[worker]
+        task = seen.ended.get(failure.index, seen.current)
+        is_known = task is not None and (task.stage, task.index) == (bundle.stage, failure.index)
+        name = self._store.stages[bundle.stage].name
+        return task_notes.noted(
+            failure, bundle.stage, name, task.arguments if task and is_known else ""
+        )
 
     def reported(
         self, worker: WorkerHandle, bundle: Bundle, end: int, report: wire.Done | wire.Failed

@@ -312,6 +312,7 @@ async def open_workspace(
             else "",
             env=variables | dict(spec.env) | sealed,
             sealed=tuple(sealed),
+            traces=True,
             epoch=epoch,
             verify=bool(spec.options.verify),
             name=services.name,

@@ -84,7 +84,8 @@ for name in ("query", "count", "nothing"):
     try:
         print(grid.submit(by_name, name).result())
     except Exception as error:
-        print(type(error).__name__, error, *getattr(error, "__notes__", ()))
+        # The last note names the task.
+        print(type(error).__name__, error, *error.__notes__[:-1])
 """
 
 

@@ -24,6 +24,7 @@ from cli.display.text import (
 from cli.errors import UsageError
 from cli.options import Debug, Json, LastJob, open_client, resolve_job
 from cli.trace.reading import JobTrace, TraceReader
+from grid.ipc.watching import task_notes
 from grid.protocol.job import FINAL
 from grid.protocol.reports.lane_recorder import FAILURES_MAX, SLOWEST_MAX
 from grid.protocol.reports.trace import FAILED, RAISED, RETRIED, RUNNING
@@ -95,7 +96,7 @@ def _lines(rows: list[dict[str, Any]], width: int) -> list[Line]:
     lines = [titles]
     for row, line in zip(rows, body, strict=True):
         lines.append(line)
-        if error := row["error"].strip():
+        if error := task_notes.split(row["error"])[0].strip():
             indent = " " * cell_len(line[0][0])
             lines.append([(indent + one_line(error.splitlines()[-1]), "dim")])
     return [fit_line(line, width) for line in lines] if width else lines

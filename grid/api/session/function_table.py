@@ -115,8 +115,10 @@ def fetched(data: wire.Buffer) -> wire.Buffer:
 
 def function_name(function: Callable[..., Any]) -> str:
     """Return the name of a callable for messages and status displays. Partials are unwrapped."""
-    inner = function
+    inner: Any = function
     while not hasattr(inner, "__qualname__") and hasattr(inner, "func"):
-        inner = inner.func
+        # An executor wraps the user's function in one of its own, which calls it for each item.
+        module, name = (getattr(inner.func, key, "") for key in ("__module__", "__qualname__"))
+        inner = inner.args[0] if (module, name) == ("grid.api.executor", "_each") else inner.func
     name = getattr(inner, "__qualname__", None) or type(inner).__qualname__
     return str(name).replace("<locals>.", "")[:NAME_CHARS_MAX]

@@ -21,6 +21,7 @@ from grid.api.errors import BY_KIND, RemoteTraceback, TaskError
 from grid.api.pickling import serialize
 from grid.api.stages.setup_hints import add_hint
 from grid.ipc import wire
+from grid.ipc.watching import task_notes
 
 MAPPED_FILES_MAX = 128
 """The largest number of result files that are memory-mapped at a time. Each mapping holds a file
@@ -117,20 +118,18 @@ def _exception_of(failure: wire.Failure, body: bytes | bytearray) -> BaseExcepti
     error = serialize.load_exception(body)
     if error is not None:
         add_hint(error)
-        if (
-            error.__cause__ is not None
-            or error.__context__ is not None
-            or error.__suppress_context__
-        ):
-            # The exception has its own chain of causes, which we must not overwrite.
-            return error
     else:
         text = failure.message
         if failure.kind == "raised":
             text = f"{failure.type_name}: {text}" if text else failure.type_name
         error = BY_KIND.get(failure.kind, TaskError)(text)
-    if failure.traceback:
-        error.__cause__ = RemoteTraceback(failure.traceback)
+    traceback, note = task_notes.split(failure.traceback)
+    if note:
+        task_notes.add(error, note)
+    # If the exception has its own chain of causes, we must not overwrite it.
+    has_chain = error.__cause__ is not None or error.__context__ is not None
+    if traceback not in ("", failure.message) and not has_chain and not error.__suppress_context__:
+        error.__cause__ = RemoteTraceback(traceback)
     return error
 
 

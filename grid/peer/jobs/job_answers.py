@@ -25,6 +25,7 @@ import trio
 
 from dht.core.identity import PeerId
 from grid.ipc.control_client import ControlError
+from grid.ipc.watching import task_notes
 from grid.peer.archive.archive import REMOVED, Archive
 from grid.peer.job_registry import HostedJob, JobRegistry, KnownJob
 from grid.peer.takeover.replicated_run import ReplicatedRun
@@ -274,8 +275,9 @@ class JobAnswers:
                 "the tasks' output was stored only on the machine that ran the script, which "
                 "can't be reached"
             )
+            lines = task_notes.split(error or "")[0].splitlines()
             raise ControlError(
-                "not-here", text, f"task {task} failed: {error.splitlines()[-1]}" if error else ""
+                "not-here", text, f"task {task} failed: {lines[-1]}" if lines else ""
             )
         found = next((each for each in shown["stages"] if each["index"] == stage), None)
         if found is None or index >= found["total"]:

@@ -31,6 +31,7 @@ import trio
 from dht.core.identity import PeerId
 from grid.ipc import wire
 from grid.ipc.ranges import RangeSet, TaskRange
+from grid.ipc.watching import task_notes
 from grid.protocol import limits
 from grid.protocol.errors import RefusedError
 from grid.protocol.job import JobId
@@ -486,6 +487,8 @@ class Dispatcher:
         again = self.ledger.fail(index, function, failure.index, failure.kind)
         if again is None:
             return
+        # A machine of an earlier release adds no note, and only a worker knows the arguments.
+        failure = task_notes.noted(failure, index, stage.name)
         self.tracer.failed(peer, stage, failure, again)
         if again:
             self.runner.store.stages[index].attempts[failure.index] = self.ledger.attempt(

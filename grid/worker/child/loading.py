@@ -103,8 +103,8 @@ class Loader:
 
     def arguments(
         self, run: wire.Run, body: Any, function: Callable[..., Any]
-    ) -> tuple[Callable[[Any], Any], Sequence[Any]]:
-        """Return a callable that runs one task, and the argument to pass to it for each task.
+    ) -> tuple[Callable[[Any], Any], Sequence[Any], int]:
+        """Return a callable that runs one task, its argument for each task, and the segment's kind.
 
         Any exception from unpickling propagates to the caller.
         """
@@ -124,7 +124,7 @@ class Loader:
             items = part
         if len(items) != hi - lo:
             raise serialize.SegmentError(f"tasks [{run.lo}, {run.hi}) are not in their segment")
-        return refs.bind(segment, function), items
+        return refs.bind(segment, function), items, segment.kind
 
     def _known(self, run: wire.Run, body: Any, lo: int, hi: int) -> serialize.Segment | None:
         """Return the bundle's segment from the cache.

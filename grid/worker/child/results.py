@@ -38,6 +38,7 @@ from grid.api.session.session import Session
 from grid.ipc import wire
 from grid.platform.processes import OwnUsage
 from grid.worker.child.prints import Prints
+from grid.worker.child.stopwatch import Stopwatch
 
 FLUSH_NS: Final = 50_000_000
 """The longest time that results are collected before they are sent."""
@@ -83,7 +84,13 @@ class Reporter:
 
     tiny_types: frozenset[object] = TINY
 
-    def __init__(self, session: Session, prints: Prints, folder: Folder | None = None) -> None:
+    def __init__(
+        self,
+        session: Session,
+        prints: Prints,
+        folder: Folder | None = None,
+        stopwatch: Stopwatch | None = None,
+    ) -> None:
         self.tiny: list[Any] = []
         """Small results that are not pickled yet. Append only values whose type is in `tiny_types`,
         and pass other values to `keep`.
@@ -92,6 +99,7 @@ class Reporter:
         """The time at which the next flush is due, on the monotonic clock."""
         self._session = session
         self._prints = prints
+        self._stopwatch = stopwatch or Stopwatch(memoryview(b""))
         self._lock = threading.RLock()
         self._run = wire.Run(-1, -1, -1, 0, 0, 0)
         self._lo = 0
@@ -172,6 +180,7 @@ class Reporter:
                 elif isinstance(error, MemoryError):
                     self.fail(index, error, None)
                 else:
+                    self._stopwatch.failed(index)
                     self._fail(
                         index, "unpicklable", type(error).__name__, unpicklable(value, error), ""
                     )
@@ -240,6 +249,7 @@ class Reporter:
             if self.tiny:
                 self._gather()
             count = self._writer.count
+            self._stopwatch.ended(self._lo + count)
             if cache.needs_verifying and not cache.verify():
                 self._session.channel.send(wire.Tainted())
                 os._exit(0)
@@ -304,6 +314,7 @@ class Reporter:
 
     def fail(self, index: int, error: BaseException, trace: TracebackType | None) -> None:
         """Report that task `index` raised `error`."""
+        self._stopwatch.failed(index)
         unsent_messages.explain(error, self._session.setup)
         self._fail(
             index, "raised", type(error).__qualname__, _message(error), _format(error, trace), error

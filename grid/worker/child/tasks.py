@@ -33,11 +33,13 @@ from grid.api.settings import process
 from grid.ipc import wire
 from grid.ipc.channel import Channel, ChannelClosed
 from grid.worker.child import tidy
+from grid.worker.child.argument_text import ArgumentText
 from grid.worker.child.loading import Loader
 from grid.worker.child.open_files import OpenFiles
 from grid.worker.child.prints import Prints
 from grid.worker.child.results import TINY_MAX, Reporter
 from grid.worker.child.seeding import Seeder
+from grid.worker.child.stopwatch import Stopwatch
 from grid.worker.child.tidy import Tidy
 
 CHECK_INTERVAL_NS: Final = 500_000
@@ -91,7 +93,9 @@ class TaskLoop:
             setup,
         )
         self.prints.install()
-        self.reporter = _reporter_for(setup)(self.session, self.prints, self._files)
+        self._text = ArgumentText(setup.env[name] for name in setup.sealed)
+        self.stopwatch = Stopwatch(cell, channel.send if setup.traces else None)
+        self.reporter = _reporter_for(setup)(self.session, self.prints, self._files, self.stopwatch)
         self._tidy = Tidy(self.prints, lambda: self._cleanup_reasons.append("its process"))
         cache.reuses, cache.running_task = True, lambda: (cell[2], cell[0])
         SETUPS.running_task = lambda: self.session.task
@@ -118,7 +122,7 @@ class TaskLoop:
             reporter.fail_all("raised", error, f"the function can't be loaded: {error}")
             return
         try:
-            call, items = self.loader.arguments(run, body, loaded.function)
+            call, items, kind = self.loader.arguments(run, body, loaded.function)
         except BaseException as error:
             reporter.fail_all("raised", error, f"the arguments can't be loaded: {error}")
             return
@@ -140,7 +144,11 @@ class TaskLoop:
             process.PROCESS.adopt()
             self._restore_process()
         self._cleanup_reasons.clear()
+        self.stopwatch.open(
+            run, lambda at: self._text.of_task(loaded.function, kind, items[at - run.lo])
+        )
         self._run_all(run, call, items)
+        self.stopwatch.close()
         self.session.task = (run.stage, reporter.last, run.attempt)
         self._cell[3] = reporter.last
         self._cell[0] = -1
@@ -200,8 +208,10 @@ class TaskLoop:
                 return
             # Write the start time before the index. If the daemon reads between the two writes, it
             # then underestimates the task's age, and never kills a task too early.
-            cell[1] = now_ns
+            end = reporter.last + 1
+            cell[1] = self.stopwatch.start(end - count, count)
             self._run_some(islice(tasks, count), call)
+            self.stopwatch.ended(end)
 
     def _run_some(self, tasks: Iterable[tuple[int, Any]], call: Callable[[Any], Any]) -> None:
         """Run one group of tasks. This is the hot loop, so every line adds to each task's cost."""

@@ -17,7 +17,6 @@ import mmap
 import os
 import socket
 import threading
-import time
 from collections import deque
 from typing import Any, Final, NoReturn
 
@@ -150,7 +149,7 @@ class Worker:
         assert slot is not None, "a worker's session has no slot"
         with contextlib.suppress(ChannelClosed):
             while True:
-                time.sleep(NESTED_TICK_S if self._session.nested else TICK_S)
+                self._tasks.stopwatch.watch(NESTED_TICK_S if self._session.nested else TICK_S)
                 self._tasks.prints.tick()
                 if not self._busy:
                     continue

@@ -100,7 +100,7 @@ def read(_):
 try:
     grid.submit(read, 1).result()
 except FileNotFoundError as error:
-    print(error.__notes__)
+    print(error.__notes__[:-1])  # The last note names the task.
 open(name)
 """
 

@@ -262,7 +262,7 @@ def test_a_setup_that_fails_says_so_and_is_tried_again_in_a_new_worker(tmp_path:
     assert lines[2:4] == ["ZeroDivisionError division by zero", "1"]
     failure = "KeyError 'broken' grid: this error comes from the set-up prepare, which"
     assert lines[4].startswith(failure)
-    assert lines[5:] == [lines[4], "['once']"]
+    assert lines[5:] == [lines[4].replace("1:0, abs", "2:0, int"), "['once']"]
     assert "the map of abs began before this grid.setup" in err
 
 

@@ -197,7 +197,7 @@ async def test_failure_for_good_is_told_again_not_run_again(job: Job, autojump_c
         1,
         "raised",
         "no",
-        "trace",
+        "trace\ngrid: in task 0:1, f\n",
     )
 
 

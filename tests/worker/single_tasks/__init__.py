@@ -1,0 +1,1 @@
+"""Tests of what a worker says about single tasks."""
