@@ -7,7 +7,6 @@ looking into them, so all work on a trace is done here, in the command's own pro
 from __future__ import annotations
 
 import re
-from collections import Counter
 from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass
@@ -60,7 +59,7 @@ class JobTrace:
     """A job's trace. Its times are seconds since the job's first leader began to start the job."""
 
     job: dict[str, Any]
-    """The object of `grid show --json`."""
+    """The object of `grid show --json`. It has "errors" if the leader has recorded no lane."""
     lanes: list[PlacedLane]
     """The lanes in the order of their beginning. A machine that has restarted has several."""
     outdated: list[str]
@@ -97,20 +96,11 @@ class JobTrace:
         return self._with_final_failures(rows)
 
     def _with_final_failures(self, rows: list[dict[str, Any]]) -> list[dict[str, Any]]:
-        """Mark or add the final failures that no leader has recorded, as an older one doesn't."""
+        """Mark or add the final failures that are known only from the job's log."""
         last = {(row["stage"], row["index"]): row for row in rows}
-        errors = self.job.get("errors")
-        if errors is None and all(each.peer != self.job["leader"] for each in self.lanes):
-            # The job is running, so only its counts of failures are known. A task that raised has
-            # failed for good, unless it is seen to start again or there are too few failures.
-            failed = {stage["index"]: stage["failed"] for stage in self.job["stages"]}
-            again = {(s.stage, s.first) for _, s in self.spans(trace.TASKS) if not s.failed}
-            raised = {key for key, row in last.items() if row["state"] == trace.RAISED} - again
-            counts = Counter(stage for stage, _ in raised)
-            errors = {f"{s}:{i}": "" for s, i in sorted(raised) if counts[s] <= failed.get(s, 0)}
         recorded = {(row["stage"], row["index"]) for row in rows if row["state"] == trace.FAILED}
         functions = {stage["index"]: stage["name"] for stage in self.job["stages"]}
-        for name, error in (errors or {}).items():
+        for name, error in self.job.get("errors", {}).items():
             if (match := _TASK_NAME.fullmatch(name)) is None:
                 continue
             if (key := (int(match[1]), int(match[2]))) in recorded:

@@ -269,7 +269,7 @@ class JobRegistry:
         shown = {
             **shown,
             "leader": shown.get("leader") or self.me.hex(),
-            "errors": self._errors(job),
+            "errors": self.errors(job),
         }
         folder = self.folder / job.hex()
         folder.mkdir(parents=True, exist_ok=True)
@@ -390,8 +390,8 @@ class JobRegistry:
         )
         return _text_of(failure) if failure is not None else ""
 
-    def _errors(self, job: JobId) -> dict[str, str]:
-        """Return the tracebacks to archive with a job, keyed by "stage:index"."""
+    def errors(self, job: JobId) -> dict[str, str]:
+        """Return the tracebacks of a job's first failed tasks, keyed by "stage:index"."""
         if (ended := self.archived.get(job)) is not None:
             return ended.errors
         failures = (

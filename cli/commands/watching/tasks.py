@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import re
 import sys
+from contextlib import suppress
 from typing import Annotated, Any, Final
 
 import typer
@@ -24,9 +26,10 @@ from cli.display.text import (
 from cli.errors import UsageError
 from cli.options import Debug, Json, LastJob, open_client, resolve_job
 from cli.trace.reading import JobTrace, TraceReader
+from grid.ipc.control_client import Client, ControlError
 from grid.ipc.watching import task_notes
 from grid.protocol.job import FINAL
-from grid.protocol.reports.lane_recorder import FAILURES_MAX, SLOWEST_MAX
+from grid.protocol.reports.lane_recorder import FAILURES_MAX, SLOWEST_MAX, TEXT_CHARS_MAX
 from grid.protocol.reports.trace import FAILED, RAISED, RETRIED, RUNNING
 
 TERMINAL_TASKS_MAX: Final = 40
@@ -59,6 +62,8 @@ def tasks(
     with client:
         full = resolve_job(home, client, job)
         trace = TraceReader(full).read(client)
+        if not running:
+            _ask_for_errors(client, trace)
     state = FAILED if failed else RUNNING if running else ""
     rows = [row for row in trace.tasks() if state in ("", row["state"])]
     if slowest:
@@ -79,6 +84,31 @@ def tasks(
         console.say(f"to see a task's output and traceback: {command}", "dim")
 
 
+def _ask_for_errors(client: Client, trace: JobTrace) -> None:
+    """Ask a leader without a lane which of the tasks that raised have failed for good.
+
+    This is needed only if this machine has no copy of the job's log, which says so too.
+    """
+    errors = trace.job.get("errors")
+    if errors != {} or not any(stage["failed"] for stage in trace.job["stages"]):
+        return
+    raised = {(row["stage"], row["index"]) for row in trace.tasks() if row["state"] == RAISED}
+    with suppress(ControlError):
+        for stage, index in sorted(raised)[:FAILURES_MAX]:
+            for name, _, body in client.stream(
+                "logs", job=trace.job["id"], stage=stage, index=index
+            ):
+                if name == "stderr":
+                    errors[f"{stage}:{index}"] = body.decode(errors="replace")
+
+
+def _summary(error: str) -> str:
+    """Return what follows a traceback's frames, on one line. A message may have several lines."""
+    last_frame = task_notes.split(error)[0].rpartition("\n  File ")
+    text = re.split(r"\n(?! )", last_frame[2], maxsplit=1)[-1] if last_frame[1] else last_frame[2]
+    return fit(one_line(text), TEXT_CHARS_MAX)
+
+
 def _lines(rows: list[dict[str, Any]], width: int) -> list[Line]:
     """Return the table, with each task's error below its row. A `width` of 0 means no limit."""
     cells: list[list[str | Cell]] = [
@@ -96,9 +126,9 @@ def _lines(rows: list[dict[str, Any]], width: int) -> list[Line]:
     lines = [titles]
     for row, line in zip(rows, body, strict=True):
         lines.append(line)
-        if error := task_notes.split(row["error"])[0].strip():
+        if error := _summary(row["error"]):
             indent = " " * cell_len(line[0][0])
-            lines.append([(indent + one_line(error.splitlines()[-1]), "dim")])
+            lines.append([(indent + error, "dim")])
     return [fit_line(line, width) for line in lines] if width else lines
 
 
@@ -114,10 +144,8 @@ def _unlisted(trace: JobTrace, state: str, rows: list[dict[str, Any]]) -> str:
     if state == FAILED:
         if failed <= listed:
             return "" if rows else "no task has failed"
-        return (
-            f"{plural(failed, 'task')} failed, and the trace has {listed:,} of them: "
-            f"it keeps the first {FAILURES_MAX}"
-        )
+        kept = f": only the first {FAILURES_MAX} are kept" if failed > FAILURES_MAX else ""
+        return f"not listed: {failed - listed:,} of {plural(failed, 'failed task')}{kept}"
     ended = failed + sum(stage["done"] for stage in job["stages"])
     if ended <= listed:
         return "" if rows else "the job has not run any task"

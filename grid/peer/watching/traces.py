@@ -296,6 +296,9 @@ class Traces:
         known = {(peer, number): version for peer, number, version in call.params.get("known", ())}
         for lane in self._load(job).trace.newer_than(known):
             await call.event("lane", {}, codec.encode(lane))
+        if all(peer != sources.leader for peer, _ in self._load(job).trace.lanes):
+            # A leader of an older release records no failures, but the job's log has them.
+            shown = {**shown, "errors": self._jobs.errors(job)}
         machines = sorted({*sources.replicas, *sources.helpers, *filter(None, [sources.leader])})
         names = {peer.hex(): self._jobs.names([peer]) for peer in machines}
         outdated = [peer for peer in machines if self._mesh.hello(peer) and not self._can_ask(peer)]

@@ -16,13 +16,31 @@ from tests.cli.watching.made_traces import MIB, MadeJob, id_of
 from tests.e2e.grids import Done
 
 Tasks = Callable[..., Done]
-TRACEBACK = "Traceback (most recent call last):\nValueError: no\n"
+TRACEBACK = """Traceback (most recent call last):
+  File "job.py", line 3, in work
+    raise ValueError("no\\nrow")
+ValueError: no
+row
+grid: in task 0:2, work(2)
+"""
+
+
+class OlderLeader(contextlib.nullcontext):
+    """A client whose requests for a task's log reach a leader at which only task 2 has failed."""
+
+    def __enter__(self) -> OlderLeader:
+        return self
+
+    def stream(
+        self, method: str, job: str, stage: int, index: int
+    ) -> list[tuple[str, None, bytes]]:
+        return [("stdout", None, b"text"), *[("stderr", None, TRACEBACK.encode())] * (index == 2)]
 
 
 @pytest.fixture
 def tasks(monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]) -> Tasks:
     def run(found: JobTrace, *words: str) -> Done:
-        monkeypatch.setattr(command, "open_client", lambda: (None, contextlib.nullcontext()))
+        monkeypatch.setattr(command, "open_client", lambda: (None, OlderLeader()))
         monkeypatch.setattr(command, "resolve_job", lambda *_: found.job["id"])
         monkeypatch.setattr(TraceReader, "read", lambda *_: found)
         return Done(main(["tasks", *words]), *capfd.readouterr())
@@ -69,20 +87,19 @@ def test_failed_task_has_its_error_and_a_hint(tasks):
     assert done.out.splitlines() == [
         "TASK  STATE   MACHINE  TIME  MEMORY    CALL",
         "0:2   failed  c        2.0s  20.0 MiB  work(2)",
-        "      ValueError: no",
+        "      ValueError: no row",
     ]
     assert done.err.endswith("grid logs abababab --task 0:2\n")
 
 
-@pytest.mark.parametrize(("failed", "expected"), [(1, [(2, "failed", "c")]), (0, [])])
-def test_failures_under_an_older_leader_are_told_from_retries(tasks, failed, expected):
-    found = mixed(has_new_leader=False).trace(without="a")
-    found.job["stages"][0]["failed"] = failed
-    assert listed(tasks(found, "--json", "--failed")) == expected
+def test_older_leader_is_asked_which_tasks_failed_if_the_log_is_not_here(tasks):
+    found = mixed(has_new_leader=False).trace(without="a", errors={})
+    found.job["stages"][0]["failed"] = 1
+    assert listed(tasks(found, "--json", "--failed")) == [(2, "failed", "c")]
     assert "there is no trace of a: an older release" in tasks(found, "--failed").err
 
 
-def test_ended_job_lists_failures_that_no_machine_has_traced(tasks):
+def test_failures_in_the_log_are_listed_even_if_no_machine_has_traced_them(tasks):
     errors = {"0:2": TRACEBACK, "0:7": "KeyError: 7", "nonsense": ""}
     found = mixed(has_new_leader=False).trace(without="a", state="failed", errors=errors)
     assert listed(tasks(found, "--json", "--failed")) == [(2, "failed", "c"), (7, "failed", "")]
@@ -109,7 +126,7 @@ def test_failures_beyond_the_limit_are_counted(tasks):
     job = MadeJob()
     for index in range(130):
         job.task("a", (0, index), 0, 0, trace.FAILED)
-    assert "130 tasks failed, and the trace has 100 of them" in tasks(job.trace(), "--failed").err
+    assert "not listed: 30 of 130 failed tasks: only the" in tasks(job.trace(), "--failed").err
 
 
 def test_table_fits_a_terminal_and_has_no_control_characters(tasks, monkeypatch):

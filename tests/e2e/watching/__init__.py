@@ -1,0 +1,1 @@
+"""Tests of seeing what a job is doing, on real peers."""

@@ -1,0 +1,126 @@
+"""`grid show` names each cause on real peers after the leader was killed, and `grid tasks` works.
+
+Each cause goes on until the test has seen it named. It thus outweighs all else in the end, however
+slow the machine is.
+"""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from cli.trace.reading import TraceReader
+from grid.ipc.control_client import Client
+from grid.protocol.reports import trace
+from tests import PATIENCE_S
+from tests.e2e.gates import GATE, Gate
+from tests.e2e.grids import NO_PACKAGES, Grid, Peer, until
+from tests.e2e.networks.conftest import lab as lab
+from tests.e2e.networks.lab import Lab
+
+pytestmark = pytest.mark.real
+
+JOB = """
+import os, time, grid
+def work(i):
+    {task}
+{script}
+"""
+ENDLESS = "for _ in grid.map(work, range(100_000)): pass"
+
+
+def advice_after_a_kill(peers: list[Peer], code: str, task: str, script: str) -> Any:
+    """Kill the first peer while it leads a job, and return the advice once it has this code."""
+    leader, second, _ = peers
+    until(lambda: all(len(peer.status()["peers"]) == 3 for peer in peers), "the peers meet")
+    gate = Gate(leader.home.parent / "gate")
+    job = leader.detached(GATE + JOB.format(task=task, script=script), *gate.options)
+    until(lambda: any(stage["done"] for stage in second.show(job)["stages"]), "a task ends")
+    leader.kill()
+
+    def named() -> Any:
+        shown = second.show(job)
+        has_leader = shown["leader"] not in ("", leader.id)
+        return has_leader and (shown["advice"] or {}).get("code") == code and shown["advice"]
+
+    return until(named, f"the advice is {code}")
+
+
+@pytest.fixture
+def peers(grid: Grid) -> list[Peer]:
+    first = grid.found()
+    return [first, grid.join(first), grid.join(first)]
+
+
+@pytest.mark.long
+def test_one_slow_task(peers: list[Peer]) -> None:
+    found = advice_after_a_kill(
+        peers, "slow_task", "if i == 19: gate()", "list(grid.map(work, range(20)))"
+    )
+    assert found["task"] == [0, 19]
+    assert "task 0:19, work(19), on peer" in found["text"]
+
+
+@pytest.mark.long
+def test_serial_script(peers: list[Peer]) -> None:
+    advice_after_a_kill(peers, "serial_script", "pass", "list(grid.map(work, range(20))); gate()")
+    assert "advice: the script itself ran alone for " in peers[2]("show").out
+    assert "advice: the script itself ran alone for " in peers[2]("explain").out
+
+
+@pytest.mark.long
+def test_slow_machine(peers: list[Peer]) -> None:
+    task = f"time.sleep(0.4 if grid.context().peer == {peers[2].id!r} else 0.05)"
+    found = advice_after_a_kill(peers, "slow_machine", task, ENDLESS)
+    assert found["peer"] == peers[2].id
+
+
+@pytest.mark.long
+def test_task_that_grows(peers: list[Peer]) -> None:
+    task = "if i == 19: [(b'x' * (3 << 20), time.sleep(0.1)) for _ in range(300)]; gate()"
+    found = advice_after_a_kill(peers, "memory", task, "list(grid.map(work, range(20)))")
+    assert found["task"] == [0, 19]
+
+
+@pytest.mark.long
+def test_slow_link(lab: Lab) -> None:
+    subnet = lab.public()
+    first, second, third = (lab.machine(name, subnet) for name in ("first", "second", "third"))
+    peers = [first.start(), second.start(first.peer.invite), third.start(first.peer.invite)]
+    third.limit(10)
+    task = "time.sleep(0.2); return os.urandom(1 << 20)"
+    found = advice_after_a_kill(peers, "slow_link", task, ENDLESS)
+    assert found["text"].startswith("sending results")
+    assert "third" in found["text"]
+
+
+def test_tasks_lists_running_and_failed_tasks(one: Peer, tmp_path: Path) -> None:
+    gate = Gate(tmp_path / "gate")
+    task = "gate() if i == 2 else 1 / (i * grid.context().attempt)"
+    script = "for i in range(3): grid.options(retries=1).submit(work, i).exception()"
+    job = one.detached(GATE + JOB.format(task=task, script=script), *gate.options)
+
+    def listed(option: str) -> list[tuple[str, str]]:
+        rows = one("tasks", job, option, "--json").json["tasks"]
+        return [(row["function"] + row["arguments"], row["peer"]) for row in rows]
+
+    try:
+        until(lambda: listed("--running") == [("work(2)", one.id)], "the last task is listed")
+    finally:
+        gate.open()
+    assert one("wait", job).status == 0
+    until(lambda: listed("--failed") == [("work(0)", one.id)], "only the final failure is listed")
+    assert "ZeroDivisionError: division by zero" in one("tasks", job, "--failed").out
+
+
+def test_time_of_a_notebook_is_not_charged_to_the_script(one: Peer) -> None:
+    text = "import grid\n" + NO_PACKAGES + "with grid.connect(): grid.submit(abs, 1).result()"
+    command = [sys.executable, one.script(text, "notebook.py")]
+    subprocess.run(command, cwd=one.folder, env=one.environment(), timeout=PATIENCE_S, check=True)
+    with Client.open(one.home) as client:
+        found = TraceReader(client.call("jobs")[0]["id"]).read(client)
+    assert {span.kind for _, span in found.spans(trace.TASKS, trace.SCRIPT)} == {trace.TASKS}
