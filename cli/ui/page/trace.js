@@ -10,7 +10,9 @@
 
 // An activity is notable if it takes this share of the job's time, and at least this long.
 const NOTABLE_SHARE = 0.25;
-const NOTABLE_S = 1;
+const NOTABLE_S = 2;
+// Shorter transfers consist mostly of round trips, and so say nothing about the link.
+const TRANSFER_MIN_S = 0.25;
 // A long task is notable if it takes this many times as long as the mean of its function.
 const SLOW_TASK_RATIO = 4;
 const FUNCTION_COLOURS = 6;
@@ -118,13 +120,14 @@ function activeTime(spans) {
  */
 function sendsOf(lane, fetched) {
   const offered = ofKind(lane, "upload");
-  const own = fetched.filter((span) => span.end >= lane.offset && span.start <= lane.until);
+  const own = fetched.filter((span) => span.end >= lane.offset && !(lane.isCut && span.start > lane.until));
   return activeTime(own) > activeTime(offered) / 2 ? own : offered;
 }
 
 function transferred(trace, spans) {
-  const seconds = activeTime(spans);
-  return { spans, seconds, size: sum(spans, (span) => span.size), isNotable: trace.isLong(seconds) };
+  const slow = spans.filter((span) => Math.max(span.wait, span.busy / (span.count || 1)) >= TRANSFER_MIN_S);
+  const size = sum(spans, (span) => span.size);
+  return { spans, size, seconds: activeTime(spans), isNotable: trace.isLong(activeTime(slow)) };
 }
 
 /** Return words such as "48 MiB at 20 Mbit/s". The size of a transfer is known once it ends. */

@@ -1,0 +1,414 @@
+"""Tests the page and the report in headless Chromium. All tests share one browser.
+
+The live page is served by `grid ui` beside a real peer. The timeline's tests draw made-up traces,
+so that they don't depend on the machine's speed. Every page must make no foreign request, open no
+alert and log no error.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+from msgspec.structs import replace
+from playwright.sync_api import Browser, Page, expect
+
+from cli.ui.job_view import job_view
+from cli.ui.report import report_html
+from grid.protocol.reports import trace
+from tests import PATIENCE_S
+from tests.cli.watching.browser import CHROMIUM, NO_CHROMIUM, chromium
+from tests.cli.watching.made_traces import MadeJob, id_of
+from tests.e2e.gates import GATE, Gate
+from tests.e2e.grids import Command, Grid, Peer
+
+pytestmark = [pytest.mark.long, pytest.mark.skipif(CHROMIUM is None, reason=NO_CHROMIUM)]
+
+HOSTILE = "</script><!--<img src=x onerror=alert(1)>\"'&amp;"
+HOSTILE_FILE = "<img src=x onerror=alert(1)>.html"
+HOSTILE_JOB = f"""
+import sys, grid
+HOSTILE = {HOSTILE!r}
+def work(text):
+    if text == HOSTILE:
+        raise ValueError(text)
+work.__name__ = work.__qualname__ = HOSTILE
+print(HOSTILE + "x" * 500)
+sys.stderr.buffer.write(b"\\xff\\x1b[31m" + HOSTILE.encode() + b"\\n")
+open({HOSTILE_FILE!r}, "w").write("<script>alert(1)</script>")
+try:
+    list(grid.map(work, ["harmless", HOSTILE]))
+except ValueError:
+    pass
+"""
+WAITING_JOB = f"""{GATE}
+import grid
+def wait(number):
+    gate(number)
+print("\\n".join(f"line {{n}}" for n in range(100)), flush=True)
+list(grid.map(wait, [0, 1]))
+print("later", flush=True)
+list(grid.map(wait, [2]))
+"""
+NARROW_AND_DARK = {"viewport": {"width": 360, "height": 700}, "color_scheme": "dark"}
+Open = Callable[..., Page]
+
+
+@pytest.fixture(scope="module")
+def browser() -> Iterator[Browser]:
+    expect.set_options(timeout=PATIENCE_S * 1000)
+    with chromium() as started:
+        yield started
+
+
+@pytest.fixture
+def open_page(browser: Browser) -> Iterator[Open]:
+    """A function that opens a URL. `refused` allows the errors that Chromium logs for requests."""
+    faults: list[str] = []
+
+    def open_(url: str, refused: bool = False, **options: Any) -> Page:
+        page = browser.new_page(**options)
+        page.set_default_timeout(PATIENCE_S * 1000)
+        own = url.partition("#")[0]
+
+        def check(is_fine: bool, text: str) -> None:
+            faults.extend([] if is_fine else [text])
+
+        page.on("request", lambda request: check(request.url.startswith(own), request.url))
+        page.on("console", lambda log: check(refused and "load resource" in log.text, log.text))
+        page.on("pageerror", lambda error: faults.append(str(error.stack)))
+        page.on("dialog", lambda dialog: (faults.append(dialog.message), dialog.dismiss()))
+        page.goto(url)
+        return page
+
+    yield open_
+    for context in browser.contexts:
+        context.close()
+    assert faults == []
+
+
+@pytest.fixture(scope="module")
+def peer(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Peer]:
+    with Grid(tmp_path_factory.mktemp("page")) as grid:
+        yield grid.home().start("--name", HOSTILE)
+
+
+@pytest.fixture(scope="module")
+def hostile_job(peer: Peer) -> str:
+    job = peer.detached(HOSTILE_JOB, "--name", HOSTILE)
+    assert peer("wait", job).status == 0
+    return job
+
+
+def serve(peer: Peer) -> tuple[Command, str]:
+    """Start `grid ui`, and return it with its link."""
+    server = peer.begin("ui", "--no-open", "--json")
+    return server, json.loads(server.lines_until("stdout", "url"))["url"]
+
+
+def section(page: Page, title: str) -> Any:
+    return page.locator(f'section[data-key="{title}"]')
+
+
+def assert_fits_the_window(page: Page) -> None:
+    assert page.evaluate("document.documentElement.scrollWidth - innerWidth") <= 0
+
+
+def assert_shows_the_hostile_job(page: Page) -> None:
+    expect(page.locator("h1")).to_have_text(HOSTILE)
+    expect(page.locator("#legend")).to_contain_text(HOSTILE)
+    expect(page.locator("#summaries")).to_contain_text(f"{HOSTILE}: ")
+    expect(section(page, "Stages")).to_contain_text(HOSTILE)
+    expect(section(page, "Failed tasks").locator("pre").first).to_contain_text(f"Error: {HOSTILE}")
+    expect(page.get_by_label("stdout")).to_contain_text(HOSTILE)
+    expect(page.get_by_label("stderr")).to_contain_text(f"\ufffd{HOSTILE}")
+    expect(section(page, "Files")).to_contain_text(HOSTILE_FILE)
+    page.locator("#plot").press("ArrowDown")
+    expect(page.locator("#details")).to_contain_text(f"{HOSTILE} led the job")
+    assert page.locator("img").count() == 0
+    assert_fits_the_window(page)
+
+
+# ---- beside a real peer ----
+
+
+def test_hostile_text_stays_text_on_a_narrow_dark_page(
+    open_page: Open, peer: Peer, hostile_job: str
+) -> None:
+    page = open_page(serve(peer)[1], **NARROW_AND_DARK)
+    machine = page.locator(".machines li")
+    expect(machine).to_contain_text(HOSTILE)
+    expect(machine).to_contain_text(re.compile(r"CPU\d+ %Memory.*iB of .*sends .*bit/s"))
+    assert "code" not in page.url
+    assert_fits_the_window(page)
+    page.get_by_role("link", name=HOSTILE).press("Enter")
+    assert_shows_the_hostile_job(page)
+    with page.expect_download() as download:
+        page.get_by_role("button", name=HOSTILE_FILE).press("Enter")
+    assert download.value.path().read_text() == "<script>alert(1)</script>"
+    page.reload()
+    expect(page.locator("h1")).to_have_text(HOSTILE)
+
+
+def test_hostile_text_stays_text_in_a_report(open_page: Open, peer: Peer, hostile_job: str) -> None:
+    assert peer("report", hostile_job, "-o", "report.html").status == 0
+    page = open_page((peer.folder / "report.html").as_uri())
+    assert_shows_the_hostile_job(page)
+    assert page.get_by_role("button").all_inner_texts() == ["\u2212", "+", "Whole job"]
+    policy = page.locator("meta[http-equiv]").get_attribute("content")
+    assert re.fullmatch(r"default-src 'none'(; [a-z-]+( 'none'| 'sha256-[^']+')+)+", policy)
+
+
+def test_a_running_job_updates_under_the_reader_and_is_cancelled_by_keyboard(
+    open_page: Open, peer: Peer, tmp_path: Path
+) -> None:
+    gate = Gate(tmp_path / "gate")
+    job = peer.detached(WAITING_JOB, "--name", "waiting", *gate.options)
+    page = open_page(serve(peer)[1])
+    page.get_by_role("link", name="waiting").click()
+    expect(section(page, "Running tasks")).to_contain_text("wait 0:1")
+    output = page.get_by_label("stdout")
+    expect(output).to_contain_text("line 99")
+    assert output.evaluate("(box) => box.scrollTop") > 0
+    output.focus()
+    output.evaluate("""(box) => {
+        const text = box.querySelector("pre").firstChild;
+        getSelection().setBaseAndExtent(text, 7, text, 13);
+        box.scrollTop = 20;
+    }""")
+    gate.open(1)
+    expect(output).to_contain_text("later")
+    expect(section(page, "Running tasks")).to_contain_text("wait 1:0")
+    expect(output).to_be_focused()
+    assert output.evaluate("(box) => [box.scrollTop, String(getSelection())]") == [20, "line 1"]
+
+    page.get_by_role("button", name="Cancel job").press("Enter")
+    expect(page.get_by_role("button", name="Keep it running")).to_be_focused()
+    page.keyboard.press("Enter")
+    assert peer.show(job)["state"] == "running"
+    for key in "Enter", "Tab", "Enter":
+        page.keyboard.press(key)
+    expect(page.locator(".title .badge")).to_have_text("cancelled")
+
+
+def test_buttons_pause_this_machine_and_invite_another(open_page: Open, peer: Peer) -> None:
+    page = open_page(serve(peer)[1])
+    page.get_by_role("button", name="Pause this machine").press("Enter")
+    expect(page.get_by_role("button", name="Resume this machine")).to_be_focused()
+    assert "paused" in peer.status()["peers"][0]["idle_because"]
+    page.keyboard.press("Enter")
+    expect(page.get_by_role("button", name="Pause this machine")).to_be_focused()
+    invites = len(peer("invite", "--list", "--json").json["invites"])
+    page.keyboard.press("Tab")
+    page.keyboard.press("Enter")
+    expect(page.locator("dialog pre")).to_contain_text("grid join")
+    assert len(peer("invite", "--list", "--json").json["invites"]) == invites + 1
+
+
+def test_polling_rests_in_a_hidden_tab_and_stops_for_an_ended_job(
+    open_page: Open, peer: Peer, hostile_job: str
+) -> None:
+    page = open_page(serve(peer)[1])
+    expect(page.locator(".machines li")).to_be_visible()
+    page.clock.install()
+    page.evaluate("""() => {
+        const real = fetch;
+        window.requests = 0;
+        window.fetch = (...words) => (requests++, real(...words));
+        Object.defineProperty(document, "hidden", { value: true, configurable: true });
+    }""")
+
+    def requests_within_a_minute() -> int:
+        page.evaluate("requests = 0")
+        page.clock.run_for(60_000)
+        return page.evaluate("requests")
+
+    page.get_by_role("link", name=HOSTILE).click()
+    expect(page.locator("h1")).to_have_text(HOSTILE)
+    page.evaluate("void delete document.hidden")
+    assert requests_within_a_minute() == 0
+    page.evaluate(
+        "void Object.defineProperty(document, 'hidden', {value: true, configurable: true})"
+    )
+    page.go_back()
+    expect(page.locator(".machines li")).to_be_visible()
+    assert requests_within_a_minute() == 0
+    with page.expect_request("**/api/grid"):
+        page.evaluate("delete document.hidden; dispatchEvent(new Event('visibilitychange'))")
+
+
+def test_a_used_link_a_stopped_peer_and_a_stopped_server_each_get_a_sentence(
+    open_page: Open, tmp_path: Path
+) -> None:
+    with Grid(tmp_path) as grid:
+        peer = grid.found()
+        server, link = serve(peer)
+        page = open_page(link, refused=True)
+        expect(page.locator(".machines li")).to_be_visible()
+        expect(open_page(link, refused=True).get_by_role("alert")).to_contain_text("has been used")
+        peer.stop()
+        expect(page.get_by_role("alert")).to_contain_text("grid join")
+        server.kill()
+        expect(page.get_by_role("alert")).to_contain_text("does not answer. Run grid ui")
+
+
+# ---- the timeline ----
+
+
+@pytest.fixture
+def job(request: pytest.FixtureRequest) -> MadeJob:
+    """A job in which three machines have run tasks for 10 s. A parameter makes some slower."""
+    made = MadeJob()
+    made.map([0.5] * 60, slow=getattr(request, "param", None))
+    return made
+
+
+@pytest.fixture
+def draw(open_page: Open, job: MadeJob, tmp_path: Path) -> Open:
+    """A function that opens the report of `job`. `shown` overrides keys of `grid show --json`."""
+
+    def draw_(shown: dict[str, Any] | None = None, **options: Any) -> Page:
+        made = job.trace(name="job.py", state="finished", submitted_s=1e9, **shown or {})
+        for index, placed in enumerate(made.lanes):
+            until_us = max(span.end_us for span in placed.lane.spans)
+            made.lanes[index] = placed._replace(lane=replace(placed.lane, until_us=until_us))
+        output, files = {"stdout": "", "stderr": ""}, {"files": [], "total": 0}
+        path = tmp_path / "report.html"
+        path.write_text(report_html(job_view(made), output, files), "utf-8")
+        return open_page(path.as_uri(), **options)
+
+    return draw_
+
+
+def pixels(page: Page, variable: str) -> int:
+    """Return how many of the timeline's pixels have one of the colours in page.css."""
+    return page.evaluate(
+        """(variable) => {
+            const { canvas } = timeline;
+            const context = new OffscreenCanvas(canvas.width, canvas.height).getContext("2d");
+            context.drawImage(canvas, 0, 0);
+            const hex = getComputedStyle(canvas).getPropertyValue(variable).slice(1);
+            const { data } = context.getImageData(0, 0, canvas.width, canvas.height);
+            const view = new DataView(data.buffer);
+            const wanted = parseInt(hex + "ff", 16);
+            let count = 0;
+            for (let at = 0; at < data.length; at += 4) count += view.getUint32(at) === wanted;
+            return count;
+        }""",
+        variable,
+    )
+
+
+def notable_facts(page: Page) -> list[str]:
+    return page.evaluate("""timeline.layout.blocks.flatMap(({ name, facts }) =>
+        facts.filter((fact) => fact.isNotable).map((fact) => `${name}: ${fact.text}`))""")
+
+
+def grow(job: MadeJob) -> None:
+    job.task("b", (0, 60), 10, 20)
+    job.memory("b", 10, 20, lambda at_s: ((0, 60), 50 + 25 * int(at_s)))
+
+
+def send_slowly(job: MadeJob) -> None:
+    job.results("b", 10, 10, 7_500_000, mbit=20)
+    # The machine has offered more than the leader needed, which must not raise the rate.
+    job.span("b", trace.UPLOAD, 10, 40, size=200_000_000)
+
+
+LINK = "72 MiB at 20 Mbit/s, 75 % of the time"
+CAUSES: dict[str, tuple[Callable[[MadeJob], object], list[str]]] = {
+    "slow task": (lambda job: job.task("b", (0, 60), 10, 40), ["b: one task took 40 s"]),
+    "serial script": (
+        lambda job: job.script(30),
+        ["The script: ran alone for 30 s, 75 % of the time"],
+    ),
+    "slow link": (send_slowly, [f"a: received {LINK}", f"b: sent {LINK}"]),
+    "memory": (grow, ["b: one task's memory grew from 50 MiB to 525 MiB"]),
+}
+
+
+@pytest.mark.parametrize("cause", CAUSES)
+def test_the_timeline_highlights_only_the_cause(draw: Open, job: MadeJob, cause: str) -> None:
+    plant, facts = CAUSES[cause]
+    plant(job)
+    page = draw()
+    assert notable_facts(page) == facts
+    assert pixels(page, "--notable") > 1_000
+    assert "Where the time went" in page.locator("#top").inner_text()
+
+
+@pytest.mark.parametrize("job", [{"b": 4}], indirect=True)
+def test_the_timeline_highlights_a_slow_machine(draw: Open) -> None:
+    assert notable_facts(draw()) == ["b: 2.0 s per task, 4.0\u00d7 slower than others"]
+
+
+def test_a_healthy_timeline_is_quiet_and_follows_the_colour_scheme(
+    draw: Open, job: MadeJob
+) -> None:
+    for number in range(100):
+        job.span("b", trace.UPLOAD, number / 10, (number + 1) / 10, size=100_000)
+    page = draw(color_scheme="light")
+    assert (notable_facts(page), pixels(page, "--notable")) == ([], 0)
+    assert page.locator(".notice").count() == 0
+    assert pixels(page, "--f0") > 10_000
+    page.evaluate("window.light = timeline.canvas.toDataURL()")
+    page.emulate_media(color_scheme="dark")
+    page.wait_for_function("() => timeline.canvas.toDataURL() !== light")
+    assert pixels(page, "--card") > 100_000
+
+
+def test_the_timeline_shows_a_takeover_and_what_is_missing(draw: Open, job: MadeJob) -> None:
+    job.take_over("b", 1)
+    job.map([0.5] * 4, "b")
+    shown = {"peers": {id_of("d"): {"done": 7}}, "errors": {"0:3": "only the log knows this"}}
+    page = draw(shown, **NARROW_AND_DARK)
+    expect(page.locator("#summaries")).to_contain_text("1 change of leader")
+    assert page.evaluate("timeline.trace.lanes.map((lane) => lane.isCut)") == [True, False, False]
+    expect(page.locator(".notice.plain")).to_contain_text("no trace of 64000000")
+    expect(section(page, "Failed tasks")).to_contain_text("only the log knows this")
+    assert_fits_the_window(page)
+
+
+def test_keys_and_the_mouse_choose_zoom_and_pan(draw: Open, job: MadeJob) -> None:
+    job.span("a", trace.INSTALL, 0, 0.5)
+    page = draw()
+    details = page.locator("#details")
+
+    def period() -> list[float]:
+        return page.evaluate("[timeline.view.from, timeline.view.to]")
+
+    page.get_by_role("button", name="Whole job").focus()
+    for key in "Tab", "ArrowDown", "ArrowDown":
+        page.keyboard.press(key)
+    expect(details).to_contain_text("Installed the job's packages")
+    page.keyboard.press("Escape")
+    expect(details).to_be_empty()
+    for keys, expected in [
+        (["+"], [2.5, 7.5]),
+        (["Shift+ArrowRight"] * 3, [5, 10]),
+        ("0", [0, 10]),
+    ]:
+        for key in keys:
+            page.keyboard.press(key)
+        assert period() == expected
+
+    box = page.locator("canvas").bounding_box()
+    row_y = page.evaluate("timeline.layout.rows.find((row) => row.style === 'work').y")
+    x, y = box["x"] + 90, box["y"] + row_y + 5
+    page.mouse.move(x, y)
+    expect(details).to_contain_text("work 0:0On a at 0.00 s for 500 ms")
+    page.keyboard.press("ArrowRight")
+    expect(details).to_contain_text("work 0:1On a at 0.50 s")
+    page.mouse.move(x + 400, y)
+    page.keyboard.down("Control")
+    page.mouse.wheel(0, -100)
+    page.wait_for_function("() => timeline.period")
+    start, end = period()
+    assert end - start == pytest.approx(5)
+    page.mouse.down()
+    page.mouse.move(x + 200, y)
+    assert period()[0] > start
