@@ -31,6 +31,7 @@ def job_view(trace: JobTrace) -> dict[str, Any]:
     return {
         "job": trace.job,
         "advice": found.text if found else "",
+        "cause": {"code": found.code, "peer": found.peer, "task": found.task} if found else {},
         "missing": trace.missing_text(),
         "seconds": trace.seconds,
         "stale_s": STALE_S,

@@ -57,7 +57,7 @@ async function signIn() {
  * signal aborts. `report` is called after each round, with its error or with null.
  */
 async function poll(load, show, report, signal) {
-  for (let goesOn = true; goesOn && !signal.aborted; ) {
+  for (let goesOn = true; goesOn && !signal.aborted;) {
     const began = performance.now();
     try {
       const data = await load();

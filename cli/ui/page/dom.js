@@ -94,8 +94,17 @@ function table(items, keyOf, columns) {
     Object.entries(columns).map(([title, cell]) => h("td", { "data-title": title }, cell(item)));
   return h(
     "table",
-    h("thead", h("tr", Object.keys(columns).map((title) => h("th", { scope: "col" }, title)))),
-    h("tbody", items.map((item) => h("tr", { "data-key": keyOf(item) }, cells(item)))),
+    h(
+      "thead",
+      h(
+        "tr",
+        Object.keys(columns).map((title) => h("th", { scope: "col" }, title)),
+      ),
+    ),
+    h(
+      "tbody",
+      items.map((item) => h("tr", { "data-key": keyOf(item) }, cells(item))),
+    ),
   );
 }
 
@@ -113,6 +122,7 @@ function stateBadge(job) {
 
 /** Return the progress of a job or a stage. A "+" says that more tasks may follow. */
 function progressOf({ done, total, failed, open }) {
+  if (!total) return h("span.faint", "none");
   const text = `${formatCount(done)} of ${formatCount(total)}${open ? "+" : ""}`;
   const failures = failed > 0 && h("span.failure", `, ${formatCount(failed)} failed`);
   return h("div.progress", bar("Finished tasks", done, total), h("span", text, failures));

@@ -36,7 +36,8 @@ function scaled(number, base, units) {
 const formatSize = (bytes) => scaled(bytes, 1024, ["B", "KiB", "MiB", "GiB", "TiB"]);
 
 /** Format bytes per second in bits, which is how the speeds of links are known. */
-const formatRate = (bytesPerS) => scaled(8 * bytesPerS, 1000, ["bit/s", "kbit/s", "Mbit/s", "Gbit/s"]);
+const formatRate = (bytesPerS) =>
+  scaled(8 * bytesPerS, 1000, ["bit/s", "kbit/s", "Mbit/s", "Gbit/s"]);
 
 /** Format a Unix time in the reader's time zone. */
 function formatDate(unixS) {
@@ -46,7 +47,11 @@ function formatDate(unixS) {
 /** Format the time since a Unix time, as in "8 s ago" or "3 h ago". */
 function formatAge(unixS) {
   const age = Math.max(0, Date.now() / 1000 - unixS);
-  const units = [[86400, "d"], [3600, "h"], [60, "min"]];
+  const units = [
+    [86400, "d"],
+    [3600, "h"],
+    [60, "min"],
+  ];
   const [size, unit] = units.find(([least]) => age >= least) ?? [1, "s"];
   return `${Math.floor(age / size)} ${unit} ago`;
 }

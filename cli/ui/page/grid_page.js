@@ -14,19 +14,28 @@ function gridPage({ status, jobs, loads }) {
     h(
       "section",
       h("h2", "Machines"),
-      h("ul.machines", status.peers.map((peer) => machineCard(peer, loads[peer.id], status.self))),
+      h(
+        "ul.machines",
+        status.peers.map((peer) => machineCard(peer, loads[peer.id], status.self)),
+      ),
     ),
     card(
       "Recent events",
       events.length > 0 &&
-        h("ul.events", events.map(({ at_s, text }) => h("li", h("time", formatAge(at_s)), text))),
+        h(
+          "ul.events",
+          events.map(({ at_s, text }) =>
+            h("li", { "data-key": at_s }, h("time", formatAge(at_s)), text),
+          ),
+        ),
     ),
   ];
 }
 
 function totals(peers, jobs, loads) {
   const present = peers.filter((peer) => peer.state !== "gone");
-  const total = (title, value, more) => h("div.card", h("dt", title), h("dd", value, h("small", more)));
+  const total = (title, value, more) =>
+    h("div.card", h("dt", title), h("dd", value, h("small", more)));
   const slots = (key) => formatCount(sum(present, (peer) => peer.slots[key]));
   const gone = peers.length - present.length;
   return h(
@@ -39,7 +48,8 @@ function totals(peers, jobs, loads) {
 }
 
 function jobTable(jobs) {
-  if (!jobs.length) return h("p.faint", "There are no jobs yet. Try ", h("code", "grid submit job.py"));
+  if (!jobs.length)
+    return h("p.faint", "There are no jobs yet. Try ", h("code", "grid submit job.py"));
   const ordered = [...jobs].sort((a, b) => isLive(b) - isLive(a) || b.submitted_s - a.submitted_s);
   return [
     table(ordered.slice(0, JOBS_MAX), (job) => job.id, {
@@ -60,7 +70,11 @@ const ageOf = (job) => (job.ended_s ?? Date.now() / 1000) - job.submitted_s;
 /** Return a machine's card. `load` is absent if the machine is gone or has an older release. */
 function machineCard(peer, load, self) {
   const { busy, total } = peer.slots;
-  const gauge = (title, value, max, text) => [h("dt", title), h("dd", bar(title, value, max)), h("dd", text)];
+  const gauge = (title, value, max, text) => [
+    h("dt", title),
+    h("dd", bar(title, value, max)),
+    h("dd", text),
+  ];
   const isAlive = peer.state === "alive";
   const remarks = [
     peer.leads.length > 0 && `Leads ${plural(peer.leads.length, "job")}`,
@@ -73,18 +87,26 @@ function machineCard(peer, load, self) {
     { "data-key": peer.id },
     h("div.heading", h("h3", peer.name), linkBadge(peer, self)),
     h("p.faint", [peer.address, peer.owner_name].filter(Boolean).join(" · ")),
-    isAlive && h(
-      "dl.gauges",
-      gauge("Slots", busy, total, `${busy} of ${total}`),
-      load && [
-        gauge("CPU", load.cpu, 1, percent(load.cpu)),
-        gauge("Memory", load.memory_used, load.memory_total,
-          `${formatSize(load.memory_used)} of ${formatSize(load.memory_total)}`),
-        h("dt", "Traffic"),
-        h("dd.rates", h("span", `sends ${formatRate(load.sent_bytes_per_s)}`),
-          h("span", `receives ${formatRate(load.received_bytes_per_s)}`)),
-      ],
-    ),
+    isAlive &&
+      h(
+        "dl.gauges",
+        gauge("Slots", busy, total, `${busy} of ${total}`),
+        load && [
+          gauge("CPU", load.cpu, 1, percent(load.cpu)),
+          gauge(
+            "Memory",
+            load.memory_used,
+            load.memory_total,
+            `${formatSize(load.memory_used)} of ${formatSize(load.memory_total)}`,
+          ),
+          h("dt", "Traffic"),
+          h(
+            "dd.rates",
+            h("span", `sends ${formatRate(load.sent_bytes_per_s)}`),
+            h("span", `receives ${formatRate(load.received_bytes_per_s)}`),
+          ),
+        ],
+      ),
     remarks.map((remark) => remark && h("p.remark", remark)),
   );
 }

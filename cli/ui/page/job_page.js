@@ -67,7 +67,8 @@ function failures(job, runs) {
   const final = runs.filter((task) => task.state === "failed");
   for (const [id, error] of tracebacks) {
     const [stage, index] = id.split(":");
-    if (!final.some((task) => taskId(task) === id)) final.push({ stage, index, error, state: "failed" });
+    if (!final.some((task) => taskId(task) === id))
+      final.push({ stage, index, error, state: "failed" });
   }
   return [...final, ...runs.filter((task) => task.state !== "failed")].map((task, position) => {
     const error = (task.state === "failed" && tracebacks.get(taskId(task))) || task.error;
@@ -90,11 +91,18 @@ function stream(output, name) {
   const skipped = output[`${name}_skipped`];
   // Terminals show these sequences as colours, but here they would be noise.
   const text = output[name].replace(/\x1b\[[0-?]*[ -/]*[@-~]/g, "");
-  return text && h(
-    "div",
-    { "data-key": name },
-    h("h3.faint", name, skipped > 0 && `, without its first ${formatSize(skipped)} (see grid logs)`),
-    h("div.tail", { tabindex: 0, role: "region", "aria-label": name }, h("pre", text)),
+  return (
+    text &&
+    h(
+      "div",
+      { "data-key": name },
+      h(
+        "h3.faint",
+        name,
+        skipped > 0 && `, without its first ${formatSize(skipped)} (see grid logs)`,
+      ),
+      h("div.tail", { tabindex: 0, role: "region", "aria-label": name }, h("pre", text)),
+    )
   );
 }
 

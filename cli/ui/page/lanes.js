@@ -97,7 +97,9 @@ function machineBlock(trace, lane, isRoomy) {
 }
 
 function workerRows(trace, lane) {
-  const tracks = [...groupBy(ofKind(lane, ...WORK), (span) => span.track)].sort(([a], [b]) => a - b);
+  const tracks = [...groupBy(ofKind(lane, ...WORK), (span) => span.track)].sort(
+    ([a], [b]) => a - b,
+  );
   const room = Math.max(WORKERS_HEIGHT / trace.lanes.length, MACHINE_HEIGHT_MIN);
   const height = clamp(Math.floor(room / tracks.length), 2, LABELLED_HEIGHT + 4);
   return tracks.map(([track, spans]) => ({

@@ -75,7 +75,11 @@ async function navigate() {
 }
 
 function showDialog(title, content, ...buttons) {
-  dialog.replaceChildren(h("h2", { id: "dialog-title" }, title), ...content, h("div.buttons", buttons));
+  dialog.replaceChildren(
+    h("h2", { id: "dialog-title" }, title),
+    ...content,
+    h("div.buttons", buttons),
+  );
   if (!dialog.open) dialog.showModal();
   dialog.querySelector("button").focus();
 }

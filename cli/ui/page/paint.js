@@ -69,7 +69,10 @@ class Painter {
     this.backdrop(top, height);
     for (const row of block.rows) {
       const { from, to } = this.view;
-      this[row.style](row, row.spans.filter((span) => span.end >= from && span.start <= to));
+      this[row.style](
+        row,
+        row.spans.filter((span) => span.end >= from && span.start <= to),
+      );
       if (row.height < QUIET_HEIGHT - 2) continue;
       this.text(row.isNotable ? "text" : "faint", [row.label], 0, row.y + row.height / 2, GUTTER);
     }
@@ -99,7 +102,8 @@ class Painter {
       const [x, width] = this.extent(span);
       if (width >= 3 && busyShare(span) > 0.9) this.box("notable-wash", x, top, width, height);
     }
-    for (const time of this.ticks().times) this.box("rule", Math.round(this.x(time)), top, 1, height);
+    for (const time of this.ticks().times)
+      this.box("rule", Math.round(this.x(time)), top, 1, height);
   }
 
   leaderChanges(top, height) {
@@ -128,7 +132,8 @@ class Painter {
       const isLost = span.kind === "stopped" || (span.kind === "running" && !this.trace.isLive);
       const [x, width] = this.bar(colour, row, span, isLost ? 0.3 : busyShare(span));
       if (span.isNotable) this.frame("notable-line", row, span);
-      if (width >= LABEL_WIDTH_MIN) this.label(row, x, width, workLabels(span, isLost), span.isNotable);
+      if (width >= LABEL_WIDTH_MIN)
+        this.label(row, x, width, workLabels(span, isLost), span.isNotable);
     }
     for (const span of spans) if (span.failed) this.cross(this.x(span.end), row.y + row.height / 2);
   }
@@ -153,7 +158,10 @@ class Painter {
 
   transfer(row, spans) {
     this.activity(row, spans, (run) => {
-      const text = transferText(sum(run, (span) => span.size), activeTime(run));
+      const text = transferText(
+        sum(run, (span) => span.size),
+        activeTime(run),
+      );
       return [`${row.label} ${text} over the network`, text, text.split(" at ").pop()];
     });
   }
@@ -173,7 +181,8 @@ class Painter {
       }
     }
     for (const { x, right, spans } of runs) {
-      if (right - x >= LABEL_WIDTH_MIN) this.label(row, x, right - x, labelsOf(spans), row.isNotable);
+      if (right - x >= LABEL_WIDTH_MIN)
+        this.label(row, x, right - x, labelsOf(spans), row.isNotable);
     }
   }
 
@@ -198,9 +207,20 @@ class Painter {
       this.box(line, x, bottom - height, width, growing.has(span) ? 2 : 1);
     }
     if (!growth) return;
-    for (const [y, text] of [[row.y, formatSize(full)], [bottom, "0"]]) {
+    for (const [y, text] of [
+      [row.y, formatSize(full)],
+      [bottom, "0"],
+    ]) {
       this.box("line", GUTTER - 4, y, this.view.width, 1);
-      this.text("faint", [text], GUTTER - 8, clamp(y, row.y + 6, bottom - 4), GUTTER, FONT, "right");
+      this.text(
+        "faint",
+        [text],
+        GUTTER - 8,
+        clamp(y, row.y + 6, bottom - 4),
+        GUTTER,
+        FONT,
+        "right",
+      );
     }
     if (!spans.includes(growth?.peak)) return;
     const [x, width] = this.extent({ start: growth.spans[0].start, end: growth.peak.end });
@@ -222,7 +242,7 @@ class Painter {
     return [left, Math.max(right - left, 1)];
   }
 
-  /** Choose a colour by its name in page.css. Reading and setting one are slow, so both are rare. */
+  /** Choose a colour by its name in page.css. Reading or setting one is slow, and so avoided. */
   fill(name) {
     if (name === this.filling) return;
     if (!this.colours.has(name)) this.colours.set(name, this.style.getPropertyValue(`--${name}`));
@@ -263,7 +283,14 @@ class Painter {
     if (row.height < LABELLED_HEIGHT - 4) return;
     const isOnColour = row.style === "work" ? !this.isPale : row.isNotable;
     const y = row.y + row.height / 2;
-    this.text(isOnColour ? "on-bar" : "text", texts, x + 5, y, width - 9, isBold ? BOLD_FONT : FONT);
+    this.text(
+      isOnColour ? "on-bar" : "text",
+      texts,
+      x + 5,
+      y,
+      width - 9,
+      isBold ? BOLD_FONT : FONT,
+    );
   }
 
   /** Write the first of `texts` that fits into `room`, or none. */
@@ -296,7 +323,8 @@ function workLabels(span, isLost) {
     const each = `${formatCount(span.count)} × ${time}`;
     return [`${span.name}, ${each}`, each];
   }
-  if (span.isSpare) return [`a spare copy of ${spanName(span)}, stopped after ${time}`, "spare copy"];
+  if (span.isSpare)
+    return [`a spare copy of ${spanName(span)}, stopped after ${time}`, "spare copy"];
   const state = isLost ? " and unfinished" : span.kind === "running" ? " so far" : "";
   const long = `${spanName(span)}, ${time}${state}`;
   return span.isNotable ? [`a single task: ${long}`, long, time] : [long, time];

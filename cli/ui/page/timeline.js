@@ -38,7 +38,10 @@ class Timeline {
     this.resize();
     render(byId("legend"), legendOf(this.trace));
     const summary = ({ name, facts }) => `${name}: ${facts.map((each) => each.text).join("; ")}`;
-    render(byId("summaries"), this.layout.blocks.map((block) => h("li", summary(block))));
+    render(
+      byId("summaries"),
+      this.layout.blocks.map((block) => h("li", summary(block))),
+    );
   }
 
   resize() {
@@ -72,7 +75,10 @@ class Timeline {
     painter.paint(chosen);
     const details = byId("details");
     const lines = chosen ? describe(this.trace, chosen.row.block.lane ?? {}, chosen.span) : [];
-    render(details, lines.map((line) => h("p", line)));
+    render(
+      details,
+      lines.map((line) => h("p", line)),
+    );
     if (!chosen) return;
     // The details stand below their row, or above it where the window ends.
     const { row, span } = chosen;
@@ -80,8 +86,10 @@ class Timeline {
     const top = row.y - this.plot.scrollTop;
     const below = top + row.height + 6;
     const fits = this.plot.getBoundingClientRect().top + below + details.offsetHeight < innerHeight;
-    details.style.left = `${this.plot.offsetLeft + clamp(x, 0, this.width - details.offsetWidth)}px`;
-    details.style.top = `${this.plot.offsetTop + (fits ? below : top - details.offsetHeight - 6)}px`;
+    const left = clamp(x, 0, this.width - details.offsetWidth);
+    const y = fits ? below : top - details.offsetHeight - 6;
+    details.style.left = `${this.plot.offsetLeft + left}px`;
+    details.style.top = `${this.plot.offsetTop + y}px`;
   }
 
   drawSoon() {
@@ -149,7 +157,8 @@ class Timeline {
       span = (right > 0 ? later : earlier).find((each) => middle(each) !== middle(span)) ?? span;
     }
     this.choose(row, middle(span));
-    if (span.end < from || span.start > to) this.showPeriod(middle(span) - (to - from) / 2, to - from);
+    if (span.end < from || span.start > to)
+      this.showPeriod(middle(span) - (to - from) / 2, to - from);
     const lowest = row.y + row.height + 8 - this.height;
     this.plot.scrollTop = clamp(this.plot.scrollTop, lowest, row.y - AXIS_HEIGHT - LINE_HEIGHT - 4);
     const top = this.plot.getBoundingClientRect().top + row.y - this.plot.scrollTop;
@@ -223,7 +232,8 @@ function legendOf(trace) {
   return [
     functions.map(({ colour, name }) => colour && entry(colour, name || "task")),
     functions.length > FUNCTION_COLOURS && entry("quiet", "other functions"),
-    has((span) => span.count > 1 && busyShare(span) < 0.8) && entry("pale", "paler: partly idle"),
+    has((span) => span.kind === "stopped" || (span.count > 1 && busyShare(span) < 0.8)) &&
+      entry("pale", "pale: stopped, or partly idle"),
     trace.lanes.some((lane) => lane.spans.has("memory")) &&
       entry("curve", `largest worker's memory, 0 to ${formatSize(trace.memoryScale)}`),
     has((span) => span.failed) && entry("failed", "a task failed", "×"),

@@ -6,6 +6,7 @@
 // A lane's summary is a list of *facts*. A fact is *notable* if it may explain why the job is slow.
 // The timeline draws notable things large and in amber, and all others small and in grey.
 // Growing memory and slow machines need statistics, and so come from the code behind the advice.
+// The *cause* that the advice names is always notable.
 "use strict";
 
 // An activity is notable if it takes this share of the job's time, and at least this long.
@@ -37,7 +38,7 @@ function groupBy(items, keyOf) {
 
 /** Return the trace in the JSON of cli/ui/job_view.py, with its sums. */
 function readTrace(view) {
-  const trace = { seconds: Math.max(view.seconds, 0.001), tasks: view.tasks };
+  const trace = { seconds: Math.max(view.seconds, 0.001), tasks: view.tasks, cause: view.cause };
   trace.isLive = isLive(view.job);
   trace.isLong = (seconds) => seconds >= Math.max(NOTABLE_S, NOTABLE_SHARE * trace.seconds);
   trace.lanes = view.lanes.map(readLane);
@@ -45,14 +46,18 @@ function readTrace(view) {
   const peakOf = (lane) => largest(ofKind(lane, "memory"), (span) => span.size);
   trace.memoryScale = Math.max(largest(trace.lanes, peakOf), MEMORY_SCALE_MIN);
   markSpares(trace);
-  const fetched = groupBy(trace.lanes.flatMap((lane) => ofKind(lane, "results")), (span) => span.peer.id);
+  const fetched = groupBy(
+    trace.lanes.flatMap((lane) => ofKind(lane, "results")),
+    (span) => span.peer.id,
+  );
   // The lanes of a running job arrive at different times, so each may lag a little.
   const lag = trace.isLive ? view.stale_s : 0;
   for (const lane of trace.lanes) {
     lane.isCut = lane.isOpen && lane.until < trace.seconds - lag;
     lane.sent = transferred(trace, sendsOf(lane, fetched.get(lane.peer) ?? []));
     lane.received = transferred(trace, ofKind(lane, "download", "results"));
-    lane.growth = growthOf(lane, view.growths);
+    addLongTasks(trace, lane);
+    lane.growth = growthOf(lane, view.growths, view.cause);
     lane.slowness = view.slow_machines.find((each) => each.peer === lane.peer);
     lane.facts = [...workFacts(trace, lane), ...resourceFacts(trace, lane)].filter(Boolean);
   }
@@ -61,9 +66,16 @@ function readTrace(view) {
 
 function readLane({ peer, name, offset_s: offset, until_s: until, peers, functions, spans }) {
   const read = spans.map((fields) => {
-    const [kind, track, start, end, busy, count, size, cpu, wait, failed, fn, stage, first] = fields;
+    const [kind, track, start, end, busy, count, size, cpu, wait, failed, fn, stage, first] =
+      fields;
     return {
-      kind, track, count, size, failed, stage, first,
+      kind,
+      track,
+      count,
+      size,
+      failed,
+      stage,
+      first,
       start: offset + start / 1e6,
       end: offset + end / 1e6,
       busy: busy / 1e6,
@@ -83,7 +95,10 @@ function readLane({ peer, name, offset_s: offset, until_s: until, peers, functio
 
 /** Return the sums for each function by its name. Those that took longest get a colour each. */
 function sumFunctions(lanes) {
-  const groups = groupBy(lanes.flatMap((lane) => lane.functions), (each) => each.name);
+  const groups = groupBy(
+    lanes.flatMap((lane) => lane.functions),
+    (each) => each.name,
+  );
   const functions = [...groups].map(([name, parts]) => ({
     name,
     tasks: sum(parts, (part) => part.tasks),
@@ -104,6 +119,22 @@ function markSpares(trace) {
   }
 }
 
+/** Give a long task a span of its own, if its worker reported it together with short ones. */
+function addLongTasks(trace, lane) {
+  const spans = ofKind(lane, "tasks");
+  for (const task of trace.tasks) {
+    if (task.state !== "done" || task.peer !== lane.peer || !trace.isLong(task.seconds)) continue;
+    const during = task.start_s + task.seconds / 2;
+    const isAround = (span) => span.track === task.row && span.start < during && during < span.end;
+    const whole = spans.find(isAround);
+    if (!(whole?.count > 1)) continue;
+    const start = Math.max(whole.start, task.start_s);
+    const own = { name: task.function, stage: task.stage, first: task.index, cpu: task.cpu_s };
+    const period = { start, end: start + task.seconds, busy: task.seconds };
+    lane.spans.get("tasks").push({ ...whole, ...own, ...period, count: 1, failed: 0 });
+  }
+}
+
 /** Return the time in which at least one of the spans was active. */
 function activeTime(spans) {
   let [covered, reached] = [0, 0];
@@ -111,7 +142,10 @@ function activeTime(spans) {
     covered += Math.max(0, span.end - Math.max(span.start, reached));
     reached = Math.max(reached, span.end);
   }
-  return Math.min(covered, sum(spans, (span) => span.busy));
+  return Math.min(
+    covered,
+    sum(spans, (span) => span.busy),
+  );
 }
 
 /**
@@ -120,14 +154,19 @@ function activeTime(spans) {
  */
 function sendsOf(lane, fetched) {
   const offered = ofKind(lane, "upload");
-  const own = fetched.filter((span) => span.end >= lane.offset && !(lane.isCut && span.start > lane.until));
+  const own = fetched.filter(
+    (span) => span.end >= lane.offset && !(lane.isCut && span.start > lane.until),
+  );
   return activeTime(own) > activeTime(offered) / 2 ? own : offered;
 }
 
 function transferred(trace, spans) {
-  const slow = spans.filter((span) => Math.max(span.wait, span.busy / (span.count || 1)) >= TRANSFER_MIN_S);
-  const size = sum(spans, (span) => span.size);
-  return { spans, size, seconds: activeTime(spans), isNotable: trace.isLong(activeTime(slow)) };
+  // An upload includes the wait for the job's log. Only the advice can tell if its link was slow.
+  const slow = spans.filter(
+    (span) => span.kind !== "upload" && span.busy >= (span.count || 1) * TRANSFER_MIN_S,
+  );
+  const isNotable = trace.isLong(activeTime(trace.cause.code === "slow_link" ? spans : slow));
+  return { spans, size: sum(spans, (span) => span.size), seconds: activeTime(spans), isNotable };
 }
 
 /** Return words such as "48 MiB at 20 Mbit/s". The size of a transfer is known once it ends. */
@@ -137,14 +176,18 @@ function transferText(size, seconds) {
 }
 
 /** Return the lane's largest rise of memory, with its spans and its peak among them, or null. */
-function growthOf(lane, growths) {
-  const own = growths.filter((each) => each.peer === lane.peer);
-  const [growth] = own.sort((a, b) => b.to_bytes - a.to_bytes);
+function growthOf(lane, growths, cause) {
+  const ranked = [...growths].sort((a, b) => b.to_bytes - a.to_bytes);
+  // A task may run out of memory before it has shown a steady rise.
+  if (cause.code === "memory") ranked.push(cause);
+  const growth = ranked.find((each) => each.peer === lane.peer);
   if (!growth) return null;
   const isPart = (span) => !growth.task || growth.task.join(":") === spanId(span);
   const spans = ofKind(lane, "memory").filter(isPart);
-  const peak = spans.find((span) => span.size === growth.to_bytes);
-  return peak ? { ...growth, spans, peak } : null;
+  const size = growth.to_bytes ?? largest(spans, (span) => span.size);
+  const peak = spans.find((span) => span.size === size);
+  if (!peak) return null;
+  return { task: growth.task, from: growth.from_bytes ?? spans[0].size, peak, spans };
 }
 
 /** Return the facts about a lane's tasks, and mark the span of a notably slow task. */
@@ -175,6 +218,7 @@ function workFacts(trace, lane) {
 
 /** Return true if a single task took much longer than the function's other tasks. */
 function isSlow(trace, span) {
+  if (trace.cause.task?.join(":") === spanId(span)) return true;
   const all = trace.functions.get(span.name);
   const own = span.kind === "tasks" ? 1 : 0;
   if (!all || all.tasks <= own) return true;
@@ -199,8 +243,9 @@ function resourceFacts(trace, lane) {
   ];
 }
 
-function growthText({ task, from_bytes: from, to_bytes: to }) {
-  return `one ${task ? "task" : "worker"}'s memory grew from ${formatSize(from)} to ${formatSize(to)}`;
+function growthText({ task, from, peak }) {
+  const sizes = `from ${formatSize(from)} to ${formatSize(peak.size)}`;
+  return `one ${task ? "task" : "worker"}'s memory grew ${sizes}`;
 }
 
 function fact(text, isNotable = false) {
@@ -226,7 +271,8 @@ function describe(trace, lane, span) {
   const length = span.end - span.start;
   const period = length > 0 ? ` for ${formatDuration(length)}` : "";
   const when = `On ${span.machine} at ${formatMoment(span.start, 0.01)}${period}`;
-  const share = span.busy < 0.95 * length && `Active for ${percent(span.busy / length)} of that time`;
+  const share =
+    span.busy < 0.95 * length && `Active for ${percent(span.busy / length)} of that time`;
   if (!WORK.includes(span.kind)) return [titles[span.kind], when, share].filter(Boolean);
   const [title, ...more] = describeWork(trace, lane, span);
   return [title, when, share, ...more].filter(Boolean);
@@ -235,10 +281,11 @@ function describe(trace, lane, span) {
 function describeWork(trace, lane, span) {
   const isSpan = (task) => taskId(task) === spanId(span) && task.peer === lane.peer;
   const task = span.count <= 1 && trace.tasks.find(isSpan);
+  const each = formatDuration(span.busy / span.count);
   const states = { running: ", which had not ended", stopped: ", which was stopped", tasks: "" };
   return [
     span.count > 1
-      ? `${plural(span.count, "task")} from ${spanName(span)}, ${formatDuration(span.busy / span.count)} each`
+      ? `${plural(span.count, "task")} from ${spanName(span)}, ${each} each`
       : spanName(span) + states[span.kind],
     task?.arguments && `Arguments: ${task.arguments}`,
     span.cpu > 0 && `CPU time: ${formatDuration(span.cpu)}`,

@@ -20,9 +20,10 @@ from playwright.sync_api import Browser, Page, expect
 from cli.ui.job_view import job_view
 from cli.ui.report import report_html
 from grid.protocol.reports import trace
+from grid.protocol.reports.trace import Task
 from tests import PATIENCE_S
 from tests.cli.watching.browser import CHROMIUM, NO_CHROMIUM, chromium
-from tests.cli.watching.made_traces import MadeJob, id_of
+from tests.cli.watching.made_traces import MadeJob, id_of, us
 from tests.e2e.gates import GATE, Gate
 from tests.e2e.grids import Command, Grid, Peer
 
@@ -313,6 +314,11 @@ def grow(job: MadeJob) -> None:
     job.memory("b", 10, 20, lambda at_s: ((0, 60), 50 + 25 * int(at_s)))
 
 
+def hide_among_short_tasks(job: MadeJob) -> None:
+    job.span("b", trace.TASKS, 10, 51, count=1000, function=0, stage=0, first=60)
+    job.lanes["b"].add_task(Task(0, 500, "work", trace.DONE, us(10.5), us(40), row=0))
+
+
 def send_slowly(job: MadeJob) -> None:
     job.results("b", 10, 10, 7_500_000, mbit=20)
     # The machine has offered more than the leader needed, which must not raise the rate.
@@ -322,6 +328,7 @@ def send_slowly(job: MadeJob) -> None:
 LINK = "72 MiB at 20 Mbit/s, 75 % of the time"
 CAUSES: dict[str, tuple[Callable[[MadeJob], object], list[str]]] = {
     "slow task": (lambda job: job.task("b", (0, 60), 10, 40), ["b: one task took 40 s"]),
+    "slow task in a bundle": (hide_among_short_tasks, ["b: one task took 40 s"]),
     "serial script": (
         lambda job: job.script(30),
         ["The script: ran alone for 30 s, 75 % of the time"],
@@ -349,8 +356,8 @@ def test_the_timeline_highlights_a_slow_machine(draw: Open) -> None:
 def test_a_healthy_timeline_is_quiet_and_follows_the_colour_scheme(
     draw: Open, job: MadeJob
 ) -> None:
-    for number in range(100):
-        job.span("b", trace.UPLOAD, number / 10, (number + 1) / 10, size=100_000)
+    for number in range(20):
+        job.span("b", trace.UPLOAD, number / 2, (number + 1) / 2, size=100_000)
     page = draw(color_scheme="light")
     assert (notable_facts(page), pixels(page, "--notable")) == ([], 0)
     assert page.locator(".notice").count() == 0
