@@ -7,7 +7,7 @@
 const FONT = "12px system-ui, sans-serif";
 const BOLD_FONT = `600 ${FONT}`;
 const GUTTER = 84; // The rows' labels stand left of this position.
-const TICK_GAP_MIN = 80;
+const TICK_GAP_MIN = 70;
 const LABEL_WIDTH_MIN = 56;
 
 /** One redraw. `view` has the period `from` and `to`, `width`, `height` and the `scroll` offset. */
@@ -67,6 +67,7 @@ class Painter {
     const top = block.rows[0].y;
     const height = block.bottom - top - 1;
     this.backdrop(top, height);
+    this.leaderChanges(top, height);
     for (const row of block.rows) {
       const { from, to } = this.view;
       this[row.style](
@@ -76,7 +77,6 @@ class Painter {
       if (row.height < QUIET_HEIGHT - 2) continue;
       this.text(row.isNotable ? "text" : "faint", [row.label], 0, row.y + row.height / 2, GUTTER);
     }
-    this.leaderChanges(top, height);
     if (block.lane?.isCut) this.cut(block.lane, top, height);
   }
 
