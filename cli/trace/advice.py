@@ -14,10 +14,11 @@ last because the other machines take over its tasks.
 
 from __future__ import annotations
 
+import re
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from decimal import Decimal
-from itertools import accumulate, chain
+from itertools import accumulate, chain, pairwise, starmap
 from typing import Any, Final, NamedTuple
 
 from cli.display.text import fit, format_duration, format_size, listed, one_line, plural, short
@@ -46,7 +47,9 @@ SLICES: Final = 400
 """The number of equal slices into which the job's time is cut, to find what overlaps."""
 CALL_WIDTH_MAX: Final = 80
 
+_OUT_OF_MEMORY: Final = re.compile(rf"^[\w.]*MemoryError\b|{kinds.OUT_OF_MEMORY}", re.MULTILINE)
 _Spans = Iterable[tuple[PlacedLane, Span]]
+_Transfers = list[tuple[PlacedLane, Span]]
 
 
 class Advice(NamedTuple):
@@ -212,27 +215,36 @@ def _has_comparison(job: _Job, row: dict[str, Any]) -> bool:
 
 def _links(job: _Job) -> Iterator[tuple[float, Advice]]:
     """Charge each kind of transfer with the time for which it left workers idle."""
-    # The leader's record of large results is more exact than the helpers' records of their waits.
-    for choices in (kinds.RESULTS, kinds.UPLOAD), (kinds.DOWNLOAD,):
-        for kind in choices:
-            by_peer = _long_transfers(job.trace, kind)
-            waits = {peer: _idle_s(job, peer, spans) for peer, spans in by_peer.items()}
-            peers = [peer for peer, wait_s in waits.items() if job.matters(wait_s)]
-            if not peers:
-                # The machines may have taken turns on one slow link.
-                peers, waits = [*by_peer], {"": _idle_s(job, "", chain(*by_peer.values()))}
-            if job.matters(wait_s := max(waits.values())):
-                spans = [each for peer in peers for each in by_peer[peer]]
-                yield wait_s, _link_advice(job, kind, peers, spans)
-                break
+    results, uploads, downloads = (
+        _long_transfers(job.trace, kind) for kind in (kinds.RESULTS, kinds.UPLOAD, kinds.DOWNLOAD)
+    )
+    # A helper's own record covers small results too, but its sizes include large results that the
+    # leader never fetched. The leader's record is therefore preferred, above all for the rate.
+    found = _link(job, results, results) or _link(job, uploads, uploads | results)
+    yield from filter(None, (found, _link(job, downloads, downloads)))
 
 
-def _long_transfers(trace: JobTrace, kind: str) -> dict[str, list[tuple[PlacedLane, Span]]]:
+def _link(
+    job: _Job, by_peer: dict[str, _Transfers], measured: dict[str, _Transfers]
+) -> tuple[float, Advice] | None:
+    """Charge the transfers in `by_peer`. Their rate is taken from `measured`."""
+    waits = {peer: _idle_s(job, peer, spans) for peer, spans in by_peer.items()}
+    peers = [peer for peer, wait_s in waits.items() if job.matters(wait_s)]
+    if not peers:
+        # The machines may have taken turns on one slow link.
+        peers, waits = [*by_peer], {"": _idle_s(job, "", [*chain(*by_peer.values())])}
+    if not job.matters(wait_s := max(waits.values())):
+        return None
+    spans, rated = ([*chain(*map(each.__getitem__, peers))] for each in (by_peer, measured))
+    return wait_s, _link_advice(job, peers, spans, rated)
+
+
+def _long_transfers(trace: JobTrace, kind: str) -> dict[str, _Transfers]:
     """Return the transfers that are long, alone or back to back, by the helper that they concern.
 
     The key is "" if the trace does not say which machine sent a result.
     """
-    found: dict[str, list[tuple[PlacedLane, Span]]] = defaultdict(list)
+    found: dict[str, _Transfers] = defaultdict(list)
     for lane in trace.lanes:
         series: list[list[Span]] = []
         for span in (span for span in lane.lane.spans if span.kind == kind):
@@ -243,17 +255,24 @@ def _long_transfers(trace: JobTrace, kind: str) -> dict[str, list[tuple[PlacedLa
                 series.append([])
             series[-1].append(span)
         for spans in series:
-            busy_us, track = sum(span.busy_us for span in spans), spans[0].track
+            busy_us = sum(span.busy_us for span in spans)
             # A merged span may consist of short transfers with pauses in between.
             is_dense = busy_us >= DENSE_SHARE * (spans[-1].end_us - spans[0].start_us)
             transfers = 1 if is_dense else sum(span.count for span in spans)
             if busy_us >= transfers * TRANSFER_MIN_S * 1e6:
-                sender = b"".join(lane.lane.peers[track : track + 1]).hex()
-                found[sender if kind == kinds.RESULTS else lane.peer] += ((lane, s) for s in spans)
+                peer = _sender(lane, spans[0]) if kind == kinds.RESULTS else lane.peer
+                found[peer] += ((lane, span) for span in spans)
     return found
 
 
-def _idle_s(job: _Job, peer: str, transfers: _Spans) -> float:
+def _sender(lane: PlacedLane, span: Span) -> str:
+    """Return the id of the machine that sent a transfer, or "" if that is not known."""
+    if span.kind == kinds.UPLOAD:
+        return lane.peer
+    return b"".join(lane.lane.peers[span.track : span.track + 1]).hex()
+
+
+def _idle_s(job: _Job, peer: str, transfers: _Transfers) -> float:
     """Return the time for which a machine's workers were idle during these transfers.
 
     If the machine has no lane, the time counts only while no task ran anywhere.
@@ -268,34 +287,36 @@ def _idle_s(job: _Job, peer: str, transfers: _Spans) -> float:
     # Workers whose results only queue up behind earlier ones are as good as idle.
     queued = job.profile(
         (lane, span)
-        for lane in lanes
-        for span in lane.lane.spans
-        if span.kind == kinds.UPLOAD
-        and span.wait_us - span.busy_us / max(span.count, 1) >= BACKLOG_MIN_S * 1e6
+        for (_, previous), (lane, span) in pairwise(transfers)
+        if span.kind != kinds.DOWNLOAD and span.start_us == previous.end_us
     )
     levels = zip(job.profile(work), queued, strict=True)
     return job.total(moving, unless=(level / rows * (1 - share) for level, share in levels))
 
 
-def _link_advice(
-    job: _Job, kind: str, peers: list[str], spans: list[tuple[PlacedLane, Span]]
-) -> Advice:
+def _link_advice(job: _Job, peers: list[str], spans: _Transfers, rated: _Transfers) -> Advice:
     moving = job.profile(spans)
     leads = {
         lane.peer: job.total(map(min, moving, job.profile([(lane, span)])))
         for lane, span in job.trace.spans(kinds.LEAD)
     }
     leader = max((peer for peer in leads if leads[peer]), key=leads.__getitem__, default=None)
-    if kind == kinds.DOWNLOAD:
-        what = f"arguments and files to {listed([job.name(peer) for peer in peers])}"
-    else:
-        senders = [job.name(peer) for peer in peers if peer not in ("", leader)]
-        what = "results" + (f" from {listed(senders)}" if senders else "")
-        what += f" to {job.name(leader)}" if leader else ""
-    text = f"sending {what} took {job.share(job.total(moving))}"
+    is_download = spans[0][1].kind == kinds.DOWNLOAD
+    receivers = peers if is_download else [leader] if leader else []
+    senders = [
+        peer for peer in dict.fromkeys(starmap(_sender, spans)) if peer not in ("", *receivers)
+    ]
+    text = "sending arguments and files" if is_download else "sending results"
+    for word, machines in ("from", senders), ("to", receivers):
+        text += f" {word} {listed([*map(job.name, machines)])}" if machines else ""
+    text += f" took {job.share(job.total(moving))}"
     # The size of a transfer is known only once it has succeeded. The rate is that of these
-    # transfers, which may have shared the link with others.
-    ended = [(lane, span) for lane, span in spans if span.size]
+    # transfers, which may have shared the link with others. Another leader had another link.
+    ended = [
+        (lane, span)
+        for lane, span in rated
+        if span.size and (span.kind != kinds.RESULTS or lane.peer == leader)
+    ]
     if ended_s := job.total(job.profile(ended)):
         moved = sum(span.size for _, span in ended)
         rate = _rounded(moved * 8 / 1e6 / ended_s)
@@ -316,9 +337,9 @@ def _install(job: _Job) -> Iterator[tuple[float, Advice]]:
 
 
 def _memory(job: _Job) -> Advice | None:
-    """Name the largest growth of memory, or else a task that was ended for its memory."""
-    ended = {_key(row): row for row in job.tasks if kinds.OUT_OF_MEMORY in row["error"]}
-    fate = "was ended for using more memory than its limit"
+    """Name the largest growth of memory, or else a task that ran out of memory."""
+    ended = {_key(row): row for row in job.tasks if _OUT_OF_MEMORY.search(row["error"])}
+    fate = "ran out of memory"
     found = max(growths(job.trace, SHARE_MIN), key=lambda each: each.to_bytes, default=None)
     if found is not None:
         sizes = f"from {format_size(found.from_bytes)} to {format_size(found.to_bytes)}"

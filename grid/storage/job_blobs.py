@@ -148,7 +148,6 @@ class JobData:
         """The job's storage limit, or None if the job has the blob store to itself."""
         self.lane = LaneRecorder(time.time)
         """This machine's part of the job's trace, in which transfers are recorded."""
-        self._downloading: set[bytes] = set()
         self._fetcher = fetcher
         self._find = find
         self._requests = 0
@@ -179,20 +178,14 @@ class JobData:
         if self._fetcher is None:
             raise FileNotFoundError(f"no peer holds blob {blob.hex()[:12]}")
         known = list(holders) or list(await self._find(blob))
-        # Calls for the same blob share one download, whose bytes only the first call records.
-        is_first = blob not in self._downloading
-        self._downloading.add(blob)
+        sender = known[0] if len(set(known)) == 1 else b""
         try:
-            with self.lane.during(
-                kind, known[0] if len(known) == 1 else b"", max(0, size) * is_first
-            ):
+            with self.lane.during(kind, sender, max(0, size), blob):
                 path = await self._fetcher.fetch(name, size, known, more_holders=self._find)
         except BlobUnavailable as error:
             raise BlobLostError(error.describe(self._fetcher.name)) from error
         except BLOB_ERRORS as error:
             raise BlobLostError(str(error)) from error
-        finally:
-            self._downloading.discard(blob)
         # Pinning again records the blob's size, which was unknown before the download.
         self.store.pin(self.owner, name)
         self.fetched.append(blob)

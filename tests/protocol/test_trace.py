@@ -121,3 +121,13 @@ def test_a_trace_keeps_the_newest_lanes_that_fit():
 def test_an_invalid_lane_is_refused(data):
     with pytest.raises(CodecError):
         trace.unpack(data)
+
+
+def test_download_that_two_callers_wait_for_counts_once():
+    lane = LaneRecorder(lambda: 0.0)
+    with (
+        lane.during(trace.DOWNLOAD, size=7, blob=b"x"),
+        lane.during(trace.DOWNLOAD, size=7, blob=b"x"),
+    ):
+        pass
+    assert sum(span.size for span in trace.unpack(lane.pack(b"", "").data).spans) == 7

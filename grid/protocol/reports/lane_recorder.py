@@ -56,6 +56,7 @@ class LaneRecorder:
         self._resolution_us = 0
         # Each unfinished span has its start, and the number of activities that keep it open.
         self._open: dict[tuple[str, int], tuple[int, int]] = {}
+        self._blobs: set[bytes] = set()
         self._peers = {b"": 0}
         self._numbers: dict[str, int] = {}
         self._functions: list[Function] = []
@@ -104,14 +105,21 @@ class LaneRecorder:
         self.add(Span(*key, start_us, now_us, count=1, size=size))
 
     @contextmanager
-    def during(self, kind: str, peer: bytes = b"", size: int = 0) -> Iterator[None]:
-        """Record a `with` block as an activity. `size` counts only if the block succeeds."""
-        moved = 0
+    def during(
+        self, kind: str, peer: bytes = b"", size: int = 0, blob: bytes = b""
+    ) -> Iterator[None]:
+        """Record a `with` block as an activity. `size` counts only if the block succeeds.
+
+        Blocks that wait for the same `blob` share one download, so only the first counts its size.
+        """
+        moved, is_first = 0, not blob or blob not in self._blobs
+        self._blobs.add(blob)
         self.begin(kind, peer)
         try:
             yield
-            moved = size
+            moved = size * is_first
         finally:
+            self._blobs.discard(blob)
             self.end(kind, peer, moved)
 
     def track_of(self, peer: bytes) -> int:

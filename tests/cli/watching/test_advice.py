@@ -116,6 +116,12 @@ def test_helpers_that_take_turns_on_the_leaders_link_point_to_the_leader(job):
     assert found.text.startswith("sending results from b and c to a took 24s of 39s")
 
 
+def test_large_results_that_queue_up_are_named_while_the_workers_are_still_busy(job):
+    job.map([0.5] * 240)
+    job.results("c", 0, 10, 10_000_000, mbit=20)
+    assert said(job).peer == id_of("c")
+
+
 def test_small_results_that_queue_up_are_named_while_the_workers_are_still_busy(job):
     job.map([0.5] * 180)
     for number in range(1500):
@@ -187,13 +193,14 @@ def test_growing_task_is_named_for_its_memory_although_it_is_also_slow(job, seco
     assert found.text.startswith("one task grew in memory from 2")
 
 
+@pytest.mark.parametrize("error", [trace.OUT_OF_MEMORY, "MemoryError"])
 @pytest.mark.parametrize("seconds", [0.4, 10])
-def test_task_that_is_ended_for_its_memory(job, seconds):
-    job.task("b", (0, 0), 0, seconds, trace.RAISED, error=trace.OUT_OF_MEMORY, peak_bytes=500 * MIB)
+def test_task_that_runs_out_of_memory(job, seconds, error):
+    job.task("b", (0, 0), 0, seconds, trace.RAISED, error=error, peak_bytes=500 * MIB)
     job.memory("b", 0, seconds, lambda at_s: ((0, 0), 20 + 500 * at_s / seconds))
     found = said(job)
     assert found.task == (0, 0)
-    assert "was ended for using more memory than its limit" in found.text
+    assert "ran out of memory" in found.text
 
 
 def test_worker_that_grows_from_task_to_task(job):
