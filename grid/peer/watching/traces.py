@@ -54,6 +54,8 @@ PULL_BYTES_PER_S: Final = 50_000
 WATCHED_S: Final = 0.25
 WATCHED_BYTES_PER_S: Final = 500_000
 """The shortest interval and the highest rate of the pulls that users' commands cause."""
+WATCHED_MACHINES_PER_S: Final = 30
+"""The average rate at which these pulls ask machines, which keeps an open page cheap."""
 SAVE_S: Final = 30.0
 """The interval at which the trace of a running job is written to disk."""
 ANSWER_S: Final = 3.0
@@ -159,7 +161,8 @@ class Traces:
         loaded = self._load(job)
         trace = loaded.trace
         async with loaded.lock:
-            is_fresh = not loaded.is_due(WATCHED_S, WATCHED_BYTES_PER_S) and not sources.has_ended
+            interval_s = max(WATCHED_S, len(sources.helpers) / WATCHED_MACHINES_PER_S)
+            is_fresh = not loaded.is_due(interval_s, WATCHED_BYTES_PER_S) and not sources.has_ended
             if trace.is_final or is_fresh:
                 return
             loaded.pulled_bytes = 0
