@@ -63,9 +63,14 @@ Part = tuple[str | tuple[Any], Any]
 
 
 class ArgumentText:
-    """Describes the arguments of one job's tasks. `secrets` are the values to mask."""
+    """Describes the arguments of one job's tasks.
 
-    def __init__(self, secrets: Iterable[str] = ()) -> None:
+    `secrets` are the values to mask. Paths below `folder`, which is a worker's copy of the user's
+    working folder, are shown as relative paths.
+    """
+
+    def __init__(self, secrets: Iterable[str] = (), folder: str = "") -> None:
+        self._folder = os.path.join(folder, "")
         forms = dict.fromkeys(form for secret in secrets if secret for form in _forms(secret))
         self._whole = forms.keys()
         self._secrets = [form for form in forms if len(form) >= SECRET_CHARS_MIN]
@@ -139,8 +144,8 @@ class ArgumentText:
             bits = int.bit_length(value)
             return int.__repr__(value) if bits <= 8 * NUMBER_BYTES_MAX else f"<int of {bits} bits>"
         if issubclass(kind, (str, bytes, bytearray)):
-            text = _shortened(self._ends(value), room)
-            return repr(text if issubclass(kind, str) else text.encode("latin-1"))
+            text = self._ends(value).removeprefix(self._folder)
+            return _shortened(repr(text if issubclass(kind, str) else text.encode("latin-1")), room)
         if issubclass(kind, PurePath):
             return f"Path({self._scalar(PurePath.__str__(value), room)})"
         if issubclass(kind, (type, types.FunctionType, types.BuiltinFunctionType)):

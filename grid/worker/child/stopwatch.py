@@ -9,7 +9,7 @@ that holds the GIL in C, because the waiting clock thread gets the GIL before th
 A task that crashes its worker, or is killed while it holds the GIL, can't be described afterwards.
 A task in a group of its own is therefore announced before it starts, as often as that is cheap.
 A retried task and a worker's first task are always announced, which covers the reruns that follow a
-crash or a lack of memory.
+crash or a lack of memory. So is the task that follows a slow one.
 
 Both threads call this class. The lock of the `Reporter` may be held when they do.
 """
@@ -19,25 +19,26 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Callable
-from typing import Final, NamedTuple
+from typing import Final
 
 from grid.ipc import wire
 from grid.platform.processes import own_cpu_us
 
 SLOW_NS: Final = 20_000_000
-"""A task is slow if it takes this long. It is also the average interval between announcements,
-which keeps their cost under one percent.
+"""A task is slow if it takes this long."""
+ANNOUNCE_NS: Final = 200_000_000
+"""The average interval between announcements of fast tasks, which keeps their cost near 0.1 %. It
+is `SLOW_NS` for tasks with a time limit, since those don't run again after they were killed.
 """
-BURST_MAX: Final = 50
-"""The most tasks that are announced in quick succession."""
+SAVED_NS_MAX: Final = 20 * ANNOUNCE_NS
+"""Unused intervals add up to at most this time, so all tasks of a small map are announced."""
+CPU_READ_NS: Final = 4_000_000
+"""The shortest interval between readings of the CPU time, which take two system calls. A group that
+starts in between assumes that the worker has been computing since the last reading.
+"""
 SAMPLE_NS: Final = SLOW_NS // 2
 """The interval between samples, and so the error in the time of a task within a larger group."""
 _NONE: Final = -1
-
-
-class _Time(NamedTuple):
-    ns: int
-    cpu_us: int
 
 
 class Stopwatch:
@@ -57,8 +58,13 @@ class Stopwatch:
         """The task that is being timed."""
         self._arguments: str | None = None
         """The description of that task, once it has been sent."""
-        self._since = self._sampled = _now()
+        self._since_ns = self._since_cpu_us = 0
+        """The time and the CPU time at which that task began."""
+        self._read_ns = self._read_cpu_us = 0
+        """The time of the last sample or other reading of the CPU time, and its result."""
         self._announce_at_ns = 0
+        self._was_slow = False
+        """True if the last task that was timed was slow, so that the next probably is too."""
 
     def open(self, run: wire.Run, describe: Callable[[int], str]) -> None:
         """Begin a bundle. `describe` returns the text of the arguments of one of its tasks."""
@@ -72,29 +78,34 @@ class Stopwatch:
     def start(self, first: int, count: int) -> int:
         """Begin a group of tasks, and return the time on the monotonic clock."""
         with self._lock:
-            self._group = range(first, first + count)
+            now_ns, self._group = time.monotonic_ns(), range(first, first + count)
             if count == 1:
                 self._task = first
-                self._announce()
+                if self._was_slow or self._run.attempt or now_ns >= self._announce_at_ns:
+                    now_ns = self._announce(now_ns)
             elif not self._needs_samples.is_set():
                 self._needs_samples.set()
-            self._since = _now()
-            return self._since.ns
+            if now_ns - self._read_ns > CPU_READ_NS:
+                self._read_ns, self._read_cpu_us = now_ns, own_cpu_us()
+            self._since_ns = now_ns
+            self._since_cpu_us = self._read_cpu_us + (now_ns - self._read_ns) // 1000
+            return now_ns
 
-    def _announce(self) -> None:
-        now_ns = time.monotonic_ns()
+    def _announce(self, now_ns: int) -> int:
+        """Describe the task that is about to start, and return the time afterwards."""
         if now_ns >= self._announce_at_ns:
-            self._announce_at_ns = max(self._announce_at_ns, now_ns - BURST_MAX * SLOW_NS) + SLOW_NS
-        elif not self._run.attempt:
-            return
+            interval_ns = SLOW_NS if self._run.timed else ANNOUNCE_NS
+            self._announce_at_ns = max(self._announce_at_ns, now_ns - SAVED_NS_MAX) + interval_ns
         self._tell(0)
+        return time.monotonic_ns()
 
     def ended(self, end: int) -> None:
         """Take note that all tasks before `end` have ended. Call this before reporting them."""
         with self._lock:
             if _NONE < self._task < end:
-                self._stop(_now())
-            self._group = range(max(end, self._group.start), self._group.stop)
+                self._stop(time.monotonic_ns())
+            if end > self._group.start:
+                self._group = range(end, self._group.stop)
 
     def failed(self, index: int) -> None:
         """Describe a task that has failed, however short it was. Call this before reporting it."""
@@ -102,7 +113,7 @@ class Stopwatch:
             self.ended(index)
             if self._describe is not None and self._task in (_NONE, index):
                 self._task = index
-                self._stop(_now(), has_failed=True)
+                self._stop(time.monotonic_ns(), has_failed=True)
             self.ended(index + 1)
 
     def watch(self, seconds: float) -> None:
@@ -123,26 +134,27 @@ class Stopwatch:
             index = self._cell[0]
             if index not in self._group:
                 return
-            now = _now()
+            now_ns = time.monotonic_ns()
             if self._task not in (_NONE, index):
                 # The task has changed at an unknown time since the last sample. If this sample is
                 # late, the new task has held the GIL, so the delay belongs to it.
-                self._stop(
-                    _Time(min(now.ns, self._sampled.ns + SAMPLE_NS // 2), self._sampled.cpu_us)
-                )
+                self._stop(min(now_ns, self._read_ns + SAMPLE_NS // 2), self._read_cpu_us)
             if self._task == _NONE:
                 # The daemon reads the running task's age from the cell.
-                self._task, self._cell[1] = index, self._since.ns
-            self._sampled = now
-            if self._arguments is None and now.ns - self._since.ns >= SLOW_NS:
-                self._tell(now.ns - self._since.ns)
+                self._task, self._cell[1] = index, self._since_ns
+            self._read_ns, self._read_cpu_us = now_ns, own_cpu_us()
+            if self._arguments is None and now_ns - self._since_ns >= SLOW_NS:
+                self._tell(now_ns - self._since_ns)
 
-    def _stop(self, end: _Time, has_failed: bool = False) -> None:
+    def _stop(self, end_ns: int, cpu_us: int = 0, has_failed: bool = False) -> None:
         """End the task that is being timed. The time of the group's next task begins here."""
-        elapsed_ns = end.ns - self._since.ns
-        if has_failed or elapsed_ns >= SLOW_NS:
-            self._tell(elapsed_ns, True, end.cpu_us - self._since.cpu_us)
-        self._task, self._arguments, self._since = _NONE, None, end
+        elapsed_ns = end_ns - self._since_ns
+        self._was_slow = elapsed_ns >= SLOW_NS
+        if has_failed or self._was_slow:
+            cpu_us = cpu_us or own_cpu_us()
+            self._tell(elapsed_ns, True, max(0, cpu_us - self._since_cpu_us))
+        self._task, self._arguments = _NONE, None
+        self._since_ns, self._since_cpu_us = end_ns, cpu_us or self._read_cpu_us
 
     def _tell(self, elapsed_ns: int, has_ended: bool = False, cpu_us: int = 0) -> None:
         if self._send is None:
@@ -152,7 +164,3 @@ class Stopwatch:
             self._arguments = self._describe(self._task) if self._describe else ""
         place = self._run.bundle, self._task
         self._send(wire.Slow(*place, self._arguments, elapsed_ns // 1000, has_ended, cpu_us))
-
-
-def _now() -> _Time:
-    return _Time(time.monotonic_ns(), own_cpu_us())

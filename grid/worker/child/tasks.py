@@ -93,7 +93,8 @@ class TaskLoop:
             setup,
         )
         self.prints.install()
-        self._text = ArgumentText(setup.env[name] for name in setup.sealed)
+        secrets = [setup.env[name] for name in setup.sealed]
+        self._text = ArgumentText(secrets, setup.workdir if setup.code else "")
         self.stopwatch = Stopwatch(cell, channel.send if setup.traces else None)
         self.reporter = _reporter_for(setup)(self.session, self.prints, self._files, self.stopwatch)
         self._tidy = Tidy(self.prints, lambda: self._cleanup_reasons.append("its process"))

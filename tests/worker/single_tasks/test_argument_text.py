@@ -79,9 +79,17 @@ def test_common_values_are_recognizable(value: Any, text: str) -> None:
 
 
 def test_a_long_argument_keeps_its_end_and_leaves_room_for_the_others() -> None:
-    text = ArgumentText().of_task(print, MANY, ("x" * 999 + ".csv", [[*range(99)]] * 99, 42))
+    text = ArgumentText().of_task(
+        print, MANY, ("x" * 999 + ".csv", bytes(99), [[*range(99)]] * 99, 42)
+    )
     assert "x.csv'" in text
     assert text.endswith(", 42)")
+
+
+def test_a_path_in_the_workers_copy_of_the_folder_is_relative() -> None:
+    paths = Path("/work/7/a.csv"), "/work/70/a.csv"
+    text = ArgumentText((), "/work/7").of_task(print, MANY, paths)
+    assert text == "(Path('a.csv'), '/work/70/a.csv')"
 
 
 def test_huge_values_take_little_memory_and_few_steps(monkeypatch: pytest.MonkeyPatch) -> None:

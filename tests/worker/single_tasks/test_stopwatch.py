@@ -8,11 +8,11 @@ import pytest
 
 from grid.ipc import wire
 from grid.worker.child import stopwatch
-from grid.worker.child.stopwatch import BURST_MAX, Stopwatch
+from grid.worker.child.stopwatch import Stopwatch
 
 
 class Bench:
-    """A stopwatch on a virtual clock, in a worker whose tasks use half a core."""
+    """A stopwatch on a virtual clock, in a worker that computes all the time."""
 
     def __init__(self) -> None:
         self.now_ns = 10**12
@@ -46,7 +46,7 @@ class Bench:
 def bench(monkeypatch: pytest.MonkeyPatch) -> Bench:
     made = Bench()
     monkeypatch.setattr(stopwatch, "time", SimpleNamespace(monotonic_ns=lambda: made.now_ns))
-    monkeypatch.setattr(stopwatch, "own_cpu_us", lambda: made.now_ns // 2000)
+    monkeypatch.setattr(stopwatch, "own_cpu_us", lambda: made.now_ns // 1000)
     made.watch = Stopwatch(made.cell, made.sent.append)
     made.open()
     return made
@@ -59,7 +59,7 @@ def test_only_slow_and_failed_tasks_are_reported_as_ended(bench: Bench) -> None:
     bench.run(700, 2)
     bench.watch.failed(700)
     bench.watch.ended(1004)
-    assert bench.ended() == [(1, 20, 10), (3, 500, 250), (700, 2, 1)]
+    assert bench.ended() == [(1, 20, 20), (3, 500, 500), (700, 2, 2)]
 
 
 def test_slow_tasks_within_one_group_each_get_their_own_time(bench: Bench) -> None:
@@ -71,14 +71,18 @@ def test_slow_tasks_within_one_group_each_get_their_own_time(bench: Bench) -> No
     bench.sample(900, 2000)
     assert bench.now_ns - bench.cell[1] == 1995 * 10**6
     bench.watch.ended(1000)
-    assert bench.ended() == [(300, 105, 50), (301, 40, 20), (900, 1995, 1000)]
+    assert bench.ended() == [(300, 105, 100), (301, 40, 40), (900, 1995, 2000)]
 
 
-def test_announcements_are_limited_except_for_retries(bench: Bench) -> None:
+def test_announcements_are_limited_except_for_retries_and_after_slow_tasks(bench: Bench) -> None:
     for index in range(2000):
         bench.alone(index, 1)
-    assert [each.index for each in bench.sent[:BURST_MAX]] == [*range(BURST_MAX)]
-    assert len(bench.sent) == BURST_MAX + 2000 // 20
+    assert [each.index for each in bench.sent[:20]] == [*range(20)]
+    assert len(bench.sent) == 20 + 2000 // 200
+    for index in range(2000, 2005):
+        bench.alone(index, 20)
+    assert {2001, 2002, 2003, 2004} <= {each.index for each in bench.sent if not each.has_ended}
+    bench.alone(2005, 0)
     bench.open(attempt=1)
     bench.alone(7, 0)
     bench.alone(8, 0)
