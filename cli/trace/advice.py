@@ -18,7 +18,7 @@ import re
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from decimal import Decimal
-from itertools import accumulate, chain, pairwise, starmap
+from itertools import accumulate, chain, starmap
 from typing import Any, Final, NamedTuple
 
 from cli.display.text import fit, format_duration, format_size, listed, one_line, plural, short
@@ -218,25 +218,17 @@ def _links(job: _Job) -> Iterator[tuple[float, Advice]]:
     results, uploads, downloads = (
         _long_transfers(job.trace, kind) for kind in (kinds.RESULTS, kinds.UPLOAD, kinds.DOWNLOAD)
     )
-    # A helper's own record covers small results too, but its sizes include large results that the
-    # leader never fetched. The leader's record is therefore preferred, above all for the rate.
-    found = _link(job, results, results) or _link(job, uploads, uploads | results)
-    yield from filter(None, (found, _link(job, downloads, downloads)))
-
-
-def _link(
-    job: _Job, by_peer: dict[str, _Transfers], measured: dict[str, _Transfers]
-) -> tuple[float, Advice] | None:
-    """Charge the transfers in `by_peer`. Their rate is taken from `measured`."""
-    waits = {peer: _idle_s(job, peer, spans) for peer, spans in by_peer.items()}
-    peers = [peer for peer, wait_s in waits.items() if job.matters(wait_s)]
-    if not peers:
-        # The machines may have taken turns on one slow link.
-        peers, waits = [*by_peer], {"": _idle_s(job, "", [*chain(*by_peer.values())])}
-    if not job.matters(wait_s := max(waits.values())):
-        return None
-    spans, rated = ([*chain(*map(each.__getitem__, peers))] for each in (by_peer, measured))
-    return wait_s, _link_advice(job, peers, spans, rated)
+    # A helper's own record covers small results too, but it includes large results that the leader
+    # never fetched. It is therefore used only where the leader has no record.
+    uploads = {peer: spans for peer, spans in uploads.items() if peer not in results}
+    for by_peer in results, uploads, downloads:
+        waits = {peer: _idle_s(job, peer, spans) for peer, spans in by_peer.items()}
+        peers = [peer for peer, wait_s in waits.items() if job.matters(wait_s)]
+        if not peers:
+            # The machines may have taken turns on one slow link.
+            peers, waits = [*by_peer], {"": _idle_s(job, "", [*chain(*by_peer.values())])}
+        if job.matters(wait_s := max(waits.values())):
+            yield wait_s, _link_advice(job, peers, [*chain(*(by_peer[peer] for peer in peers))])
 
 
 def _long_transfers(trace: JobTrace, kind: str) -> dict[str, _Transfers]:
@@ -245,24 +237,29 @@ def _long_transfers(trace: JobTrace, kind: str) -> dict[str, _Transfers]:
     The key is "" if the trace does not say which machine sent a result.
     """
     found: dict[str, _Transfers] = defaultdict(list)
-    for lane in trace.lanes:
-        series: list[list[Span]] = []
-        for span in (span for span in lane.lane.spans if span.kind == kind):
-            if kind == kinds.UPLOAD and span.wait_us < BACKLOG_MIN_S * 1e6:
-                continue
-            last = series[-1][-1] if series else None
-            if last is None or (last.track, last.end_us) != (span.track, span.start_us):
-                series.append([])
-            series[-1].append(span)
-        for spans in series:
-            busy_us = sum(span.busy_us for span in spans)
-            # A merged span may consist of short transfers with pauses in between.
-            is_dense = busy_us >= DENSE_SHARE * (spans[-1].end_us - spans[0].start_us)
-            transfers = 1 if is_dense else sum(span.count for span in spans)
-            if busy_us >= transfers * TRANSFER_MIN_S * 1e6:
-                peer = _sender(lane, spans[0]) if kind == kinds.RESULTS else lane.peer
-                found[peer] += ((lane, span) for span in spans)
+    wait_min_us = BACKLOG_MIN_S * 1e6 if kind == kinds.UPLOAD else 0
+    spans = (each for each in trace.spans(kind) if each[1].wait_us >= wait_min_us)
+    for series in _series(spans, TRANSFER_MIN_S):
+        lane, span = series[0]
+        found[_sender(lane, span) if kind == kinds.RESULTS else lane.peer] += series
     return found
+
+
+def _series(transfers: _Spans, least_s: float) -> Iterator[_Transfers]:
+    """Yield the series of transfers that go on for `least_s` without a pause."""
+    found: list[_Transfers] = []
+    end = None
+    for lane, span in transfers:
+        if end != (lane.peer, span.track, span.start_us):
+            found.append([])
+        found[-1].append((lane, span))
+        end = lane.peer, span.track, span.end_us
+    for series in found:
+        busy_us = sum(span.busy_us for _, span in series)
+        # A merged span may consist of short transfers with pauses in between.
+        is_dense = busy_us >= DENSE_SHARE * (series[-1][1].end_us - series[0][1].start_us)
+        if busy_us >= (1 if is_dense else sum(span.count for _, span in series)) * least_s * 1e6:
+            yield series
 
 
 def _sender(lane: PlacedLane, span: Span) -> str:
@@ -287,14 +284,16 @@ def _idle_s(job: _Job, peer: str, transfers: _Transfers) -> float:
     # Workers whose results only queue up behind earlier ones are as good as idle.
     queued = job.profile(
         (lane, span)
-        for (_, previous), (lane, span) in pairwise(transfers)
-        if span.kind != kinds.DOWNLOAD and span.start_us == previous.end_us
+        for series in _series(transfers, WAIT_MIN_S)
+        if sum(span.count for _, span in series) > 1
+        for lane, span in series
+        if span.kind != kinds.DOWNLOAD
     )
     levels = zip(job.profile(work), queued, strict=True)
     return job.total(moving, unless=(level / rows * (1 - share) for level, share in levels))
 
 
-def _link_advice(job: _Job, peers: list[str], spans: _Transfers, rated: _Transfers) -> Advice:
+def _link_advice(job: _Job, peers: list[str], spans: _Transfers) -> Advice:
     moving = job.profile(spans)
     leads = {
         lane.peer: job.total(map(min, moving, job.profile([(lane, span)])))
@@ -314,7 +313,7 @@ def _link_advice(job: _Job, peers: list[str], spans: _Transfers, rated: _Transfe
     # transfers, which may have shared the link with others. Another leader had another link.
     ended = [
         (lane, span)
-        for lane, span in rated
+        for lane, span in spans
         if span.size and (span.kind != kinds.RESULTS or lane.peer == leader)
     ]
     if ended_s := job.total(job.profile(ended)):

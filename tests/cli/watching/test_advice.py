@@ -283,6 +283,12 @@ def results_that_travel_while_the_next_task_runs(job: MadeJob) -> None:
         job.results("c", start_s, 1, 15_000_000, mbit=20)
 
 
+def bursts_of_results_on_a_busy_machine(job: MadeJob) -> None:
+    job.map([1] * 90)
+    for start_s in range(0, 30, 3):
+        job.results("c", start_s, 4, 4_000_000, mbit=64)
+
+
 def task_that_loads_much_and_keeps_it(job: MadeJob) -> None:
     job.map([60] * 3)
     job.memory("a", 0, 60, lambda at_s: ((0, 0), 20 + 400 * min(at_s, 5)))
@@ -310,6 +316,7 @@ def tasks_that_all_build_a_large_value(job: MadeJob) -> None:
         replay_that_repeats_the_scripts_start,
         download_that_hangs_until_a_takeover,
         results_that_travel_while_the_next_task_runs,
+        bursts_of_results_on_a_busy_machine,
         task_that_loads_much_and_keeps_it,
         tasks_that_all_build_a_large_value,
     ],
