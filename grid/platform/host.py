@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import os
 import socket
+import sys
 import time
 from io import FileIO
 from typing import Final
@@ -62,3 +63,8 @@ def network_cards() -> list[str]:
         for card in cards
         if os.path.exists(f"{card}/device")
     )
+
+
+def has_screen() -> bool:
+    """Return whether this process can open a window."""
+    return sys.platform == "darwin" or any(map(os.getenv, ("DISPLAY", "WAYLAND_DISPLAY")))

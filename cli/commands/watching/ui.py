@@ -14,6 +14,7 @@ import typer
 from cli.display.console import console, is_terminal
 from cli.interrupts import handled, termination_raises
 from cli.options import Debug, Json, open_client
+from grid.platform.host import has_screen
 
 
 def ui(
@@ -86,8 +87,7 @@ def _is_remote() -> bool:
 
 def _has_browser() -> bool:
     """Return whether a browser would appear before the user, and not in this terminal."""
-    has_screen = sys.platform == "darwin" or any(map(os.getenv, ("DISPLAY", "WAYLAND_DISPLAY")))
-    return bool(os.getenv("BROWSER")) or (has_screen and not _is_remote())
+    return bool(os.getenv("BROWSER")) or (has_screen() and not _is_remote())
 
 
 def _forwarding(port: int) -> str:
