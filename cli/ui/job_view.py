@@ -38,7 +38,8 @@ def job_view(trace: JobTrace) -> dict[str, Any]:
         "growths": [each._asdict() for each in growths(trace, SHARE_MIN)],
         "slow_machines": [
             {key: getattr(each, key) for key in ("peer", "function", "task_s", "others_s")}
-            for each in slow_machines(trace)
+            # Without advice, no machine was slow enough to matter, and the search is costly.
+            for each in (slow_machines(trace) if found else ())
         ],
         "lanes": [_lane(each, names) for each in trace.lanes],
         "tasks": [task for tasks in by_state.values() for task in tasks[:TASKS_MAX]],

@@ -14,7 +14,8 @@ class Timeline {
     this.canvas = this.plot.querySelector("canvas");
     this.context = this.canvas.getContext("2d", { alpha: false });
     this.show(null);
-    new ResizeObserver(() => this.resize()).observe(this.plot);
+    const onResize = () => this.width !== this.plot.clientWidth && this.resize();
+    new ResizeObserver(onResize).observe(this.plot);
     addEventListener("resize", () => this.resize());
     matchMedia("(prefers-color-scheme: dark)").addEventListener("change", () => this.draw());
     this.plot.addEventListener("scroll", () => this.drawSoon());

@@ -21,7 +21,8 @@ const FUNCTION_COLOURS = 6;
 const MEMORY_SCALE_MIN = 256 << 20;
 
 const WORK = ["tasks", "running", "stopped"];
-const ofKind = (lane, ...kinds) => kinds.flatMap((kind) => lane.spans.get(kind) ?? []);
+// This uses `concat`, which is many times as fast as `flatMap`.
+const ofKind = (lane, ...kinds) => [].concat(...kinds.map((kind) => lane.spans.get(kind) ?? []));
 const spanName = (span) => taskName(span.name, span.stage, span.first);
 const spanId = (span) => `${span.stage}:${span.first}`;
 const taskId = (task) => `${task.stage}:${task.index}`;
