@@ -18,6 +18,7 @@ PROGRAMS = {
     "relays": "benchmarks.relays",
     "sandbox": "benchmarks.sandbox",
     "commands": "benchmarks.commands",
+    "tracing": "benchmarks.tracing",
     "page": "benchmarks.page",
     "open-page": "benchmarks.open_page",
     "data": "benchmarks.data.program",
