@@ -68,7 +68,7 @@ function scriptBlock(trace) {
     ].filter(Boolean),
     rows: [
       { label: "leader", style: "lead", spans: leads, height: LABELLED_HEIGHT },
-      { label: "alone", style: "alone", spans: alone, height: LABELLED_HEIGHT, isNotable },
+      { label: "runs alone", style: "alone", spans: alone, height: LABELLED_HEIGHT, isNotable },
     ],
   };
 }
@@ -81,7 +81,7 @@ function machineBlock(trace, lane, isRoomy) {
   const rows = [
     activity("installs", "install", transferred(trace, ofKind(lane, "install"))),
     activity("receives", "transfer", lane.received),
-    { label: "steals", style: "marks", spans: ofKind(lane, "steal"), height: quiet },
+    { label: "takes work", style: "marks", spans: ofKind(lane, "steal"), height: quiet },
     ...workerRows(trace, lane),
     { label: "retries", style: "marks", spans: ofKind(lane, "retry"), height: QUIET_HEIGHT },
     activity("sends", "transfer", lane.sent),

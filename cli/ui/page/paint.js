@@ -120,7 +120,7 @@ class Painter {
     if (lane.until > this.view.to) return;
     this.box("unknown", x, top, width, height);
     this.box("bad", x, top, 2, height);
-    const texts = [`no record of ${lane.name} from here on`, "no record from here on", "no record"];
+    const texts = [`${lane.name} went away here, and its record ends`, "went away", "gone"];
     this.text("text", texts, x + 10, top + height / 2, width - 12);
   }
 
@@ -162,7 +162,13 @@ class Painter {
         sum(run, (span) => span.size),
         activeTime(run),
       );
-      return [`${row.label} ${text} over the network`, text, text.split(" at ").pop()];
+      // A machine's sends may be the spans in which the leader fetched its results.
+      const isSend = row.spans === row.block.lane.sent.spans;
+      const ends = new Set(run.map((span) => (isSend ? span.machine : span.peer?.name)));
+      const [end] = ends;
+      const isKnown = ends.size === 1 && end && end !== row.block.name;
+      const way = isKnown ? `${isSend ? "to" : "from"} ${end}` : "over the network";
+      return [`${row.label} ${text} ${way}`, text, text.split(" at ").pop()];
     });
   }
 
@@ -250,7 +256,7 @@ class Painter {
     this.filling = name;
   }
 
-  /** Fill a rectangle. It is paler if its span was busy for only a share of its time. */
+  /** Fill a rectangle. It is fainter if its span was busy for only a share of its time. */
   box(colour, x, y, width, height, share = 1) {
     this.fill(colour);
     if (share < 0.95) this.context.globalAlpha = 0.2 + 0.8 * share;
@@ -327,5 +333,6 @@ function workLabels(span, isLost) {
     return [`a spare copy of ${spanName(span)}, stopped after ${time}`, "spare copy"];
   const state = isLost ? " and unfinished" : span.kind === "running" ? " so far" : "";
   const long = `${spanName(span)}, ${time}${state}`;
-  return span.isNotable ? [`a single task: ${long}`, long, time] : [long, time];
+  const short = [`task ${spanId(span)}, ${time}`, time];
+  return span.isNotable ? [`a single ${long}`, long, ...short] : [long, ...short];
 }

@@ -231,10 +231,12 @@ function legendOf(trace) {
   const functions = [...trace.functions.values()];
   const has = (test) => trace.lanes.some((lane) => ofKind(lane, ...WORK).some(test));
   return [
-    functions.map(({ colour, name }) => colour && entry(colour, name || "task")),
+    functions.map(({ colour, name }) => colour && entry(colour, `calls of ${name || "?"}`)),
     functions.length > FUNCTION_COLOURS && entry("quiet", "other functions"),
-    has((span) => span.kind === "stopped" || (span.count > 1 && busyShare(span) < 0.8)) &&
-      entry("pale", "pale: stopped, or partly idle"),
+    has((span) => span.kind === "stopped" || (span.kind === "running" && !trace.isLive)) &&
+      entry("pale", "a task that did not finish"),
+    has((span) => span.count > 1 && busyShare(span) < 0.8) &&
+      entry("pale", "short tasks with pauses"),
     trace.lanes.some((lane) => lane.spans.has("memory")) &&
       entry("curve", `largest worker's memory, 0 to ${formatSize(trace.memoryScale)}`),
     has((span) => span.failed) && entry("failed", "a task failed", "×"),

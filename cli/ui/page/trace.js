@@ -23,7 +23,7 @@ const MEMORY_SCALE_MIN = 256 << 20;
 const WORK = ["tasks", "running", "stopped"];
 // This uses `concat`, which is many times as fast as `flatMap`.
 const ofKind = (lane, ...kinds) => [].concat(...kinds.map((kind) => lane.spans.get(kind) ?? []));
-const spanName = (span) => taskName(span.name, span.stage, span.first);
+const spanName = (span) => `task ${spanId(span)}${span.name && ` (${span.name})`}`;
 const spanId = (span) => `${span.stage}:${span.first}`;
 const taskId = (task) => `${task.stage}:${task.index}`;
 
@@ -42,7 +42,8 @@ function readTrace(view) {
   const trace = { seconds: Math.max(view.seconds, 0.001), tasks: view.tasks, cause: view.cause };
   trace.isLive = isLive(view.job);
   trace.isLong = (seconds) => seconds >= Math.max(NOTABLE_S, NOTABLE_SHARE * trace.seconds);
-  trace.lanes = view.lanes.map(readLane);
+  const byName = (a, b) => a.name.localeCompare(b.name, "en", { numeric: true });
+  trace.lanes = view.lanes.map(readLane).sort(byName);
   trace.functions = sumFunctions(trace.lanes);
   const peakOf = (lane) => largest(ofKind(lane, "memory"), (span) => span.size);
   trace.memoryScale = Math.max(largest(trace.lanes, peakOf), MEMORY_SCALE_MIN);
@@ -57,6 +58,10 @@ function readTrace(view) {
     lane.isCut = lane.isOpen && lane.until < trace.seconds - lag;
     lane.sent = transferred(trace, sendsOf(lane, fetched.get(lane.peer) ?? []));
     lane.received = transferred(trace, ofKind(lane, "download", "results"));
+    // A slow link shows at both of its ends. The advice knows which of them is to blame.
+    if (trace.cause.code === "slow_link" && (trace.cause.peer ?? lane.peer) !== lane.peer) {
+      lane.sent.isNotable = lane.received.isNotable = false;
+    }
     addLongTasks(trace, lane);
     lane.growth = growthOf(lane, view.growths, view.cause);
     lane.slowness = view.slow_machines.find((each) => each.peer === lane.peer);
@@ -207,7 +212,8 @@ function workFacts(trace, lane) {
   const pace = slowness
     ? `${formatDuration(slowness.task_s)} per task, ` +
       `${rounded(slowness.task_s / slowness.others_s)}× slower than others`
-    : tasks > ended.length && `${formatDuration(busy / (tasks - ended.length))} per task`;
+    : tasks > ended.length &&
+      `${formatDuration(busy / (tasks - ended.length))} per ${ended.length ? "other " : ""}task`;
   const verb = ended.length ? "took" : "ran for";
   return [
     fact(plural(tasks, "task")),

@@ -333,7 +333,7 @@ CAUSES: dict[str, tuple[Callable[[MadeJob], object], list[str]]] = {
         lambda job: job.script(30),
         ["The script: ran alone for 30 s, 75 % of the time"],
     ),
-    "slow link": (send_slowly, [f"a: received {LINK}", f"b: sent {LINK}"]),
+    "slow link": (send_slowly, [f"b: sent {LINK}"]),
     "memory": (grow, ["b: one task's memory grew from 50 MiB to 525 MiB"]),
 }
 
@@ -407,9 +407,9 @@ def test_keys_and_the_mouse_choose_zoom_and_pan(draw: Open, job: MadeJob) -> Non
     row_y = page.evaluate("timeline.layout.rows.find((row) => row.style === 'work').y")
     x, y = box["x"] + 90, box["y"] + row_y + 5
     page.mouse.move(x, y)
-    expect(details).to_contain_text("work 0:0On a at 0.00 s for 500 ms")
+    expect(details).to_contain_text("task 0:0 (work)On a at 0.00 s for 500 ms")
     page.keyboard.press("ArrowRight")
-    expect(details).to_contain_text("work 0:1On a at 0.50 s")
+    expect(details).to_contain_text("task 0:1 (work)On a at 0.50 s")
     page.mouse.move(x + 400, y)
     page.keyboard.down("Control")
     page.mouse.wheel(0, -100)
