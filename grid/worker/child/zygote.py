@@ -258,7 +258,9 @@ def enter_child(order: control.Fork, fds: dict[str, int], parent: int) -> Callab
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)
     signal.signal(signal.SIGINT, signal.default_int_handler)
     kept = _arrange_descriptors(fds)
-    stacks.install(kept["stack"])
+    # A daemon of an earlier release may still be running after an upgrade. It sends no stack file.
+    if "stack" in kept:
+        stacks.install(kept["stack"])
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
     if order.holds_gpus:
         processes.set_mark(os.getpid())

@@ -14,8 +14,9 @@ import pytest
 import trio
 
 from grid.worker.processes import process
+from grid.worker.processes.fork_server import ForkServer
 from tests import PATIENCE_S
-from tests.worker.conftest import poll
+from tests.worker.conftest import Tasks, poll
 
 pytestmark = pytest.mark.real
 
@@ -99,3 +100,13 @@ async def test_a_suspended_worker_gives_no_stack_and_survives(tasks, monkeypatch
     assert await tasks.child.stack() == []
     os.kill(tasks.child.pid, signal.SIGCONT)
     assert await tasks.call(lambda: 7) == 7
+
+
+async def test_a_worker_runs_for_a_daemon_of_an_earlier_release(job, monkeypatch):
+    fork = ForkServer.fork
+
+    def without_stack_file(server, role, fds, *more):
+        return fork(server, role, {name: fds[name] for name in fds if name != "stack"}, *more)
+
+    monkeypatch.setattr(ForkServer, "fork", without_stack_file)
+    assert await Tasks(await job.start_worker()).call(lambda: 42) == 42
