@@ -28,7 +28,7 @@ from cli.trace.speeds import slow_machines
 from grid.protocol.reports import trace as kinds
 from grid.protocol.reports.trace import Span
 
-WAIT_MIN_S: Final = 4.0
+WAIT_MIN_S: Final = 2.5
 SHARE_MIN: Final = 0.4
 """A cause is named only if it took `WAIT_MIN_S`, and this share of the job's time."""
 OUTLIER_RATIO: Final = 3.0
@@ -41,6 +41,8 @@ BACKLOG_MIN_S: Final = 1.0
 """Even on a fast link, a helper may always have results under way, since the leader acknowledges
 them only when they are logged. They count as a transfer only if they wait this long.
 """
+QUEUE_MIN_S: Final = 4.0
+"""Results queue up if their transfers follow each other without a pause for this long."""
 DENSE_SHARE: Final = 0.9
 """Transfers that fill this share of a period count as one long transfer."""
 SLICES: Final = 400
@@ -284,7 +286,7 @@ def _idle_s(job: _Job, peer: str, transfers: _Transfers) -> float:
     # Workers whose results only queue up behind earlier ones are as good as idle.
     queued = job.profile(
         (lane, span)
-        for series in _series(transfers, WAIT_MIN_S)
+        for series in _series(transfers, QUEUE_MIN_S)
         if sum(span.count for _, span in series) > 1
         for lane, span in series
         if span.kind != kinds.DOWNLOAD
