@@ -228,5 +228,7 @@ def explain(job: LastJob = "last", json: Json = False, debug: Debug = False) -> 
         console.say("no task is waiting")
     if findings.lines:
         console.lines(findings.lines)
+    if shown.get("state") == "running":
+        console.say(f"to see where the script and the tasks are: grid stack {short(full)}", "dim")
     for update in found.get("updates", ()):
         console.lines([[(str(update["text"]), "yellow")]])

@@ -577,6 +577,8 @@ class Slow(FromChild, tag=62, frozen=True):
     elapsed_us: int
     has_ended: bool
     cpu_us: int = 0
+    error: str = ""
+    """The failure of a task that returns a result all the same, as a shell command does."""
 
 
 class Print(FromChild, tag=29, frozen=True):

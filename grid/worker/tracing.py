@@ -81,6 +81,7 @@ class WorkerTracer:
             return
         task = self._task(seen, bundle, message.index, message.elapsed_us)
         task.arguments, task.cpu_us = message.arguments[:TEXT_CHARS_MAX], _limited(message.cpu_us)
+        task.error = message.error[:TEXT_CHARS_MAX]
         if message.has_ended and len(seen.ended) < ENDED_MAX:
             seen.ended[task.index], seen.current = task, None
 
@@ -116,7 +117,8 @@ class WorkerTracer:
             seen.current = None
         for index in [index for index in seen.ended if index < end]:
             task = seen.ended.pop(index)
-            task.state = trace.DONE
+            task.state = trace.FAILED if task.error else trace.DONE
+            span.failed += bool(task.error)
             if span.count == 1 or not task.peak_bytes:
                 task.peak_bytes = peak_bytes
             lane.add_task(task)

@@ -28,6 +28,7 @@ from cli.options import Debug, Json, LastJob, open_client, resolve_job
 from cli.trace.reading import JobTrace, TraceReader
 from grid.ipc.control_client import Client, ControlError
 from grid.ipc.watching import task_notes
+from grid.protocol.features import COMMANDS
 from grid.protocol.job import FINAL
 from grid.protocol.reports.lane_recorder import FAILURES_MAX, SLOWEST_MAX, TEXT_CHARS_MAX
 from grid.protocol.reports.trace import FAILED, RAISED, RETRIED, RUNNING
@@ -80,8 +81,14 @@ def tasks(
     for note in filter(None, (_unlisted(trace, state, rows), trace.missing_text())):
         console.say(note, "dim" if rows else "")
     if first := next((row for row in rows if row["state"] == FAILED), None):
-        command = f"grid logs {short(full)} --task {first['stage']}:{first['index']}"
-        console.say(f"to see a task's output and traceback: {command}", "dim")
+        hint = f"a task's output and traceback: grid logs {short(full)} --task {_name(first)}"
+        if COMMANDS in trace.job.get("needs", ()):
+            hint = f"the commands' output: grid logs {short(full)}"
+        console.say(f"to see {hint}", "dim")
+
+
+def _name(row: dict[str, Any]) -> str:
+    return f"{row['stage']}:{row['index']}"
 
 
 def _ask_for_errors(client: Client, trace: JobTrace) -> None:
@@ -113,7 +120,7 @@ def _lines(rows: list[dict[str, Any]], width: int) -> list[Line]:
     """Return the table, with each task's error below its row. A `width` of 0 means no limit."""
     cells: list[list[str | Cell]] = [
         [
-            f"{row['stage']}:{row['index']}",
+            _name(row),
             (row["state"], _STYLES.get(row["state"], "")),
             fit(row["machine"], MACHINE_WIDTH_MAX) if width else row["machine"],
             format_duration(row["seconds"]) if row["peer"] else "",
@@ -143,7 +150,7 @@ def _unlisted(trace: JobTrace, state: str, rows: list[dict[str, Any]]) -> str:
     listed = len({(row["stage"], row["index"]) for row in rows if row["state"] != RUNNING})
     if state == FAILED:
         if failed <= listed:
-            return "" if rows else "no task has failed"
+            return "" if rows else f"no task has failed in {one_line(job['name'])}"
         kept = f": only the first {FAILURES_MAX} are kept" if failed > FAILURES_MAX else ""
         return f"not listed: {failed - listed:,} of {plural(failed, 'failed task')}{kept}"
     ended = failed + sum(stage["done"] for stage in job["stages"])

@@ -74,8 +74,11 @@ def run(settings: plan.Settings, line: str) -> Result:
         for folder in reversed(created):
             with contextlib.suppress(OSError):  # The folder holds output.
                 os.rmdir(folder)
-    if ended.status and current().task[2] < settings.retries:
-        raise GridError(ended.why or f"exit status {ended.status}")
+    if ended.status:
+        why = ended.why or f"exit status {ended.status}"
+        if current().task[2] < settings.retries:
+            raise GridError(why)
+        current().trace_failure(why)
     return Result(ended, removed)
 
 

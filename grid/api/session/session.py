@@ -84,6 +84,10 @@ class Session:
         """The stage, index and attempt of the running task. The stage is -1 outside a task."""
         self.nested = False
         """True if the running task has made calls of its own."""
+        self.trace_failure: Callable[[str], None] = lambda error: None
+        """A function that makes the job's trace list the running task as failed, although the task
+        returns a result. A shell command with an exit status is such a task.
+        """
         self.error: GridError | None = None
         self.closing = False
         # True if the session failed during a call, or failed because of an internal error.

@@ -107,14 +107,18 @@ class Stopwatch:
             if end > self._group.start:
                 self._group = range(end, self._group.stop)
 
-    def failed(self, index: int) -> None:
+    def failed(self, index: int, error: str = "") -> None:
         """Describe a task that has failed, however short it was. Call this before reporting it."""
         with self._lock:
             self.ended(index)
             if self._describe is not None and self._task in (_NONE, index):
                 self._task = index
-                self._stop(time.monotonic_ns(), has_failed=True)
+                self._stop(time.monotonic_ns(), error=error)
             self.ended(index + 1)
+
+    def fails(self, error: str) -> None:
+        """Describe the running task as failed, although it is about to return a result."""
+        self.failed(self._cell[0], error)
 
     def watch(self, seconds: float) -> None:
         """Let the clock thread wait for at most about this long, and take samples meanwhile."""
@@ -146,21 +150,26 @@ class Stopwatch:
             if self._arguments is None and now_ns - self._since_ns >= SLOW_NS:
                 self._tell(now_ns - self._since_ns)
 
-    def _stop(self, end_ns: int, cpu_us: int = 0, has_failed: bool = False) -> None:
-        """End the task that is being timed. The time of the group's next task begins here."""
+    def _stop(self, end_ns: int, cpu_us: int = 0, error: str | None = None) -> None:
+        """End the task that is being timed. The time of the group's next task begins here.
+
+        `error` is None unless the task has failed, and empty if the task's report will say why.
+        """
         elapsed_ns = end_ns - self._since_ns
         self._was_slow = elapsed_ns >= SLOW_NS
-        if has_failed or self._was_slow:
+        if error is not None or self._was_slow:
             cpu_us = cpu_us or own_cpu_us()
-            self._tell(elapsed_ns, True, max(0, cpu_us - self._since_cpu_us))
+            self._tell(elapsed_ns, True, max(0, cpu_us - self._since_cpu_us), error or "")
         self._task, self._arguments = _NONE, None
         self._since_ns, self._since_cpu_us = end_ns, cpu_us or self._read_cpu_us
 
-    def _tell(self, elapsed_ns: int, has_ended: bool = False, cpu_us: int = 0) -> None:
+    def _tell(
+        self, elapsed_ns: int, has_ended: bool = False, cpu_us: int = 0, error: str = ""
+    ) -> None:
         if self._send is None:
             return
         # The earliest description is kept, because the task may change its arguments.
         if self._arguments is None:
             self._arguments = self._describe(self._task) if self._describe else ""
         place = self._run.bundle, self._task
-        self._send(wire.Slow(*place, self._arguments, elapsed_ns // 1000, has_ended, cpu_us))
+        self._send(wire.Slow(*place, self._arguments, elapsed_ns // 1000, has_ended, cpu_us, error))

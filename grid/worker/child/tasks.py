@@ -96,6 +96,7 @@ class TaskLoop:
         secrets = [setup.env[name] for name in setup.sealed]
         self._text = ArgumentText(secrets, setup.workdir if setup.code else "")
         self.stopwatch = Stopwatch(cell, channel.send if setup.traces else None)
+        self.session.trace_failure = self.stopwatch.fails
         self.reporter = _reporter_for(setup)(self.session, self.prints, self._files, self.stopwatch)
         self._tidy = Tidy(self.prints, lambda: self._cleanup_reasons.append("its process"))
         cache.reuses, cache.running_task = True, lambda: (cell[2], cell[0])

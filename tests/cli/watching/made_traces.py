@@ -140,7 +140,12 @@ class MadeJob:
             }
             for stage, total in self._total.items()
         ]
-        known = {"id": "ab" * 32, "state": "running", "leader": id_of(self.leader)}
+        known = {
+            "id": "ab" * 32,
+            "name": "job.py",
+            "state": "running",
+            "leader": id_of(self.leader),
+        }
         names = {id_of(name): name for name in self.lanes}
         shown = known | {"stages": stages, "peers": {}, "names": names} | job
         return JobTrace(shown, lanes, [id_of(name) for name in without])

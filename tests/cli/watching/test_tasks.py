@@ -108,7 +108,7 @@ def test_failures_in_the_log_are_listed_even_if_no_machine_has_traced_them(tasks
 @pytest.mark.parametrize(
     ("option", "state", "text"),
     [
-        ("--failed", "running", "no task has failed"),
+        ("--failed", "running", "no task has failed in job.py"),
         ("--running", "running", "no task is running. To see why: grid explain abababab"),
         ("--running", "finished", "no task is running, since the job has ended"),
         ("--slowest", "finished", "not listed: 50 tasks. Short tasks are only counted"),

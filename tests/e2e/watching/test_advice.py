@@ -117,6 +117,15 @@ def test_tasks_lists_running_and_failed_tasks(one: Peer, tmp_path: Path) -> None
     assert "ZeroDivisionError: division by zero" in one("tasks", job, "--failed").out
 
 
+def test_tasks_lists_a_command_that_failed_after_its_retries(one: Peer) -> None:
+    words = ("--array", "0-2", "--retries", "1", "--", "sh", "-c", "exit $(( {} / 2 * 7 ))")
+    assert one("submit", *words).status == 1
+    (task,) = one("tasks", "--failed", "--json").json["tasks"]
+    assert (task["index"], task["error"]) == (2, "exit status 7")
+    assert "exit $(( 2 / 2 * 7 ))" in task["arguments"]
+    assert "to see the commands' output: grid logs" in one("tasks", "--failed").err
+
+
 def test_time_of_a_notebook_is_not_charged_to_the_script(one: Peer) -> None:
     text = "import grid\n" + NO_PACKAGES + "with grid.connect(): grid.submit(abs, 1).result()"
     command = [sys.executable, one.script(text, "notebook.py")]
