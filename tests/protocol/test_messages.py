@@ -70,7 +70,7 @@ from grid.protocol.messages import (
 )
 from grid.protocol.occupancy import Device, Holder, Occupancy
 from grid.protocol.policy import Policy
-from grid.protocol.reports import trace, usage
+from grid.protocol.reports import stacks, trace, usage
 from grid.protocol.signed import Signed
 from tests.doubles.material import announcement, signed_spec
 
@@ -115,6 +115,8 @@ EXAMPLES: list[Message] = [
     Prepared("unable", "no room"),
     Describe(),
     UsageWanted(3600.0),
+    messages.StacksWanted(bytes(32)),
+    messages.MachineStacks([stacks.Stack(None, [stacks.Thread("main", ())])], 1, [], False),
     messages.TraceWanted(bytes(32), [((b"m" * 20, 7), 3)], True, False),
     messages.TracePart(9.0, [trace.PackedLane((b"m" * 20, 7), 4, 2.0, b"lane")], False, True),
     KeepUsage(

@@ -68,6 +68,9 @@ class Stopwatch:
 
     def open(self, run: wire.Run, describe: Callable[[int], str]) -> None:
         """Begin a bundle. `describe` returns the text of the arguments of one of its tasks."""
+        # Earlier stages must not use up the announcements of tasks that may be killed.
+        if run.timed and run.stage != self._run.stage:
+            self._announce_at_ns = 0
         self._run, self._describe = run, describe
 
     def close(self) -> None:

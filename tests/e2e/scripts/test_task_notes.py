@@ -21,8 +21,9 @@ def test_errors_name_their_task_and_keep_their_text(run: Run) -> None:
 def load(number, name="", n=0):
     if number == 3:
         raise ValueError("no such row")
+once = grid.options(pure=False)  # A second copy would open stages of its own.
 def descend(depth):
-    return grid.submit(descend, depth - 1).result() if depth else 1 / 0
+    return once.submit(descend, depth - 1).result() if depth else 1 / 0
 def crash(number):
     if number == 700:
         os._exit(9)
@@ -35,7 +36,7 @@ try:
     list(grid.Executor(max_workers=1).map(load, [2, 3], "ab"))
 except ValueError as error:
     show(error)
-show(grid.submit(descend, 2).exception())
+show(once.submit(descend, 2).exception())
 """)
     died = "the worker process died while it ran the task (exit status 9)"
     assert done.out.splitlines() == [
