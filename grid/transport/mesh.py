@@ -536,10 +536,13 @@ class Mesh:
 
         The result is recorded in `self.twins`.
         """
+        heard: list[Hello] = []
         with suppress(OSError, HandshakeError):
-            await (
-                await self._dialler.open(address, PEER, self.id, self.twins.compare_with_self)
-            ).aclose()
+            await (await self._dialler.open(address, PEER, self.id, heard.append)).aclose()
+        # The younger twin stops as soon as it knows. It must finish the handshake first, or the
+        # older one would never learn of it.
+        for hello in heard:
+            self.twins.compare_with_self(hello)
 
     async def knock(
         self, address: Address, failed: Callable[[str], None] = lambda error: None

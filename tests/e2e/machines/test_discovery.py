@@ -44,6 +44,7 @@ def test_copies_of_one_machine_find_each_other(cables: Cables, tmp_path: Path) -
             cables.plug(peer, i, listen=ANYWHERE)
         until(lambda: not copy.running, "the younger one stops")
         assert "grid join --new-identity" in copy("status").err
-        assert original.status()["peers"][0]["copy"] == f"{cables.address(1)}:4743"
+        found = until(lambda: original.status()["peers"][0].get("copy"), "the older one knows")
+        assert found == f"{cables.address(1)}:4743"
         cables.plug(copy, 1, "--new-identity", listen=ANYWHERE)
         see_each_other([original, copy])
