@@ -289,8 +289,10 @@ class Traces:
         refreshed = trio.Event()
 
         async def refresh() -> None:
-            await self._refresh(job, sources, True)
-            refreshed.set()
+            try:
+                await self._refresh(job, sources, True)
+            finally:
+                refreshed.set()
 
         # The pull goes on after the wait has ended, so that the next command gets its lanes.
         self._nursery.start_soon(refresh)
