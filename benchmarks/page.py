@@ -67,7 +67,7 @@ def full_lane(number: int, tasks: int) -> PackedLane:
 
 def report_of(packed: list[PackedLane], tasks: int) -> str:
     """Return the report of a finished job that has these lanes."""
-    lanes = [PlacedLane(each.key[0].hex(), 0.0, 1, trace.unpack(each.data)) for each in packed]
+    lanes = [PlacedLane(each.key[0].hex(), 0.0, trace.unpack(each.data)) for each in packed]
     stage = {"index": 0, "name": "all", "total": tasks, "done": tasks, "failed": 0, "open": False}
     job = {"id": "0" * 40, "name": "million.py", "state": "finished", "owner_name": "you@laptop"}
     job |= {"submitted_s": time.time(), "leader": lanes[0].peer, "peers": {}, "stages": [stage]}

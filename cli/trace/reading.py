@@ -33,7 +33,6 @@ class PlacedLane(NamedTuple):
 
     peer: str
     offset_s: float
-    version: int
     lane: Lane
 
     @property
@@ -51,7 +50,7 @@ class PlacedLane(NamedTuple):
         return functions[span.function].name if 0 <= span.function < len(functions) else "?"
 
 
-_NO_LANE: Final = PlacedLane("", 0.0, 0, Lane("", 0, [], [], [], []))
+_NO_LANE: Final = PlacedLane("", 0.0, Lane("", 0, [], [], [], []))
 
 
 @dataclass
@@ -164,7 +163,7 @@ class TraceReader:
                 self._lanes[packed.key] = packed, trace.unpack(packed.data)
         found = sorted(self._lanes.values(), key=lambda pair: pair[0].began_s)
         lanes = [
-            PlacedLane(each.key[0].hex(), each.began_s - found[0][0].began_s, each.version, lane)
+            PlacedLane(each.key[0].hex(), each.began_s - found[0][0].began_s, lane)
             for each, lane in found
         ]
         return JobTrace(stream.result["job"], lanes, stream.result["outdated"])
@@ -198,10 +197,7 @@ def _joined(rows: list[dict[str, Any]]) -> list[dict[str, Any]]:
     """
     joined: dict[object, dict[str, Any]] = {}
     for row in sorted(rows, key=lambda row: (row["state"] == trace.FAILED, row["state"])):
-        if row["state"] not in (trace.RAISED, trace.RETRIED, trace.FAILED):
-            joined[len(joined)] = row
-        elif (
-            known := joined.setdefault((row["stage"], row["index"], row["peer"]), row)
-        ) is not row:
-            known.update(state=row["state"], error=row["error"])
+        is_failure = row["state"] in (trace.RAISED, trace.RETRIED, trace.FAILED)
+        key = (row["stage"], row["index"], row["peer"]) if is_failure else len(joined)
+        joined.setdefault(key, row).update(state=row["state"], error=row["error"])
     return list(joined.values())

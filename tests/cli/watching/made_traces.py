@@ -126,7 +126,7 @@ class MadeJob:
         """Return the trace, once. The machines in `without` have no lane."""
         self.span(self.leader, trace.LEAD, self._led_s, self.now_s)
         lanes = [
-            PlacedLane(id_of(name), 0.0, 1, trace.unpack(lane.pack(b"", name).data))
+            PlacedLane(id_of(name), 0.0, trace.unpack(lane.pack(b"", name).data))
             for name, lane in self.lanes.items()
             if name not in without
         ]
