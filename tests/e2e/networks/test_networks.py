@@ -89,6 +89,15 @@ def test_a_machine_that_lets_in_neither_udp_nor_tcp(lab: Lab) -> None:
     office.filter("input", f"{NO_UDP}; {NOTHING_IN}")
     office.filter("output", NO_UDP)
     newcomer = office.start(vm.invite)
+    (seen,), (stored,) = (peer("ls", "--json").json["files"] for peer in (newcomer, vm))
+    assert (seen["path"], seen["blake3"]) == (stored["path"], stored["blake3"])
+    # The newcomer gets a copy in the background, which would change the list between two looks.
+    until(
+        lambda: all(
+            peer("ls", "--json").json["files"][0]["copies"] == 2 for peer in (newcomer, vm)
+        ),
+        "both know of the second copy",
+    )
     assert newcomer("ls", "--json").json == vm("ls", "--json").json
     work_together([newcomer, vm])
 
