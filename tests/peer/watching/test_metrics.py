@@ -79,6 +79,9 @@ def test_metrics_follow_a_job_and_gain_no_series(peer: Peer, tmp_path: Path) -> 
     gate.open()
     assert peer("wait", job).status == 1
     until(lambda: values(peer)["jobs_archived"] > before["jobs_archived"], "the job is archived")
+    # The job's replica may archive it while its run is still cleaning up, and not yet counted.
+    ended = [series for series in before if series.startswith("jobs_ended_total")]
+    until(lambda: any(values(peer)[each] > before[each] for each in ended), "the run has ended")
     after = values(peer)
     assert before.keys() == during.keys() == after.keys()
     more = {series: after[series] - before[series] for series in after}
