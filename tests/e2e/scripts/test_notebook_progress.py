@@ -135,6 +135,11 @@ def test_connected_notebook_has_a_bar_and_a_submitted_one_has_none(
     one: Peer, tmp_path: Path
 ) -> None:
     gate = Gate(tmp_path / "gate")
-    assert run_kernel(one, "grid.connect()" + UNSEEN, gate) == "[1.0] 1\n"
+    # Tasks of a connected script don't inherit the variables of its shell. Without the gate's
+    # variable, the task would not wait at the gate, and could end before it gets a bar.
+    connect = 'path = os.environ["GATE"]; grid.connect()\n'
+    connect += 'ungated = step\ndef step(n): os.environ["GATE"] = path; return ungated(n)'
+    assert run_kernel(one, connect + UNSEEN, gate) == "[1.0] 1\n"
+    assert gate.seen(one.id)
     gate.open(0)
     runs(one.job(GATE + KERNEL + UNSEEN, *gate.options), "[1.0] 0\n")
