@@ -86,6 +86,12 @@ LIBRARIES: Final = "libraries"
 TRACE: Final = "trace"
 """The peer records what it does for a job, and tells what it is doing. See `grid.peer.watching`."""
 
+TASK_CHECKPOINTS: Final = "task-checkpoints"
+"""The peer stores the checkpoints of tasks, and its workers resume from them."""
+
+ACTORS: Final = "actors"
+"""The peer runs actors and their callers, and understands the log's events about them."""
+
 ABILITIES: Final[dict[str, str]] = {
     PREPARE: "prepare a job's packages ahead of a takeover",
     FORGET: "remove a job when its owner types `grid forget`",
@@ -106,6 +112,8 @@ ABILITIES: Final[dict[str, str]] = {
     TABLES: "run SQL queries that were submitted with release 0.6 or later",
     LIBRARIES: "pass Dask's settings and joblib's limit on threads on to tasks",
     TRACE: "show its load, or record what it does for a job",
+    TASK_CHECKPOINTS: "run tasks that call `grid.checkpoint`",
+    ACTORS: "take part in jobs that have actors",
 }
 """Each feature of this release, with a phrase that completes "this machine can't ..." in messages.
 In a takeover, another machine starts to run a job's script, for example after a crash.
