@@ -481,7 +481,9 @@ class Stage(FromChild, tag=22, frozen=True):
 class Page(FromChild, tag=23, frozen=True):
     """Sends the peer the arguments of consecutive tasks of a stage, starting with task `first`.
 
-    The body holds several segments, one after the other.
+    The body holds several segments, one after the other. In a job with the feature "futures", a
+    page may skip tasks, even if it is empty. That *reserves* them, and a later page brings their
+    arguments, perhaps after the final one.
     """
 
     stage: int
@@ -606,6 +608,8 @@ class Put(FromChild, tag=31, frozen=True):
 
     id: int
     path: str = ""
+    is_result: bool = False
+    """True if `path` is the file of a `Result`, which stays in place."""
 
 
 class Fetch(FromChild, tag=32, frozen=True):

@@ -92,6 +92,9 @@ TASK_CHECKPOINTS: Final = "task-checkpoints"
 ACTORS: Final = "actors"
 """The peer runs actors and their callers, and understands the log's events about them."""
 
+FUTURES: Final = "futures"
+"""The peer runs calls that have futures as arguments. See `grid.api.stages.dependents`."""
+
 ABILITIES: Final[dict[str, str]] = {
     PREPARE: "prepare a job's packages ahead of a takeover",
     FORGET: "remove a job when its owner types `grid forget`",
@@ -114,6 +117,7 @@ ABILITIES: Final[dict[str, str]] = {
     TRACE: "show its load, or record what it does for a job",
     TASK_CHECKPOINTS: "run tasks that call `grid.checkpoint`",
     ACTORS: "take part in jobs that have actors",
+    FUTURES: "take part in jobs that pass futures as arguments",
 }
 """Each feature of this release, with a phrase that completes "this machine can't ..." in messages.
 In a takeover, another machine starts to run a job's script, for example after a crash.

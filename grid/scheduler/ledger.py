@@ -3,6 +3,8 @@
 The job's leader keeps this ledger in memory. Tasks are numbered within a *stage*, which is the set
 of tasks of one `map`, or the submitted calls of one function. A task is *declared* when the leader
 has received its arguments. It is *settled* when it is done, has failed for good, or is cancelled.
+A call that waits for futures is *reserved*: it has its number, but no arguments yet. It can be
+cancelled, but it can't run, and it is never regarded as lost.
 
 - Each task is settled only once. Later results for it are ignored.
 - A result counts only if it names the function that the stage calls.
@@ -37,7 +39,9 @@ class StageState:
     parent: tuple[int, int] | None = None
     """The stage and number of the task that opened this stage, or None if the script opened it."""
     declared: int = 0
-    """The number of tasks that have been declared so far. Only these can be settled."""
+    """The number of tasks that have been declared or reserved so far."""
+    reserved: RangeSet = field(default_factory=RangeSet)
+    """The tasks below `declared` that wait for their arguments. None of them is settled."""
     total: int | None = None
     """The final number of tasks, or None until the stage is closed to further tasks."""
     settled: RangeSet = field(default_factory=RangeSet)
@@ -53,8 +57,21 @@ class StageState:
 
     @property
     def unsettled(self) -> int:
-        """The number of declared tasks that are not settled."""
-        return self.declared - self.settled.count
+        """The number of tasks that have arguments and are not settled."""
+        return self.declared - self.settled.count - self.reserved.count
+
+    def has(self, lo: int, hi: int) -> bool:
+        """Return True if all of the tasks [lo, hi) are declared, and none of them is reserved."""
+        return 0 <= lo < hi <= self.declared and not (
+            self.reserved and self.reserved.touches(lo, hi)
+        )
+
+    def runnable(self, lo: int, hi: int) -> list[tuple[int, int]]:
+        """Return the parts of [lo, hi) that are neither settled nor reserved."""
+        gaps = self.settled.gaps(lo, hi)
+        if not self.reserved:
+            return gaps
+        return [part for gap in gaps for part in self.reserved.gaps(*gap)]
 
     @property
     def complete(self) -> bool:
@@ -150,16 +167,12 @@ class Ledger:
 
         `pieces` describes consecutive segments, which are blocks of pickled arguments. Each is
         given as its number of tasks, its size in bytes, and the hashes of the stored files that it
-        refers to. Raises RefusedError if the stage is closed, if `first` is not its next task, or
-        if the numbers are out of range.
+        refers to. An unordered stage may skip tasks, which are then reserved.
+
+        Raises RefusedError if the numbers are out of range, or if a task is neither reserved nor
+        new. A closed stage takes no new tasks.
         """
         stage = self.stage(index)
-        if stage.total is not None and not stage.cancelled:
-            raise RefusedError(f"stage {index} is closed")
-        if first != stage.declared:
-            raise RefusedError(
-                f"the next task of stage {index} must be number {stage.declared}, not {first}"
-            )
         end = first
         for count, size, _ in pieces:
             if count <= 0 or size < 0:
@@ -169,10 +182,16 @@ class Ledger:
             raise RefusedError(
                 f"too many tasks in one stage: {end} (the limit is {limits.TASKS_MAX})"
             )
-        stage.declared = end
+        known = stage.declared
+        if stage.total is not None and not stage.cancelled and not first < end <= known:
+            raise RefusedError(f"stage {index} is closed")
+        if first != known:
+            _skip_to(stage, first, end)
+        stage.declared = max(known, end)
         if stage.cancelled:
-            stage.settled.add(first, stage.declared)
-        return first, stage.declared
+            stage.reserved.clear()
+            stage.settled.add(min(first, known), end)
+        return first, end
 
     def close_stage(self, index: int, total: int) -> None:
         """Note that the stage has `total` tasks and gets no more.
@@ -197,7 +216,7 @@ class Ledger:
         stage = self.stage(index)
         if function != stage.function:
             raise RefusedError(f"the result is from a function that stage {index} does not call")
-        if not 0 <= lo < hi <= stage.declared:
+        if not stage.has(lo, hi):
             raise RefusedError(
                 f"tasks [{lo}, {hi}) are out of range: stage {index} has {stage.declared} tasks"
             )
@@ -216,7 +235,7 @@ class Ledger:
         stage = self.stage(index)
         if function != stage.function:
             raise RefusedError(f"the failure is from a function that stage {index} does not call")
-        if not 0 <= task < stage.declared:
+        if not stage.has(task, task + 1):
             raise RefusedError(
                 f"task {task} is out of range: stage {index} has {stage.declared} tasks"
             )
@@ -254,12 +273,32 @@ class Ledger:
         if lo >= hi:
             return []
         _forget_failures(stage, lo, hi)
+        stage.reserved.remove(lo, hi)
         return stage.settled.add(lo, hi)
 
     def missing(self, index: int) -> list[tuple[int, int]]:
-        """Return the declared tasks that are not settled."""
+        """Return the tasks that have arguments and are not settled."""
         stage = self.stage(index)
-        return list(stage.settled.gaps(0, stage.declared)) if stage.declared else []
+        return stage.runnable(0, stage.declared) if stage.declared else []
+
+
+def _skip_to(stage: StageState, first: int, end: int) -> None:
+    """Update the reservations for the tasks [first, end), which don't begin at the stage's next
+    task. Raises RefusedError if the stage is ordered, or if one of them has arguments already.
+    """
+    known = stage.declared
+    if not stage.ordered and first > known:
+        stage.reserved.add(known, first)
+    elif (
+        not stage.ordered
+        and 0 <= first < end
+        and (stage.cancelled or stage.reserved.covers(first, min(end, known)))
+    ):
+        stage.reserved.remove(first, end)
+    else:
+        raise RefusedError(
+            f"the next task of stage {stage.index} must be number {known}, not {first}"
+        )
 
 
 def _forget_failures(stage: StageState, lo: int, hi: int) -> None:

@@ -222,7 +222,9 @@ class Producer:
             )
         pieces = list(zip(message.counts, message.lengths, refs, strict=True))
         digests = self._digests(message.lengths, body)
-        stage = self._stage(message.stage, (pieces[0][0], digests[0]) if digests else None)
+        first = (pieces[0][0], digests[0]) if digests else None
+        # If task 0 is reserved, the stage is not empty, but its first segment is not known.
+        stage = self._stage(message.stage, (0, b"") if message.first else first)
         declare = self._replayer.declare if self._replayer is not None else None
         if message.reads:
             self._scheduler.hooks.will_read(stage.index, message.reads)

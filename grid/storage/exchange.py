@@ -81,6 +81,14 @@ class Exchange:
             with suppress(OSError):
                 self.give(taken, path)
 
+    def link(self, path: str) -> Path:
+        """Return a new hard link to a file in the private folder, which a process may read but not
+        change. Raises OSError.
+        """
+        link = self.private_path()
+        os.link(self._private / name_of(path), link, follow_symlinks=False)
+        return link
+
     def private_path(self) -> Path:
         """Return an unused path in the private folder."""
         return self._private / f"file-{next(self._numbers)}"

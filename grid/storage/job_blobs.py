@@ -241,6 +241,19 @@ class JobData:
         with self.exchange.taking(path) as taken, self._room_for(taken.lstat().st_size):
             return await self.put(str(taken), b"")
 
+    async def _take_result(self, path: str) -> bytes:
+        """Store the file in which a process got a task's result, and return the blob's name. The
+        process keeps the file. Raises PeerError, StoreFull or OSError.
+        """
+        assert self.exchange is not None
+        link = self.exchange.link(path)
+        try:
+            with self._room_for(link.lstat().st_size):
+                guard = self.exchange.hostile
+                return bytes(await self.store.adopt(link, False, self.owner, guard, shared=True))
+        finally:
+            link.unlink(missing_ok=True)
+
     @contextmanager
     def _room_for(self, size: int) -> Iterator[None]:
         """Reserve `size` bytes of the job's quota for a `with` block. Raises RefusedError if they
@@ -297,7 +310,8 @@ class JobData:
             match message:
                 case wire.Put(id_, path):
                     with self._room_for(len(data)):
-                        blob = await (self.take(path) if path else self.put("", data))
+                        take = self._take_result if message.is_result else self.take
+                        blob = await (take(path) if path else self.put("", data))
                     size = self.store.size(BlobId(blob)) or 0
                     self._stored_bytes += size - self._sizes.get(blob, 0)
                     self._sizes[blob] = size

@@ -265,7 +265,7 @@ class Segment(NamedTuple):
         return lambda item: function(*item[0], **item[1]) if item[1] else function(*item[0])
 
 
-def _read_tables(
+def read_tables(
     view: memoryview,
 ) -> tuple[int, int, list[tuple[int, int, int]], list[memoryview], int, int]:
     """Parse a segment's header and tables. Raise SegmentError if they are invalid.
@@ -302,7 +302,7 @@ def load_segment(
     `unloadable.explain` describes. `is_result` only affects their wording and type.
     """
     view = memoryview(data)
-    kind, flags, rows, out_of_band, start, classes_length = _read_tables(view)
+    kind, flags, rows, out_of_band, start, classes_length = read_tables(view)
     if flags & HAS_FILES:
         # The last chunk holds file changes instead of an item.
         rows.pop()
@@ -432,7 +432,7 @@ def files_in(data: Buffer | mmap.mmap) -> dict[int, list[Any]]:
     view = memoryview(data)
     if not has_files(view[: HEAD.size]):
         return {}
-    _, _, rows, out_of_band, start, classes_length = _read_tables(view)
+    _, _, rows, out_of_band, start, classes_length = read_tables(view)
     start += classes_length + sum(row[0] for row in rows[:-1])
     length, _, count = rows[-1]
     return dict(

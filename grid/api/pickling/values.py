@@ -55,6 +55,7 @@ class _State(threading.local):
 
     def __init__(self) -> None:
         self.refs: list[str] = []
+        self.in_call = False
 
 
 _state = _State()
@@ -63,6 +64,17 @@ holders: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
 script saves a checkpoint, the blobs of these objects are kept, because the script may still use
 them.
 """
+
+
+class Placeholder(bytes):
+    """An empty buffer that stands for the value of `future`. See `placeholders.py`."""
+
+    future: Any
+
+
+def is_in_call() -> bool:
+    """Return True if this thread is pickling the arguments of a submitted call."""
+    return _state.in_call
 
 
 def note_ref(name: str) -> None:
@@ -128,7 +140,8 @@ class Pickled:
         """Copy the parts and buffers that may share memory with the original object."""
         self.parts = [part if type(part) is bytes else bytes(part) for part in self.parts]
         self.buffers = [
-            memoryview((bytes if view.readonly else bytearray)(view)) for view in self.buffers
+            memoryview((bytes if view.readonly else bytearray)(view)) if view.nbytes else view
+            for view in self.buffers
         ]
 
 
@@ -171,7 +184,7 @@ def pickle_value(value: Any, table: ClassTable, large: bool = False) -> bytes | 
 
     def keep_in_band(buffer: pickle.PickleBuffer) -> bool:
         view = buffer.raw()
-        if view.nbytes < OUT_OF_BAND_BYTES:
+        if view.nbytes < OUT_OF_BAND_BYTES and type(view.obj) is not Placeholder:
             return True
         buffers.append(view)
         return False
@@ -268,9 +281,12 @@ def pickle_call(
         return relocatable(pickle.dumps((args, None), 5))
     if kwargs and not large:
         large = any(map(is_large, kwargs.values()))
+    _state.in_call = True
     try:
         return pickle_value((args, kwargs or None), table, large)
     except Exception as error:
         numbered = {f"args[{index}]": value for index, value in enumerate(args)}
         note_argument(error, numbered | (kwargs or {}))
         raise
+    finally:
+        _state.in_call = False

@@ -31,10 +31,10 @@ from typing import Any
 
 from grid.api.channel.requests import Requests
 from grid.api.errors import GridError, UnpicklableResult, report_unread
-from grid.api.pickling import serialize
+from grid.api.pickling import placeholders, serialize
 from grid.api.pickling.class_table import ClassTable
 from grid.api.pickling.unsendable import unpicklable
-from grid.api.pickling.values import pickle_call
+from grid.api.pickling.values import Pickled, pickle_call
 from grid.api.ref_cache import cache
 from grid.api.refs import bind
 from grid.api.session.function_table import function_name
@@ -83,6 +83,16 @@ class _LocalRequests(Requests):
         name = hashlib.blake2b(data, digest_size=32).hexdigest()
         (self._folder / name).write_bytes(data)
         return name
+
+
+class _DoneFuture(Future[Any]):
+    """The future of a call that has run. It can be an argument of later calls."""
+
+    segment = b""
+    """The value as the call returned it, whatever the script does to its own copy."""
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return placeholders.reduce_future(self)
 
 
 class InProcess(Session):
@@ -142,12 +152,20 @@ class InProcess(Session):
         """Run the call, and return a future that is already done."""
         table = ClassTable()
         writer = serialize.SegmentWriter(segment_format.CALL, table)
-        writer.add_pickled(pickle_call(args, kwargs, table))
+        item = pickle_call(args, kwargs, table)
         counted = self._submitted[function_name(function), self.task]
-        future: Future[Any] = Future()
+        future = _DoneFuture()
         future.set_running_or_notify_cancel()
         try:
-            future.set_result(self.run(function, writer, options, counted[0], counted[1]))
+            if isinstance(item, Pickled) and (futures := placeholders.futures_in(item)):
+                for each in futures:
+                    each.result()
+                item = placeholders.filled(item, [each.segment for each in futures])
+                writer.flags = segment_format.HAS_REFS
+            writer.add_pickled(item)
+            value = self.run(function, writer, options, counted[0], counted[1])
+            future.segment = placeholders.segment_of(value)
+            future.set_result(value)
         except (KeyboardInterrupt, bdb.BdbQuit):
             raise
         except BaseException as error:
@@ -198,7 +216,7 @@ class InProcess(Session):
             finally:
                 self.task = before
         try:
-            return serialize.load_results(b"".join(serialize.dump_results([value])))[0]
+            return serialize.load_results(bytearray().join(serialize.dump_results([value])))[0]
         except Exception as error:
             if isinstance(value, serialize.GENERATORS):
                 raise

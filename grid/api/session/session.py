@@ -49,7 +49,10 @@ JOIN_S_MAX = 2.0
 """The longest wait for a thread of a closed session. A thread ends within milliseconds, unless it
 is running one of the script's callbacks.
 """
-THREADS = "grid-reader", "grid-callbacks", "grid-flusher", "grid-shared", "grid-comparer"
+THREADS = tuple(
+    f"grid-{name}"
+    for name in ("reader", "callbacks", "flusher", "shared", "comparer", "dependents")
+)
 """The names of the threads that end when their session is closed. We don't wait for the grid's
 other threads, because they may be blocked in one of the script's iterators for ever.
 """
@@ -68,6 +71,8 @@ class Session:
     """
     open_functions: Any = None
     """The stages to which `submit` can still add calls (`grid.api.calls.OpenFunctions`)."""
+    dependents: Any = None
+    """The calls that wait for futures (`grid.api.stages.dependents.Dependents`), if any."""
     loop: Any = None
     """The script's most recent loop with checkpoints (`grid.api.checkpoints.Loop`)."""
 

@@ -43,6 +43,26 @@ def arrive(found: Sequence[Change], key: Key) -> None:
     folder.arrive(found, key)
 
 
+class Trail(list[Any]):
+    """The dependencies of a call that have text to show, directly or in their own trails.
+
+    Each entry holds a dependency's key and its trail, which may be None.
+    """
+
+
+def show_trail(trail: Trail) -> None:
+    """Write the printed text of all calls that a call depends on, in the order of the calls."""
+    keys, left = [], [trail]
+    while left:
+        each = left.pop()
+        while each:
+            key, earlier = each.pop()
+            keys.append(key)
+            left.append(earlier)
+    for key in sorted(keys):
+        show(key)
+
+
 def holds(key: Key) -> bool:
     """Return whether the task `key` printed text that has not been shown yet."""
     return key in _kept

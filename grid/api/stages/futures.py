@@ -21,6 +21,7 @@ from concurrent.futures._base import CANCELLED_AND_NOTIFIED, FINISHED, LOGGER, P
 from typing import TYPE_CHECKING, Any
 
 from grid.api.errors import TaskError
+from grid.api.pickling import placeholders
 from grid.api.session import task_output
 from grid.api.stages.outcomes import CANCELLED, Outcome
 
@@ -74,6 +75,10 @@ class OrderedFuture(concurrent.futures.Future[Any]):
     """
     _outcome: Outcome | None = None
     """The pickled result or error, from the time the future is settled until it is unpickled."""
+    kept: Outcome
+    """The outcome of a settled future, as dependent calls get it (see `dependents.py`)."""
+    _dependents: list[Callable[[], None]] | None = None
+    _trail: task_output.Trail | None = None
 
     def __init__(self) -> None:
         # This repeats `Future.__init__` with a cheaper condition. A test checks that both
@@ -95,6 +100,33 @@ class OrderedFuture(concurrent.futures.Future[Any]):
         self.load()
         return super().__repr__()
 
+    def __reduce__(self) -> tuple[Any, ...]:
+        return placeholders.reduce_future(self)
+
+    def notify_later(self, dependent: Callable[[], None]) -> bool:
+        """Have `dependent` called when this future is settled. Return False if it is already.
+
+        Unlike a callback, `dependent` runs in the thread that settles the future, and must not
+        block.
+        """
+        with self._condition:
+            if self.settled >= 0:
+                return False
+            if self._dependents is None:
+                self._dependents = []
+            self._dependents.append(dependent)
+            return True
+
+    def follow(self, dependencies: list[OrderedFuture]) -> None:
+        """Have the printed text of these settled futures shown before this future's own."""
+        trail = [
+            ((each.call, 0), each._trail)
+            for each in dependencies
+            if each._trail or task_output.holds((each.call, 0))
+        ]
+        if trail:
+            self._trail = task_output.Trail(trail)
+
     def is_settled(self) -> bool:
         """Return whether the future is done, without checking for newly arrived results."""
         return self.settled >= 0
@@ -108,6 +140,7 @@ class OrderedFuture(concurrent.futures.Future[Any]):
                 self._state = CANCELLED_AND_NOTIFIED
             else:
                 self._outcome, self._state = outcome, FINISHED
+            self.kept = outcome.kept or outcome
             self.settled = next(_settled)
             for waiter in self._waiters:
                 if outcome is CANCELLED:
@@ -120,6 +153,10 @@ class OrderedFuture(concurrent.futures.Future[Any]):
         hook, self.on_settled = self.on_settled, None
         if hook is not None:
             hook(self)
+        if self._dependents is not None:
+            dependents, self._dependents = self._dependents, None
+            for dependent in dependents:
+                dependent()
 
     def run_callbacks(self) -> None:
         """Run each callback of a finished future once, and log the exceptions that they raise."""
@@ -171,5 +208,7 @@ class OrderedFuture(concurrent.futures.Future[Any]):
                 else self._exception
             )
         error = self.load()
+        if self._trail:
+            task_output.show_trail(self._trail)
         task_output.show((self.call, 0))
         return error

@@ -16,9 +16,14 @@ import threading
 import weakref
 from typing import Any
 
+from grid.api.channel import open_stages
 from grid.api.channel.requests import Requests
-from grid.api.errors import BY_KIND, RemoteTraceback, TaskError
-from grid.api.pickling import serialize
+from grid.api.errors import BY_KIND, GridError, RemoteTraceback, TaskError
+from grid.api.pickling import placeholders, serialize
+from grid.api.pickling.class_table import ClassTable
+from grid.api.pickling.values import OUT_OF_BAND_BYTES, pickle_value
+from grid.api.refs import Ref
+from grid.api.session.session import Session
 from grid.api.stages.setup_hints import add_hint
 from grid.ipc import wire
 from grid.ipc.watching import task_notes
@@ -33,6 +38,9 @@ _mapped: weakref.WeakSet[mmap.mmap] = weakref.WeakSet()
 
 class Outcome:
     """The value or the error of a call. The subclasses unpickle theirs on first use."""
+
+    kept: Outcome | None = None
+    """The part of this outcome that futures keep after loading it, or None if they keep it all."""
 
     def __init__(self, value: Any = None, error: BaseException | None = None) -> None:
         self.lock = threading.RLock()
@@ -49,6 +57,14 @@ class Outcome:
 
     def release(self, index: int) -> None:
         """Drop the reference to a task's value, after its future has taken the value."""
+
+    def passed_on(self, index: int, refs: list[str]) -> bytes:
+        """Return a task's value for a dependent call, as `placeholders.filled` takes it.
+
+        The names of any blobs that the call will need are added to `refs`. Raises GridError if the
+        value can't be stored.
+        """
+        return placeholders.segment_of(self.load(index)[0])
 
 
 CANCELLED = Outcome()
@@ -72,22 +88,95 @@ class Failure(Outcome):
         return None, self._error
 
 
+class Unloaded(Outcome):
+    """A segment of results as it has arrived, which any later call may need as an argument.
+
+    The segment is `body`, or else the file `path`. The file is removed when no future needs it any
+    more. The value of the task `index` is at the position `index + offset`.
+    """
+
+    _splitter: placeholders.Splitter | None = None
+    _stored: Ref[Any] | None = None
+
+    def __init__(self, session: Session, body: bytes | bytearray, path: str, offset: int) -> None:
+        self.failed = False
+        self.offset = offset
+        self._session = session
+        self._body = body
+        self._path = path
+        self.size = os.stat(path).st_size if path else len(body)
+        if path:
+            weakref.finalize(self, session.flusher.soon, _Removal(session, path)).atexit = False
+
+    def open(self) -> wire.Buffer:
+        """Return the segment, in memory that the caller may change. Raises OSError."""
+        if self._path:
+            return _open_file(self._path)
+        # Only large buffers are loaded without a copy, and so could change the original.
+        return self._body if self.size < OUT_OF_BAND_BYTES else bytearray(self._body)
+
+    def passed_on(self, index: int, refs: list[str]) -> bytes:
+        try:
+            splitter = self._splitter or placeholders.Splitter(
+                serialize.map_file(self._path) if self._path else self._body
+            )
+        except OSError as error:
+            raise GridError(f"a future's result can't be read: {error}") from error
+        if not self._path:
+            self._splitter = splitter
+        if (small := splitter.small(index + self.offset)) is not None:
+            return small
+        if self._stored is None:
+            self._stored = Ref(self._store(), self.size)
+        # Pickling the Ref yields its name together with the hints for placing the call.
+        refs += pickle_value(self._stored, ClassTable()).refs  # type: ignore[union-attr]
+        where = placeholders.Stored(self._stored.name, self.size, index + self.offset)
+        return placeholders.segment_of(where)
+
+    def _store(self) -> str:
+        requests = self._session.requests
+        if self._path:
+            return requests.ask(lambda number: wire.Put(number, self._path, True)).text
+        return requests.put([self._body], self.size)
+
+
+class _Removal(open_stages.Stage):
+    """Has the flusher's thread remove a file of results. A finalizer can't do that itself, because
+    it may have interrupted the sending of another message.
+    """
+
+    def __init__(self, session: Session, path: str) -> None:
+        self._requests = session.requests
+        self._path = path
+
+    def flush(self) -> None:
+        self._requests.unlink(self._path)
+
+
 class Values(Outcome):
     """The results of the tasks [lo, hi).
 
-    `data` is a segment whose first `skip` values belong to other tasks.
+    `data` is what `kept.open` has returned. If it is None, the segment is opened on first use.
     """
 
-    def __init__(self, data: wire.Buffer, skip: int, lo: int, hi: int) -> None:
+    kept: Unloaded
+
+    def __init__(self, kept: Unloaded, data: wire.Buffer | None, lo: int, hi: int) -> None:
         super().__init__()
+        self.kept = kept
         self._data = data
-        self._offset = skip - lo
+        self._offset = kept.offset
         self._lo = lo
         self._hi = hi
         self._values: list[Any] | None = None
         self._singly = False
 
     def load(self, index: int) -> tuple[Any, BaseException | None]:
+        if self._data is None:
+            try:
+                self._data = self.kept.open()
+            except OSError as error:
+                return None, GridError(f"a future's result can't be read: {error}")
         if self._values is None and not self._singly:
             try:
                 self._values = list(
@@ -140,8 +229,19 @@ def open_results(requests: Requests, body: bytes | bytearray, path: str) -> wire
     """
     if not path:
         return body
+    data = _open_file(path)
+    requests.unlink(path)
+    return data
+
+
+def can_map() -> bool:
+    """Return True if the next file of results will be mapped, and not read into memory."""
+    return len(_mapped) < MAPPED_FILES_MAX
+
+
+def _open_file(path: str) -> wire.Buffer:
     data: wire.Buffer
-    if len(_mapped) < MAPPED_FILES_MAX:
+    if can_map():
         data = serialize.map_file(path)
         if isinstance(data.obj, mmap.mmap):
             _mapped.add(data.obj)
@@ -149,5 +249,4 @@ def open_results(requests: Requests, body: bytes | bytearray, path: str) -> wire
         with open(path, "rb") as file:
             data = bytearray(os.fstat(file.fileno()).st_size)
             file.readinto(data)
-    requests.unlink(path)
     return data

@@ -8,6 +8,8 @@ process makes calls on the grid. To settle a future means to mark it as done.
 - Calls that follow each other in quick succession are buffered and sent together, in a message
   called a page. An isolated call is sent at once, by the thread that makes it.
 - The arguments are copied before `submit` returns, so the caller may change them afterwards.
+- A call with futures among its arguments only reserves its number. `dependents.py` supplies its
+  arguments later, and they are sent in a page of their own, even if the stage is closed by then.
 - The stage's lock is never held while the user's code runs or futures are settled. The reader can
   therefore take the lock without risking a deadlock.
 - A future is removed from its stage only after it was passed to `Callbacks`, which runs its
@@ -21,6 +23,7 @@ from __future__ import annotations
 
 import concurrent.futures
 import contextlib
+import heapq
 import threading
 import time
 from collections.abc import Callable, Sequence
@@ -30,12 +33,13 @@ from grid.api.analysis.captures import Captures
 from grid.api.channel.flusher import FLUSH_S
 from grid.api.errors import GridError
 from grid.api.folders import folder
-from grid.api.pickling import exceptions, serialize
+from grid.api.pickling import exceptions, placeholders, serialize
 from grid.api.pickling.values import Pickled, pickle_call
 from grid.api.session import task_output
 from grid.api.session.session import Session
+from grid.api.stages.dependents import Dependents
 from grid.api.stages.futures import OrderedFuture
-from grid.api.stages.outcomes import CANCELLED, Failure, Outcome, Values, open_results
+from grid.api.stages.outcomes import CANCELLED, Failure, Outcome, Unloaded, Values, can_map
 from grid.api.stages.stage import SEGMENT_BYTES, Stage
 from grid.ipc import segment_format, wire
 
@@ -58,6 +62,11 @@ class SubmitStage(Stage):
     ) -> None:
         """Open a stage for `function`. `args` holds all argument values of the first call."""
         self._futures: dict[int, GridFuture] = {}
+        self._released: list[tuple[int, Pickled]] = []
+        """The reserved calls whose arguments are complete and have yet to be sent."""
+        self._announced = 0
+        """The peer has been told of the reserved calls below this number."""
+        self._reserved_until = 0
         super().__init__(
             session,
             function,
@@ -94,6 +103,8 @@ class SubmitStage(Stage):
         large = False
         if type(item) is not bytes:
             assert isinstance(item, Pickled)
+            if item.buffers and (dependencies := placeholders.futures_in(item)):
+                return self._reserve(future, item, dependencies)
             large = item.size > wire.INLINE_BYTES_MAX
             if not large:
                 item.freeze()
@@ -133,14 +144,93 @@ class SubmitStage(Stage):
             self.session.flusher.soon(self)
         return True
 
+    # ---- dependent calls ----
+
+    def _reserve(self, future: GridFuture, item: Pickled, dependencies: list[Any]) -> bool:
+        """Do the work of `submit` for a call that has futures among its arguments."""
+        session = self.session
+        for each in dependencies:
+            if getattr(each, "_session", session) is not session:
+                raise TypeError(
+                    "this future belongs to an earlier connection to the grid: pass future.result()"
+                )
+        dependents = Dependents.of(session)
+        item.freeze()
+        # Buffered calls must be sent before their stage can skip a number.
+        if self.held and (self._writer.count or self._segments):
+            session.wait(self.changed, lambda: not self.held or self.over)
+        with self._lock:
+            if session.error is not None:
+                raise session.error
+            if self.over or self.total is not None:
+                return False
+            self._send_page()
+            future.index = index = self.sent
+            future.stage, future.call = self, next(folder.calls)
+            self.sent = self._flushed = self._reserved_until = index + 1
+            self._futures[index] = future
+            # In a replay, the peer numbers a stage when its first page arrives.
+            if not index:
+                self._announce()
+        session.flusher.soon(self)
+        dependents.add(future, item, dependencies)
+        return True
+
+    def _announce(self) -> None:
+        """Tell the peer of the reserved calls, with an empty page that skips them."""
+        if self._announced < self._reserved_until and self.total is None and not self.over:
+            self._announced = self._flushed
+            self.session.send(wire.Page(self.number, self._flushed, (), ()))
+
+    def release(self, index: int, item: Pickled) -> None:
+        """Take the arguments of a reserved call. The next `flush` sends them."""
+        with self._lock:
+            heapq.heappush(self._released, (index, item))
+
+    def flush(self) -> None:
+        super().flush()
+        if self._released or self._announced < self._reserved_until:
+            with self._lock:
+                self._announce()
+                while self._released and not self.held and not self.over:
+                    self._send_released()
+
+    def _send_released(self) -> None:
+        """Send a segment with the first released call and those that directly follow it.
+
+        A worker loads all arguments of a segment, so a call that reads blobs gets its own.
+        """
+        self._send_page()
+        released, writer = self._released, self._writer
+        first, item = heapq.heappop(released)
+        if first not in self._futures:
+            return
+        # A value may be a Ref or contain some, which the task must get resolved.
+        writer.flags = segment_format.HAS_REFS
+        writer.add_pickled(item)
+        while released and writer.size < SEGMENT_BYTES and not item.refs:
+            index, item = released[0]
+            if index != first + writer.count or index not in self._futures or item.refs:
+                break
+            writer.add_pickled(heapq.heappop(released)[1])
+        self._flushed = first
+        try:
+            self._send_page()
+        finally:
+            self._flushed = self.sent
+
+    # ---- what arrives ----
+
     def on_result(
         self, lo: int, hi: int, body: bytes | bytearray, path: str, skip: int = 0
     ) -> None:
-        data = open_results(self.session.requests, body, path)
-        self._give_credit(len(data))
-        self._complete(
-            range(lo, hi), self._arrive_files(lo, hi, data, skip) or Values(data, skip, lo, hi)
-        )
+        kept = Unloaded(self.session, body, path, skip - lo)
+        self._give_credit(kept.size)
+        # The script of a pipeline reads few results, so it must not hold the others in memory.
+        is_lazy = path and self.session.dependents is not None and not can_map()
+        data = serialize.map_file(path) if is_lazy else kept.open()
+        failure = self._arrive_files(lo, hi, data, skip)
+        self._complete(range(lo, hi), failure or Values(kept, None if is_lazy else data, lo, hi))
 
     def on_failure(self, failure: wire.Failure, body: bytes | bytearray) -> None:
         index = failure.index
@@ -188,7 +278,8 @@ class SubmitStage(Stage):
         """Ask the peer to cancel the task with this index, unless the task is done."""
         if self._futures.pop(index, None) is None or self.session.error is not None:
             return
-        with contextlib.suppress(GridError):
+        # Under the lock, the call's arguments are sent either before this message or never.
+        with contextlib.suppress(GridError), self._lock:
             self.flush()
             self.session.send(wire.Cancel(self.number, index, index + 1, "cancelled by the script"))
         if not self._futures:

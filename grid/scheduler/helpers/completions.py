@@ -224,9 +224,10 @@ class Completions:
         ):
             return False
         try:
-            return result.hi > self._scheduler.ledger.stage(result.stage).declared
+            stage = self._scheduler.ledger.stage(result.stage)
         except RefusedError:
             return not self._scheduler.is_dropped(result.stage)
+        return 0 <= result.lo < result.hi and not stage.has(result.lo, result.hi)
 
     def replay_ended(self) -> None:
         """Stop keeping results for undeclared tasks.

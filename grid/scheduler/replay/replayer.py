@@ -242,7 +242,7 @@ class Replayer:
         for offer in self._replay.order.ready():
             self._scheduler.deliver(*offer)
         busy = RangeSet((work.lo, work.hi) for work in self._busy() if work.stage == stage.index)
-        parts = [part for gap in stage.settled.gaps(lo, stage.declared) for part in busy.gaps(*gap)]
+        parts = [part for gap in stage.settled.gaps(lo, at) for part in busy.gaps(*gap)]
         works = [TaskRange(stage.index, *part) for part in parts]
         for part in parts:
             for bare in (

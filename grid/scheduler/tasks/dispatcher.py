@@ -300,7 +300,7 @@ class Dispatcher:
             parts = [
                 TaskRange(stage.index, *part)
                 for work in works
-                for part in stage.settled.gaps(work.lo, work.hi)
+                for part in stage.runnable(work.lo, work.hi)
             ]
             self.runner.push(parts, head=stage.parent is not None)
         else:
@@ -339,7 +339,7 @@ class Dispatcher:
                 f"the task range [{work.lo}, {work.hi}) is out of bounds: "
                 f"stage {work.stage} has {stage.declared} tasks"
             )
-        parts = [TaskRange(work.stage, *part) for part in stage.settled.gaps(work.lo, work.hi)]
+        parts = [TaskRange(work.stage, *part) for part in stage.runnable(work.lo, work.hi)]
         self.runner.push(parts, head=True)
         return sum(part.size for part in parts)
 
@@ -471,7 +471,7 @@ class Dispatcher:
 
     def run_again(self, work: TaskRange, first: bool = True) -> None:
         """Queue the unsettled tasks of `work`, at the head of the queue if `first` is True."""
-        parts = self.ledger.stage(work.stage).settled.gaps(work.lo, work.hi)
+        parts = self.ledger.stage(work.stage).runnable(work.lo, work.hi)
         self.runner.push([TaskRange(work.stage, *part) for part in parts], head=first)
         self._worked()
 

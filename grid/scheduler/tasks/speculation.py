@@ -159,7 +159,7 @@ class Speculator:
             (since, peer, TaskRange(index, *rest))
             for since, peer, (index, lo, hi) in late
             for part in never[index].gaps(lo, min(hi, stages[index].declared))
-            for rest in stages[index].settled.gaps(*part)
+            for rest in stages[index].runnable(*part)
         ]
         if late:
             self._slow += self._held_twice(late, never, arrivals)
@@ -205,6 +205,7 @@ class Speculator:
         for since, peer, (index, lo, hi) in late:
             stage = self._ledger.stage(index)
             barred[index].update(stage.settled.intersect(lo, hi))
+            barred[index].update(stage.reserved.intersect(lo, hi))
             for part in never[index].intersect(lo, min(hi, stage.declared)):
                 # `add` returns only new parts, so a task is yielded only once even if it is late on
                 # both peers.

@@ -236,7 +236,7 @@ class Verifier:
     def _stage(self, function: bytes, work: TaskRange) -> StageState:
         """Return the stage of `work`. Raises RefusedError if the stage has no such tasks."""
         stage = self._scheduler.ledger.stage(work.stage)
-        if function != stage.function or not 0 <= work.lo < work.hi <= stage.declared:
+        if function != stage.function or not stage.has(work.lo, work.hi):
             raise RefusedError(f"stage {work.stage} has no such tasks: [{work.lo}, {work.hi})")
         return stage
 

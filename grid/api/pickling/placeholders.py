@@ -1,0 +1,120 @@
+"""Pickles a future as a placeholder, which is filled with the future's value later.
+
+The arguments of a call are copied when it is submitted, but the futures among them may have no
+values yet. A future is therefore pickled as "load the value in the next out-of-band buffer", with a
+`Placeholder` for that buffer. Filling in the value means replacing the buffer. Nothing is pickled
+twice, and a future can be at any depth of an argument.
+
+The buffer is a segment with one item (see `serialize.py`). It is cut from the bytes in which the
+result arrived, so the caller never unpickles a value in order to pass it on. For a large result,
+the item only names the blob (a stored file) from which the worker loads the value.
+
+Pickles name the functions `load_value` and `load_stored`, which must not be renamed or moved.
+"""
+
+from __future__ import annotations
+
+import pickle
+from bisect import bisect_right
+from typing import Any, NamedTuple
+
+from grid.api.channel import requests
+from grid.api.pickling import serialize, values
+from grid.api.pickling.values import Pickled, Placeholder
+from grid.ipc.segment_format import CHUNK, HEAD, MAGIC, ONE
+from grid.ipc.wire import Buffer
+
+MISPLACED = "a future can be sent only as an argument of submit: use future.result()"
+_CLASS_AT = b"class_at"
+"""These bytes appear in every pickle that refers to its segment's table of classes."""
+
+
+def reduce_future(future: Any) -> tuple[Any, ...]:
+    """Implement `__reduce__` for a future. Raises TypeError unless it is part of an argument."""
+    if not values.is_in_call():
+        raise TypeError(MISPLACED)
+    placeholder = Placeholder()
+    placeholder.future = future
+    return load_value, (pickle.PickleBuffer(placeholder),)
+
+
+def futures_in(item: Pickled) -> list[Any]:
+    """Return the futures among a call's pickled arguments, in the order of their appearance."""
+    return [view.obj.future for view in item.buffers if type(view.obj) is Placeholder]
+
+
+def filled(item: Pickled, segments: list[bytes], refs: tuple[str, ...] = ()) -> Pickled:
+    """Return `item` with one of `segments` for each future. `refs` names the blobs that they
+    need.
+    """
+    each = iter(segments)
+    buffers = [
+        memoryview(next(each)) if type(view.obj) is Placeholder else view for view in item.buffers
+    ]
+    return Pickled(item.parts, buffers, (*item.refs, *refs), item.classes)
+
+
+def load_value(segment: Buffer) -> Any:
+    """Return the value that has taken the place of a future."""
+    if not len(segment):
+        # An argument has pickled the future by itself, so the placeholder was never found.
+        raise TypeError(MISPLACED)
+    return serialize.load_results(bytearray(segment))[0]
+
+
+def load_stored(blob: str, size: int, position: int) -> Any:
+    """Return the value at `position` of the stored segment of results. Its arrays are writable."""
+    data = serialize.map_file(requests.current().fetch(blob, size))
+    return serialize.load_results(data, position, position + 1)[0]
+
+
+class Stored(NamedTuple):
+    """The location of a large value. It is unpickled as the value itself."""
+
+    blob: str
+    size: int
+    position: int
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return load_stored, tuple(self)
+
+
+def segment_of(value: Any) -> bytes:
+    """Return a segment that holds only `value`."""
+    return b"".join(serialize.dump_results([value]))
+
+
+class Splitter:
+    """Cuts single values out of a segment of results, without running any of the user's code.
+
+    The bytes of a value don't depend on the other values in the segment, apart from the table of
+    classes. A replay can therefore recognize a dependent call, however the results were batched.
+    """
+
+    def __init__(self, data: Buffer) -> None:
+        self._view = memoryview(data)
+        _, _, self._rows, _, start, length = serialize.read_tables(self._view)
+        self._classes = self._view[start : start + length]
+        self._firsts: list[int] = []
+        self._starts: list[int] = []
+        self._scalars: dict[int, Any] = {}
+        first, start = 0, start + length
+        for length, count, _ in self._rows:
+            self._firsts.append(first)
+            self._starts.append(start)
+            first, start = first + (count or 1), start + length
+
+    def small(self, position: int) -> bytes | None:
+        """Return a segment with only the value at `position`, or None if that value is large."""
+        row = bisect_right(self._firsts, position) - 1
+        (length, count, buffers), start = self._rows[row], self._starts[row]
+        if count:
+            if row not in self._scalars:
+                self._scalars[row] = pickle.loads(self._view[start : start + length])
+            return segment_of(self._scalars[row][position - self._firsts[row]])
+        if buffers or length >= values.OUT_OF_BAND_BYTES:
+            return None
+        chunk = bytes(self._view[start : start + length])
+        classes = self._classes if _CLASS_AT in chunk else b""
+        head = HEAD.pack(MAGIC, ONE, 0, 1, 0, len(classes))
+        return b"".join((head, CHUNK.pack(length, 0, 0), classes, chunk))

@@ -1,0 +1,159 @@
+"""Holds back the calls that have futures among their arguments, until those futures are done.
+
+Such a call is a *dependent call*, and the futures are its *dependencies*. Its stage reserves a task
+number for it at once, and gets its arguments from this module when all values are there.
+docs/design/dependent-calls.md has the design.
+
+- A call waits for one dependency at a time, in the order of its arguments. It therefore fails with
+  the error of the first failed argument, whichever failed first in time.
+- A failure or cancellation is passed on by the thread that has settled the dependency, before that
+  thread settles any other future. The order in which futures complete then depends only on the
+  order in which results arrive, which a replay repeats. A loop does this, and not recursion,
+  because chains can be long.
+- Everything else happens in a thread of this module. Storing a large value means waiting for the
+  peer, which the thread that receives results must never do.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import queue
+import threading
+from collections import deque
+from typing import Any
+
+from grid.api.errors import GridError
+from grid.api.pickling import placeholders
+from grid.api.pickling.values import Pickled
+from grid.api.session.session import Session
+from grid.api.stages.futures import OrderedFuture
+from grid.api.stages.outcomes import CANCELLED, Outcome
+
+FUTURES = "futures"
+"""The name of the feature in `grid.protocol.features`."""
+BATCH_CALLS_MAX = 256
+"""The most calls that are filled in before they are sent. It bounds the delay of the first."""
+_starting = threading.Lock()
+
+
+class _Call:
+    """A dependent call. The first `done` of its dependencies are known to have succeeded."""
+
+    __slots__ = ("dependencies", "done", "future", "item", "owner")
+
+    def __init__(
+        self, owner: Dependents, future: Any, item: Pickled, dependencies: list[OrderedFuture]
+    ) -> None:
+        self.owner = owner
+        self.future = future
+        self.item = item
+        self.dependencies = dependencies
+        self.done = 0
+
+    def __call__(self) -> None:
+        self.owner.advance(self)
+
+
+class _Unvisited(threading.local):
+    calls: deque[_Call] | None = None
+    """The calls that this thread has yet to look at, while it is inside `Dependents.advance`."""
+
+
+class Dependents:
+    """The dependent calls of one session. Its queues have at most one entry for each future."""
+
+    def __init__(self, session: Session) -> None:
+        self._session = session
+        self._unvisited = _Unvisited()
+        self._decided: queue.SimpleQueue[_Call | None] = queue.SimpleQueue()
+        """The calls that can be sent, or that have ended without being sent."""
+        session.start_threads()
+        if session.start_thread("grid-dependents", self._serve) is None:
+            raise GridError(
+                "a future can't be an argument while Python is shutting down: pass future.result()"
+            )
+        session.on_close.append(lambda: self._decided.put(None))
+
+    @staticmethod
+    def of(session: Session) -> Dependents:
+        """Return the session's instance. Raises GridError if the job can't have dependent calls."""
+        if session.dependents is None:
+            session.requests.need(FUTURES)
+            with _starting:
+                session.dependents = session.dependents or Dependents(session)
+        return session.dependents  # type: ignore[no-any-return]
+
+    def add(self, future: Any, item: Pickled, dependencies: list[OrderedFuture]) -> None:
+        """Take a call whose number is reserved. `item` holds its pickled arguments."""
+        self.advance(_Call(self, future, item, dependencies))
+
+    def advance(self, call: _Call) -> None:
+        """Look at a call that is new, or whose awaited dependency has been settled."""
+        unvisited = self._unvisited
+        if unvisited.calls is not None:
+            unvisited.calls.append(call)
+            return
+        calls = unvisited.calls = deque((call,))
+        try:
+            while calls:
+                self._visit(calls.popleft())
+        finally:
+            unvisited.calls = None
+
+    def _visit(self, call: _Call) -> None:
+        future, dependencies = call.future, call.dependencies
+        while future.settled < 0 and call.done < len(dependencies):
+            dependency = dependencies[call.done]
+            if dependency.notify_later(call):
+                return
+            outcome = dependency.kept
+            if outcome is CANCELLED or outcome.failed:
+                future.follow(dependencies[: call.done + 1])
+                self._end(call, outcome)
+                return
+            call.done += 1
+        if future.settled < 0:
+            future.follow(dependencies)
+            self._decided.put(call)
+
+    def _end(self, call: _Call, outcome: Outcome) -> None:
+        call.future.settle(outcome)
+        self._session.callbacks.complete([call.future], outcome)
+        self._decided.put(call)
+
+    def _serve(self) -> None:
+        while (first := self._decided.get()) is not None:
+            self._send(first)
+            del first
+
+    def _send(self, call: _Call | None) -> None:
+        """Send `call`, together with the calls that are queued behind it."""
+        stages: dict[Any, None] = {}
+        for left in reversed(range(BATCH_CALLS_MAX)):
+            if call is None:
+                self._decided.put(None)
+                break
+            future = call.future
+            if future.settled >= 0:
+                future.stage.cancel_one(future.index)
+            else:
+                try:
+                    future.stage.release(future.index, _fill(call))
+                    stages[future.stage] = None
+                # A large value can't be stored, perhaps because the disk is full.
+                except GridError as error:
+                    self._end(call, Outcome(error=error))
+            if not left or self._decided.empty():
+                break
+            call = self._decided.get()
+        for stage in stages:
+            # If sending fails, the session sets the error on the futures.
+            with contextlib.suppress(GridError):
+                stage.flush()
+
+
+def _fill(call: _Call) -> Pickled:
+    """Return the call's arguments with the values of its dependencies. Raises GridError."""
+    refs: list[str] = []
+    segments = [each.kept.passed_on(each.index, refs) for each in call.dependencies]
+    return placeholders.filled(call.item, segments, tuple(refs))
