@@ -285,6 +285,13 @@ async def rounds(script: Script) -> None:
         script.say(f"after {total + await add('load', batch(begin + count))}")
 
 
+async def long(script: Script) -> None:
+    """A map of tasks that save checkpoints. Each argument occurs twice."""
+    arguments = [task // 2 for task in range(script.tasks)]
+    async for value in script.map(Function("long", script.mean_s), arguments):
+        script.say(f"{value}")
+
+
 PROGRAMS: dict[str, Callable[[Script], Awaitable[None]]] = {
     "sums": sums,
     "bulk": bulk,
@@ -297,6 +304,7 @@ PROGRAMS: dict[str, Callable[[Script], Awaitable[None]]] = {
     "refs": refs,
     "mixed": mixed,
     "rounds": rounds,
+    "long": long,
 }
 
 

@@ -34,17 +34,18 @@ Three rules follow:
 A checkpoint also lets the grid delete old blobs, which are the stored files behind `Ref` and `File`
 objects. The script therefore sends two lists with each checkpoint. One names the blobs that the
 checkpoint needs. The other names the blobs that the running script can still reach.
+
+A task may call the same two functions, under the same rules (see `session/attempts.py`).
 """
 
 from __future__ import annotations
 
 import contextlib
-import importlib
 import pickle
 import re
 import sys
 from collections.abc import Iterable
-from types import CodeType
+from types import CodeType, FrameType
 from typing import Any, Final, TypeVar
 
 from grid.api.analysis.loop_state import LoopState
@@ -56,8 +57,8 @@ from grid.api.pickling.class_table import ClassTable
 from grid.api.pickling.definitions import DEFINITIONS
 from grid.api.refs import Ref, unload_unused
 from grid.api.session import task_output
+from grid.api.session.attempts import Attempt, generator_states, restore_generators
 from grid.api.session.current import current
-from grid.api.session.seeds import GENERATORS
 from grid.api.session.session import Session
 from grid.api.session.setups import SETUPS
 from grid.api.stages.submit_stage import SubmitStage
@@ -76,7 +77,7 @@ _MAY_HOLD: Final = re.compile(rb"grid\.api\.(refs|files)")
 
 
 def resume(state: T) -> T:
-    """Return `state`, or the state of the last `grid.checkpoint` if the script was restarted.
+    """Return `state`, or the state of the last `grid.checkpoint` if this code was restarted.
 
     When the machine that runs a script fails, the grid runs the script again on another machine.
     With `resume` and `checkpoint`, a long loop then continues where it was:
@@ -90,17 +91,21 @@ def resume(state: T) -> T:
     again, and its calls get their recorded results, as in any restarted script. The job's output,
     its files and the global random generators also continue from the checkpoint.
 
-    `resume` first waits for all submitted calls. Raises `RuntimeError` in a task, and `GridError`
-    if the connection to the grid is lost.
+    In a task, `resume` returns the state that an earlier attempt of the same task has saved, on any
+    machine. The task's printed text, files and random generators continue from there.
+
+    `resume` first waits for all submitted calls. Raises `GridError` if the connection to the grid
+    is lost.
     """
-    loop = Loop(state)
+    attempt = _attempt()
+    loop = Loop(state) if attempt is None else _LoopInTask(attempt, sys._getframe(1), state)
     loop.variables = LoopState(sys._getframe(1))
     state, loop.state = loop.state, None
     return state
 
 
 def checkpoint(state: object) -> None:
-    """Save `state`, so that `grid.resume` returns it if the script is restarted.
+    """Save `state`, so that `grid.resume` returns it if the script or task is restarted.
 
     Call this as the last step of the loop's body. `state` must hold everything that the loop
     changes, including its counter, and may contain `Ref` and `File` objects. See `grid.resume` for
@@ -108,7 +113,8 @@ def checkpoint(state: object) -> None:
 
     `checkpoint` first waits for all submitted calls. It returns once a majority of the machines
     that keep the job's log have the state on disk. The grid then drops its record of the calls
-    since `grid.resume`.
+    since `grid.resume`. In a task, it returns at once, and the state is copied to another machine
+    in the background.
 
     It warns and saves nothing in cases where resuming could change the job's result. For example:
 
@@ -117,10 +123,10 @@ def checkpoint(state: object) -> None:
     - The grid detects that the loop changes a variable that would not be restored.
 
     Raises `TypeError` or `pickle.PicklingError` if the state can't be pickled. Raises
-    `RuntimeError` in a task, or if loops with checkpoints are nested. Raises `GridError` if the
-    connection to the grid is lost.
+    `RuntimeError` if loops with checkpoints are nested. Raises `GridError` if the connection to the
+    grid is lost.
     """
-    loop = _script_session().loop
+    loop = (_attempt() or _script_session()).loop
     if loop is None:
         _warn_not_saved(
             f"grid.resume was not called, so nothing would restore the state; {_EXAMPLE}"
@@ -191,11 +197,7 @@ class Loop:
             _warn_not_saved(why)
             return
         files, chunks = self._files.save() if self._files is not None else (None, [])
-        random = {
-            name: getattr(sys.modules[name], get)()
-            for name, (get, _) in GENERATORS.items()
-            if _has(name, get)
-        }
+        random = generator_states()
         table = ClassTable(DEFINITIONS.capture())
         pickled = values.pickle_value((state, files, random, session.stages.count), table)
         writer = serialize.SegmentWriter(table=table)
@@ -236,8 +238,7 @@ class Loop:
         self._session.stages.count = max(count, self._session.stages.count)
         if self._files is not None:
             self._files.restore(files)
-        for name, state in random.items():
-            getattr(importlib.import_module(name), GENERATORS[name][1])(state)
+        restore_generators(random)
 
     def _finish_calls(self) -> None:
         """Wait for submitted calls, close their stages, and flush all printed output."""
@@ -274,7 +275,7 @@ class Loop:
                 )
         if SETUPS.keys() != self._setups:
             return "a resumed script would skip the loop's grid.setup; call it before grid.resume"
-        for stage in list(self._session.stages.maps):
+        for stage in list(self._session.stages.maps) if self._session.in_process is None else ():
             # Flushing cancels a map whose iterator was closed.
             stage.flush()
             if stage.unread:
@@ -321,6 +322,31 @@ class Loop:
         return self._inside[ref.name]
 
 
+class _LoopInTask(Loop):
+    """A loop of a task, whose checkpoints `attempt` keeps. `frame` is calling `grid.resume`."""
+
+    def __init__(self, attempt: Attempt, frame: FrameType, state: Any) -> None:
+        self.variables = self._caller = self._files = None
+        self._session = current()
+        self._attempt = attempt
+        self._first = attempt.loop is None
+        self._setups = SETUPS.keys()
+        attempt.loop = self
+        self._finish_calls()
+        self.state = attempt.resume(f"{frame.f_code.co_qualname}:{frame.f_lineno}", state)
+
+    def save(self, state: object) -> None:
+        self._finish_calls()
+        if why := self._obstacle() or self._attempt.obstacle():
+            _warn_not_saved(why)
+        else:
+            self._attempt.save(state)
+
+    def _finish_calls(self) -> None:
+        if self._session.nested:
+            super()._finish_calls()
+
+
 _EXAMPLE: Final = (
     "write `first, state = grid.resume((0, state))`, then `for i in range(first, n):` "
     "with `grid.checkpoint((i + 1, state))` as its last line"
@@ -331,12 +357,18 @@ _NESTED: Final = (
 )
 
 
+def _attempt() -> Attempt | None:
+    """Return the checkpoints of the running task, or None outside a task."""
+    of_task = current().attempt
+    return None if of_task is None else of_task()
+
+
 def _script_session() -> Session:
     session = current()
     if session.worker or session.task[0] >= 0:
         raise RuntimeError(
-            "only the script can resume and make checkpoints, not a task: "
-            "return the state from the task and save it in the script"
+            "only the script can loop over a stream, and not a task; grid.resume and "
+            "grid.checkpoint work in the script and in a task, but not in a set-up or an import"
         )
     return session
 
@@ -353,10 +385,6 @@ def _names(holders: list[Any]) -> list[str]:
 
 def _blobs_of(pickled: bytes | values.Pickled) -> list[str]:
     return [] if isinstance(pickled, bytes) else [str(name) for name in pickled.refs]
-
-
-def _has(module: str, name: str) -> bool:
-    return hasattr(sys.modules.get(module), name)
 
 
 def _warn_not_saved(why: str) -> None:

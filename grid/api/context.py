@@ -29,7 +29,9 @@ class Context:
     task: int | None
     """The task's index in its stage. None in the script."""
     attempt: int
-    """The number of earlier runs of this task, which is 0 in the task's first run."""
+    """The number of earlier runs of this task, which is 0 in the task's first run. It counts the
+    runs that failed and those that were lost with their machine.
+    """
     peer: str
     """The id of this machine's peer (the grid's daemon) in hexadecimal."""
     peer_name: str

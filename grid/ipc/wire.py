@@ -233,6 +233,9 @@ class Setup(ToChild, tag=1, frozen=True):
     counts_ended: bool = False
     """True if the peer answers `CountEnded`. An earlier release would end the job instead."""
 
+    resumes_tasks: bool = False
+    """True if the peer answers `ResumeTask` and `SaveTask`."""
+
 
 class Function(ToChild, tag=2, frozen=True):
     """Sends function number `fn` to a worker. The body is the pickled function.
@@ -278,7 +281,7 @@ class Run(ToChild, tag=3, frozen=True):
     lo: int
     hi: int
     attempt: int = 0
-    """The number of earlier failed attempts to run these tasks."""
+    """The number of earlier runs of these tasks. For shell commands, only failed runs count."""
     path: str = ""
     """The file that holds the segment, if it is not in the body."""
     timed: bool = False
@@ -723,6 +726,31 @@ class Checkpoint(FromChild, tag=46, frozen=True):
     """The blobs that the saved state refers to."""
     used: tuple[bytes, ...] = ()
     """Other blobs that the running driver may still use, and that must therefore not be deleted."""
+
+
+class ResumeTask(FromChild, tag=80, frozen=True):
+    """Reports the first call of `grid.resume` in a run of task `index` of `stage`.
+
+    If the task has a checkpoint, `Reply.path` names a file with the body of that `SaveTask`, which
+    the worker must remove. `Reply.text` is `SAVES` if the task may save checkpoints.
+    """
+
+    id: int
+    stage: int
+    index: int
+
+
+class SaveTask(FromChild, tag=81, frozen=True):
+    """Hands the peer a checkpoint of the running task, in the body or in the file at `path`.
+
+    The peer replies before the checkpoint is copied. `Reply.warning` says why an earlier one was
+    not saved.
+    """
+
+    id: int
+    path: str = ""
+    refs: tuple[bytes, ...] = ()
+    """The blobs that the task's state refers to."""
 
 
 class Returned(FromChild, tag=35, frozen=True):

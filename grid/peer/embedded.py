@@ -47,6 +47,7 @@ from grid.scheduler.driver import serve_driver, shared_bytes
 from grid.scheduler.local_gpus import offer_local_gpus
 from grid.scheduler.producer import Post
 from grid.scheduler.scheduler import Scheduler
+from grid.scheduler.task_checkpoints import TaskCheckpoints
 from grid.scheduler.tasks.dispatcher import HelperHooks, allow_feature
 from grid.storage import payload as payloads
 from grid.storage.blobs.store import BlobStore
@@ -145,6 +146,7 @@ async def _serve(
         logged=False,
         traces=True,
         counts_ended=True,
+        resumes_tasks=True,
     )
     defaults = StageOptions(
         retries=options.get("retries", 0),
@@ -184,6 +186,7 @@ async def _serve(
         slots, processes, spool, scheduler, nursery, fetch, data.serve, Party()
     )
     runner.driver = driver
+    nursery.start_soon(TaskCheckpoints(scheduler, data, nursery).run)
     slots.runners.append(runner)
     for _ in range(min(PRESTARTED, slots.total)):
         runner.start_worker()

@@ -48,6 +48,9 @@ from grid.protocol.messages import (
     Relay,
     RelayClosed,
     Steal,
+    TaskCheckpoint,
+    TaskResume,
+    TaskSaved,
     decode,
     encode,
 )
@@ -76,6 +79,9 @@ ABOUT_JOBS = (
     Printed,
     Relay,
     RelayClosed,
+    TaskCheckpoint,
+    TaskResume,
+    TaskSaved,
 )
 """The types of the messages that `JobMessages.deliver` handles."""
 SENDER_ERRORS = (RefusedError, BadSignature, CodecError, MembershipError, PeerError)

@@ -434,6 +434,59 @@ class RelayClosed(Message, tag=31, frozen=True):
     why: str = ""
 
 
+# ---- checkpoints of tasks ----
+
+TASK_REFS_MAX = 1_024
+"""A task's checkpoint waits for the copies of at most this many stored objects."""
+_Hash: TypeAlias = Annotated[bytes, msgspec.Meta(max_length=32)]
+
+
+class TaskResume(Message, tag=150, frozen=True):
+    """Asks the leader for the newest checkpoint of a task. The answer is `TaskSaved`.
+
+    This message and the next two belong to the feature `TASK_CHECKPOINTS`.
+    """
+
+    job: bytes
+    id: int
+    stage: Position
+    index: Position
+    runs: Annotated[bytes, msgspec.Meta(max_length=128)] = b""
+    """The function's identifier and the name of the segment with which a helper runs the task."""
+
+
+class TaskCheckpoint(Message, tag=151, frozen=True):
+    """Offers the leader a checkpoint of a task. It is taken if `TaskSaved` names the same blob."""
+
+    job: bytes
+    id: int
+    stage: Position
+    index: Position
+    call: _Hash
+    """The value from the answer to `TaskResume`."""
+    count: Position
+    """The number of checkpoints that the task has saved, including those of earlier attempts."""
+    blob: _Hash
+    size: Position
+    refs: Annotated[tuple[_Hash, ...], msgspec.Meta(max_length=TASK_REFS_MAX)] = ()
+    """The blobs that the task's state refers to."""
+
+
+class TaskSaved(Message, tag=152, frozen=True):
+    """The leader's answer to the request `id`, with the task's newest checkpoint if it has one."""
+
+    job: bytes
+    id: int
+    call: _Hash = b""
+    """A digest of the task's function and arguments."""
+    count: Position = 0
+    blob: _Hash = b""
+    size: Position = 0
+    holders: tuple[bytes, ...] = ()
+    warning: str = ""
+    """The reason why the task's checkpoints can't be kept."""
+
+
 # ---- questions about jobs ----
 
 
@@ -876,6 +929,9 @@ AnyMessage: TypeAlias = (
     | Have
     | Relay
     | RelayClosed
+    | TaskResume
+    | TaskCheckpoint
+    | TaskSaved
     | Ask
     | Answer
     | Renew

@@ -61,6 +61,7 @@ from grid.scheduler.recorder import EventRecorder
 from grid.scheduler.replay.replayer import Recorded, Replayer
 from grid.scheduler.scheduler import Scheduler
 from grid.scheduler.summary import describe, pack_outcome, pack_shown, progress_of
+from grid.scheduler.task_checkpoints import TaskCheckpoints
 from grid.storage import payload as payloads
 from grid.storage.disk import write_file
 from grid.storage.job_blobs import JobData
@@ -463,7 +464,11 @@ class JobRun:
                     data.discarded = partial(
                         discard_everywhere, self.copies, self.helpers, self._recorder
                     )
+                    notes = job_state.notes if job_state is not None else {}
+                    checkpoints = TaskCheckpoints(scheduler, data, nursery, self.copies, notes)
+                    nursery.start_soon(checkpoints.run)
                     if self.helpers is not None:
+                        self.helpers.serve_checkpoints(checkpoints)
                         nursery.start_soon(self.helpers.run)
                         nursery.start_soon(self._take_early, self.helpers)
                     else:

@@ -54,6 +54,8 @@ class StageState:
     """The number of times that each unsettled task's worker has died. These deaths have their own
     retry limit.
     """
+    reruns: dict[int, int] = field(default_factory=dict)
+    """The number of runs that each unsettled task has lost with their machine. It has no limit."""
 
     @property
     def unsettled(self) -> int:
@@ -253,9 +255,9 @@ class Ledger:
         return False
 
     def attempt(self, index: int, task: int) -> int:
-        """Return how often an unsettled task has failed. For a settled task, return 0."""
+        """Return the number of an unsettled task's earlier runs. For a settled task, return 0."""
         stage = self.stage(index)
-        return stage.attempts.get(task, 0) + stage.lost.get(task, 0)
+        return sum(table.get(task, 0) for table in (stage.attempts, stage.lost, stage.reruns))
 
     def cancel(self, index: int, lo: int, hi: int) -> list[tuple[int, int]]:
         """Cancel tasks [lo, hi), and return the ranges that were not settled before.
@@ -303,7 +305,7 @@ def _skip_to(stage: StageState, first: int, end: int) -> None:
 
 def _forget_failures(stage: StageState, lo: int, hi: int) -> None:
     """Forget how often settled tasks have failed, so that the tables stay small."""
-    for table in (stage.attempts, stage.lost):
+    for table in (stage.attempts, stage.lost, stage.reruns):
         if table:
             for task in (
                 range(lo, hi)

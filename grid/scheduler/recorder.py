@@ -184,6 +184,9 @@ class Recorder:
         result.
         """
 
+    def note(self, key: str, data: bytes) -> None:
+        """Record `data` for later leaders, in place of any earlier data under `key`."""
+
     def failed(self, stage: int, failure: wire.Failed, exception: bytes, peer: PeerId) -> None:
         """Record that a task has failed and will not be retried."""
 
@@ -390,6 +393,9 @@ class EventRecorder(Recorder):
                 Noted("leaders", codec.encode([*leaders, (self._me, epoch)][-LEADERS_MAX:]))
             )
         return leaders
+
+    def note(self, key: str, data: bytes) -> None:
+        self._append(Noted(key, data))
 
     def again(self, event: JobEvent) -> None:
         """Record an event that the caller has built.

@@ -93,6 +93,7 @@ class Scheduler(Dispatcher):
         """
         self.recorder = recorder
         self.granted.leaders = leaders
+        self.reruns.inherit(job_state.notes)
         dropped = job_state.dropped
         self.ledger.dropped = dropped.first, dropped.done, dropped.failed
         self.tallies |= {PeerId(peer): PeerTally(done) for peer, done in dropped.tallies}

@@ -403,6 +403,16 @@ class CopyManager:
         self._wake.unpark_all()
         return found
 
+    def __contains__(self, blob: bytes) -> bool:
+        return blob in self._plan
+
+    def remove(self, blob: bytes) -> list[PeerId]:
+        """Stop keeping a blob, even a vital one. Return the connected peers that may have it."""
+        peers = self._plan.remove(blob) if blob in self._plan else []
+        self._copy_holder.discard(self.job, [blob])
+        self._notify()
+        return list(filter(self.is_up, peers))
+
     def set_replicas(self, replicas: Iterable[PeerId]) -> None:
         """Record a change of the job's replicas, which are the preferred peers for new copies."""
         self._replicas = tuple(replicas)
@@ -512,6 +522,19 @@ class CopyManager:
                     return True
                 await self._changed.park()
         return False
+
+    async def copied(self, blobs: Sequence[bytes], source: PeerId) -> None:
+        """Wait until a peer other than `source` keeps each tracked blob, or until this peer does if
+        it is alone. `run` must be running.
+        """
+
+        def is_safe(blob: bytes) -> bool:
+            keepers = [peer for peer in self.holders(blob) if self._plan.keeps(peer, blob)]
+            is_alone = all(peer == self._me for peer in self._plan.others(blob))
+            return any(peer != source or is_alone for peer in keepers)
+
+        while not all(is_safe(blob) for blob in blobs if blob in self._plan):
+            await self._changed.park()
 
     @property
     def uncopied_bytes(self) -> int:

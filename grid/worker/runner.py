@@ -34,6 +34,7 @@ from grid.ipc.ranges import RangeSet, TaskRange
 from grid.protocol import limits
 from grid.protocol.resources import Resources
 from grid.storage.payload import Spool
+from grid.worker.checkpoints import CheckpointCourier
 from grid.worker.fetches import Fetches
 from grid.worker.processes.fork_server import WorkerStartError
 from grid.worker.sandbox.visible import asks_for_gpu
@@ -78,6 +79,11 @@ class TaskRunner:
         self.separates_gpu_tasks = False
         """True if only the tasks that ask for a GPU may see one, so that they need own workers."""
         self.closed = False
+        self.counts_reruns = True
+        """False if a task's attempt counts only its failures. Shell commands compare that number
+        with their retries.
+        """
+        self.checkpoints = CheckpointCourier(spool, nursery)
         self.spool = spool
         self.fetches = Fetches(nursery, fetch, self._fetched)
         self.tracer = WorkerTracer(self.store, slots.totals)
@@ -166,6 +172,7 @@ class TaskRunner:
     def held(self) -> dict[int, RangeSet]:
         """Return the ranges that this runner has not reported yet, by stage."""
         works = [*self.queue.ranges(), *self.fetches, *self.supervisor.reruns]
+        works += self.checkpoints.held()
         works += [
             TaskRange(each.stage, each.at, each.hi)
             for worker in self.workers

@@ -18,6 +18,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import TYPE_CHECKING, Protocol
 
 import trio
@@ -26,6 +27,7 @@ from grid.ipc import wire
 from grid.ipc.ranges import TaskRange
 from grid.protocol import limits
 from grid.storage.payload import Spool
+from grid.worker.checkpoints import CheckpointCourier
 from grid.worker.processes.fork_server import WorkerStartError
 from grid.worker.scheduler_link import SchedulerLink
 from grid.worker.segment_store import SegmentStore
@@ -64,7 +66,9 @@ class SupervisedRunner(Protocol):
     store: SegmentStore
     spool: Spool
     tracer: WorkerTracer
+    checkpoints: CheckpointCourier
     closed: bool
+    counts_reruns: bool
     separates_gpu_tasks: bool
 
     def put_back(self, work: TaskRange) -> None: ...
@@ -187,6 +191,7 @@ class WorkerSupervisor:
         await child.exited.wait()
         self.workers.remove(worker)
         self._ended(worker)
+        self._runner.checkpoints.stop(worker, lambda: None, None)
 
     # ---- messages from workers ----
 
@@ -212,6 +217,10 @@ class WorkerSupervisor:
             case wire.Tainted():
                 self.was_tainted = True
                 worker.retire()
+            case wire.ResumeTask():
+                self._runner.checkpoints.resume(worker, message)
+            case wire.SaveTask():
+                self._runner.checkpoints.save(worker, message, data)
             case wire.Ready():
                 pass
             case (
@@ -248,6 +257,7 @@ class WorkerSupervisor:
         if body is None:
             return
         self._progress(worker, bundle, message.hi, message)
+        self._runner.checkpoints.finished(worker, bundle.stage, message.lo, message.hi)
         self._runner.scheduler.result(
             bundle.stage, message.lo, message.hi, body, message.elapsed_us
         )
@@ -263,7 +273,7 @@ class WorkerSupervisor:
         message = self._runner.tracer.noted(worker, bundle, message)
         self._progress(worker, bundle, message.index + 1, message)
         if not worker.may_blame_leak(bundle, message.index, message):
-            self._runner.scheduler.failure(bundle.stage, message, data)
+            self._fail(worker, bundle.stage, message, data)
         # A retired worker is already being killed, but it ran this task before the signal arrived.
         # It may have been retired because an earlier task also ran out of memory. Its slot has then
         # passed to the rerun of that earlier task. This task therefore goes back to the queue
@@ -275,6 +285,11 @@ class WorkerSupervisor:
             self._rerun_in_fresh_worker(worker, bundle, message.index)
         if message.final:
             self._runner.slots.fill()
+
+    def _fail(self, worker: WorkerHandle, stage: int, failure: wire.Failed, data: bytes) -> None:
+        """Report a failure once the task's last checkpoint has been saved for its retry."""
+        report = partial(self._runner.scheduler.failure, stage, failure, data)
+        self._runner.checkpoints.stop(worker, report, (stage, failure.index))
 
     def _returned(self, worker: WorkerHandle, message: wire.Returned) -> None:
         """Queue the tasks that a worker has handed back without starting them."""
@@ -321,6 +336,12 @@ class WorkerSupervisor:
             for part in bundle.dropped.gaps(lo, hi) if bundle.dropped else [(lo, hi)]:
                 self._runner.put_back(TaskRange(bundle.stage, *part))
 
+    def _count_rerun(self, bundle: Bundle | None, index: int) -> None:
+        """Raise the attempt of a task that was stopped through no fault of its own."""
+        if bundle is not None and bundle.at <= index < bundle.hi and not bundle.dropped:
+            attempts = self._runner.store.stages[bundle.stage].attempts
+            attempts[index] = attempts.get(index, 0) + 1
+
     def _ended(self, worker: WorkerHandle) -> None:
         """Fail the task that a dead worker was running, if it is to blame, and queue the rest."""
         for number in list(worker.lent):
@@ -344,6 +365,8 @@ class WorkerSupervisor:
         tracer = self._runner.tracer
         death = tracer.noted(worker, culprit, worker.death(culprit, index)) if culprit else None
         tracer.ended(worker, death)
+        if not blamed and self._runner.counts_reruns and worker.child.why == "dropped":
+            self._count_rerun(worker.running, index)
         for bundle in bundles:
             worker.close(bundle)
             if bundle is culprit:
@@ -354,7 +377,7 @@ class WorkerSupervisor:
         if culprit is not None and worker.may_blame_leak(culprit, index):
             self._rerun_in_fresh_worker(worker, culprit, index)
         elif culprit is not None and death is not None:
-            self._runner.scheduler.failure(culprit.stage, death, b"")
+            self._fail(worker, culprit.stage, death, b"")
         # The worker died outside any task. If that keeps happening, the first task that was sent to
         # the worker must eventually fail. Otherwise the job would start new workers forever.
         elif bundles and blamed:

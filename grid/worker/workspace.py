@@ -323,6 +323,7 @@ async def open_workspace(
             loans_folder=str(loans.folder) if loans else "",
             models=str(models or ""),
             counts_ended=True,
+            resumes_tasks=True,
         )
         # The limits may have changed while the job's packages were being installed.
         sandbox_spec = sandbox_spec and replace(sandbox_spec, limits=services.limits)
@@ -353,6 +354,7 @@ async def open_workspace(
             Party.of(job, spec),
         )
         runner.tracer.open(data.lane)
+        runner.counts_reruns = features.COMMANDS not in spec.needs
         runner.separates_gpu_tasks = not all_see_gpus
         processes.gpu_variables = lambda leased, asked: gpu_devices.variables(
             services.slots.gpus, leased, asked or all_see_gpus

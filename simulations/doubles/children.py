@@ -19,6 +19,7 @@ from grid.api.pickling import serialize
 from grid.ipc import segment_format, wire
 from grid.ipc.verification import PROBED
 from grid.worker import result_hashes
+from simulations.doubles import long_tasks
 from simulations.doubles.processes import SimChild
 from simulations.doubles.session import Session, SimStage, TaskFailedError, segment
 from simulations.programs import (
@@ -150,7 +151,10 @@ class _Worker:
 
     async def _task(self, function: Function, argument: int) -> int:
         child = self.child
-        await child.work(function.seconds(argument))
+        if function.name == "long":
+            await long_tasks.run(self.session, self.setup, function, argument)
+        else:
+            await child.work(function.seconds(argument))
         if function.fails(argument):
             raise TaskFailedError(f"argument {argument} is odd")
         data = function.stored(argument)

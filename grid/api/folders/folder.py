@@ -126,6 +126,20 @@ class Folder:
             self.copy.since_task != {} or not self.copy.quiet() or outside_writes.current.new != []
         )
 
+    def changed(self) -> dict[str, State | None]:
+        """Return the state of each name that has changed since the last `take`. Undo nothing."""
+        self.copy.poll()
+        return self.copy.changed(self.copy.since_task, self._base)
+
+    def base_state(self, name: str) -> State | None:
+        """Return the state that a name had at the start of the task, or None if it was absent."""
+        return self._base.get(name)
+
+    def note_read(self, name: str) -> None:
+        """Record that an earlier attempt of the task read a file before it changed the file."""
+        self.copy.poll()
+        self.copy.since_task[name] = self.copy.since_task.get(name, 0) | watcher.READ_FIRST
+
     def stored(self, path: str) -> None:
         """Record that the running task has passed the file at `path` to `grid.store`.
 

@@ -37,6 +37,7 @@ from grid.api.pickling.unsendable import unpicklable
 from grid.api.pickling.values import Pickled, pickle_call
 from grid.api.ref_cache import cache
 from grid.api.refs import bind
+from grid.api.session.attempts import Attempt, LoopCheckpoint
 from grid.api.session.function_table import function_name
 from grid.api.session.seeds import GENERATORS, stage_seed, task_seed
 from grid.api.session.session import Session
@@ -122,6 +123,9 @@ class InProcess(Session):
         self.callers = None
         self.in_process = self
         self._running: contextvars.ContextVar[Task] = contextvars.ContextVar("task", default=_MAIN)
+        self._attempt: contextvars.ContextVar[Attempt | None]
+        self._attempt = contextvars.ContextVar("attempt", default=None)
+        self.attempt = self._attempt.get
         cache.running_task = self._running.get
         self._retries: int = options.get("retries", 0)
         self._numbers = itertools.count()
@@ -203,7 +207,9 @@ class InProcess(Session):
         """
         data = b"".join(writer.finish()[0])
         retries = self._retries if options.retries is None else options.retries
+        saved: dict[int, LoopCheckpoint] = {}
         for attempt in range(retries + 1):
+            outer = self._attempt.set(Attempt(saved))
             segment = serialize.load_segment(data)
             before, self.task = self.task, (stage, index, attempt)
             try:
@@ -215,6 +221,7 @@ class InProcess(Session):
                     raise
             finally:
                 self.task = before
+                self._attempt.reset(outer)
         try:
             return serialize.load_results(bytearray().join(serialize.dump_results([value])))[0]
         except Exception as error:

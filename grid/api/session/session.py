@@ -73,6 +73,10 @@ class Session:
     """The stages to which `submit` can still add calls (`grid.api.calls.OpenFunctions`)."""
     dependents: Any = None
     """The calls that wait for futures (`grid.api.stages.dependents.Dependents`), if any."""
+    attempt: Callable[[], Any] | None = None
+    """In a process that runs tasks, a function that returns the running task's checkpoints
+    (`grid.api.session.attempts.Attempt`), or None outside a task.
+    """
     loop: Any = None
     """The script's most recent loop with checkpoints (`grid.api.checkpoints.Loop`)."""
 

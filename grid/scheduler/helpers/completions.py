@@ -85,6 +85,8 @@ class Completions:
         """`epoch` is the number of this leader's term. If a result can't be fetched from a peer,
         `on_missing` is called with the peer and the reason.
         """
+        self.excuses: Callable[[wire.Failed], bool] = lambda failure: False
+        """A function that returns True if a failure is to be ignored. The task then runs again."""
         self._scheduler = scheduler
         self._data = data
         self._epoch = epoch
@@ -264,6 +266,8 @@ class Completions:
                 raise RefusedError(
                     "a failure from an earlier epoch must identify its task's arguments"
                 )
+            if self.excuses(failed):
+                return
             self._scheduler.gate.failure(
                 peer, failure.stage, failure.function, failed, failure.exception
             )

@@ -48,6 +48,8 @@ from grid.protocol.messages import (
     Relay,
     RelayClosed,
     Steal,
+    TaskCheckpoint,
+    TaskResume,
 )
 from grid.protocol.signed import (
     DECLARATION_DOMAIN,
@@ -68,6 +70,7 @@ from grid.storage.job_blobs import JobData
 from grid.worker.stealing.grants import Granter, declaration_of
 
 if TYPE_CHECKING:
+    from grid.scheduler.task_checkpoints import TaskCheckpoints
     from grid.transport.outgoing import OutgoingQueue
 
 BEAT_MS = round(limits.HEARTBEAT_S * 1e3)
@@ -188,6 +191,7 @@ class Helpers:
         self._completions = Completions(
             scheduler, data, epoch, outgoing, nursery, self.reasons.__setitem__
         )
+        self._checkpoints: TaskCheckpoints | None = None
         self._calls = RemoteCalls(scheduler, data, outgoing)
         hooks = HelperHooks(
             speculator=self._speculator,
@@ -198,12 +202,19 @@ class Helpers:
             need=policy.need,
         )
         context = GateContext(scheduler, self._speculator, self._placement.asked, self._poke_peer)
+        scheduler.reruns.width_of = self._width_of
         scheduler.connect(hooks, policy.open_gate(context))
 
     @property
     def machines(self) -> list[PeerId]:
         """The peers that work on the job, or have tried to."""
         return [*self._known, *self.installing, *self.reasons]
+
+    def serve_checkpoints(self, checkpoints: TaskCheckpoints) -> None:
+        """Let the helpers' tasks save checkpoints, and resume from them."""
+        self._checkpoints = checkpoints
+        checkpoints.discard = self.discard
+        self._completions.excuses = checkpoints.excuses
 
     def _retired(self) -> None:
         self._completions.replay_ended()
@@ -296,6 +307,11 @@ class Helpers:
         # are none, those tasks have to count as running, so that they become late and are copied.
         return slots if self.scheduler.gate.allows_referrals else max(1, slots)
 
+    def _width_of(self, peer: PeerId) -> int:
+        """Return how many tasks a helper runs at once, even before its first heartbeat."""
+        asked = self._placement.asked.get(peer)
+        return self._known[peer][0] if peer in self._known else asked.slots if asked else 1
+
     def _surplus(self, peer: PeerId) -> int:
         """Return how many more tasks the peer holds than it can run at once."""
         return self.scheduler.claims.total(peer) - self._slots_of(peer)
@@ -373,6 +389,8 @@ class Helpers:
                     if granted.allows(peer, *task, task[1] + 1):
                         self.scheduler.recorder.stored(peer, task, blob, size)
                 self._holds(peer, blobs[: limits.HAVE_MAX])
+            case TaskResume() | TaskCheckpoint() if self._checkpoints is not None:
+                self._checkpoints.take(peer, message, partial(self._outgoing.post, peer))
             case Relay() if peer not in granted or self._policy.lacks_feature(peer):
                 self._calls.end(peer, message.token, "given back")
             case Relay():
@@ -435,6 +453,7 @@ class Helpers:
                 for part in table.get(stage, ()):
                     tasks.remove(*part)
             for part in tasks:
+                scheduler.reruns.lost([TaskRange(stage, *part)])
                 scheduler.run_again(TaskRange(stage, *part))
                 scheduler.gate.declined(TaskRange(stage, *part))
 
@@ -521,6 +540,7 @@ class Helpers:
 
         The peer's tasks run again, unless it reconnects and claims them.
         """
+        self.scheduler.reruns.look(peer)
         self.scheduler.claims.lose(peer)
         self.granter.lost(peer)
         self._referrals.heard(peer)

@@ -41,6 +41,7 @@ from grid.scheduler.ledger import Ledger, StageState
 from grid.scheduler.recorder import Recorder
 from grid.scheduler.tasks.claims import ClaimTable
 from grid.scheduler.tasks.granted import Granted
+from grid.scheduler.tasks.reruns import Reruns
 from grid.scheduler.tracing import LeaderTracer
 from grid.storage import payload as payloads
 from grid.storage.payload import FileSlice, Payload
@@ -179,6 +180,7 @@ class Dispatcher:
         self.ledger = Ledger(next_stage)
         self.tracer = LeaderTracer()
         self.claims = ClaimTable()
+        self.reruns = Reruns(self)
         self.granted = Granted(job, me, next_stage)
         self.tallies = defaultdict(PeerTally, {me: PeerTally()})
         self.argument_bytes = 0
@@ -232,6 +234,7 @@ class Dispatcher:
             self.runner.store.add_function(function.digest, function.body),
             stage.name,
         )
+        self.reruns.opened(stage.index)
         self.changed()
         return stage
 
@@ -485,6 +488,7 @@ class Dispatcher:
         stage = self.ledger.stage(index)
         self.tallies[peer].executed += 1
         again = self.ledger.fail(index, function, failure.index, failure.kind)
+        self.reruns.failed(peer, (index, failure.index))
         if again is None:
             return
         # A machine of an earlier release adds no note, and only a worker knows the arguments.
@@ -542,8 +546,10 @@ class Dispatcher:
         own = self.runner.held()
         for work in self.in_transit():
             own.setdefault(work.stage, RangeSet()).add(work.lo, work.hi)
+        self.reruns.sweep()
         requeued = [TaskRange(*lost) for lost in self.claims.sweep(missing, own, now_s)]
         if requeued:
+            self.reruns.lost(requeued)
             self.runner.push(requeued, head=True)
             self._worked()
         return requeued

@@ -85,6 +85,9 @@ class ResultGate(Protocol):
 
     # ---- who runs which task ----
 
+    def owner_of(self, peer: PeerId) -> bytes:
+        """Return a name for the machines that may continue each other's runs of a task."""
+
     def has_caught(self, peer: PeerId) -> bool:
         """Return True if the peer is excluded from the job for returning a wrong result."""
 
@@ -148,6 +151,9 @@ class OpenGate(ResultGate):
 
     def admit_call(self, peer: PeerId, stage: int) -> bool:
         return True
+
+    def owner_of(self, peer: PeerId) -> bytes:
+        return b""
 
     def has_caught(self, peer: PeerId) -> bool:
         return False

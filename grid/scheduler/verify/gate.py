@@ -115,6 +115,9 @@ class _VerifyingGate:
         self._verifier.nesting.add(stage)
         return self._verifier.is_own(peer)
 
+    def owner_of(self, peer: PeerId) -> bytes:
+        return self._verifier.owner_of(peer) or peer
+
     def has_caught(self, peer: PeerId) -> bool:
         return peer in self._account.trust.quarantined
 

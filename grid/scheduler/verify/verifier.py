@@ -109,7 +109,7 @@ class Verifier:
 
     # ---- who may run what ----
 
-    def _owner_of(self, peer: PeerId) -> bytes:
+    def owner_of(self, peer: PeerId) -> bytes:
         """Return the owner that the peer counts as, or b"" if the peer's votes don't count."""
         if peer not in self._known and (chain := self._members.chain_of(peer)):
             self._known[peer] = self._owners.of(chain)
@@ -117,7 +117,7 @@ class Verifier:
 
     def counts(self, peer: PeerId) -> bool:
         """Return True if the peer's votes count: its owner is known, and it is not quarantined."""
-        return bool(self._owner_of(peer))
+        return bool(self.owner_of(peer))
 
     def is_barred(self, peer: PeerId) -> bool:
         """Return True if the peer is quarantined, whether by this job or by an earlier one."""
@@ -125,7 +125,7 @@ class Verifier:
 
     def is_own(self, peer: PeerId) -> bool:
         """Return True if the peer is the leader or a machine of the job's owner."""
-        return peer == self._scheduler.me or self._owner_of(peer) == self._members.owner
+        return peer == self._scheduler.me or self.owner_of(peer) == self._members.owner
 
     def why_own(self, stage: StageState) -> str:
         """Return the reason why only own machines may run the stage, or "" if any machine may.
@@ -151,7 +151,7 @@ class Verifier:
         if slots.total and not slots.draining and slots.offer.covers(needs):
             peers.append(scheduler.me)
         task_s = self._speculator.typical_s(stage.index)
-        able = {peer: owner for peer in peers if (owner := self._owner_of(peer))}
+        able = {peer: owner for peer in peers if (owner := self.owner_of(peer))}
         queued = scheduler.runner.queue.count(stage.index) > 0
         # Helpers report the durations, and a liar could report a huge duration to delay its checks.
         # No task can have taken longer than this verifier has existed, so the duration is capped at
@@ -190,7 +190,7 @@ class Verifier:
             b"".join(hashes),
         )
         proof = self._signed(peer, receipt, signed)
-        owner, each_us = self._owner_of(peer), max(0, elapsed_us) // work.size
+        owner, each_us = self.owner_of(peer), max(0, elapsed_us) // work.size
         self._speculator.finished(peer, work.stage, work.size, elapsed_us)
         votes = {
             task: runs.vote_of(
@@ -228,7 +228,7 @@ class Verifier:
                 stage,
                 {
                     failure.index: runs.vote_of_failure(
-                        peer, self._owner_of(peer), failure, exception
+                        peer, self.owner_of(peer), failure, exception
                     )
                 },
             )

@@ -10,12 +10,16 @@ from __future__ import annotations
 
 import contextlib
 import weakref
+from collections.abc import Callable
 from typing import IO, Any, Final
 
 from grid.api import patches
 from grid.api.folders import outside_writes
 
 _READING: Final = ("r", "rb", "rt")
+
+PATHS_MAX: Final = 100_000
+"""The number of paths that are remembered for one task. Each checkpoint looks at all of them."""
 
 
 class OpenFiles:
@@ -26,15 +30,32 @@ class OpenFiles:
         """The files that may still be open. The set is usually empty, so callers can save time by
         checking it before they call `flush`.
         """
+        self.running: Callable[[], object] = lambda: None
+        """A function that identifies the running task."""
+        self.spool = "\0"
+        """The folder with the grid's own files, which `of_task` leaves out."""
+        self._task: object = None
+        self._paths: dict[str, bool] = {}
+
+    def of_task(self) -> dict[str, bool]:
+        """Return the paths that the running task has opened for writing. The value is True if the
+        task has emptied the file. The dictionary is updated while the task runs.
+        """
+        if self._task != (task := self.running()):
+            self._task, self._paths = task, {}
+        return self._paths
 
     def watch(self) -> None:
         """Start to record the files that this process opens for writing."""
         patches.observe("builtins.open", after=self._opened)
 
     def _opened(self, call: patches.Call) -> None:
-        if call.error is None and call.argument(1, "mode", "r") not in _READING:
+        if call.error is None and (mode := call.argument(1, "mode", "r")) not in _READING:
             self.files.add(call.result)
-            outside_writes.current.note(call.path("file"))
+            outside_writes.current.note(path := call.path("file"))
+            paths = self.of_task()
+            if path and len(paths) < PATHS_MAX and not path.startswith(self.spool):
+                paths[path] = paths.get(path) or "w" in mode
 
     def flush(self) -> None:
         """Flush all open files.

@@ -157,6 +157,24 @@ class Prints:
             self._base = 0
         return len(self._held) + end - self._base
 
+    def mark(self) -> int:
+        """Return the present position in the running task's stdout, for `since`."""
+        self._note()
+        return self.size
+
+    def since(self, mark: int) -> bytes:
+        """Return what the running task has written to stdout since a call of `mark`."""
+        with self._lock:
+            return self._read(mark, self.size)
+
+    def repeat(self, data: bytes) -> None:
+        """Append an earlier attempt's output to stdout. The daemon has had its copy already."""
+        with self._lock:
+            if self._logged:
+                self._copy(self._read(self._copied, self.size))
+            self.write_out(data)
+            self._copied = self.size
+
     def take(self) -> bytes:
         """Remove and return everything that has been written to stdout."""
         with self._lock:

@@ -34,6 +34,7 @@ from grid.ipc import wire
 from grid.ipc.channel import Channel, ChannelClosed
 from grid.worker.child import tidy
 from grid.worker.child.argument_text import ArgumentText
+from grid.worker.child.checkpoints import WorkerAttempt
 from grid.worker.child.loading import Loader
 from grid.worker.child.open_files import OpenFiles
 from grid.worker.child.prints import Prints
@@ -86,6 +87,10 @@ class TaskLoop:
         self.session = current.attach(
             channel, setup, take, partial(_TaskSession, cell, self._cleanup_reasons)
         )
+        self._open.running, self._open.spool = lambda: self.session.task, setup.spool
+        self._attempt: WorkerAttempt | None = None
+        self._is_probed = False
+        self.session.attempt = self._running_attempt
         self.prints = Prints(
             channel.send,
             lambda: self.session.task,
@@ -129,13 +134,15 @@ class TaskLoop:
             reporter.fail_all("raised", error, f"the arguments can't be loaded: {error}")
             return
         del body
+        self._is_probed = run.probe
         if run.probe:
             call = reporter.probing(call)
         if self._files is not None:
             if self._files.touched():
                 self._files.take()
                 outside_writes.current.skip()
-            call = self._files.fetching(call)
+            if self._files.has_deferred_files:
+                call = self._files.fetching(partial(self._call_afresh, call))
         if loaded.guard is not None:
             call = loaded.guard.around(loaded.guard.seeding(call, self._seed_of), len(items))
         if self._cleanup_reasons or len(sys.modules) != self._modules or self.prints.noted:
@@ -248,6 +255,20 @@ class TaskLoop:
                 reporter.keep(index, value)
                 del value
 
+    def _running_attempt(self) -> WorkerAttempt | None:
+        """Return the checkpoints of the running task, or None between tasks."""
+        if self._attempt is None and self._cell[0] >= 0:
+            self._cleanup_reasons.append("its checkpoints")
+            # A probe must see all that the task does, so it runs the task from its beginning.
+            is_kept = not self._is_probed
+            self._attempt = WorkerAttempt(self.session, self.prints, self._open, is_kept)
+        return self._attempt
+
+    def _call_afresh(self, call: Callable[[Any], Any], item: Any) -> Any:
+        """Run a task that may be started a second time, after a file has been downloaded."""
+        self._attempt = None
+        return call(item)
+
     def _seed_of(self, number: int) -> int:
         return task_seed(stage_seed(number, self.session.task[0]), self._cell[0])
 
@@ -272,6 +293,7 @@ class TaskLoop:
             if self.session.nested:
                 self.session.finish_task(failed)
         finally:
+            self._attempt = None
             self.reporter.take_prints(self.session.task[1])
             self._restore_process()
 

@@ -48,7 +48,7 @@ import trio
 
 from dht.core.identity import BadSignature, Identity, PeerId
 from dht.supervision import Nursery
-from grid.protocol import features, limits
+from grid.protocol import limits
 from grid.protocol.codec import CodecError
 from grid.protocol.errors import BlobLostError, PeerError, RefusedError, cause_of, in_one_line
 from grid.protocol.gossip.job_board import Entry, JobBoard
@@ -599,7 +599,7 @@ class Helper:
         remote = RemoteScheduler(
             job, epoch, leader, data, self._identity, services.me, self._outgoing, branch, verified
         )
-        remote.predates_needs = self._predates_needs
+        remote.lacks = self._lacks
         async with (
             trio.open_nursery() as nursery,
             open_workspace(
@@ -623,10 +623,10 @@ class Helper:
                 helped.collected = [*remote.stored(), *await self._collect(remote)]
             nursery.cancel_scope.cancel()
 
-    def _predates_needs(self, peer: PeerId) -> bool:
-        """Return True if the peer's release is too old to understand a job's required features."""
+    def _lacks(self, peer: PeerId, feature: str) -> bool:
+        """Return True if the peer is connected, and its release is too old for the feature."""
         hello = self._mesh.hello(peer)
-        return hello is not None and features.NEEDS not in hello.features
+        return hello is not None and feature not in hello.features
 
     async def _collect(self, remote: RemoteScheduler) -> list[Completed]:
         """Return all unacknowledged results as signed batches."""

@@ -26,12 +26,13 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
+import msgspec
 import trio
 
 from dht.core.identity import Identity, PeerId
 from grid.ipc import wire
 from grid.ipc.ranges import RangeSet, TaskRange
-from grid.protocol import limits
+from grid.protocol import features, limits
 from grid.protocol.errors import RefusedError
 from grid.protocol.gossip.needs import in_words
 from grid.protocol.job import JobId
@@ -51,6 +52,9 @@ from grid.protocol.messages import (
     RelayClosed,
     Release,
     Steal,
+    TaskCheckpoint,
+    TaskResume,
+    TaskSaved,
 )
 from grid.protocol.reports import trace
 from grid.protocol.signed import TaskFailure, segment_name
@@ -105,10 +109,8 @@ class RemoteScheduler:
         self.heard_s = trio.current_time()
         """The time of the leader's last message, on trio's clock."""
         self.completions = CompletionQueue(job, epoch, data, identity, verified)
-        self.predates_needs: Callable[[PeerId], bool] = lambda peer: False
-        """A function that returns True if a peer's release is too old to answer `wire.Need`. With
-        that message, a worker declares that the job uses an optional protocol feature.
-        """
+        self.lacks: Callable[[PeerId, str], bool] = lambda peer, feature: False
+        """A function that returns True if a peer's release is too old for a protocol feature."""
         self._data = data
         data.stored = self._stored
         self._identity = identity
@@ -133,6 +135,7 @@ class RemoteScheduler:
             runner, self._data, self._identity, self.epoch, intake.declaration, declared
         )
         self.granter.chain = intake.chains.behind
+        runner.checkpoints.connect(self._data, self._about_checkpoint)
 
     def _post(self, message: Message) -> None:
         self._outgoing.post(self.leader, message)
@@ -281,12 +284,23 @@ class RemoteScheduler:
 
     def relay(self, worker: WorkerHandle, message: wire.Message, body: Payload) -> None:
         """Forward a worker's message about its nested calls to the leader."""
-        if isinstance(message, wire.Need) and self.predates_needs(self.leader):
+        if isinstance(message, wire.Need) and self.lacks(self.leader, features.NEEDS):
             feature = in_words([message.feature])
             error = f"the machine that leads the job lacks {feature}: update peergrid there"
             worker.post(wire.Reply(message.id, error))
             return
         self._outgoing.post(self.leader, self._data.relay(worker.token, message, body))
+
+    def _about_checkpoint(self, request: TaskResume | TaskCheckpoint) -> None:
+        """Send the leader a request about a task's checkpoint."""
+        if self.lacks(self.leader, features.TASK_CHECKPOINTS):
+            why = "the machine that leads the job is of an earlier release; update peergrid there"
+            self.runner.checkpoints.answer(TaskSaved(self.job, request.id, warning=why))
+        elif isinstance(request, TaskCheckpoint):
+            self._post(request)
+        elif (function := self.intake.functions.get(request.stage)) is not None:
+            runs = function + self._segment(request.stage, request.index)
+            self._post(msgspec.structs.replace(request, runs=runs))
 
     def relay_closed(self, worker: WorkerHandle) -> None:
         """Notify the leader that a worker with nested calls has exited."""
@@ -353,6 +367,8 @@ class RemoteScheduler:
                     self.runner.drop(*work)
                 self.granter.forget(works)
                 self._release_segments(works)
+            case TaskSaved():
+                self.runner.checkpoints.answer(message)
             case Release():
                 self._checkpointed(message)
             case Discard(blobs=blobs):

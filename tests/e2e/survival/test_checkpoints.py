@@ -133,7 +133,6 @@ def refused(call):
         print(error)
 
 grid.checkpoint(0)
-refused(lambda: grid.submit(grid.checkpoint, 0).result())
 grid.resume(0)
 refused(lambda: grid.checkpoint(line for line in ()))
 unread = grid.map(abs, [1, 2])
@@ -273,7 +272,6 @@ def test_checkpoint_that_could_change_the_result_is_not_made(one: Peer) -> None:
     done = one.job(MISUSE)
     wanted = [
         "range(first, n)",
-        "not a task",
         "generator",
         "unread results",
         "1 2",

@@ -1,0 +1,347 @@
+"""Keeps the newest checkpoint of each unfinished task, on the job's leader.
+
+The problem. A task that runs for hours saves its state with `grid.checkpoint`. Its next attempt may
+run on another machine and under another leader, while an earlier attempt is still running
+somewhere. It must find a state of this very task, and not an older one than necessary.
+
+The approach. The task's machine stores a checkpoint as a blob (a file named by its hash), and
+offers it here (`grid.worker.checkpoints`). The leader has the blob copied to a second machine,
+writes its name to the job's log, and only then deletes the checkpoint before it.
+
+The invariants.
+
+- A checkpoint's key holds the task's number, its function and its arguments. Under `--verify` it
+  also holds the owner of the machine, so that no two owners share an unchecked state.
+- One machine at a time, the *writer*, may save under a key. Another machine replaces the writer
+  only when the writer has stopped holding the task.
+- Checkpoints are counted across attempts, and only a higher count replaces a lower one. A twin that
+  lags behind therefore can't undo progress, even after it has become the writer.
+
+An example. A saves checkpoint 40, and B starts a twin from it. B's checkpoint 41 is refused, while
+A goes on to 45 and dies. B becomes the writer, and its checkpoints count from 46 on.
+
+The log has one note (`Noted`) for each key. The names of the notes are numbered slots, which are
+reused, so the job's state grows only with the number of tasks that run at once.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+import msgspec
+import trio
+from blake3 import blake3
+
+from dht.core.identity import PeerId
+from grid.ipc import wire
+from grid.protocol import codec, features, limits
+from grid.protocol.errors import NotLeadingError
+from grid.protocol.messages import TaskCheckpoint, TaskResume, TaskSaved
+from grid.protocol.signed import segment_name
+from grid.replication.state.events import DIGEST_BYTES
+from grid.scheduler.replay import items
+from grid.storage import payload as payloads
+from grid.storage.blobs.blob import BLOB_BYTES_MAX
+
+if TYPE_CHECKING:
+    from grid.scheduler.scheduler import Scheduler
+    from grid.storage.copies import CopyManager
+    from grid.storage.job_blobs import JobData
+
+NOTE: Final = "task-checkpoint:"
+TASKS_MAX: Final = 8_192
+"""The number of tasks that can have a checkpoint at once. A job's log has room for 10,000 notes."""
+COPY_S: Final = 30.0
+COPY_BYTES_PER_S: Final = 1e6
+"""A checkpoint is skipped if its copy takes longer than `COPY_S` + size / `COPY_BYTES_PER_S`."""
+SPARE_COPY_S: Final = 0.5
+"""If a copy takes longer than this, a third machine is asked too. The second may be frozen."""
+OLD_RELEASE: Final = "only the script can resume and make checkpoints, not a task"
+"""The start of the error that `grid.resume` raises in a task, in releases without this module."""
+
+Post = Callable[[TaskSaved], None]
+
+
+class Key(NamedTuple):
+    """The identity of a task's checkpoints."""
+
+    stage: int
+    task: int
+    call: bytes
+    """A digest of the task's function and arguments."""
+    owner: bytes
+    """The owner of the machines that share these checkpoints, or b"" if all machines do."""
+
+
+class Saved(msgspec.Struct, array_like=True, frozen=True):
+    """A checkpoint as the log records it."""
+
+    key: Key
+    count: int
+    blob: bytes
+    size: int
+    peer: bytes
+    """The machine that saved the checkpoint."""
+
+
+@dataclass(slots=True)
+class _Entry:
+    writer: bytes
+    saved: Saved | None = None
+    note: str = ""
+    """The name of the log's note, or "" before the first checkpoint."""
+    copying: tuple[bytes, trio.CancelScope] | None = None
+    """The blob that the writer has offered, and that is not in the log yet."""
+
+
+class TaskCheckpoints:
+    """The checkpoints of one job's tasks. `copies` is None if the job has no other machines."""
+
+    def __init__(
+        self,
+        scheduler: Scheduler,
+        data: JobData,
+        nursery: trio.Nursery,
+        copies: CopyManager | None = None,
+        notes: Mapping[str, bytes] | None = None,
+    ) -> None:
+        """Serve this machine's workers, and take over the checkpoints in the log's `notes`."""
+        self.discard: Callable[[Mapping[bytes, Sequence[PeerId]]], None] = lambda blobs: None
+        """A function that tells other peers to delete blobs."""
+        self._scheduler = scheduler
+        self._data = data
+        self._nursery = nursery
+        self._copies = copies
+        self._entries: dict[Key, _Entry] = {}
+        self._refusal = ""
+        """The reason why the job can't have checkpoints, if there is one."""
+        self._is_used = trio.Event()
+        self._allowed: trio.Event | None = None
+        courier = scheduler.runner.checkpoints
+        courier.connect(data, lambda request: self.take(scheduler.me, request, courier.answer))
+        for name, note in (notes or {}).items():
+            with contextlib.suppress(codec.CodecError):
+                if name.startswith(NOTE) and note:
+                    saved = codec.decode(note, Saved)
+                    self._entries[saved.key] = _Entry(saved.peer, saved, name)
+                    self._track(saved, 2)
+                    self._is_used.set()
+
+    def require_feature(self) -> trio.Event:
+        """Restrict the job to machines that know checkpoints. The event is set afterwards."""
+        if self._allowed is None:
+            allowed = self._allowed = trio.Event()
+
+            def answered(reply: wire.ToChild, _: payloads.Payload) -> None:
+                self._refusal = reply.error if isinstance(reply, wire.Reply) else ""
+                allowed.set()
+
+            self._scheduler.hooks.need(wire.Need(0, features.TASK_CHECKPOINTS), answered, True)
+        return self._allowed
+
+    def excuses(self, failure: wire.Failed) -> bool:
+        """Return True if a task has failed because its machine's release has no checkpoints.
+
+        Such a failure doesn't count. The job stops using the machine, and the task runs elsewhere.
+        """
+        if not failure.message.startswith(OLD_RELEASE):
+            return False
+        self.require_feature()
+        return not self._refusal
+
+    def take(self, peer: PeerId, request: TaskResume | TaskCheckpoint, post: Post) -> None:
+        """Handle a request. If it can't be answered yet, it is ignored, and will come again."""
+        stage, task = request.stage, request.index
+        if not self._scheduler.granted.allows(peer, stage, task, task + 1):
+            return
+        if isinstance(request, TaskResume):
+            self._resume(peer, request, post)
+        else:
+            self._offered(peer, request, post)
+
+    # ---- resuming ----
+
+    def _resume(self, peer: PeerId, request: TaskResume, post: Post) -> None:
+        scheduler, stage = self._scheduler, request.stage
+        if stage not in scheduler.ledger or request.index >= scheduler.ledger.stage(stage).declared:
+            # The script is being replayed, and has not made this call again yet.
+            return
+        self.require_feature()
+        answer = TaskSaved(request.job, request.id, self._call(request))
+        entry = self._entry(peer, self._key(peer, request, answer.call))
+        if entry is not None and (saved := entry.saved) is not None:
+            known = self._copies.holders(saved.blob) if self._copies is not None else []
+            holders = tuple(each for each in known if each != peer)[: limits.HOLDERS_MAX]
+            answer = TaskSaved(
+                request.job, request.id, answer.call, saved.count, saved.blob, saved.size, holders
+            )
+        post(answer)
+
+    def _call(self, request: TaskResume) -> bytes:
+        """Return a digest of the task's function and arguments, which a replay doesn't change."""
+        function = self._scheduler.ledger.stage(request.stage).function
+        known = self._scheduler.runner.store.stages[request.stage]
+        segment = known.segments.at(request.index)
+        held = known.held[segment.first] if segment is not None else None
+        if segment is None or held is None or held.body is None:
+            # The task is settled, so its sender is about to be stopped.
+            return blake3(request.runs).digest()
+        if not held.digest and self._scheduler.recorder.keeps:
+            held.digest = payloads.hash_of(held.body)
+        arguments = segment_name(segment.first, held.digest)
+        if held.digest and request.runs not in (b"", function + arguments):
+            # The sender got the task from an earlier leader, perhaps with other arguments.
+            return blake3(request.runs).digest()
+        if segment.count == 1:
+            arguments = held.digest[:DIGEST_BYTES]
+        elif segment.size <= limits.SEGMENT_INLINE_BYTES:
+            # A replay may group submitted calls into other segments.
+            with contextlib.suppress(items.NotItemsError, IndexError):
+                arguments = items.split(payloads.read(held.body))[request.index - segment.first][0]
+        # Without a log, a task's number never stands for other arguments.
+        return blake3(function + arguments * self._scheduler.recorder.keeps).digest()
+
+    def _key(self, peer: PeerId, request: TaskResume | TaskCheckpoint, call: bytes) -> Key:
+        return Key(request.stage, request.index, call, self._scheduler.gate.owner_of(peer))
+
+    def _entry(self, peer: PeerId, key: Key) -> _Entry | None:
+        """Return the entry of a key, or None if there is no room for it. `peer` becomes the writer
+        unless the present writer still holds the task.
+        """
+        scheduler, entry = self._scheduler, self._entries.get(key)
+        if entry is None:
+            if len(self._entries) >= TASKS_MAX:
+                return None
+            entry = self._entries[key] = _Entry(peer)
+            self._is_used.set()
+        elif entry.writer != peer:
+            writer = PeerId(entry.writer)
+            is_here = writer == scheduler.me
+            held = scheduler.runner.held() if is_here else scheduler.claims.table(writer)
+            if key.task not in held.get(key.stage, ()):
+                entry.writer = peer
+                if entry.copying is not None:
+                    entry.copying[1].cancel()
+        return entry
+
+    # ---- saving ----
+
+    def _offered(self, peer: PeerId, offer: TaskCheckpoint, post: Post) -> None:
+        key = self._key(peer, offer, offer.call)
+        entry = None if self._is_over(key) else self._entry(peer, key)
+        refusal = TaskSaved(offer.job, offer.id)
+        if entry is None:
+            why = f"more than {TASKS_MAX:,} tasks have checkpoints at once"
+            post(msgspec.structs.replace(refusal, warning="" if self._is_over(key) else why))
+        elif entry.writer != peer:
+            post(refusal)
+        elif entry.copying is not None:
+            if entry.copying[0] != offer.blob:
+                # The writer has been restarted, and may have lost the blob that is being copied.
+                entry.copying[1].cancel()
+        elif entry.saved is not None and offer.count <= entry.saved.count:
+            post(msgspec.structs.replace(refusal, blob=entry.saved.blob))
+        # A checkpoint is deleted later, so it must not be a blob that the job has another use for.
+        elif not 0 < offer.size <= BLOB_BYTES_MAX or self._is_in_use(peer, offer.blob):
+            post(refusal)
+        else:
+            entry.copying = offer.blob, trio.CancelScope()
+            saved = Saved(key, offer.count, offer.blob, offer.size, peer)
+            self._nursery.start_soon(self._save, entry, saved, offer, post)
+
+    def _is_in_use(self, peer: PeerId, blob: bytes) -> bool:
+        if self._copies is not None and blob in self._copies:
+            return True
+        return peer != self._scheduler.me and blob in self._data.store.pinned_by(self._data.owner)
+
+    async def _save(self, entry: _Entry, saved: Saved, offer: TaskCheckpoint, post: Post) -> None:
+        assert entry.copying is not None, f"{saved.key} has no checkpoint to copy"
+        warning = ""
+        with entry.copying[1] as scope:
+            await self.require_feature().wait()
+            warning = self._refusal or await self._copy(saved, offer.refs)
+        obsolete: Saved | None = saved
+        answer = TaskSaved(offer.job, offer.id, warning=warning)
+        if not scope.cancel_called and not warning:
+            obsolete, entry.saved = entry.saved, saved
+            entry.note = entry.note or self._free_note()
+            self._scheduler.recorder.note(entry.note, codec.encode(saved))
+            answer = TaskSaved(offer.job, offer.id, blob=saved.blob)
+        with contextlib.suppress(NotLeadingError):
+            await self._scheduler.recorder.flushed()
+            if obsolete is not None:
+                self._delete(obsolete)
+            entry.copying = None
+            post(answer)
+
+    async def _copy(self, saved: Saved, refs: Sequence[bytes]) -> str:
+        """Wait until a second machine has a checkpoint and the stored objects that it refers to.
+        Return why that failed, or "".
+        """
+        if self._copies is None:
+            return ""
+        self._track(saved, 2)
+        for ref in refs:
+            if ref in self._copies:
+                self._copies.add(ref, 0, copies=2, holders=())
+        blobs, sender = [saved.blob, *refs], PeerId(saved.peer)
+        with trio.move_on_after(SPARE_COPY_S):
+            await self._copies.copied(blobs, sender)
+            return ""
+        self._track(saved, 3)
+        with trio.move_on_after(COPY_S + saved.size / COPY_BYTES_PER_S):
+            await self._copies.copied(blobs, sender)
+            return ""
+        return "no other machine could keep a copy; run `grid doctor` on the job's machines"
+
+    def _track(self, saved: Saved, copies: int) -> None:
+        if self._copies is not None:
+            holders = [PeerId(saved.peer)]
+            self._copies.add(saved.blob, saved.size, copies=copies, vital=True, holders=holders)
+
+    def _free_note(self) -> str:
+        used = {entry.note for entry in self._entries.values()}
+        return next(name for slot in itertools.count() if (name := f"{NOTE}{slot}") not in used)
+
+    # ---- deleting ----
+
+    def _is_over(self, key: Key) -> bool:
+        ledger = self._scheduler.ledger
+        if key.stage in ledger:
+            return key.task in ledger.stage(key.stage).settled
+        return self._scheduler.is_dropped(key.stage)
+
+    async def run(self) -> None:
+        """Drop the checkpoints of the tasks that are settled, until cancelled."""
+        await self._is_used.wait()
+        while True:
+            await trio.sleep(limits.HEARTBEAT_S)
+            self._sweep()
+
+    def _sweep(self) -> None:
+        over = []
+        for key in [key for key in self._entries if self._is_over(key)]:
+            entry = self._entries.pop(key)
+            if entry.copying is not None:
+                entry.copying[1].cancel()
+            if entry.saved is not None:
+                self._scheduler.recorder.note(entry.note, b"")
+                over.append(entry.saved)
+        if over:
+            self._nursery.start_soon(self._delete_later, over)
+
+    async def _delete_later(self, over: list[Saved]) -> None:
+        """Delete checkpoints once their tasks' results are safely in the log."""
+        with contextlib.suppress(NotLeadingError):
+            await self._scheduler.recorder.flushed()
+            for saved in over:
+                self._delete(saved)
+
+    def _delete(self, saved: Saved) -> None:
+        holders = self._copies.remove(saved.blob) if self._copies is not None else []
+        self.discard({saved.blob: [*holders, PeerId(saved.peer)]})
+        self._data.delete([saved.blob])

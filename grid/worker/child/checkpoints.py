@@ -1,0 +1,225 @@
+"""Saves and restores a task's checkpoints in a worker, with the task's files and printed text.
+
+The next attempt runs the code before `grid.resume` again, which repeats that code's files and text.
+A checkpoint therefore holds only what has happened since `resume`. This also keeps out the files of
+earlier tasks that the worker has not collected yet.
+
+- In the worker's copy of the job's folder, all changes are saved, together with how each file was
+  opened. That decides how the caller merges the file with those of other tasks.
+- Other files may be shared with other tasks, so they are not rolled back. They are saved only if
+  they would otherwise be lost: the files in the sandbox's /tmp and home, which stay on this
+  machine, and the files that the code before `resume` empties.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import io
+import os
+import pickle
+from typing import IO, Any, NamedTuple
+
+from grid.api.errors import warn
+from grid.api.folders import changes, folder, opens, outside_writes, watcher
+from grid.api.folders.changes import APPENDED, FOLDER, LINK, REMOVED, WHOLE, Change, State
+from grid.api.folders.local_copy import open_inodes
+from grid.api.pickling import paths
+from grid.api.session.attempts import Attempt, LoopCheckpoint
+from grid.api.session.session import Session
+from grid.ipc import wire
+from grid.worker.child.open_files import OpenFiles
+from grid.worker.child.prints import Prints
+
+
+class WorkerAttempt(Attempt):
+    """An attempt whose checkpoints the peer keeps. With `is_kept` false, it only pretends to."""
+
+    def __init__(self, session: Session, prints: Prints, files: OpenFiles, is_kept: bool) -> None:
+        super().__init__({})
+        self._requests = session.requests
+        self._prints = prints
+        self._open = files
+        self._task = session.task
+        self._printed = 0
+        self._files: _LoopFiles | None = None
+        self._is_kept = False
+        if not session.setup.resumes_tasks:
+            _warn("this machine's peer is of an earlier release; restart it")
+        elif is_kept:
+            reply = session.requests.ask(lambda id_: wire.ResumeTask(id_, *self._task[:2]))
+            self._is_kept = reply.text == wire.SAVES
+            _warn(reply.warning)
+            if reply.path:
+                loops = pickle.loads(changes.read(reply.path))[1]
+                self.saved = {number: LoopCheckpoint(*loop) for number, loop in loops}
+                session.requests.unlink(reply.path)
+
+    def resume(self, place: str, state: Any) -> Any:
+        self._printed = self._prints.mark()
+        self._files = _LoopFiles(self._open) if self._is_kept else None
+        return super().resume(place, state)
+
+    def obstacle(self) -> str:
+        return super().obstacle() or (self._files.obstacle() if self._files is not None else "")
+
+    def _effects(self) -> Any:
+        if self._files is None:
+            return None
+        return paths.relocatable_text(self._prints.since(self._printed)), self._files.save()
+
+    def _restore(self, effects: Any) -> None:
+        assert self._files is not None, f"task {self._task} has a checkpoint that wasn't kept"
+        text, files = effects
+        self._prints.repeat(text.encode("utf-8", "surrogateescape") if type(text) is str else text)
+        self._files.restore(*files)
+
+    def _send(self) -> None:
+        if not self._is_kept:
+            return
+        # The peer deletes a checkpoint by its hash, so no two checkpoints may have equal bytes.
+        loops = [(number, tuple(loop)) for number, loop in self.saved.items()]
+        data = pickle.dumps((os.urandom(16), loops), 5)
+        refs = tuple({bytes.fromhex(ref): 0 for loop in self.saved.values() for ref in loop.refs})
+        path = self._requests.spool([data]) if len(data) > wire.INLINE_BYTES_MAX else ""
+        body = () if path else (data,)
+        _warn(self._requests.ask(lambda id_: wire.SaveTask(id_, path, refs), *body).warning)
+
+
+def _warn(why: str) -> None:
+    if why:
+        warn(f"grid.checkpoint saves nothing: {why}", about=why)
+
+
+class _File(NamedTuple):
+    """A change in the job's folder, with the evidence from which `Folder.take` classifies it."""
+
+    change: Change
+    flags: tuple[int, int] | None
+    was_missing: bool
+    was_read: bool
+
+
+class _LoopFiles:
+    """The files that a task has changed since it called `grid.resume`."""
+
+    def __init__(self, files: OpenFiles) -> None:
+        files.flush()
+        self._open = files
+        self._folder = folder.current
+        self._root = self._folder.copy.root if self._folder is not None else ""
+        self._opened = files.of_task()
+        self._emptied = [path for path, empties in self._opened.items() if empties]
+        self._earlier = set(files.files)
+        """The streams that were opened before the loop, and so will be in the next attempt."""
+        self._before = self._changed()
+        self._began_ns = changes.now_ns()
+
+    def _changed(self) -> dict[str, State | None]:
+        return self._folder.changed() if self._folder is not None else {}
+
+    def _streams(self) -> dict[str, IO[Any]]:
+        """Return the open streams that write to the files of a checkpoint, by path."""
+        paths = {
+            state.inode: path
+            for path in (*self._outside(), *self._inside_and_open())
+            if (state := changes.state_of(path)) is not None
+        }
+        inodes = {os.fstat(stream.fileno()).st_ino: stream for stream in self._open.files}
+        return {path: inodes[inode] for inode, path in paths.items() if inode in inodes}
+
+    def _inside_and_open(self) -> list[str]:
+        if self._folder is None or not (self._open.files or self._folder.touched()):
+            return []
+        return [os.path.join(self._root, name) for name in open_inodes(self._root).values()]
+
+    def _outside(self) -> list[str]:
+        """Return the paths of the files to save that are not in the worker's copy."""
+        return [
+            path
+            for path in self._opened
+            if not (self._root and path.startswith(f"{self._root}/"))
+            and (path in self._emptied or ("/." not in path and outside_writes.current.hold(path)))
+            and os.path.isfile(path)
+        ]
+
+    def obstacle(self) -> str:
+        """Flush the task's files. Return why they can't be saved at the moment, or ""."""
+        self._open.flush()
+        streams = self._streams()
+        for path in (*self._inside_and_open(), *streams):
+            stream, name = streams.get(path), os.path.basename(path)
+            if type(stream) is not io.TextIOWrapper:
+                return f"{name} is open for writing and is not a plain text file; close it first"
+            if stream not in self._earlier and "a" not in stream.mode:
+                return f"{name} would be emptied when the task resumes; open it before grid.resume"
+        return ""
+
+    def save(self) -> tuple[list[Any], list[Any], dict[str, int]]:
+        """Return the arguments for `restore`."""
+        streams, now, inside = self._streams(), self._changed(), []
+        opens.complete()
+        for name in sorted(now.keys() | self._before.keys()):
+            assert self._folder is not None
+            path, base = self._folder.copy.path(name), self._folder.base_state(name)
+            state, old = now.get(name, base), self._before.get(name, base)
+            # A write in the same clock tick as `resume` may leave a file's state unchanged.
+            if state == old and (state is None or state.changed_ns < self._began_ns):
+                continue
+            flags = opens.opened.get(path)
+            appends = (
+                flags[1] & (os.O_APPEND | os.O_TRUNC | os.O_RDWR) == os.O_APPEND
+                if flags
+                else path in streams and "a" in streams[path].mode
+            )
+            was_read = bool(self._folder.copy.since_task.get(name, 0) & watcher.READ_FIRST)
+            change = self._change(name, path, state, old if appends else None)
+            inside.append(tuple(_File(change, flags, path in opens.missing, was_read)))
+        outside = [
+            (path, self._opened[path], changes.read(path))
+            for path in self._outside()
+            if os.stat(path).st_mtime_ns >= self._began_ns
+        ]
+        positions = {
+            path: os.lseek(each.fileno(), 0, os.SEEK_CUR) for path, each in streams.items()
+        }
+        return inside, outside, positions
+
+    def _change(self, name: str, path: str, state: State | None, old: State | None) -> Change:
+        """Describe a file. If `old` is given, the task has only appended to that version."""
+        if state is None:
+            return Change(name, REMOVED)
+        if state.is_folder:
+            return Change(name, FOLDER, state.mode)
+        if state.is_link:
+            return Change(name, LINK, state.mode, changes.target_of(path, self._root))
+        if old is not None and old.inode == state.inode and old.size <= state.size:
+            return Change(name, APPENDED, state.mode, changes.read(path, old.size))
+        time_ns = changes.explicit_mtime_ns(path, self._folder.copy.since_ns if self._folder else 0)
+        return Change(name, WHOLE, state.mode, changes.read(path), time_ns=time_ns)
+
+    def restore(self, inside: list[Any], outside: list[Any], positions: dict[str, int]) -> None:
+        """Repeat the changes that `save` returned in an earlier attempt."""
+        for change, flags, was_missing, was_read in inside:
+            assert self._folder is not None
+            path = self._folder.copy.path(change.name)
+            if change.kind == WHOLE and os.path.isdir(path):
+                changes.remove(path)
+            changes.make(self._root, change)
+            opens.opened.pop(path, None)
+            if flags is not None:
+                opens.opened[path] = flags
+            if was_missing:
+                opens.note_missing(path)
+            if was_read:
+                self._folder.note_read(change.name)
+        for path, empties, data in outside:
+            # A file that the task only appends to may have the lines of other tasks by now.
+            if empties or not os.path.exists(path):
+                with contextlib.suppress(OSError):
+                    os.makedirs(os.path.dirname(path), exist_ok=True)
+                    with open(path, "wb" if empties else "ab") as file:
+                        file.write(data)
+        self._open.flush()
+        for path, stream in self._streams().items():
+            if path in positions and "a" not in stream.mode:
+                stream.seek(positions[path])

@@ -1,0 +1,190 @@
+"""Tests tasks that resume from a checkpoint.
+
+Their results, output and files must match those of a task that was never interrupted.
+"""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests import PATIENCE_S
+from tests.e2e.grids import Peer
+
+pytestmark = pytest.mark.real
+
+EVERYTHING = """
+import dataclasses, os, pathlib, random, sys, time
+import numpy
+import grid
+
+@dataclasses.dataclass
+class State:
+    step: int = 0
+    total: float = 0.0
+    weights: object = None
+    stored: object = None
+
+def train(name):
+    print("begins", random.random())
+    pathlib.Path(f"doomed-{name}").write_text("")
+    with open(f"log-{name}.txt", "w") as log:
+        state = grid.resume(State(weights=numpy.zeros(200_000)))
+        assert type(state) is State
+        began = state.step
+        while state.step < 4:
+            state.total += random.random() + numpy.random.random()
+            state.total += grid.submit(abs, -state.step).result() if name == "nests" else 0
+            state.weights += state.total
+            print("step", state.step, state.total, state.stored and state.stored.get())
+            print(state.step, state.total, file=log)
+            if state.step == 0:
+                os.remove(f"doomed-{name}")
+            if SHARES:
+                with open("shared.txt", "a") as shared:
+                    print(name, state.step, file=shared)
+            stumble(name, state.step, began)
+            state.stored = grid.put([state.step])
+            state.step += 1
+            grid.checkpoint(state)
+    print("between", random.random())
+    began = grid.resume(4)
+    for step in range(began, 7):
+        print("step", step, random.random())
+        stumble(name, step, began)
+        grid.checkpoint(step + 1)
+    return state.total, state.weights[-1]
+
+for name, value in zip(NAMES, grid.options(**OPTIONS).map(train, NAMES)):
+    print(name, value, open(f"log-{name}.txt").read(), os.path.exists(f"doomed-{name}") and SHARES)
+if SHARES:
+    print(open("shared.txt").read())
+"""
+CALM = "def stumble(name, step, began): pass\n"
+STUMBLES = """
+def stumble(name, step, began):
+    attempt = grid.context().attempt
+    assert began == [(0, 4), (2, 4), (4, 5)][attempt][step >= 4]
+    if (attempt, step) in ((0, 2), (1, 5)):
+        sys.stdout.flush()
+        os._exit(3) if name == "dies" else 1 / 0
+"""
+WAITS = """
+def stumble(name, step, began):
+    note("+", f"{name}.{grid.context().attempt}.{step}")
+    gate(step - 1)
+"""
+MISUSE = """
+import gzip, warnings
+import grid
+
+def refused(call):
+    try:
+        call()
+    except (RuntimeError, TypeError) as error:
+        print(error)
+
+def task():
+    warnings.showwarning = lambda message, *_: print(message)
+    grid.checkpoint(0)
+    grid.resume(0)
+    refused(lambda: grid.checkpoint(line for line in ()))
+    unread = grid.map(abs, [1, 2])
+    grid.checkpoint(0)
+    print(*unread)
+    with gzip.open("packed.gz", "wt"):
+        grid.checkpoint(0)
+    with open("later.txt", "w"):
+        grid.checkpoint(0)
+    grid.resume("inner")
+    grid.checkpoint("inner")
+    refused(lambda: grid.checkpoint("outer"))
+
+def forgets():
+    warnings.showwarning = lambda message, *_: print(message)
+    total = 0
+    for step in range(grid.resume(0), 2):
+        total += 1
+        grid.checkpoint(step + 1)
+
+grid.submit(task).result()
+grid.submit(forgets).result()
+"""
+SAME_ARGUMENTS = """
+import time
+import grid
+
+def count(_):
+    first, seeds = grid.resume((0, ()))
+    for step in range(first, 3):
+        if step == 2 and grid.context().attempt == 0:
+            HOW
+        seeds += (grid.context().seed,)
+        grid.checkpoint((step + 1, seeds))
+    return first, seeds == (grid.context().seed,) * 3
+
+print(*grid.options(retries=1, **OPTIONS).map(count, [0, 0]))
+"""
+
+
+def script(stumble: str, names: list[str], shares: bool = True, **options: int) -> str:
+    return f"NAMES, SHARES, OPTIONS = {names}, {shares}, {options}\n{stumble}{EVERYTHING}"
+
+
+def run(peer: Peer, folder: Path, text: str, mode: str = "embedded") -> str:
+    folder.mkdir(exist_ok=True)
+    (folder / "job.py").write_text(f"# /// script\n# [tool.grid]\n# seed = 7\n# ///\n{text}")
+    done = subprocess.run(
+        [sys.executable, "job.py"],
+        cwd=folder,
+        env=peer.environment(GRID_SLOTS="2", GRID_IN_PROCESS=str(int(mode == "in process"))),
+        capture_output=True,
+        text=True,
+        timeout=PATIENCE_S,
+    )
+    assert done.returncode == 0, done.stderr
+    assert "saves nothing" not in done.stderr
+    return done.stdout
+
+
+def test_retry_has_the_result_files_and_output_of_one_run(one: Peer) -> None:
+    names = ["raises", "dies", "nests"]
+    calm = one.job(script(CALM, names), "--seed", "7")
+    for path in one.folder.glob("*.txt"):
+        path.unlink()
+    done = one.job(script(STUMBLES, names, retries=2), "--seed", "7")
+    assert (calm.status, done.status) == (0, 0), (calm.err, done.err)
+    assert done.out == calm.out
+    assert "saves nothing" not in done.err
+
+
+def test_retry_resumes_under_plain_python(one: Peer, tmp_path: Path) -> None:
+    names = ["raises", "dies"]
+    calm = run(one, tmp_path / "calm", script(CALM, names, False))
+    assert run(one, tmp_path / "rough", script(STUMBLES, names, False, retries=2)) == calm
+
+
+@pytest.mark.parametrize("mode", ["in process", "connected"])
+def test_tasks_with_equal_arguments_have_their_own_checkpoints(
+    one: Peer, tmp_path: Path, mode: str
+) -> None:
+    start = "import grid\ngrid.connect()\n" if mode == "connected" else ""
+    text = f"{start}OPTIONS = {{}}\n{SAME_ARGUMENTS.replace('HOW', '1 / 0')}"
+    assert run(one, tmp_path, text, mode) == "(2, True) (2, True)\n"
+
+
+@pytest.mark.long
+def test_retry_after_a_timeout_resumes(one: Peer, tmp_path: Path) -> None:
+    text = f"OPTIONS = dict(timeout=3)\n{SAME_ARGUMENTS.replace('HOW', 'time.sleep(1e6)')}"
+    assert run(one, tmp_path, text) == "(2, True) (2, True)\n"
+
+
+def test_checkpoint_that_could_change_the_result_is_not_made(one: Peer) -> None:
+    done = one.job(MISUSE)
+    assert done.status == 0, done.err
+    wanted = ["range(first", "generator", "unread", "1 2", "packed", "later", "nested", "`total`"]
+    for line, words in zip(done.out.splitlines(), wanted, strict=True):
+        assert words in line
