@@ -124,6 +124,10 @@ AS_QUICK_AS_THE_POOL = tuple(
     Bar(f"seconds: {engine} / pool", "<=", 1.5, ratio(engine, "s", "pool"))
     for engine in ("grid", "grid-3", "embedded")
 )
+QUICKER_THAN_RAY_AND_DASK = tuple(
+    Bar(f"seconds: grid / {rival}", "<=", 1.0, ratio("grid", "s", rival))
+    for rival in ("ray", "dask")
+)
 
 ROWS = (
     Row(
@@ -159,6 +163,15 @@ ROWS = (
         "small_maps", "5,000 maps of four items, one after the other", "small_maps",
         {"count": 5000, "items": 4}, {"count": 50, "items": 4},
         (Metric("s", "seconds", "low", 2),), AS_QUICK_AS_THE_POOL, "calls",
+    ),
+    Row(
+        "chain", "a chain of 1,000 dependent calls", "chain", {"count": 1000}, {"count": 20},
+        (Metric("s", "seconds", "low", 3),), QUICKER_THAN_RAY_AND_DASK, "calls",
+    ),
+    Row(
+        "tree", "a tree of 10,000 dependent calls", "tree", {"leaves": 5000}, {"leaves": 20},
+        (Metric("s", "seconds", "low", 3),), QUICKER_THAN_RAY_AND_DASK, "calls",
+        notes=("5,000 leaves are added up in pairs",),
     ),
     Row(
         "map", "map over 1,000,000 small integers", "map_integers",

@@ -46,6 +46,11 @@ def increment(x: int) -> int:
     return x + 1
 
 
+def add(a: int, b: int) -> int:
+    """The trivial task with two inputs."""
+    return a + b
+
+
 def increment_all(numbers: Sequence[int]) -> list[int]:
     """Run a chunk of trivial tasks, for engines whose users must batch tasks themselves."""
     return [increment(x) for x in numbers]
@@ -286,6 +291,38 @@ def submits(calls: Calls, *, count: int, budget_s: float) -> Values:
     rate = some(probe)
     n = max(probe, min(count, int(rate * budget_s)))
     return {"per_s": some(n), "count": n}
+
+
+def chain(calls: Calls, *, count: int) -> Values:
+    """Submit trivial tasks, each with the previous task's handle as its argument."""
+    warm(calls)
+
+    def some(n: int) -> float:
+        began, last = time.perf_counter(), 0
+        for _ in range(n):
+            last = calls.submit(increment, last)
+        check(calls.result(last), n, "the chain's end")
+        return time.perf_counter() - began
+
+    some(min(count, PROBE))
+    return {"s": some(count)}
+
+
+def tree(calls: Calls, *, leaves: int) -> Values:
+    """Add up the results of trivial tasks in pairs, by passing handles as arguments."""
+    warm(calls)
+
+    def some(n: int) -> float:
+        began = time.perf_counter()
+        level = [calls.submit(increment, i) for i in range(n)]
+        while len(level) > 1:
+            odd = [level.pop()] if len(level) % 2 else []
+            level = [calls.submit(add, *level[i : i + 2]) for i in range(0, len(level), 2)] + odd
+        check(calls.result(level[0]), n * (n + 1) // 2, "the tree's root")
+        return time.perf_counter() - began
+
+    some(min(leaves, PROBE))
+    return {"s": some(leaves)}
 
 
 def executor_submits(calls: Calls, *, count: int, max_workers: int | None) -> Values:
@@ -599,7 +636,7 @@ MEASURES: dict[str, Callable[..., Values]] = {
     each.__name__: each
     for each in (
         round_trip, submits, map_integers, efficiency, array, results, words, killed, many_workers, tasks,
-        executor_submits, small_maps, submit_counts, payloads, sent, idle, first,
+        executor_submits, small_maps, submit_counts, payloads, sent, idle, first, chain, tree,
     )
 }  # fmt: skip
 

@@ -11,7 +11,7 @@ import sys
 from typing import Any, ClassVar
 
 from benchmarks.rivals import work
-from benchmarks.rivals.engines.base import BYTES, CALLS, SHAPES, environment, timed_line
+from benchmarks.rivals.engines.base import BYTES, CALLS, GRAPHS, SHAPES, environment, timed_line
 from benchmarks.rivals.engines.scripted import Scripted
 
 
@@ -19,7 +19,9 @@ class Embedded(Scripted):
     """The engine for a private grid. It stores nothing durably, since it ends with the script."""
 
     name = "embedded"
-    rows: ClassVar[frozenset[str]] = CALLS | SHAPES | BYTES | {"words", "cold", "killed", "tasks"}
+    rows: ClassVar[frozenset[str]] = (
+        CALLS | SHAPES | GRAPHS | BYTES | {"words", "cold", "killed", "tasks"}
+    )
 
     def command(self, options: list[str]) -> tuple[list[str], dict[str, str]]:
         return [sys.executable], {**environment(), "GRID_SLOTS": str(self.workers)}

@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import Any, ClassVar
 
 from benchmarks.rivals import processes, work
-from benchmarks.rivals.engines.base import ALL, IDLE_S, SHAPES, timed_line
+from benchmarks.rivals.engines.base import ALL, GRAPHS, IDLE_S, SHAPES, timed_line
 from benchmarks.rivals.engines.scripted import Scripted, wait_until
 from tests.e2e.grids import PROGRAM, Grid, Peer
 
@@ -32,7 +32,7 @@ class Durable(Scripted):
     """peergrid with the settings that let a job survive failures. The targets apply to it."""
 
     name = "grid"
-    rows: ClassVar[frozenset[str]] = ALL | SHAPES | {"blob", "many_workers", "tasks"}
+    rows: ClassVar[frozenset[str]] = ALL | SHAPES | GRAPHS | {"blob", "many_workers", "tasks"}
     layout: ClassVar[str] = "durable"
 
     def start(self) -> None:

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
 from benchmarks.rivals import work
-from benchmarks.rivals.engines.base import ALL, Engine
+from benchmarks.rivals.engines.base import ALL, GRAPHS, Engine
 
 STORE_BYTES = 2 << 30
 STORE_MANY_BYTES = 100 << 20
@@ -26,7 +26,7 @@ class Ray(Engine):
     name = "ray"
     modules = ("ray",)
     packages = ("ray",)
-    rows = ALL | {"many_workers"}
+    rows = ALL | GRAPHS | {"many_workers"}
 
     def start(self) -> None:
         ray = self._import()
