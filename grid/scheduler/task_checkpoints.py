@@ -94,6 +94,8 @@ class _Entry:
     saved: Saved | None = None
     note: str = ""
     """The name of the log's note, or "" before the first checkpoint."""
+    twin: tuple[int, bytes] = (0, b"")
+    """The highest count that another machine has offered, and that machine."""
     copying: tuple[bytes, trio.CancelScope] | None = None
     """The blob that the writer has offered, and that is not in the log yet."""
 
@@ -209,24 +211,29 @@ class TaskCheckpoints:
         return Key(request.stage, request.index, call, self._scheduler.gate.owner_of(peer))
 
     def _entry(self, peer: PeerId, key: Key) -> _Entry | None:
-        """Return the entry of a key, or None if there is no room for it. `peer` becomes the writer
-        unless the present writer still holds the task.
+        """Return the entry of a key, or None if there is no room for it.
+
+        If the writer has stopped holding the task, the twin that is furthest ahead replaces it, or
+        else `peer`.
         """
-        scheduler, entry = self._scheduler, self._entries.get(key)
+        entry = self._entries.get(key)
         if entry is None:
             if len(self._entries) >= TASKS_MAX:
                 return None
             entry = self._entries[key] = _Entry(peer)
             self._is_used.set()
-        elif entry.writer != peer:
-            writer = PeerId(entry.writer)
-            is_here = writer == scheduler.me
-            held = scheduler.runner.held() if is_here else scheduler.claims.table(writer)
-            if key.task not in held.get(key.stage, ()):
-                entry.writer = peer
-                if entry.copying is not None:
-                    entry.copying[1].cancel()
+        elif entry.writer != peer and not self._holds(entry.writer, key):
+            entry.writer = entry.twin[1] if self._holds(entry.twin[1], key) else peer
+            entry.twin = 0, b""
+            if entry.copying is not None:
+                entry.copying[1].cancel()
         return entry
+
+    def _holds(self, peer: bytes, key: Key) -> bool:
+        scheduler = self._scheduler
+        is_here = peer == scheduler.me
+        held = scheduler.runner.held() if is_here else scheduler.claims.table(PeerId(peer))
+        return key.task in held.get(key.stage, ())
 
     # ---- saving ----
 
@@ -238,6 +245,7 @@ class TaskCheckpoints:
             why = f"more than {TASKS_MAX:,} tasks have checkpoints at once"
             post(msgspec.structs.replace(refusal, warning="" if self._is_over(key) else why))
         elif entry.writer != peer:
+            entry.twin = max(entry.twin, (offer.count, peer))
             post(refusal)
         elif entry.copying is not None:
             if entry.copying[0] != offer.blob:

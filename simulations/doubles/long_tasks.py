@@ -37,7 +37,8 @@ async def work(session: Session, step: Step, seconds: float) -> None:
 
 async def run(session: Session, setup: wire.Setup, function: Function, argument: int) -> None:
     """Run the steps that the task's checkpoint doesn't cover."""
-    child, host = session.child, here.get()
+    child = session.child
+    host: Any = here.get()
     stage, index, attempt = child.task
     state: dict[str, Any] = {"task": [stage, index, argument], "step": 0, "hosts": []}
     if path := await session.ask(lambda number: wire.ResumeTask(number, stage, index)):
