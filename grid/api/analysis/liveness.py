@@ -50,7 +50,7 @@ _LOOPS: Final = (
 )
 
 VALUE: Final = "value"
-"""An ordinary read of a variable. Each constant from `VALUE` to `TEXT` stands for one way in which
+"""An ordinary read of a variable. Each constant from `VALUE` to `SENT` stands for one way in which
 a name can be read.
 """
 ATTRIBUTE: Final = "attribute"
@@ -67,6 +67,18 @@ WHOLE: Final = "whole"
 """The variable is read with all of its attributes, as in `vars(x)`."""
 TEXT: Final = "text"
 """The variable is converted to text, as in `print(x)`."""
+MEMBER: Final = "member"
+"""One of the variable's attributes or methods is used, as in `x.name`."""
+APPLIED: Final = "applied"
+"""The variable is called or indexed, as in `x(1)` and `x[1]`."""
+SENT: Final = "sent"
+"""The variable is passed to further tasks, as in `grid.submit(work, x)`."""
+COMMAND: Final = "command"
+"""A method is called as a statement, and so for its effect. This way and the next are listed under
+`.name`, as are the ways in which the value of an attribute is read.
+"""
+WITH_ARGUMENTS: Final = "with arguments"
+"""A method is called with arguments."""
 _READS_BY_FUNCTION: Final = {
     "len": LENGTH,
     **dict.fromkeys(("enumerate", "list", "set", "sorted", "tuple", "zip"), ITEMS),
@@ -154,13 +166,14 @@ def _values(
 ) -> Iterator[tuple[Any, set[str]]]:
     for names in namespaces:
         for name, value in names.items():
-            ways = (read.get(name, set()) | read.get(f"{name}@", set())) - {ATTRIBUTE, CALLED}
+            as_local = set() if "__name__" in names else read.get(f"{name}@", set())
+            ways = (read.get(name, set()) | as_local) - {ATTRIBUTE, CALLED}
             if ways and name not in bound:
                 yield value, ways
             if is_user_code(type(value).__module__):
                 for attribute, part in list(getattr(value, "__dict__", {}).items()):
                     if ATTRIBUTE in read.get(attribute, ()):
-                        yield part, {VALUE}
+                        yield part, read[f".{attribute}"]
 
 
 def _locals_of(frame: types.FrameType) -> dict[str, Any]:
@@ -231,13 +244,16 @@ class _Scope:
             for name, way, at in self.reads
         ]
 
-    def _note(self, part: ast.AST) -> Iterable[ast.AST]:
-        """Record one syntax node, and return the child nodes to visit next."""
+    def _note_ways(self, part: ast.AST) -> None:
+        """Record the ways in which a syntax node reads the expressions inside it."""
         match part:
             case ast.Call(func=ast.Name(name) | ast.Attribute(_, name), args=args) if (
                 name in _READS_BY_FUNCTION
             ):
                 self._ways.update(dict.fromkeys(args, _READS_BY_FUNCTION[name]))
+            case ast.Call(func=ast.Attribute(_, "map" | "map_unordered" | "submit"), args=args):
+                for argument in (*args, *part.keywords):
+                    self._ways.update(dict.fromkeys(ast.walk(argument), SENT))
             case ast.FormattedValue(value):
                 self._ways[value] = TEXT
             case (
@@ -248,9 +264,25 @@ class _Scope:
                 self._ways[over] = ITEMS
             case ast.Compare(ops=[ast.In() | ast.NotIn()], comparators=[over]):
                 self._ways[over] = ITEMS
+            case ast.Expr(ast.Call() as call):
+                self._ways[call] = COMMAND
+        match part:
+            case ast.Attribute(value) | ast.Call(func=ast.Attribute(value)):
+                if self._ways.get(value) in (None, SENT):
+                    self._ways[value] = MEMBER
+            case ast.Call(func=value) | ast.Subscript(value):
+                self._ways.setdefault(value, APPLIED)
+
+    def _note(self, part: ast.AST) -> Iterable[ast.AST]:
+        """Record one syntax node, and return the child nodes to visit next."""
+        self._note_ways(part)
         match part:
             case ast.Call(func=ast.Attribute(value, name)):
                 self.reads.append((name, CALLED, _end(part)))
+                if self._ways.get(part) == COMMAND:
+                    self.reads.append((f".{name}", COMMAND, _end(part)))
+                if part.args or part.keywords:
+                    self.reads.append((f".{name}", WITH_ARGUMENTS, _end(part)))
                 return [value, *part.args, *part.keywords]
             case ast.Name(name, ast.Store()):
                 self.assigned.add(name)
@@ -260,6 +292,9 @@ class _Scope:
                 self.reads.append((name, self._ways.get(part, VALUE), _end(part)))
             case ast.Attribute(_, name, ast.Load()):
                 self.reads.append((name, ATTRIBUTE, _end(part)))
+                way = self._ways.get(part)
+                way = way if way in (MEMBER, APPLIED, SENT) else VALUE
+                self.reads.append((f".{name}", way, _end(part)))
             case ast.AugAssign(ast.Name(name)):
                 self.reads.append((name, VALUE, _start(part)))
             case ast.Assign(targets):

@@ -16,8 +16,8 @@ The check has two halves:
    variable has its own budget of about a twentieth of the worker's time. A large variable therefore
    can't crowd out the checks of a small one.
 
-The check can miss a change. For example, it ignores the contents of most library objects, because
-many of them update internal state when they are only read.
+Many objects of libraries update internal state when they are only read, so their contents can't be
+compared. `library_updates.py` watches those.
 
 Two kinds of objects get special treatment:
 
@@ -41,21 +41,28 @@ import time
 import types
 import zlib
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Sized
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sized
 from functools import partial
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
-from grid.api.analysis.uses import OBJECT, Uses, is_own, plain, uses_of
+from grid.api.analysis import library_updates
+from grid.api.analysis.kinds import (
+    COMPARED_MODULES,
+    is_compared_by_content,
+    is_from_pandas,
+    is_random_generator,
+)
+from grid.api.analysis.uses import ARGUMENT, OBJECT, Uses, is_own, plain, uses_of
 from grid.api.errors import GridError
 from grid.api.pickling.definitions import SCALARS, same_objects
+from grid.api.pickling.unsendable import SHARING_ADVICE
+
+if TYPE_CHECKING:
+    from grid.api.analysis.liveness import Later
 
 NAME: Final = "watched"
 """The key of the entry that `watched` adds to the process state. The process state holds the
 caller's settings, and is sent to workers with each function.
-"""
-ARGUMENT: Final = "its argument"
-"""A special entry in the list of watched names that stands for the task's arguments. The text
-appears in error messages.
 """
 PRIVATE: Final = "private"
 """A special entry in the list of watched names. It means that the private attributes of arguments,
@@ -77,44 +84,28 @@ _CONSTANT: Final[tuple[type, ...]] = (
     partial,
     *_DEFINED,
 )
-_COMPARED_MODULES: Final = (
-    "argparse",
-    "array",
-    "builtins",
-    "collections",
-    "configparser",
-    "itertools",
-    "numpy",
-    "types",
-    "xml.etree.ElementTree",
-    "_codecs",
-)
-"""Objects from these modules are compared by content. These objects change only when a program
-stores something in them.
-"""
 
 
 # ---- what the calling process may still read ----
 
 
-def watched(
-    function: Any, given: Iterable[Any] = ()
-) -> dict[str, tuple[tuple[str, ...], tuple[str, ...]]]:
+def watched(function: Any, given: Iterable[Any] = ()) -> dict[str, Any]:
     """Return the names that a worker must watch during calls of `function`.
 
     The result is an entry for the process state that is sent with the function (see
     `grid.api.session.process_state`), or an empty dictionary if there is nothing to watch. The
     entry holds two tuples of names. The first lists the variables that tasks must not change. The
     second lists the random number generators to reseed. A notice about the reseeding is printed
-    once for each function name.
+    once for each function name. A second entry lists the library objects to watch, if any.
 
     `given` holds the iterables from which the function's arguments will come.
     """
     uses = uses_of(function)
+    later = functools.cache(partial(_reads_after, uses))
     iterators = {name for name, get in uses.variables.items() if _is_iterator(get())}
-    names = tuple(sorted(iterators | _read_later(uses, given)))
+    names = tuple(sorted(iterators | _read_later(uses, given, later)))
     generators = tuple(
-        sorted(name for name, get in uses.variables.items() if _is_random_generator(get()))
+        sorted(name for name, get in uses.variables.items() if is_random_generator(type(get())))
     )
     name = getattr(function, "__qualname__", "")
     if generators and name not in _notified:
@@ -125,14 +116,24 @@ def watched(
             "so the random numbers differ from those of a plain loop",
             file=sys.stderr,
         )
-    return {NAME: (names, generators)} if names or generators else {}
+    library = library_updates.plan(uses, given, later)
+    return {NAME: (names, generators), **library} if names or generators or library else {}
 
 
 _notified: set[str] = set()
 """The names of the functions for which the notice about random numbers has been printed."""
 
 
-def _read_later(uses: Uses, given: Iterable[Any]) -> set[str]:
+def _reads_after(uses: Uses) -> Later:
+    # The import is delayed because `liveness` imports `ast`, which is slow.
+    from grid.api.analysis import liveness
+
+    return liveness.read_later(
+        {(code.co_filename, code.co_firstlineno, code.co_name) for code in uses.codes}
+    )
+
+
+def _read_later(uses: Uses, given: Iterable[Any], later: Callable[[], Later]) -> set[str]:
     """Return the names of the variables that tasks must not change. A variable qualifies if tasks
     can change it and the script may read it afterwards.
 
@@ -156,12 +157,9 @@ def _read_later(uses: Uses, given: Iterable[Any]) -> set[str]:
     items = list(filter(_is_mutable, items))
     if not names and not items:
         return set()
-    # The import is delayed because `liveness` imports `ast`, which is slow.
     from grid.api.analysis import liveness
 
-    read, values = liveness.read_later(
-        {(code.co_filename, code.co_firstlineno, code.co_name) for code in uses.codes}
-    )
+    read, values = later()
     closed = {name for code in uses.codes for name in code.co_freevars}
     found = set()
     for name in names:
@@ -177,6 +175,9 @@ def _read_later(uses: Uses, given: Iterable[Any]) -> set[str]:
         looks_inside = ways - (
             {liveness.LENGTH, liveness.ITEMS} if isinstance(value, dict) else {liveness.LENGTH}
         )
+        # Tasks commonly add a scratch column to a frame that a loop passes to each of them.
+        if is_from_pandas(type(value)):
+            looks_inside -= {liveness.SENT}
         if looks_inside and ARGUMENT not in found and _holds(value, items):
             found.add(ARGUMENT)
         if OBJECT in names and _holds(value, [uses.variables[OBJECT]()]):
@@ -209,14 +210,6 @@ def _is_iterator(value: Any) -> bool:
     return kind.__module__ in ("builtins", "itertools") and hasattr(kind, "__next__")
 
 
-def _is_random_generator(value: Any) -> bool:
-    """Return True if `value` is a random number generator from `random` or numpy."""
-    kinds = {(kind.__module__.partition(".")[0], kind.__name__) for kind in type(value).__mro__}
-    return not kinds.isdisjoint(
-        {("random", "Random"), ("numpy", "Generator"), ("numpy", "RandomState")}
-    )
-
-
 def _state_hash(generator: Any) -> int:
     """Return a 64-bit hash of a random number generator's state."""
     return int.from_bytes(
@@ -243,7 +236,7 @@ def _sources(given: Iterable[Any]) -> Iterator[Any]:
     left = list(given)
     for thing in left:
         if isinstance(thing, dict | list | tuple) or (
-            isinstance(thing, Sized) and type(thing).__module__ in _COMPARED_MODULES
+            isinstance(thing, Sized) and type(thing).__module__ in COMPARED_MODULES
         ):
             yield thing
             # `zip` keeps its iterators in a tuple.
@@ -273,11 +266,7 @@ def _is_mutable(value: Any) -> bool:
     is_scalar = hasattr(kind, "shape") and getattr(value, "shape", None) == ()
     if is_scalar or isinstance(value, _CONSTANT):
         return False
-    return kind.__module__.startswith("pandas.") or _is_compared_by_content(kind)
-
-
-def _is_compared_by_content(kind: type) -> bool:
-    return kind.__module__ in _COMPARED_MODULES or kind in (io.StringIO, io.BytesIO) or is_own(kind)
+    return is_from_pandas(kind) or is_compared_by_content(kind)
 
 
 def _holds(value: Any, things: Iterable[Any], depth: int = 2) -> bool:
@@ -344,12 +333,18 @@ class _Variable:
 class Guard:
     """Runs in a worker, and detects changes to data that the script reads later.
 
-    `names` and `generators` are the two tuples that `watched` returned in the script's process.
+    `states` holds the entries that `watched` returned in the script's process.
     """
 
-    def __init__(self, function: Any, names: Iterable[str], generators: Iterable[str]) -> None:
-        variables = uses_of(function).variables
+    def __init__(self, function: Any, states: Mapping[str, Any]) -> None:
+        names, generators = states[NAME]
+        uses = uses_of(function)
+        variables = uses.variables
         self._name = getattr(function, "__name__", type(function).__name__)
+        self._library = None
+        if library_updates.NAME in states:
+            plan = library_updates.Plan(*states[library_updates.NAME])
+            self._library = library_updates.Watcher(uses, self._name, plan, self._raise_error)
         self._compares_arguments = ARGUMENT in names
         self._private = PRIVATE in names
         self._watched = [_Variable(name, variables[name]) for name in names if name in variables]
@@ -383,6 +378,8 @@ class Guard:
         """Wrap `call` for a bundle of `count` tasks. The wrapper raises GridError if it finds that
         a task has changed a watched value.
         """
+        if self._library is not None:
+            call = self._library.around(call)
         if self._compares_arguments:
             call = self._comparing(call)
         if not self._watched:
@@ -445,7 +442,7 @@ class Guard:
         raise GridError(
             f"{self._name} changes {what}, which the script reads later. "
             "The function runs in a separate process, so the script would not see the change: "
-            "return the new value from the function, and store it in the script"
+            f"return the new value from the function, and store it in the script. {SHARING_ADVICE}"
         )
 
 
@@ -526,12 +523,20 @@ class _Pickler(pickle.Pickler):
 
     def reducer_override(self, obj: Any) -> Any:
         kind = type(obj)
-        if not isinstance(obj, _DEFINED) and _is_compared_by_content(kind):
+        if not isinstance(obj, _DEFINED) and is_compared_by_content(kind):
             return NotImplemented
-        if kind.__module__.startswith("pandas.") and hasattr(obj, "to_numpy"):
+        if is_from_pandas(kind) and hasattr(obj, "to_numpy"):
             parts = obj.items() if obj.ndim == 2 else [("", obj)]
-            return tuple, ([(name, part.to_numpy()) for name, part in parts],)
+            return tuple, ([(name, _column_data(part)) for name, part in parts],)
         return id, (id(obj),)
+
+
+def _column_data(column: Any) -> Any:
+    """Return the values of a pandas column, without converting Arrow's strings to objects."""
+    if getattr(column.dtype, "storage", "") != "pyarrow":
+        return column.to_numpy()
+    chunks = column.array.__arrow_array__().chunks
+    return [pickle.PickleBuffer(data) for chunk in chunks for data in chunk.buffers() if data]
 
 
 def _snapshot(value: Any) -> Any:

@@ -27,6 +27,8 @@ OBJECT: Final = "its object"
 """A placeholder name for the `__self__` of a built-in method. If the task's function is
 `results.append`, this name stands for the list `results`. The name appears in error messages.
 """
+ARGUMENT: Final = "its argument"
+"""A placeholder name for the task's arguments. The name appears in error messages."""
 _RUN_UNNAMED: Final = ("__init__", "__post_init__", "__call__")
 """The methods that run when a class or an object is called, although the calling code doesn't name
 them.
@@ -54,12 +56,17 @@ class Uses(NamedTuple):
     """
     owners: list[Any]
     """The user's objects, classes and functions that own the attributes in `variables`."""
+    values: Variables
+    """The entries of `variables`, and getters for the other objects that a call gets: the user's
+    own instances, the object of a bound method, defaults, and the arguments of a partial.
+    """
 
 
 def uses_of(function: Any) -> Uses:
     """Return the parts of the script that calls of `function` may use."""
     codes: list[types.CodeType] = []
     found: Variables = {}
+    others: Variables = {}
     bound: set[str] = set()
     owners: list[Any] = []
     modules: list[types.ModuleType] = []
@@ -85,6 +92,7 @@ def uses_of(function: Any) -> Uses:
                 found.setdefault(name, get)
         elif id(value) not in seen:
             seen.add(id(value))
+            others.update(dict.fromkeys(names, get))
             pending.extend(_definition(value, name) for name in _RUN_UNNAMED)
             add_owner(value)
 
@@ -101,8 +109,10 @@ def uses_of(function: Any) -> Uses:
     while pending:
         function = pending.pop()
         while isinstance(function, partial):
+            _add_unique(others, ARGUMENT, (function.args, function.keywords))
             function = function.func
         if isinstance(function, types.MethodType):
+            _add_unique(others, OBJECT, function.__self__)
             add((), partial(getattr, function, "__self__"))
             function = function.__func__
         elif isinstance(function, types.BuiltinFunctionType) and not isinstance(
@@ -118,6 +128,8 @@ def uses_of(function: Any) -> Uses:
         seen.add(id(function))
         codes.append(function.__code__)
         add_owner(function)
+        if function.__defaults__ or function.__kwdefaults__:
+            _add_unique(others, ARGUMENT, (function.__defaults__, function.__kwdefaults__))
         for name, cell in zip(
             function.__code__.co_freevars, function.__closure__ or (), strict=True
         ):
@@ -134,7 +146,14 @@ def uses_of(function: Any) -> Uses:
                         )
             pending += [_definition(owner, name) for name in code.co_names for owner in owners]
             bound.update(_bound_by(code))
-    return Uses(codes, found, bound, owners)
+    return Uses(codes, found, bound, owners, others | found)
+
+
+def _add_unique(variables: Variables, name: str, value: Any) -> None:
+    """Add a getter for `value` under `name`, with as many primes as make the key unique."""
+    while name in variables:
+        name += "'"
+    variables[name] = lambda: value
 
 
 def _definition(owner: Any, name: str) -> Any:

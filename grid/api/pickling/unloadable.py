@@ -13,12 +13,13 @@ from __future__ import annotations
 
 import io
 import pickle
+import traceback
 import types
 from collections.abc import Callable, Iterable
 from typing import Any, ClassVar, Final, NamedTuple
 
 from grid.api.errors import GridError, type_name
-from grid.api.pickling.unsendable import ADVICE, DEPTH_MAX, add_note, advice
+from grid.api.pickling.unsendable import ADVICE, DEPTH_MAX, SHARING_ADVICE, add_note, advice
 from grid.ipc.wire import Buffer
 
 PICKLE_BYTES_MAX: Final = 8 << 20
@@ -36,8 +37,14 @@ def explain(
     """Add a note to `error`, which loading the pickle `data` has raised, if it has one culprit.
 
     `what` describes the pickled value, as in "the task's result". A RecursionError says nothing
-    by itself, so this function raises an exception of type `kind` in its place.
+    by itself, so this function raises an exception of type `kind` in its place. It raises
+    GridError if the culprit is a proxy that can't reach its `multiprocessing.Manager`.
     """
+    if _is_from_manager(error):
+        raise GridError(
+            f"{what} uses an object of a multiprocessing.Manager, which only the processes that "
+            f"multiprocessing starts can reach. {SHARING_ADVICE}"
+        ) from None
     if isinstance(error, GridError | MemoryError | ImportError) or len(data) > PICKLE_BYTES_MAX:
         return
     tracer = _Tracer(io.BytesIO(data), buffers=buffers)
@@ -53,6 +60,17 @@ def explain(
     if isinstance(error, RecursionError):
         raise kind(text) from None
     add_note(error, text)
+
+
+def _is_from_manager(error: Exception) -> bool:
+    """Return True if a manager's proxy raised `error` when it tried to connect.
+
+    The error itself depends on the machine: the socket may be missing, or may reject our key.
+    """
+    return any(
+        frame.f_globals.get("__name__") == "multiprocessing.managers"
+        for frame, _ in traceback.walk_tb(error.__traceback__)
+    )
 
 
 class _Unbuilt:

@@ -30,6 +30,10 @@ DEPTH_MAX = 20
 the message names an object that contains it.
 """
 ADVICE = "send plain data instead, and create such an object in the process that uses it"
+SHARING_ADVICE = (
+    "To share one object among tasks, make it an actor: write `shared = grid.actor(Class, *args)` "
+    "in the script, and `shared.method(...).result()` wherever it is used"
+)
 
 
 def explain(function: Any, error: Exception) -> str:
@@ -50,7 +54,14 @@ def explain(function: Any, error: Exception) -> str:
     todo = advice(variable[1] or variable[2]) if variable else "create it in the task instead"
     if variable and value is not chain[-1][1]:
         todo = f"{variable[1] or variable[2]} is a {type_name(type(value))}; {todo}"
-    return f"it uses {words}{_culprit(chain, error)}: {todo}"
+    return f"it uses {words}{_culprit(chain, error)}: {todo}{_sharing_hint(chain)}"
+
+
+def _sharing_hint(chain: list[tuple[str, Any]]) -> str:
+    """Return `SHARING_ADVICE` if the culprit is one of Python's means of sharing, like a queue."""
+    packages = {str(type(part).__module__).partition(".")[0] for _, part in chain}
+    is_shared = packages & {"_queue", "multiprocessing", "queue", "threading"}
+    return f". {SHARING_ADVICE}" if is_shared else ""
 
 
 def advice(variable: str) -> str:
@@ -73,7 +84,8 @@ def note_argument(error: Exception, arguments: Mapping[str, Any]) -> None:
     for place, value in arguments.items():
         if not isinstance(error, MemoryError) and _failure(value):
             chain = [(place, value), *_search(value, place)]
-            add_note(error, f"a task can't be given {_culprit(chain, error)}: {ADVICE}")
+            todo = ADVICE + _sharing_hint(chain)
+            add_note(error, f"a task can't be given {_culprit(chain, error)}: {todo}")
             return
 
 

@@ -41,7 +41,7 @@ class LoadedFunction:
         self.function = function
         self.states = states
         self.guard = (
-            lost_updates.Guard(function, *states[lost_updates.NAME])
+            lost_updates.Guard(function, states)
             if lost_updates.NAME in states
             else None
         )

@@ -1,0 +1,73 @@
+"""Sorts the objects that a task can change by the way in which a change is detected.
+
+- Plain data, pandas frames and the script's own objects are compared by content (see
+  `lost_updates.py`).
+- Objects of libraries are compared by what their users can see (see `library_updates.py`).
+- Random number generators are not compared, but reseeded.
+"""
+
+from __future__ import annotations
+
+import functools
+import io
+from typing import Any, Final
+
+from grid.api.analysis.uses import is_own
+
+COMPARED_MODULES: Final = (
+    "argparse",
+    "array",
+    "builtins",
+    "collections",
+    "configparser",
+    "itertools",
+    "numpy",
+    "types",
+    "xml.etree.ElementTree",
+    "_codecs",
+)
+"""Objects from these modules are compared by content. These objects change only when a program
+stores something in them.
+"""
+_STATELESS_BASES: Final = ("abc", "collections.abc", "typing")
+
+
+def is_compared_by_content(kind: type) -> bool:
+    return kind.__module__ in COMPARED_MODULES or kind in (io.StringIO, io.BytesIO) or is_own(kind)
+
+
+def is_from_pandas(kind: type) -> bool:
+    """Return True for the classes of pandas that are compared by their arrays, such as a frame."""
+    # From version 3 on, the public classes name the package itself as their module.
+    return kind.__module__.startswith("pandas.") or (
+        kind.__module__ == "pandas" and hasattr(kind, "iloc")
+    )
+
+
+def is_random_generator(kind: type) -> bool:
+    """Return True if `kind` is a class of random number generators from `random` or numpy."""
+    bases = {(str(base.__module__).partition(".")[0], base.__name__) for base in kind.__mro__}
+    return not bases.isdisjoint(
+        {("random", "Random"), ("numpy", "Generator"), ("numpy", "RandomState")}
+    )
+
+
+@functools.lru_cache(1024)
+def is_from_library(kind: Any) -> bool:
+    """Return True if a library's code keeps state in the instances of `kind`.
+
+    That includes the script's subclasses of a library's class, such as a PyTorch model. It excludes
+    immutable values such as paths and dates, which we recognize by their hash and equality.
+    """
+    is_value = kind.__hash__ and kind.__eq__ is not object.__eq__
+    if (
+        (is_value and not hasattr(kind, "__setitem__"))
+        or issubclass(kind, type | functools.partial)
+        or is_random_generator(kind)
+        or str(kind.__module__).partition(".")[0] in ("grid", "pandas")
+    ):
+        return False
+    return any(
+        not is_compared_by_content(base) and base.__module__ not in _STATELESS_BASES
+        for base in kind.__mro__
+    )
