@@ -67,7 +67,7 @@ def objects_in(value: Any, attributes: bool = True) -> list[Any]:
     """
     found, pending = {}, [value]
     for part in pending:
-        kind = type(part)
+        kind: Any = type(part)
         if kind in SCALARS:
             continue
         inside: Iterable[Any] = ()
@@ -101,7 +101,8 @@ def plan(uses: Uses, given: Iterable[Any], read_later: Callable[[], Later]) -> d
 
     def of_objects(value: Any, ways: set[str]) -> set[str]:
         """Convert the ways in which `value` is read to those of the library objects in it."""
-        if is_from_library(type(value)):
+        kind: Any = type(value)
+        if is_from_library(kind):
             return ways - {SENT}
         return {MEMBER} if ways - {SENT, LENGTH} else set()
 

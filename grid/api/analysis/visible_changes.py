@@ -77,7 +77,7 @@ class View(NamedTuple):
 class _Pickler(pickle.Pickler):
     """A pickler that writes the addresses of functions and classes, and keeps them in `code`."""
 
-    dispatch_table = ChainMap(reducers.TABLE, dispatch_table)  # type: ignore[assignment]
+    dispatch_table = ChainMap(reducers.TABLE, dispatch_table)  # type: ignore[arg-type]
     code: dict[int, Any]
 
     def reducer_override(self, obj: Any) -> Any:
