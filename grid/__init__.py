@@ -29,6 +29,8 @@ from grid.api.settings.modules import watch
 __version__ = "0.7.0"
 
 if TYPE_CHECKING:
+    from grid.api.actors.handles import Actor as Actor
+    from grid.api.calls import actor as actor
     from grid.api.calls import map as map
     from grid.api.calls import map_unordered as map_unordered
     from grid.api.calls import options as options
@@ -63,6 +65,8 @@ if TYPE_CHECKING:
     from grid.data.streams import windows as windows
 
 _HOMES = {
+    "actor": "calls",
+    "Actor": "grid.api.actors.handles",
     "map": "calls",
     "map_unordered": "calls",
     "options": "calls",
@@ -99,6 +103,7 @@ _HOMES = {
 """The module that defines each public name. A name without a dot is a module of `grid.api`."""
 
 __all__ = [
+    "Actor",
     "Context",
     "Executor",
     "File",
@@ -112,6 +117,7 @@ __all__ = [
     "UnpicklableResult",
     "Window",
     "WorkerDied",
+    "actor",
     "checkpoint",
     "connect",
     "context",

@@ -5,12 +5,14 @@ grid and, through `serial`, without a grid. Both runs must print the same bytes 
 files.
 
 A task's value and duration depend only on its function and its argument. Only the program
-"arrivals" prints in the order in which unordered results arrive.
+"arrivals" prints in the order in which unordered results arrive. In "tickets", an actor decides
+which task gets which value.
 """
 
 from __future__ import annotations
 
 import hashlib
+import itertools
 import json
 import math
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
@@ -31,7 +33,9 @@ PART_OFFSET = 1000
 ROUND = 1000
 """The task with the argument n + ROUND reads the file that the task with the argument n stored."""
 CHILDREN = 4
-"""The number of subtasks that a task of the function "nest" starts."""
+"""The number of subtasks that a task of the function "nest" or "delegate" starts."""
+DRAWS = 3
+"""The number of tickets that a task of the function "draw" gets from the actor."""
 
 
 @dataclass(frozen=True)
@@ -124,6 +128,12 @@ class Script(Protocol):
 
     async def submit_all(self, function: Function, bursts: list[list[int]]) -> list[int | None]:
         """Submit calls one by one, with one thread per burst. Return the results in burst order."""
+
+    async def desk(self) -> int:
+        """Make an actor that hands out tickets (see `doubles/actors.py`), and return its id."""
+
+    def tickets(self, desk: int, function: Function, count: int) -> AsyncIterator[int]:
+        """Yield the tickets of `count` tasks as they arrive, and draw one more for each."""
 
     def discard(self, arguments: Iterable[int]) -> None:
         """Discard the files that the tasks of "pass" with these arguments have stored."""
@@ -292,6 +302,23 @@ async def long(script: Script) -> None:
         script.say(f"{value}")
 
 
+async def tickets(script: Script) -> None:
+    """Print an actor's tickets as they arrive, before, in and after a loop with checkpoints."""
+    desk = await script.desk()
+
+    async def show(name: str, count: int) -> None:
+        async for ticket in script.tickets(desk, Function(name, script.mean_s), max(1, count)):
+            script.say(f"{ticket}")
+
+    await show("draw", script.tasks // 6)
+    (first,) = await script.resume([0])
+    for number in range(first, 3):
+        await show("draw", script.tasks // 6)
+        await show("delegate", script.tasks // (12 * CHILDREN))
+        await script.checkpoint([number + 1])
+    await show("draw", script.tasks // 12)
+
+
 PROGRAMS: dict[str, Callable[[Script], Awaitable[None]]] = {
     "sums": sums,
     "bulk": bulk,
@@ -305,6 +332,7 @@ PROGRAMS: dict[str, Callable[[Script], Awaitable[None]]] = {
     "mixed": mixed,
     "rounds": rounds,
     "long": long,
+    "tickets": tickets,
 }
 
 
@@ -332,6 +360,7 @@ class Serial:
         self.mean_s = mean_s
         self.shown = {1: b"", 2: b""}
         self.files: dict[str, bytes] = {}
+        self._tickets = itertools.count()
 
     async def map(
         self, function: Function, arguments: Iterable[int], ordered: bool = True
@@ -341,6 +370,13 @@ class Serial:
 
     async def submit_all(self, function: Function, bursts: list[list[int]]) -> list[int | None]:
         return [value_of(function, argument) for burst in bursts for argument in burst]
+
+    async def desk(self) -> int:
+        return 0
+
+    async def tickets(self, desk: int, function: Function, count: int) -> AsyncIterator[int]:
+        for _ in range(count * (1 + DRAWS * (CHILDREN if function.name == "delegate" else 1))):
+            yield next(self._tickets)
 
     def discard(self, arguments: Iterable[int]) -> None:
         return
@@ -372,6 +408,6 @@ def serial(program: str, tasks: int, mean_s: float) -> Expected:
             script.shown[1],
             script.shown[2],
             tuple(sorted(script.files.items())),
-            program == "arrivals",
+            program in ("arrivals", "tickets"),
         )
     raise AssertionError(f"the program {program} waits for something in its serial run")

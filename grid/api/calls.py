@@ -22,7 +22,7 @@ import types
 import weakref
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Iterator
-from typing import Any, ParamSpec, TypeVar
+from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
 
 import msgspec
 
@@ -40,6 +40,9 @@ from grid.api.stages.map_stage import MapStage
 from grid.api.stages.submit_stage import GridFuture, SubmitStage
 from grid.ipc import segment_format, wire
 from grid.ipc.units import checked_gpus, parse_size
+
+if TYPE_CHECKING:
+    from grid.api.actors.handles import Actor
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -64,8 +67,9 @@ def options(
     gpus: float | None = None,
     tags: Iterable[str] = (),
     pure: bool = True,
+    stateless: bool = False,
 ) -> Options:
-    """Return an object whose `map`, `map_unordered` and `submit` make calls with these options.
+    """Return an object whose `map`, `map_unordered`, `submit` and `actor` use these options.
 
         heavy = grid.options(cpus=4, memory="8G", retries=2)
         models = list(heavy.map(train, configurations))
@@ -85,6 +89,8 @@ def options(
     - `tags` restricts the tasks to machines that have all of these tags.
     - `pure=False` declares that tasks have side effects. The grid then never starts a second copy
       of a task to save time. It still runs a task again if the task's machine is lost.
+    - `stateless=True` declares that an actor's methods don't change it, as when it only holds a
+      model. After a failure it is just constructed again, and its calls aren't repeated.
 
     Raises `ValueError` if `retries` is negative, if `task_timeout`, `cpus` or `memory` is not
     positive, if `memory` is text that is not a size, or if `gpus` is neither a whole number from 0
@@ -103,7 +109,10 @@ def options(
         raise ValueError("memory must be more than 0 bytes")
     if gpus is not None:
         gpus = checked_gpus(gpus)
-    return Options(wire.Options(retries, task_timeout, cpus, memory_bytes, tuple(tags), pure, gpus))
+    made = Options(wire.Options(retries, task_timeout, cpus, memory_bytes, tuple(tags), pure, gpus))
+    if stateless:
+        made._stateless = True
+    return made
 
 
 def put(obj: T) -> Ref[T]:
@@ -158,6 +167,8 @@ def tagged(tags: tuple[str, ...]) -> Iterator[None]:
 
 class Options:
     """The object that `grid.options` returns. Its methods make calls with those options."""
+
+    _stateless = False
 
     def __init__(self, wire_options: wire.Options) -> None:
         self._options = wire_options
@@ -237,6 +248,29 @@ class Options:
         self.send(session, future, function, args, kwargs)
         return future
 
+    def actor(self, cls: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Actor:
+        """Make the object `cls(*args, **kwargs)` in a worker of its own, and return its handle.
+
+            counter = grid.actor(Counter, start=0)
+            print(counter.add(5).result())
+
+        A call of one of the handle's methods returns a `concurrent.futures.Future`. The script and
+        any task that is given the handle can make calls. They run one at a time, and each caller's
+        run in its order. Each call takes effect once, whichever machines fail. The object is then
+        rebuilt from its calls, so its methods must be deterministic.
+
+        The actor lives until the job ends. It holds the memory and the GPUs that its options ask
+        for, and slots only if they name `cpus`. If the constructor raises an exception, so does
+        every call.
+
+        Raises `TypeError` if `cls` is not callable, or if it or an argument can't be pickled.
+        Raises `ValueError` if the options have a `task_timeout`, and `GridError` if the connection
+        to the grid is lost.
+        """
+        from grid.api.actors.handles import create
+
+        return create(self._tagged(), self._stateless, cls, args, kwargs)
+
     def send(
         self,
         session: Session,
@@ -284,6 +318,7 @@ class Options:
 
 DEFAULT = Options(wire.Options())
 map, map_unordered, submit = DEFAULT.map, DEFAULT.map_unordered, DEFAULT.submit
+actor = DEFAULT.actor
 
 
 def _apply(function: Callable[..., T], /, *args: Any, **kwargs: Any) -> T:

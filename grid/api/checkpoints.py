@@ -161,6 +161,7 @@ class Loop:
         if session.in_process is not None:
             return
         self._finish_calls()
+        self._first_call = session.caller.calls
         # `_inside` maps a blob's hash to the Refs and Files that the stored object contains. Blobs
         # from before the loop are never deleted, and neither are the blobs that they refer to. We
         # therefore record them as containing nothing, which avoids loading them.
@@ -199,7 +200,10 @@ class Loop:
         files, chunks = self._files.save() if self._files is not None else (None, [])
         random = generator_states()
         table = ClassTable(DEFINITIONS.capture())
-        pickled = values.pickle_value((state, files, random, session.stages.count), table)
+        # Earlier releases expect four items. They never lead a job that has called actors.
+        calls = session.caller.calls
+        counts = (session.stages.count, calls) if calls else (session.stages.count,)
+        pickled = values.pickle_value((state, files, random, *counts), table)
         writer = serialize.SegmentWriter(table=table)
         writer.add_pickled(pickled)
         parts, size = writer.finish()
@@ -220,7 +224,8 @@ class Loop:
             return
         session.functions.forget()
         session.requests.ask(
-            lambda number: wire.Checkpoint(number, *lists), *(parts if self._saves else ())
+            lambda number: wire.Checkpoint(number, lists[0], lists[1], (self._first_call, calls)),
+            *(parts if self._saves else ()),
         )
 
     def _restore(self, path: str) -> None:
@@ -234,7 +239,8 @@ class Loop:
         # The checkpoint contains pickled copies of the script's classes. `capture` registers the
         # script's own classes, so unpickling uses them instead of the copies.
         DEFINITIONS.capture()
-        self.state, files, random, count = serialize.load_results(data)[0]
+        self.state, files, random, count, *calls = serialize.load_results(data)[0]
+        self._session.caller.calls = max([self._session.caller.calls, *calls])
         self._session.stages.count = max(count, self._session.stages.count)
         if self._files is not None:
             self._files.restore(files)
@@ -248,7 +254,8 @@ class Loop:
             submitted = [
                 stage
                 for stage in session.stages.all()
-                if isinstance(stage, SubmitStage) and not stage.over
+                if (isinstance(stage, SubmitStage) and not stage.over)
+                or stage is session.actor_calls
             ]
             for stage in submitted:
                 stage.finish()
@@ -359,6 +366,8 @@ _NESTED: Final = (
 
 def _attempt() -> Attempt | None:
     """Return the checkpoints of the running task, or None outside a task."""
+    if current().actor_server is not None:
+        raise RuntimeError("an actor needs no checkpoints: the grid takes its snapshots by itself")
     of_task = current().attempt
     return None if of_task is None else of_task()
 

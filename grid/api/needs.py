@@ -11,7 +11,7 @@ from __future__ import annotations
 from grid.api.session.current import current
 
 GPUS, SETUP, TABLES = "gpus", "setup", "tables"
-LIBRARIES = "libraries"
+ACTORS, LIBRARIES = "actors", "libraries"
 """The names of features in `grid.protocol.features`. Users' processes don't import that package."""
 
 

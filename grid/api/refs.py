@@ -110,19 +110,22 @@ def bind(segment: serialize.Segment, function: Callable[..., Any]) -> Callable[[
 
     def resolving(*args: Any, **kwargs: Any) -> Any:
         return function(
-            *map(_resolve, args), **{name: _resolve(value) for name, value in kwargs.items()}
+            *map(resolve, args), **{name: resolve(value) for name, value in kwargs.items()}
         )
 
     return segment.bind(resolving)
 
 
-def _resolve(value: Any) -> Any:
+def resolve(value: Any, copy: bool = False) -> Any:
+    """Return an argument with its Refs replaced by their objects. `copy` is that of `Ref.get`."""
     kind = type(value)
     if kind is Ref:
-        return value.get()
+        return value.get(copy=copy)
     if kind is list or kind is tuple:
         if any(type(item) is Ref for item in value):
-            return kind(item.get() if type(item) is Ref else item for item in value)
+            return kind(item.get(copy=copy) if type(item) is Ref else item for item in value)
     elif kind is dict and any(type(item) is Ref for item in value.values()):
-        return {key: item.get() if type(item) is Ref else item for key, item in value.items()}
+        return {
+            key: item.get(copy=copy) if type(item) is Ref else item for key, item in value.items()
+        }
     return value

@@ -56,6 +56,20 @@ PROGRESS = struct.Struct("<qqqq")
 CALLS = 2
 """The value of `Stage.kind` for a stage whose calls are submitted one by one."""
 
+ACTOR_CALLS = -2
+"""The number that a process's calls to actors have where a stage would have its own number."""
+ACTOR_PREFIX = "actor "
+"""The name of a stage whose one task is an actor starts with this."""
+ACTOR_FRAME_BYTES = 32 << 10
+ACTOR_ITEM_BYTES = 48
+"""A message with calls or answers is sent once it has `ACTOR_FRAME_BYTES`. Each call, answer and
+blob in it counts as `ACTOR_ITEM_BYTES`, besides its data.
+"""
+Caller = tuple[int, int, int]
+"""The stage and the number of the task that calls an actor, as in `Run`, or -1 for the driver. If
+that task is itself an actor, the third item is the number of the call that it is running.
+"""
+
 SAVES = "saves"
 """The peer answers `Resume` with this `Reply.text` if it can save the job's checkpoints. It can do
 so only if the job has a log (a stored record of its calls and results). A checkpoint is a saved
@@ -136,6 +150,16 @@ class SandboxInfo(Message, frozen=True):
     """Paths that are mounted inside the private folders, and so are not private themselves."""
     id: str = ""
     """A random id that distinguishes this sandbox from all others."""
+
+
+class Parcel(Message, frozen=True, omit_defaults=True):
+    """A pickled argument list, answer or snapshot of an actor. See `grid.api.actors.parcels`."""
+
+    data: bytes
+    blobs: tuple[tuple[bytes, int], ...] = ()
+    """The hash and the size of each blob that the value needs."""
+    error: tuple[str, ...] = ()
+    """If the value is an exception, the four texts of a `Failure`."""
 
 
 # ---- peer → child ----
@@ -433,6 +457,36 @@ class Printed(ToChild, tag=15, frozen=True):
     """
 
 
+class ActorAnswers(ToChild, tag=90, frozen=True):
+    """Delivers answers of actors to their caller, each with the position of its call."""
+
+    answers: tuple[tuple[int, Parcel], ...]
+
+
+class ActorStalled(ToChild, tag=91, frozen=True):
+    """Asks a task that waits for an actor to give up its slot, which an actor may need."""
+
+
+class ActorStart(ToChild, tag=92, frozen=True):
+    """Answers `ActorServe` with the number of the first call, and the object's state before it.
+
+    Without a `snapshot`, the object is made by its constructor.
+    """
+
+    first: int
+    snapshot: Parcel | None
+
+
+class ActorWork(ToChild, tag=93, frozen=True):
+    """Sends an actor its next calls, each with its earlier answer if it has one.
+
+    If `save` is true, the actor must then send an `ActorSnapshot`.
+    """
+
+    calls: tuple[tuple[Parcel, Parcel | None], ...]
+    save: bool = False
+
+
 # ---- child → peer ----
 
 
@@ -478,6 +532,10 @@ class Stage(FromChild, tag=22, frozen=True):
     kind: int = 0
     """The form of each task's arguments: 0 for a single argument, 1 for a tuple of arguments, and 2
     for a submitted call. See `segment_format.py`.
+    """
+    place: tuple[int, int] | None = None
+    """For a nested stage, the third item of its task's `Caller`, and the number of stages that this
+    caller has opened before. These are the same in every attempt at the task.
     """
 
 
@@ -602,6 +660,8 @@ class Waiting(FromChild, tag=30, frozen=True):
     """
 
     blocked: bool
+    keeps_memory: bool = False
+    """True if the memory that the task has asked for stays reserved meanwhile."""
 
 
 class Put(FromChild, tag=31, frozen=True):
@@ -726,6 +786,8 @@ class Checkpoint(FromChild, tag=46, frozen=True):
     """The blobs that the saved state refers to."""
     used: tuple[bytes, ...] = ()
     """Other blobs that the running driver may still use, and that must therefore not be deleted."""
+    calls: tuple[int, int] = (0, 0)
+    """The positions [lo, hi) of the calls that the driver has made to actors since `Resume`."""
 
 
 class ResumeTask(FromChild, tag=80, frozen=True):
@@ -801,6 +863,69 @@ class Unlink(FromChild, tag=48, frozen=True):
     """
 
     path: str
+
+
+class ActorCreate(FromChild, tag=94, frozen=True):
+    """Asks for an actor, whose task calls the function `fn`. `Reply.text` is its hex identity."""
+
+    id: int
+    caller: Caller
+    position: int
+    """The position of this request among the caller's calls to actors."""
+    fn: int
+    options: Options
+    stateless: bool
+    digest: bytes
+    """A hash of the request, by which a repetition is compared with the first request."""
+    arguments: bytes
+    """The segment with the arguments of the actor's task."""
+    blobs: tuple[tuple[bytes, int], ...]
+    """The hash and the size of each blob that the function and its arguments need."""
+
+
+class ActorCalls(FromChild, tag=95, frozen=True):
+    """Sends consecutive calls to one actor, each as its digest and its arguments.
+
+    `first` is the position of the first of them among the caller's calls to all actors.
+    """
+
+    caller: Caller
+    actor: bytes
+    first: int
+    calls: tuple[tuple[bytes, Parcel], ...]
+
+
+class ActorServe(FromChild, tag=96, frozen=True):
+    """Reports that an actor's task has started. The peer answers with `ActorStart`."""
+
+    caller: Caller
+
+
+class ActorDone(FromChild, tag=97, frozen=True):
+    """Sends an actor's answers to its next calls. An answer that the peer has may be left empty."""
+
+    answers: tuple[Parcel, ...]
+
+
+class ActorSnapshot(FromChild, tag=98, frozen=True):
+    """Sends an actor's state after the calls that it has answered, or None if it can't."""
+
+    snapshot: Parcel | None
+
+
+class ActorDiverged(FromChild, tag=99, frozen=True):
+    """Reports that a rebuilt actor has answered differently. `why` is for the user."""
+
+    why: str
+
+
+def calling_task(message: Message) -> tuple[int, int] | None:
+    """Return the stage and number of the task in whose name a message starts work, or None."""
+    if isinstance(message, Stage):
+        return message.parent_stage, message.parent_index
+    if isinstance(message, ActorCalls | ActorCreate | ActorServe):
+        return message.caller[:2]
+    return None
 
 
 to_child_decoder: msgpack.Decoder[ToChild] = msgpack.Decoder(reduce(or_, ToChild.__subclasses__()))

@@ -418,6 +418,12 @@ class Relay(Message, tag=30, frozen=True):
     """
     size: int = 0
     """The size of `blob` in bytes."""
+    epoch: int = 0
+    """From a helper, the epoch of the leader for which the message is meant."""
+    segment: bytes = b""
+    """From a helper, the name of the segment with the arguments of the task that makes a call."""
+    has_actors: bool = False
+    """From the leader, true if the job has actors, on whose answers the message may rest."""
 
 
 class RelayClosed(Message, tag=31, frozen=True):

@@ -19,6 +19,7 @@ This package executes tasks through `grid.worker` and writes the job's replicate
 - `obstacles.py` says which machines could run the waiting tasks, and who holds them.
 - `tracing.py` records in the job's trace when the script ran alone, and which tasks failed.
 - `tasks/` tracks each task from its creation to its result.
+- `actors/` passes calls to the job's actors, so that each takes effect once.
 - `helpers/` gives tasks to other peers and takes in their results.
 - `output/` records the text and the files that the script produces.
 - `replay/` restarts the script after a leader has died, and answers its calls from the log.

@@ -103,6 +103,7 @@ class Checkpoints:
                 if isinstance(message, wire.Resume):
                     post(await self._resume(message.id))
                 else:
+                    await self._scheduler.actors.save()
                     await self._checkpoint(message, body)
                     post(wire.Reply(message.id))
             except (OSError, StoreFull) as error:
@@ -126,14 +127,15 @@ class Checkpoints:
         return wire.Reply(request)
 
     async def _checkpoint(self, message: wire.Checkpoint, body: bytes) -> None:
-        self._scheduler.retire(self._stages)
+        self._scheduler.retire(self._stages, message.calls)
         self._release([*message.blobs, *message.used])
 
     def _release(self, blobs: list[bytes]) -> None:
         """Have all peers delete the job's blobs, except for `blobs` and those from before the
         loop.
         """
-        needed = Needed([*self._blobs, *blobs])
+        of_actors = (blob for blob, _ in self._scheduler.actors.table.blobs())
+        needed = Needed([*self._blobs, *blobs, *of_actors])
         self._place.data.release(needed)
         if self._copies is not None:
             self._copies.release(needed, self._scheduler.ledger.next_stage, self._scheduler.tallies)
@@ -219,9 +221,11 @@ class LoggedCheckpoints(Checkpoints):
             return
         lengths = recorder.length[1], recorder.length[2]
         self._output.skip_to(lengths)
-        scheduler.retire(self._stages)
+        scheduler.retire(self._stages, message.calls)
         await recorder.checkpoint(
-            Checkpointed(self._loop, tuple(self._stages), lengths, body, tuple(blobs.items()))
+            Checkpointed(
+                self._loop, tuple(self._stages), lengths, body, tuple(blobs.items()), message.calls
+            )
         )
         self.files.forget()
         state = self._replica.job_state

@@ -92,7 +92,11 @@ async def serve_driver(
 
     checkpoints = checkpoints or Checkpoints(scheduler, place)
     producer = Producer(
-        scheduler, partial(post_body, place.spool, post), nested=False, replayer=scheduler.replayer
+        scheduler,
+        partial(post_body, place.spool, post),
+        nested=False,
+        replayer=scheduler.replayer,
+        actors=scheduler.actors,
     )
     try:
         async for message, data in driver.frames:

@@ -34,7 +34,7 @@ import trio
 
 from dht.core.identity import BadSignature, PeerId
 from grid.ipc import segment_hints
-from grid.protocol import codec, limits
+from grid.protocol import codec, features, limits
 from grid.protocol.codec import CodecError
 from grid.protocol.errors import NotLeadingError, PeerError, cause_of, in_one_line
 from grid.protocol.job import (
@@ -49,6 +49,7 @@ from grid.protocol.job import (
 )
 from grid.protocol.reports import trace
 from grid.protocol.signed import StageOptions
+from grid.scheduler.actors.keeping import keep
 from grid.scheduler.checkpoints import LoggedCheckpoints
 from grid.scheduler.discards import discard_everywhere
 from grid.scheduler.driver import killed, serve_driver, start_again, start_driver
@@ -91,6 +92,10 @@ LOST_MAX = 10
 """The script can be restarted to recompute lost blobs (stored data that no peer has any more). This
 is the maximum number of runs, including the first. Once it is reached, a task that needs a lost
 blob fails.
+"""
+ACTOR_EPOCHS_MAX = 100
+"""The script is restarted if the data of an actor's call is lost before the call is logged. That
+can't be counted in the log, so the job fails instead if it has had this many leaders.
 """
 KILLED_MAX = 3
 """A job fails when its script has been killed this many times. The usual cause is that the script
@@ -458,6 +463,8 @@ class JobRun:
                     scheduler.spool = place.spool
                     self._execution.place = place
                     place.processes.on_exceeded = self._exceeded
+                    scheduler.actors.hold = data.counts.hold
+                    scheduler.actors.fail_job = partial(self.end, FAILED, None)
                     if self.replica is not None:
                         self._record(self.replica, recorded, scheduler, place, nursery)
                     self._execution.helpers = self._connect(self, place, nursery)
@@ -529,7 +536,10 @@ class JobRun:
             path = place.spool.path("cuts")
             segment_hints.write(path, recorded.cuts)
             place.setup = msgspec.structs.replace(place.setup, replay=path)
+        if features.ACTORS in replica.job_state.needs:
+            scheduler.actors.restore(replica.job_state.actors)
         if copies is not None:
+            recorder.keep = partial(self._keep_for_actors, copies, replica)
             copies.lane = scheduler.tracer.lane
             restart = partial(start_again, replica, recorder, why="", times_max=LOST_MAX)
             lost_blobs = self._execution.lost_blobs = LostBlobs(
@@ -542,6 +552,19 @@ class JobRun:
             )
             nursery.start_soon(lost_blobs.run)
             place.data.recover = lost_blobs.recover
+
+    async def _keep_for_actors(
+        self, copies: CopyManager, replica: Replica, blobs: dict[bytes, int]
+    ) -> None:
+        """Get the blobs of actors onto the replicas, or else go back to what the log has."""
+        if await keep(copies, replica, blobs):
+            return
+        if self.epoch >= ACTOR_EPOCHS_MAX:
+            self.end(FAILED, None, "the data of an actor's call was lost: submit the job again")
+            return
+        replica.resign()
+        # When this peer loses the leadership, it stops running the job, which cancels this call.
+        await trio.sleep_forever()
 
     def hold(self, peer: PeerId, message: Message) -> None:
         """Keep a message from another peer until the workspace is ready."""

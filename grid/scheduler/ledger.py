@@ -38,6 +38,10 @@ class StageState:
     function_size: int
     parent: tuple[int, int] | None = None
     """The stage and number of the task that opened this stage, or None if the script opened it."""
+    place: tuple[int, int] = (-1, -1)
+    """The stage's place among those of its opener, which is the same in every run. See
+    `wire.Stage.place`.
+    """
     declared: int = 0
     """The number of tasks that have been declared or reserved so far."""
     reserved: RangeSet = field(default_factory=RangeSet)

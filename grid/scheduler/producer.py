@@ -28,6 +28,7 @@ from grid.protocol import limits
 from grid.protocol.errors import RefusedError
 from grid.protocol.resources import GPUS_MAX
 from grid.protocol.signed import StageOptions
+from grid.scheduler.actors.service import Actors, Link
 from grid.scheduler.delivery import Delivery
 from grid.scheduler.ledger import StageState
 from grid.scheduler.tasks.dispatcher import Dispatcher, Function, Item
@@ -47,7 +48,12 @@ class Producer:
     """The stages of one process. It implements `tasks.dispatcher.StageOwner`."""
 
     def __init__(
-        self, scheduler: Dispatcher, post: Post, nested: bool, replayer: Replayer | None = None
+        self,
+        scheduler: Dispatcher,
+        post: Post,
+        nested: bool,
+        replayer: Replayer | None = None,
+        actors: Actors | None = None,
     ) -> None:
         """`nested` is True if the process is a task, and False if it is the script.
 
@@ -77,6 +83,11 @@ class Producer:
         self._throttled: set[int] = set()
         self._result_bytes = 0
         self.closed = False
+        self._actors = actors or Actors(scheduler)
+        self.link = Link(post)
+        """The process, as the job's actors know it."""
+        if not nested:
+            self._actors.script = self.link
 
     # ---- from the process ----
 
@@ -115,6 +126,17 @@ class Producer:
             case wire.CountEnded(number, stage):
                 state = self._stage(stage)
                 self._post(wire.Reply(number, text=f"{state.done} {state.failed}"), b"")
+            case wire.ActorCalls():
+                self._actors.call(self.link, message)
+            case wire.ActorDone() | wire.ActorSnapshot() | wire.ActorDiverged():
+                self._actors.report(self.link, message)
+            case wire.ActorServe():
+                self._actors.serve(self.link, message)
+            case wire.ActorCreate() if message.fn in self._functions:
+                # The job's GPUs are for its tasks. An actor would hold them until the job ends.
+                scheduler, function = self._scheduler, self._functions[message.fn]
+                options = merged(scheduler.defaults, message.options, True, scheduler.gpus_max)
+                self._actors.create(self.link, message, function, options)
             case wire.Need():
                 self._scheduler.hooks.need(message, self._post, self._nested)
             case wire.Same(number, ranges) if not self._nested:
@@ -191,6 +213,11 @@ class Producer:
             self._scheduler.defaults, message.options, self._nested, self._scheduler.gpus_max
         )
         name = message.name or function.name
+        place = message.place or (-1, message.stage)
+        if self._nested and self._actors.exist:
+            # The tasks' calls to actors belong to this place. A replay must not give their results
+            # to an equal stage in another place, whose own calls would then never be made.
+            function = function._replace(same=blake3(function.same + repr(place).encode()).digest())
         index, submitted = None, message.kind == wire.CALLS
         if self._replayer is not None:
             index = self._replayer.open(
@@ -201,6 +228,7 @@ class Producer:
         )
         if self._replayer is not None and index is None:
             self._replayer.opened(stage)
+        stage.place = place
         self._stages[message.stage] = stage
         self._numbers[stage.index] = message.stage
         self._deliveries[stage.index] = Delivery(message.ordered)
@@ -287,7 +315,7 @@ class Producer:
         replayer = self._replayer
         if replayer is not None and not self._nested and not stage.ordered:
             for index, a, b, each in replayer.in_order(stage.index, lo, hi, item):
-                self.deliver(index, a, b, each)
+                self._scheduler.deliver(index, a, b, each)
         else:
             self.deliver(stage.index, lo, hi, item)
 
@@ -375,6 +403,7 @@ class Producer:
     def close(self) -> None:
         """Cancel the unfinished tasks of the process, which is gone."""
         self.closed = True
+        self._actors.close(self.link)
         for stage in self._stages.values():
             self._abandon(stage.index)
             if not stage.complete:

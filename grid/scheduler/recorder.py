@@ -26,9 +26,9 @@ import logging
 import math
 import os
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple, get_args
 
 import trio
 
@@ -40,6 +40,7 @@ from grid.protocol.grant_chain import LEADERS_MAX, Leadership
 from grid.protocol.job import Stored
 from grid.replication.state.events import (
     DIGEST_BYTES,
+    ActorEvent,
     Checkpointed,
     Ended,
     JobEvent,
@@ -116,6 +117,7 @@ PATIENT: Final = (
     TaskFailed,
     RangeCancelled,
     Noted,
+    *get_args(ActorEvent),
 )
 """The types of events that are not urgent. Such events may wait, and are written together with the
 next urgent event.
@@ -193,6 +195,9 @@ class Recorder:
     def cancelled(self, stage: int, lo: int, hi: int) -> None:
         """Record the cancellation of tasks [lo, hi), or of the rest of the stage if `hi` is -1."""
 
+    def actor(self, event: ActorEvent, blobs: dict[bytes, int]) -> None:
+        """Record an event about an actor, once the replicas have `blobs`, which it refers to."""
+
 
 class EventRecorder(Recorder):
     """Records events in a job's replicated log. `run` must be running, to store the blobs."""
@@ -216,12 +221,14 @@ class EventRecorder(Recorder):
         """The number of bytes recorded for stdout (key 1) and stderr (key 2)."""
         self.lost = False
         """True once this peer has lost the leadership."""
+        self.keep: Callable[[dict[bytes, int]], Awaitable[None]] | None = None
+        """A function that gets the blobs of actors onto the replicas."""
         self._me = me
         self._replica = replica
         self._store = store
         self._spool = spool
         self._kept = kept or (lambda blob, size, made_s, holders: None)
-        self._queue: deque[JobEvent | _Unstored | _Unhashed] = deque()
+        self._queue: deque[JobEvent | _Unstored | _Unhashed | _Uncopied] = deque()
         """The events that wait for their bytes to be stored or hashed, and all events behind
         them.
         """
@@ -243,7 +250,7 @@ class EventRecorder(Recorder):
 
     # ---- recording ----
 
-    def _append(self, event: JobEvent | _Unstored | _Unhashed) -> None:
+    def _append(self, event: JobEvent | _Unstored | _Unhashed | _Uncopied) -> None:
         """Propose the event to the log at once. If this event or an earlier one has to wait, queue
         the event instead.
         """
@@ -255,7 +262,7 @@ class EventRecorder(Recorder):
         self._queue.append(event)
         if isinstance(event, _Unstored):
             self._unstored_bytes += event.size
-        elif not isinstance(event, (*PATIENT, _Unhashed)):
+        elif not isinstance(event, (*PATIENT, _Unhashed, _Uncopied)):
             self._urgent += 1
         if first or not self._gathering:
             self._wake.unpark_all()
@@ -427,6 +434,9 @@ class EventRecorder(Recorder):
     def cancelled(self, stage: int, lo: int, hi: int) -> None:
         self._append(RangeCancelled(stage, lo, hi))
 
+    def actor(self, event: ActorEvent, blobs: dict[bytes, int]) -> None:
+        self._append(_Uncopied(event, blobs) if blobs else event)
+
     def tell(self, key: str, text: str) -> None:
         """Add a notice for the user to the script's stderr.
 
@@ -536,6 +546,21 @@ class EventRecorder(Recorder):
                 self._queue[0] = await self._hash(first)
             elif self._queue and isinstance(self._queue[0], _Unstored):
                 await self._store_first()
+            elif self._queue and isinstance(self._queue[0], _Uncopied):
+                await self._copy()
+
+    async def _copy(self) -> None:
+        """Have the blobs of all queued events about actors copied, and release those events."""
+        count, blobs = len(self._queue), {}
+        for item in self._queue:
+            if isinstance(item, _Uncopied):
+                blobs.update(item.blobs)
+        if self.keep is not None:
+            await self.keep(blobs)
+        done = [self._queue.popleft() for _ in range(count)]
+        self._queue.extendleft(
+            item.event if isinstance(item, _Uncopied) else item for item in reversed(done)
+        )
 
     async def _store_first(self) -> None:
         """Store the bytes of as many queued events as fit into one blob, starting at the head."""
@@ -614,6 +639,13 @@ class _Unhashed(NamedTuple):
     body: FileSlice
 
 
+class _Uncopied(NamedTuple):
+    """An event that waits until the replicas have the blobs that it refers to."""
+
+    event: ActorEvent
+    blobs: dict[bytes, int]
+
+
 class _Unstored:
     """An event that waits for its bytes to be stored. `event` builds it from their location."""
 
@@ -629,7 +661,7 @@ class _Unstored:
         self.since_s = trio.current_time()
 
 
-_WAITING: Final = (_Unstored, _Unhashed)
+_WAITING: Final = (_Unstored, _Unhashed, _Uncopied)
 
 
 def recorded_leaders(replica: Replica, first: PeerId) -> list[Leadership]:

@@ -27,8 +27,9 @@ from grid.protocol import limits
 from grid.protocol.errors import RefusedError
 from grid.protocol.job import JobId
 from grid.protocol.signed import StageOptions
+from grid.scheduler.actors.service import Actors
 from grid.scheduler.producer import Post, Producer, post_body
-from grid.scheduler.tasks.dispatcher import Dispatcher, HelperHooks, PeerTally
+from grid.scheduler.tasks.dispatcher import Dispatcher, HelperHooks, Item, PeerTally
 from grid.scheduler.tasks.result_gate import OpenGate, ResultGate
 from grid.storage.payload import Payload, Spool
 from grid.worker.worker_handle import WorkerHandle
@@ -64,6 +65,7 @@ class Scheduler(Dispatcher):
         """The filter that all results and failures pass through. With `--verify`, it holds results
         back until they are checked.
         """
+        self.actors = Actors(self)
         self.replayer: Replayer | None = None
         self._replay_holds: Callable[[], list[TaskRange]] = list
         """A function that lists the unfinished tasks held back by the replayer.
@@ -102,7 +104,7 @@ class Scheduler(Dispatcher):
         """Begin a replay. Where possible, it answers the script's calls with the results that an
         earlier leader has logged.
         """
-        self.replayer = replayer
+        self.replayer = self.actors.replayer = replayer
         self._replay_holds = replayer.held
 
     def in_transit(self) -> list[TaskRange]:
@@ -119,18 +121,32 @@ class Scheduler(Dispatcher):
             self.replayer.sweep()
         if self._retired:
             self._remove_retired()
+        self.actors.sweep()
         return super().sweep(now_s)
 
-    def retire(self, kept: RangeSet) -> None:
-        """End any replay, and mark all stages except `kept` as obsolete. Call this when the script
-        saves a checkpoint.
+    def deliver(self, index: int, lo: int, hi: int, item: Item) -> None:
+        """Deliver an outcome, or an actor's answer, that a replay has held back until its turn."""
+        if index == wire.ACTOR_CALLS:
+            self.actors.deliver(index, lo, hi, item)
+        else:
+            super().deliver(index, lo, hi, item)
+
+    @property
+    def is_idle(self) -> bool:
+        """True if no task and no call to an actor is unfinished."""
+        return self.unsettled == self.actors.running and not self.actors.is_busy
+
+    def retire(self, kept: RangeSet, calls: tuple[int, int] = (0, 0)) -> None:
+        """End any replay, and mark all stages except `kept` as obsolete, as well as the script's
+        `calls` to actors. Call this when the script saves a checkpoint.
         """
         if self.replayer is not None:
             self.replayer.stop()
-            self.replayer = None
+            self.replayer = self.actors.replayer = None
         self._retired = {
             stage.index: None for stage in self.ledger.stages if stage.index not in kept
         } | self._retired
+        self.actors.table.checkpointed(kept, calls)
         self.hooks.retired()
         self.granted.forget(self.is_dropped)
 
@@ -188,12 +204,12 @@ class Scheduler(Dispatcher):
         def post(answer: wire.ToChild, data: Payload) -> None:
             post_body(self.spool, worker.post, answer, data)
 
-        if isinstance(message, wire.Stage) and message.parent_stage in self.ledger:
+        if (task := wire.calling_task(message)) is not None and task[0] in self.ledger:
             # The gate must learn that this stage's tasks make calls. We ignore the gate's answer,
             # because the gate always allows such calls on the leader.
-            self.gate.admit_call(self.me, message.parent_stage)
+            self.gate.admit_call(self.me, task[0])
         try:
-            self.relay_from(worker, post, message, body)
+            self.relay_from(worker, post, message, body, worker.end)
         except (RefusedError, ValueError) as error:
             worker.end(str(error))
 
@@ -209,18 +225,23 @@ class Scheduler(Dispatcher):
         post: Post,
         message: wire.Message,
         body: Payload,
+        end: Callable[[str], None] = lambda why: None,
     ) -> None:
         """Serve a frame from a task that makes calls. Raises RefusedError if the frame is invalid.
 
         `key` identifies the task's process. It is either a local worker, or another peer together
-        with that peer's token for the worker. `post` sends answers to the process.
+        with that peer's token for the worker. `post` sends answers to the process, and `end` kills
+        it.
         """
         producer = self._children.get(key)
         if producer is None:
             producer = self._children[key] = Producer(
-                self, post, nested=True, replayer=self.replayer
+                self, post, nested=True, replayer=self.replayer, actors=self.actors
             )
+            producer.link.end = end
         producer.handle(message, body)
+        if producer.link.serves is not None and isinstance(message, wire.Page):
+            self.actors.sweep()
 
     def close_child(self, key: WorkerHandle | tuple[PeerId, int]) -> None:
         """Cancel the calls of a task whose process is gone."""

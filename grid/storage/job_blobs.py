@@ -385,13 +385,14 @@ class JobData:
         return self.exchange.give(path, wanted.into)
 
     def relay(
-        self, token: int, frame: wire.Message, payload: Payload
+        self, token: int, frame: wire.Message, payload: Payload, **more: Any
     ) -> Callable[[], Awaitable[Relay]]:
         """Return a function that wraps `frame` in a `Relay` message. The frame goes to or comes
         from a task on another peer.
 
         The caller invokes the function when it is ready to send, so the payload is not read until
-        then. A long payload is stored as a blob on this peer, and the receiver downloads it.
+        then. A long payload is stored as a blob on this peer, and the receiver downloads it. `more`
+        has the last fields of the `Relay`.
         """
 
         async def make() -> Relay:
@@ -399,8 +400,8 @@ class JobData:
             content = payloads.read(payload)
             payloads.release(payload)
             if size <= limits.SEGMENT_INLINE_BYTES:
-                return Relay(self.job, token, header, content)
-            return Relay(self.job, token, header, b"", await self.put("", content), size)
+                return Relay(self.job, token, header, content, **more)
+            return Relay(self.job, token, header, b"", await self.put("", content), size, **more)
 
         return make
 

@@ -63,6 +63,14 @@ class StoredBlobs:
             if task is not None and len(count.tasks) < TASKS_MAX:
                 count.tasks.append(task)
 
+    def hold(self, blob: bytes) -> bool:
+        """Keep a blob until the next checkpoint, even if it is discarded. Return False if it has
+        been freed already.
+        """
+        if blob in self._counts:
+            self.add(blob, None)
+        return blob not in self.freed
+
     def trim(self, needed: Container[bytes]) -> None:
         """Forget the blobs that are not in `needed`.
 

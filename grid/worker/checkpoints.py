@@ -62,6 +62,7 @@ class _Run:
     newest: tuple[Payload, tuple[bytes, ...]] | None = None
     """The checkpoint that waits to be sent, with the stored objects that it refers to."""
     warning: str = ""
+    is_discarded: bool = False
     then: Callable[[], None] | None = None
     """The function to call after the last checkpoint. It is None while the task runs."""
     wake: trio.lowlevel.ParkingLot = field(default_factory=trio.lowlevel.ParkingLot)
@@ -136,6 +137,14 @@ class CheckpointCourier:
         run.stopped.set()
         run.wake.unpark_all()
 
+    def discard(self) -> None:
+        """Drop the unsent checkpoints of disowned workers, and those of tasks that have stopped."""
+        for worker in [worker for worker in self._runs if worker.is_disowned]:
+            self._forget(worker)
+        for run in self._stopped:
+            run.is_discarded = True
+            run.scope.cancel()
+
     def _forget(self, worker: WorkerHandle) -> None:
         if (run := self._runs.pop(worker, None)) is not None:
             run.scope.cancel()
@@ -174,7 +183,8 @@ class CheckpointCourier:
         run.over.set()
         if run.then is not None:
             del self._stopped[run]
-            run.then()
+            if not run.is_discarded:
+                run.then()
 
     async def _fetch(self, run: _Run) -> str:
         """Return a file with the task's newest checkpoint, or "" if there is none to be had.

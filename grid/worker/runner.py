@@ -208,7 +208,8 @@ class TaskRunner:
     def in_use(self) -> Resources:
         """The resources that the running tasks and the reruns have taken.
 
-        A task that waits for calls of its own keeps its GPUs, but not its slots or its memory.
+        A task that waits for calls of its own keeps its GPUs, but not its slots or its memory. An
+        actor keeps its memory too.
         """
         cpus, memory_bytes, gpus = 0, 0, 0.0
         for worker in self.workers:
@@ -216,6 +217,7 @@ class TaskRunner:
                 gpus += worker.kind.gpus
                 if not worker.blocked:
                     cpus += worker.cpus
+                if not worker.blocked or worker.keeps_memory:
                     memory_bytes += worker.memory_bytes
         for work in self.supervisor.reruns:
             cpus += self._cpus_of(work.stage)

@@ -181,7 +181,8 @@ class WorkerSupervisor:
         self._runner.slots.fill()
         try:
             async for message, data in child.frames:
-                self._handle(worker, message, data)
+                if not worker.is_disowned:
+                    self._handle(worker, message, data)
         finally:
             worker.gone = True
         # Let the process exit by itself first, so that we can report its real exit status.
@@ -204,6 +205,7 @@ class WorkerSupervisor:
             case wire.Slow():
                 self._runner.tracer.slow(worker, message)
             case wire.Waiting():
+                worker.keeps_memory = message.blocked and message.keeps_memory
                 worker.wait(message.blocked)
                 self._runner.slots.fill()
             case wire.Returned():

@@ -88,7 +88,10 @@ class WorkerHandle:
         self.sees_gpus = False
         """True if the worker's tasks may use a GPU, with or without a lease."""
         self.blocked = False
+        self.keeps_memory = False
+        """True if the worker's memory stays reserved while it is blocked, as an actor's does."""
         self.gone = False
+        self.is_disowned = False
         self.retired = False
         """True if the worker was killed because its process was unfit for further use. The death is
         then not counted as the failure of a task.
@@ -120,7 +123,7 @@ class WorkerHandle:
     @property
     def held_bytes(self) -> int:
         """The worker's memory as last measured, or more if its running task has declared more."""
-        declared = self.memory_bytes if self.slots and not self.gone else 0
+        declared = self.memory_bytes if (self.slots or self.keeps_memory) and not self.gone else 0
         return max(declared, self.child.used_bytes - self.child.shared_bytes)
 
     @property
@@ -150,6 +153,11 @@ class WorkerHandle:
         """Kill the worker. The supervisor deals with its tasks once its channel has closed."""
         self.gone = True
         self.child.kill(why)
+
+    def disown(self) -> None:
+        """Kill the worker, and ignore even the messages that it has already sent."""
+        self.is_disowned = True
+        self.end("dropped")
 
     def time_out(self, bundle: Bundle, index: int) -> None:
         """Stop a task that has run out of time. Call this repeatedly for as long as the task runs.

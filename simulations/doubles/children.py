@@ -20,6 +20,7 @@ from grid.ipc import segment_format, wire
 from grid.ipc.verification import PROBED
 from grid.worker import result_hashes
 from simulations.doubles import long_tasks
+from simulations.doubles.actors import Drawing
 from simulations.doubles.processes import SimChild
 from simulations.doubles.session import Session, SimStage, TaskFailedError, segment
 from simulations.programs import (
@@ -60,6 +61,7 @@ class _Worker:
         self.spool = setup.spool
         self.child = child
         self.session = Session(child)
+        self.drawing = Drawing(self.session)
         self.functions: dict[int, Function] = {}
         self.runs: deque[tuple[wire.Run, bytes]] = deque()
         self.news = trio.Event()
@@ -151,6 +153,8 @@ class _Worker:
 
     async def _task(self, function: Function, argument: int) -> int:
         child = self.child
+        if function.name in ("desk", "draw", "delegate"):
+            return await self.drawing.task(function, argument)  # type: ignore[no-any-return]
         if function.name == "long":
             await long_tasks.run(self.session, self.setup, function, argument)
         else:
@@ -224,6 +228,8 @@ class _Driver:
         self._child = child
         self._folder = Path(setup.workdir)
         self.session = Session(child)
+        self._drawing = Drawing(self.session)
+        self._first_call = 0
 
     async def map(
         self, function: Function, arguments: Iterable[int], ordered: bool = True
@@ -298,6 +304,21 @@ class _Driver:
             for argument in burst
         ]
 
+    async def desk(self) -> int:
+        return await self._drawing.create()
+
+    async def tickets(self, desk: int, function: Function, count: int) -> AsyncIterator[int]:
+        stage = self.session.open(function.dump(), function.name, False)
+        self._nursery.start_soon(
+            self._feed, stage, function, [*range(desk * 1000, desk * 1000 + count)]
+        )
+        async for _, drawn in stage.values():
+            if isinstance(drawn, TaskFailedError):
+                self._child.broken(AssertionError(f"a task of {function.name} has failed: {drawn}"))
+                return
+            for ticket in (*drawn, await self._drawing.draw(desk, drawn[0])):
+                yield ticket
+
     def discard(self, arguments: Iterable[int]) -> None:
         self._child.say(wire.Discard(tuple(map(_blob_of, arguments))))
 
@@ -312,13 +333,19 @@ class _Driver:
 
     async def resume(self, state: list[int]) -> list[int]:
         path = await self.session.ask(wire.Resume)
-        return json.loads(_read(path)) if path else state
+        self._first_call = self._drawing.calls
+        if path:
+            *state, stages, self._drawing.calls = json.loads(_read(path))
+            self.session.skipped = stages - len(self.session.stages)
+        return state
 
     async def checkpoint(self, state: list[int], stored: Iterable[int] = ()) -> None:
         blobs = tuple(blake3(Function("store", 0).stored(argument)).digest() for argument in stored)
         self.session.functions.clear()
+        calls = self._first_call, self._drawing.calls
+        saved = [*state, self.session.skipped + len(self.session.stages), calls[1]]
         await self.session.ask(
-            lambda number: wire.Checkpoint(number, blobs), json.dumps(state).encode()
+            lambda number: wire.Checkpoint(number, blobs, (), calls), json.dumps(saved).encode()
         )
 
 

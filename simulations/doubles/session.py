@@ -145,7 +145,12 @@ class Session:
     def __init__(self, child: SimChild) -> None:
         self.child = child
         self.stages: dict[int, SimStage] = {}
+        self.skipped = 0
+        """The number of stages that a resumed script has not opened again."""
         self.functions: dict[bytes, int] = {}
+        self.on_other: Callable[[Any], None] = lambda message: None
+        self.text = ""
+        """The text of the latest reply."""
         self._replies: list[wire.Reply | None] = []
         self._news = trio.Event()
 
@@ -170,6 +175,7 @@ class Session:
                 self._replies[number] = message
                 self._news.set()
             case _:
+                self.on_other(message)
                 return False
         return True
 
@@ -188,10 +194,16 @@ class Session:
         await self.child.gate()
         if reply.error:
             raise TaskFailedError(reply.error)
+        self.text = reply.text
         return reply.path
 
     def open(
-        self, function: bytes, name: str, ordered: bool, options: wire.Options | None = None
+        self,
+        function: bytes,
+        name: str,
+        ordered: bool,
+        options: wire.Options | None = None,
+        place: tuple[int, int] | None = None,
     ) -> SimStage:
         """Open and return a new stage that has no tasks yet."""
         child = self.child
@@ -199,12 +211,19 @@ class Session:
         if fn is None:
             fn = self.functions[function] = len(self.stages)
             child.say(wire.Define(fn, name), function)
-        number = len(self.stages)
+        number = self.skipped + len(self.stages)
         stage = self.stages[number] = SimStage(self, number, ordered)
         parent_stage, parent_index, _ = child.task
         child.say(
             wire.Stage(
-                number, fn, name, ordered, options or wire.Options(), parent_stage, parent_index
+                number,
+                fn,
+                name,
+                ordered,
+                options or wire.Options(),
+                parent_stage,
+                parent_index,
+                place=place,
             )
         )
         return stage

@@ -21,6 +21,7 @@ from grid.replication.replica import Replica
 from grid.replication.state.events import Output
 from grid.scheduler.tasks.claims import ClaimTable
 from grid.worker.sharing.gpus import Gpus
+from grid.worker.stealing.remote_scheduler import RemoteScheduler
 from simulations.doubles.disk import LifeDisk
 
 
@@ -139,6 +140,11 @@ def frees_idle_gpus() -> AbstractContextManager[None]:
     return _replaced(Gpus, "take", careless)
 
 
+def keeps_answers() -> AbstractContextManager[None]:
+    """A helper offers a new leader results that rest on answers of actors which the log lacks."""
+    return _replaced(RemoteScheduler, "forget_answers", lambda self: None)
+
+
 def _home(kind: type, name: str) -> type:
     """Return the class that defines the method `name`, which is `kind` or one of its bases."""
     return next(each for each in kind.__mro__ if name in each.__dict__)
@@ -153,6 +159,7 @@ BUGS: dict[str, Callable[[], AbstractContextManager[None]]] = {
     "releases stdout early": releases_early,
     "requeues a claimed range": requeues_claimed,
     "frees the GPU of an idle worker": frees_idle_gpus,
+    "keeps results that rest on an actor's lost answers": keeps_answers,
 }
 WHERE: dict[str, str] = {
     "drops an fsync": "blackout",
@@ -163,4 +170,5 @@ WHERE: dict[str, str] = {
     "releases stdout early": "leaders",
     "requeues a claimed range": "quiet",
     "frees the GPU of an idle worker": "gpus",
+    "keeps results that rest on an actor's lost answers": "actors",
 }

@@ -50,6 +50,7 @@ class TaskSlot:
         self._idle = False
         # True if the last report to the peer said that the slot is free.
         self._reported_free = False
+        self._keeps_memory = False
         self._polled = False
         # The monotonic time and the CPU time at the last call of `look` during this task.
         self._last_sample = (0.0, 0.0)
@@ -58,8 +59,10 @@ class TaskSlot:
         self._last_progress = (0, 0.0)
 
     @contextlib.contextmanager
-    def free(self) -> Iterator[None]:
+    def free(self, keeps_memory: bool = False) -> Iterator[None]:
         """Free the slot for the duration of the block. Raises GridError if the peer is gone."""
+        if not self._waits:
+            self._keeps_memory = keeps_memory
         self._waits += 1
         self._report()
         try:
@@ -105,4 +108,4 @@ class TaskSlot:
             if free != self._reported_free:
                 self._reported_free = free
                 with contextlib.nullcontext() if free else contextlib.suppress(GridError):
-                    self._send(wire.Waiting(free))
+                    self._send(wire.Waiting(free, self._keeps_memory))

@@ -60,6 +60,14 @@ def same_items(message: wire.Compare, body: wire.Buffer) -> tuple[tuple[int, int
     return tuple((at, at + 1) for at, items in pairs if _alike(*items, old_states, new_states))
 
 
+def same_values(old: wire.Buffer, new: wire.Buffer, load: Callable[[Any], Any]) -> bool:
+    """Return whether two pickles, which `load` unpickles, hold the same value."""
+    try:
+        return _alike(load(old), load(new), {}, {})
+    except Exception:
+        return False
+
+
 class Comparer:
     """Answers `Compare` messages in a background thread, because unpickling can be slow."""
 

@@ -16,6 +16,7 @@ import sys
 from typing import Any, Final, NamedTuple
 
 from grid.api.pickling import serialize
+from grid.api.session.call_counts import Caller
 from grid.api.session.seeds import GENERATORS
 
 LOOPS_MAX: Final = 256
@@ -40,6 +41,8 @@ class Attempt:
 
     def __init__(self, saved: dict[int, LoopCheckpoint]) -> None:
         self.saved = saved
+        self.caller = Caller()
+        """The counts by which the task's calls to actors are recognised. They are saved too."""
         self._number = -1
         self._place = ""
 
@@ -55,8 +58,9 @@ class Attempt:
             for number in [number for number in self.saved if number >= self._number]:
                 del self.saved[number]
             return state
-        state, generators, effects = serialize.load_results(bytearray(found.data))[0]
+        state, generators, effects, counts = serialize.load_results(bytearray(found.data))[0]
         self._restore(effects)
+        self.caller.stages, self.caller.calls = counts
         restore_generators(generators)
         return state
 
@@ -68,7 +72,8 @@ class Attempt:
 
     def save(self, state: object) -> None:
         """Save the state of the current loop. Raises what pickling the state raises."""
-        parts, refs = serialize.dump_segment([(state, generator_states(), self._effects())])
+        counts = self.caller.stages, self.caller.calls
+        parts, refs = serialize.dump_segment([(state, generator_states(), self._effects(), counts)])
         # An earlier attempt may have reached a later loop, whose state rests on this loop's.
         if self._number >= max(self.saved, default=0):
             self.saved[self._number] = LoopCheckpoint(self._place, b"".join(parts), tuple(refs))

@@ -46,6 +46,8 @@ class Defined(NamedTuple):
     """The hashes of the blobs that a worker needs to load the function."""
     script: Script
     """The definitions in `__main__` that the function's tasks will see."""
+    blobs: tuple[tuple[bytes, int], ...] = ()
+    """The same blobs as `refs`, with their sizes."""
 
 
 class Functions:
@@ -57,13 +59,20 @@ class Functions:
         self._numbers: dict[bytes, int] = {}
         self._count = itertools.count()
 
-    def define(self, function: Callable[..., Any], given: tuple[Any, ...] = ()) -> Defined:
+    def define(
+        self,
+        function: Callable[..., Any],
+        given: tuple[Any, ...] = (),
+        inline_bytes_max: int = wire.INLINE_BYTES_MAX,
+    ) -> Defined:
         """Pickle `function`, and send it unless the same bytes were sent before.
 
         `given` holds the iterables from which the function's arguments will come, such as those
         passed to `map`. A task changes only its own copy of an argument, so the caller won't see
         the change. If the caller may later read the iterables or their items, workers watch the
         arguments in order to report such a change.
+
+        A pickle of more than `inline_bytes_max` is stored as a blob.
 
         Raises TypeError if the function can't be pickled, and GridError if the peer is gone.
         """
@@ -80,7 +89,7 @@ class Functions:
                 "pass large data through grid.put(...) and give the function the Ref as an "
                 "argument",
             )
-        if len(data) > wire.INLINE_BYTES_MAX:
+        if len(data) > inline_bytes_max:
             refs = (self._requests.put([data], len(data)),)
             data = STORED + f"{refs[0]} {len(data)}".encode()
         number = self._numbers.get(data, -1)
@@ -90,7 +99,8 @@ class Functions:
             # Other threads may use the number only after the definition has been sent.
             if len(self._numbers) < FUNCTIONS_MAX:
                 self._numbers[data] = number
-        return Defined(number, refs, states[DEFINITIONS.name])
+        blobs = tuple((bytes.fromhex(name), len(pickled)) for name in refs)
+        return Defined(number, refs, states[DEFINITIONS.name], blobs)
 
     def forget(self) -> None:
         """Forget the sent functions, so that the peer may drop them. Later calls resend them."""

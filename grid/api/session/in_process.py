@@ -86,7 +86,7 @@ class _LocalRequests(Requests):
         return name
 
 
-class _DoneFuture(Future[Any]):
+class DoneFuture(Future[Any]):
     """The future of a call that has run. It can be an argument of later calls."""
 
     segment = b""
@@ -158,7 +158,7 @@ class InProcess(Session):
         writer = serialize.SegmentWriter(segment_format.CALL, table)
         item = pickle_call(args, kwargs, table)
         counted = self._submitted[function_name(function), self.task]
-        future = _DoneFuture()
+        future = DoneFuture()
         future.set_running_or_notify_cancel()
         try:
             if isinstance(item, Pickled) and (futures := placeholders.futures_in(item)):

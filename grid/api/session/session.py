@@ -31,6 +31,7 @@ from grid.api.channel.task_slot import TaskSlot
 from grid.api.errors import GridError
 from grid.api.pickling.definitions import DEFINITIONS
 from grid.api.session import task_output
+from grid.api.session.call_counts import Caller
 from grid.api.session.function_table import Functions
 from grid.api.session.setups import SETUPS
 from grid.api.settings.modules import MODULES
@@ -77,6 +78,10 @@ class Session:
     """In a process that runs tasks, a function that returns the running task's checkpoints
     (`grid.api.session.attempts.Attempt`), or None outside a task.
     """
+    actor_calls: Any = None
+    """This process's calls to actors (`grid.api.actors.calls.ActorCalls`)."""
+    actor_server: Any = None
+    """The actor that this worker is running (see `grid.api.actors.serving`)."""
     loop: Any = None
     """The script's most recent loop with checkpoints (`grid.api.checkpoints.Loop`)."""
 
@@ -93,6 +98,7 @@ class Session:
         """The stage, index and attempt of the running task. The stage is -1 outside a task."""
         self.nested = False
         """True if the running task has made calls of its own."""
+        self.caller = Caller()
         self.trace_failure: Callable[[str], None] = lambda error: None
         """A function that makes the job's trace list the running task as failed, although the task
         returns a result. A shell command with an exit status is such a task.
@@ -149,19 +155,23 @@ class Session:
         return thread
 
     def wait(
-        self, condition: threading.Condition, ready: Ready, timeout_s: float | None = None
+        self,
+        condition: threading.Condition,
+        ready: Ready,
+        timeout_s: float | None = None,
+        keeps_slot: bool = False,
     ) -> bool:
         """Block until `ready()` is true or `timeout_s` has passed, and return whether `ready()` is
         true.
 
         Use this to wait for the results of calls. Unlike `Reading.wait`, it is safe in a future's
         callback. Waiting there blocks the callback thread, so this method lets futures complete
-        without that thread.
+        without that thread. A task gives up its slot meanwhile, unless `keeps_slot` is true.
         """
         if self.callbacks.is_current:
             with self.callbacks.stalled():
-                return self.reading.wait(condition, ready, timeout_s)
-        found = self.reading.wait(condition, ready, timeout_s)
+                return self.reading.wait(condition, ready, timeout_s, keeps_slot)
+        found = self.reading.wait(condition, ready, timeout_s, keeps_slot)
         self.callbacks.run_without_thread()
         return found
 
@@ -221,6 +231,12 @@ class Session:
                 stage.on_cancelled(message.lo, message.hi)
             else:
                 stage.on_throttle(message.hold)
+        elif kind is wire.ActorAnswers or kind is wire.ActorStalled:
+            if self.actor_calls is not None:
+                self.actor_calls.on_actor(message)
+        elif kind is wire.ActorWork or kind is wire.ActorStart:
+            if self.actor_server is not None:
+                self.actor_server.take(message)
         elif kind is wire.Released:
             self.shared_memory.released(message.path, message.reusable)
         elif kind is wire.Broken:
@@ -293,10 +309,31 @@ class Session:
             if self.error is not None:
                 raise self.error
             number = self.stages.add(stage)
+            place = (self.caller.call, self.caller.stages) if self.worker else None
+            self.caller.stages += 1
         self.nested = self.worker
-        parent_stage, parent_index, _ = self.task
-        self.send(wire.Stage(number, fn, name, ordered, options, parent_stage, parent_index, kind))
+        parent = self.begin_call()[:2]
+        self.send(wire.Stage(number, fn, name, ordered, options, *parent, kind, place))
         return number
+
+    def enlist(self, calls: Stage) -> None:
+        """Treat the calls to actors like an open stage. Raises GridError if the session failed."""
+        with self.stages.lock:
+            if self.error is not None:
+                raise self.error
+            self.stages.by_number[calls.number] = calls
+        self.nested = self.worker
+
+    def begin_call(self) -> wire.Caller:
+        """Return the caller in whose name this process is about to send calls.
+
+        An actor first sends its buffered answers. The leader would otherwise think that their
+        callers still wait, and might take the new calls for a cycle.
+        """
+        if self.actor_server is not None:
+            self.actor_server.flush()
+        stage, index, _ = self.task
+        return stage, index, self.caller.call
 
     # ---- the end ----
 
@@ -329,6 +366,7 @@ class Session:
             self.cancel_all("the task that made the call failed")
         self.finish()
         self.nested = False
+        self.caller.begin(-1)
         assert self.slot is not None
         self.slot.resume()
 

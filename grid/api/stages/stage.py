@@ -80,7 +80,7 @@ class Stage(open_stages.Stage):
         """
         if options.gpus:
             need(GPUS)
-        fn, self._function_refs, script = session.functions.define(function, given)
+        fn, self._function_refs, script, _ = session.functions.define(function, given)
         self.session = session
         self.name = name
         self.sent = 0

@@ -331,6 +331,8 @@ class GridFuture(OrderedFuture):
     """The stage of the call, or None until the call has been added to one."""
     more_follow = False
     """True if the caller is about to make further calls and will flush them all itself."""
+    keeps_slot = False
+    """True if a task keeps its slot while it waits for this future."""
     waits_in_session = False
     """True if threads must wait for this future through `Session.wait`.
 
@@ -371,7 +373,7 @@ class GridFuture(OrderedFuture):
                 # If sending fails, the session sets the error on this future too.
                 with contextlib.suppress(GridError):
                     self.stage.flush()
-            self._session.wait(self._condition, self.is_settled, timeout)
+            self._session.wait(self._condition, self.is_settled, timeout, self.keeps_slot)
         return super().exception(0)
 
     def done(self) -> bool:
@@ -425,9 +427,9 @@ class _SessionEvent(threading.Event):
 
 
 def flush_all(session: Session) -> None:
-    """Send the buffered calls of all of the session's `SubmitStage` objects."""
+    """Send the buffered calls of all of the session's `SubmitStage` objects, and to actors."""
     for stage in session.stages.all():
-        if isinstance(stage, SubmitStage):
+        if isinstance(stage, SubmitStage) or stage is session.actor_calls:
             # If sending fails, the session sets the error on the futures.
             with contextlib.suppress(GridError):
                 stage.flush()

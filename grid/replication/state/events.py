@@ -21,6 +21,7 @@ from typing import Final, TypeAlias
 import msgspec
 
 from grid import msgpack
+from grid.ipc.wire import Parcel
 from grid.protocol import codec, features
 from grid.protocol.job import Stored
 from grid.protocol.signed import StageOptions
@@ -205,6 +206,8 @@ class Checkpointed(Event, tag=20, frozen=True):
     state: bytes
     blobs: tuple[tuple[bytes, int], ...] = ()
     """The hash and size of each blob that `state` needs."""
+    calls: tuple[int, int] = (0, 0)
+    """The positions [lo, hi) of the script's calls to actors that a replay will skip."""
 
 
 class FilesAnswered(Event, tag=26, frozen=True):
@@ -241,6 +244,76 @@ class Needed(Event, tag=31, frozen=True):
     needs: features.Names
 
 
+class Origin(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """Says who calls an actor: the script, a task, or one call of an actor's method."""
+
+    identity: bytes
+    """A name that is the same in every run of the caller. The script's is empty."""
+    root: int = -1
+    """The script's stage from which the caller descends, or -1."""
+    owner: bytes = b""
+    call: int = -1
+    """If the caller is a method or descends from one, `owner` is that method's actor, and `call` is
+    the number of the method's call, or -1 for the constructor.
+    """
+
+
+class ActorCreated(Event, tag=36, frozen=True):
+    """An actor was made. Its task is the only one of `stage`.
+
+    The event has all that a later leader needs to start the task, whether or not the code that made
+    the actor runs again. See `wire.ActorCreate` for the other fields.
+    """
+
+    actor: bytes
+    stage: int
+    name: str
+    function: bytes
+    arguments: bytes
+    blobs: tuple[tuple[bytes, int], ...]
+    options: StageOptions
+    stateless: bool
+    digest: bytes
+
+
+class ActorCalled(Event, tag=37, frozen=True):
+    """A caller has made the calls from its position `first` on, each with its digest.
+
+    They join the end of the actor's list, unless `refusal` is set, which is then their answer.
+    """
+
+    actor: bytes
+    origin: Origin
+    first: int
+    calls: tuple[tuple[bytes, Parcel], ...]
+    refusal: Parcel | None = None
+
+
+class ActorAnswered(Event, tag=38, frozen=True):
+    """An actor has answered the calls of its list from number `first` on."""
+
+    actor: bytes
+    first: int
+    answers: tuple[Parcel, ...]
+
+
+class ActorSaved(Event, tag=39, frozen=True):
+    """A snapshot of an actor replaces its first `count` calls."""
+
+    actor: bytes
+    count: int
+    snapshot: Parcel
+
+
+class ActorDied(Event, tag=40, frozen=True):
+    """An actor has failed for good. `failure` answers its unanswered calls and all later ones."""
+
+    actor: bytes
+    failure: Parcel
+
+
+ActorEvent: TypeAlias = ActorCreated | ActorCalled | ActorAnswered | ActorSaved | ActorDied
+
 JobEvent: TypeAlias = (
     StageOpened
     | SegmentsCut
@@ -258,6 +331,7 @@ JobEvent: TypeAlias = (
     | FilesAnswered
     | Noted
     | Needed
+    | ActorEvent
 )
 
 _decoder: msgpack.Decoder[tuple[JobEvent, ...]] = msgpack.Decoder(tuple[JobEvent, ...])

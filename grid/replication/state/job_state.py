@@ -22,7 +22,7 @@ from __future__ import annotations
 
 import itertools
 from collections.abc import Callable, Iterable, Iterator
-from typing import Any, Final
+from typing import Any, Final, get_args
 
 import msgspec
 
@@ -30,6 +30,7 @@ from grid.ipc.ranges import Range, RangeSet
 from grid.protocol import features, limits
 from grid.protocol.job import Stored
 from grid.replication.state import events, records
+from grid.replication.state.actors import ActorTable
 from grid.replication.state.events import JobEvent, Where
 from grid.replication.state.range_table import Row
 from grid.replication.state.records import NUMBER_MAX, Names, Results, Segments, StageRecord, among
@@ -124,6 +125,7 @@ class JobState:
         self.notes: dict[str, bytes] = {}
         """The values that the job's leaders have stored for later leaders, by key."""
         self.needs: tuple[str, ...] = ()
+        self.actors = ActorTable()
         self._apply: dict[type, Callable[[Any], None]] = {
             events.StageOpened: self._opened,
             events.SegmentsCut: self._cut,
@@ -141,6 +143,7 @@ class JobState:
             events.FilesAnswered: self.answers.append,
             events.Noted: self._noted,
             events.Needed: self._needed,
+            **dict.fromkeys(get_args(events.ActorEvent), self._actor),
         }
 
     def apply(self, event: JobEvent) -> None:
@@ -155,6 +158,7 @@ class JobState:
         """
         for checkpoint in self.checkpoints.values():
             yield from (Stored(blob, size, 0, size, ()) for blob, size in checkpoint.blobs)
+        yield from (Stored(blob, size, 0, size, ()) for blob, size in self.actors.blobs())
         for stage in self.stages.values():
             yield from itertools.chain.from_iterable(stage.blobs.values())
         for number in self._blob_numbers():
@@ -436,10 +440,14 @@ class JobState:
             dropped.failed += len(stage.failures)
             for done in stage.results.all():
                 tallies[done.peer] = tallies.get(done.peer, 0) + done.hi - done.lo
+        self.actors.checkpointed(kept, event.calls)
         self.answers[:] = [answer for answer in self.answers if answer.loop < event.loop]
         dropped.tallies = tuple(sorted(tallies.items()))
         del self.names.blobs[max(self._blob_numbers(), default=-1) + 1 :]
         self.names.index()
+
+    def _actor(self, event: events.ActorEvent) -> None:
+        self.actors.apply(event, self._next_turn)
 
     def _output(self, event: events.Output) -> None:
         self._write(event.fd, event.at, event.data)

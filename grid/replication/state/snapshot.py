@@ -19,6 +19,7 @@ from grid.ipc.ranges import RangeSet
 from grid.protocol import codec, features, limits
 from grid.protocol.codec import CodecError
 from grid.protocol.job import Stored
+from grid.replication.state.actors import ActorTable
 from grid.replication.state.events import Checkpointed, FilesAnswered, StageOpened, TaskFailed
 from grid.replication.state.job_state import Dropped, JobState, Provisional
 from grid.replication.state.range_table import Columns
@@ -75,6 +76,7 @@ class _Snapshot(msgspec.Struct, array_like=True, frozen=True):
     answers: tuple[FilesAnswered, ...] = ()
     notes: dict[str, bytes] = {}
     needs: features.Names = ()
+    actors: bytes = b""
 
 
 class _Renumbering:
@@ -133,9 +135,14 @@ def encode_state(job_state: JobState, provisional: Provisional | None = None) ->
             tuple(job_state.answers),
             job_state.notes,
             job_state.needs,
+            job_state.actors.pack() if job_state.actors.actors else b"",
         )
     )
-    return codec.encode(fields if job_state.needs else fields[:-1])
+    # The fields from `needs` on are left out while they are empty, so that a job which uses none of
+    # them keeps the bytes that earlier releases wrote.
+    while len(fields) > _Snapshot.__struct_fields__.index("needs") and not fields[-1]:
+        fields = fields[:-1]
+    return codec.encode(fields)
 
 
 def _stage(stage: StageRecord, renumbering: _Renumbering) -> _Stage:
@@ -197,6 +204,8 @@ def _restore(snapshot: _Snapshot, job_state: JobState) -> JobState:
     job_state.dropped, job_state.tallies = snapshot.dropped, dict(snapshot.dropped.tallies)
     job_state.answers += snapshot.answers
     job_state.notes, job_state.needs = snapshot.notes, snapshot.needs
+    if snapshot.actors:
+        job_state.actors = ActorTable.unpack(snapshot.actors)
     before = -1
     for packed in snapshot.stages:
         if not before < packed.opened.stage < snapshot.next_stage:

@@ -122,6 +122,10 @@ class Completions:
             raise FencedError(
                 f"the batch is for epoch {completion.epoch}, but the leader's is {self._epoch}"
             )
+        if completion.epoch < self._epoch and not mine and self._scheduler.actors.exist:
+            # The results may rest on answers of actors that the log lacks. The helper sends the
+            # sound ones again when it learns of this epoch.
+            return
         key = (peer, completion.session)
         session = self._sessions.setdefault(key, _Session())
         self._sessions.move_to_end(key)

@@ -192,7 +192,7 @@ class Helpers:
             scheduler, data, epoch, outgoing, nursery, self.reasons.__setitem__
         )
         self._checkpoints: TaskCheckpoints | None = None
-        self._calls = RemoteCalls(scheduler, data, outgoing)
+        self._calls = RemoteCalls(scheduler, data, outgoing, epoch)
         hooks = HelperHooks(
             speculator=self._speculator,
             in_transit=self.granter.held,

@@ -12,6 +12,7 @@ answers back the same way.
 
 from __future__ import annotations
 
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -31,7 +32,10 @@ if TYPE_CHECKING:
 class RemoteCalls:
     """The calls that one job's tasks make from other peers."""
 
-    def __init__(self, scheduler: Scheduler, data: JobData, outgoing: OutgoingQueue) -> None:
+    def __init__(
+        self, scheduler: Scheduler, data: JobData, outgoing: OutgoingQueue, epoch: int
+    ) -> None:
+        self._epoch = epoch
         self._scheduler = scheduler
         self._data = data
         self._outgoing = outgoing
@@ -71,21 +75,40 @@ class RemoteCalls:
         """
         scheduler, token = self._scheduler, message.token
         frame = relayed(message, wire.from_child_decoder)
-        if isinstance(frame, wire.Stage):
-            stage, task = frame.parent_stage, frame.parent_index
-            is_granted = scheduler.granted.allows(peer, stage, task, task + 1)
-            if not (is_granted and scheduler.gate.admit_call(peer, stage)):
-                self.end(peer, token, "given back")
-                return
+        task = wire.calling_task(frame)
+        if task is not None and not self._admits(peer, message, *task):
+            self.end(peer, token, "given back")
+            return
         body: payloads.Payload = message.body
         if path is not None:
             body = payloads.whole_file(scheduler.spool.link(str(path)))
 
         def post(answer: wire.ToChild, data: payloads.Payload) -> None:
-            self._outgoing.post(peer, self._data.relay(token, answer, data))
+            has_actors = scheduler.actors.exist
+            self._outgoing.post(peer, self._data.relay(token, answer, data, has_actors=has_actors))
 
         try:
-            scheduler.relay_from((peer, token), post, frame, body)
+            scheduler.relay_from((peer, token), post, frame, body, partial(self.end, peer, token))
         except RefusedError as error:
             payloads.release(body)
             self.end(peer, token, str(error))
+
+    def _admits(self, peer: PeerId, message: Relay, stage: int, task: int) -> bool:
+        """Return whether a task on `peer` may make calls."""
+        scheduler = self._scheduler
+        if not scheduler.granted.allows(peer, stage, task, task + 1):
+            return False
+        # An effect on an actor can't be taken back. The task must therefore not rest on anything
+        # that an earlier leader told it, or gave it as arguments, and that this one may not have.
+        if scheduler.actors.exist:
+            try:
+                if (
+                    message.epoch != self._epoch
+                    or stage not in scheduler.ledger
+                    or scheduler.runner.store.stages[stage].segments.at(task) is None
+                ):
+                    return False
+                scheduler.check_segment(stage, task, message.segment)
+            except RefusedError:
+                return False
+        return scheduler.gate.admit_call(peer, stage)

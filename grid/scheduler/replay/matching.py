@@ -43,8 +43,10 @@ import msgspec
 
 from grid.ipc.ranges import Range, RangeSet
 from grid.ipc.segment_format import CALL
+from grid.ipc.wire import ACTOR_CALLS
 from grid.protocol.job import Stored
 from grid.protocol.signed import StageOptions
+from grid.replication.state.actors import SCRIPT
 from grid.replication.state.events import RangeDone, TaskFailed, Where
 from grid.replication.state.job_state import JobState
 from grid.replication.state.records import Piece, StageRecord, among
@@ -138,6 +140,12 @@ class RecordMatcher:
             if stage.lost is not None:
                 turns.update(self._lost(stage, turns))
         self.order: Order[Any] = Order(turns)
+        self._has_actors = bool(job_state.actors.actors)
+        script = job_state.actors.callers.get(SCRIPT.identity)
+        for position, made in script.calls.items() if script is not None else ():
+            if made.turn >= 0:
+                turns.add(made.turn, made.turn + 1)
+                self.order.place(ACTOR_CALLS, position, position + 1, made.turn)
 
     def _lost(self, stage: StageRecord, turns: RangeSet) -> list[Range]:
         """Return the turns of a stage's lost results, except for those that are among `turns`.
@@ -386,7 +394,13 @@ class RecordMatcher:
         return found
 
     def _elsewhere(self, stage: int, keys: Keys) -> Entry | None:
-        """Return an unused recorded call with these keys from any position, or None."""
+        """Return an unused recorded call with these keys from any position, or None.
+
+        In a job with actors, equal calls are not interchangeable. Each has made its own calls to
+        the actors, which are recorded by its position.
+        """
+        if self._has_actors:
+            return None
         function, _, parent = self._kinds[stage]
         pool = self._pools.get((function, parent))
         if pool is None:

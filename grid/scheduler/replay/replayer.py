@@ -433,6 +433,11 @@ class Replayer:
         ]
         return [*self._recalling.values(), *comparing]
 
+    @property
+    def keeps_order(self) -> bool:
+        """True while results must pass through `in_order`."""
+        return not self._replay.order.over
+
     def in_order(
         self, stage: int, lo: int, hi: int, item: Item
     ) -> list[tuple[int, int, int, Item]]:
@@ -486,7 +491,7 @@ class Replayer:
             else -1
         )
         seen = (self.frames, done)
-        idle = not self._busy() and self._scheduler.unsettled == 0
+        idle = not self._busy() and self._scheduler.is_idle
         self._quiet_sweeps = (
             self._quiet_sweeps + 1 if seen == self._seen and idle and order.held else 0
         )

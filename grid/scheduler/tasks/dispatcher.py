@@ -559,6 +559,11 @@ class Dispatcher:
         """The number of tasks that are declared but not settled."""
         return self.ledger.unsettled
 
+    @property
+    def is_idle(self) -> bool:
+        """True if the job has no unfinished work apart from its script."""
+        return not self.unsettled
+
 
 def _table(
     pieces: list[tuple[int, int, tuple[bytes, ...]]], digests: list[bytes]

@@ -36,6 +36,7 @@ class WorkerAttempt(Attempt):
 
     def __init__(self, session: Session, prints: Prints, files: OpenFiles, is_kept: bool) -> None:
         super().__init__({})
+        self.caller = session.caller
         self._requests = session.requests
         self._prints = prints
         self._open = files

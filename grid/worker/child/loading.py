@@ -40,11 +40,7 @@ class LoadedFunction:
     def __init__(self, function: Callable[..., Any], states: States) -> None:
         self.function = function
         self.states = states
-        self.guard = (
-            lost_updates.Guard(function, states)
-            if lost_updates.NAME in states
-            else None
-        )
+        self.guard = lost_updates.Guard(function, states) if lost_updates.NAME in states else None
 
 
 class Loader:

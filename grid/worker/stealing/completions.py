@@ -102,6 +102,7 @@ class CompletionQueue:
         self._to_resend: deque[_Batch] = deque()
         """The batches that a previous leader did not acknowledge."""
         self._sent: OrderedDict[int, _Batch] = OrderedDict()
+        self._discards = 0
         self._number = 0
         self._offered = 0
         """The number of the last batch that repeats old results in this session. Old results are
@@ -205,6 +206,18 @@ class CompletionQueue:
         self.last_exchange_s = trio.current_time()
         self.filled.unpark_all()
 
+    def discard(self) -> None:
+        """Drop all results that the leader has not acknowledged, so that their tasks run again."""
+        self._discards += 1
+        for result in self._results:
+            payloads.release(result.body)
+        for batch in (*self._sent.values(), *self._to_resend):
+            for blob in batch.blobs:
+                self._data.store.unpin(self._data.owner, blob)  # type: ignore[arg-type]
+        for table in (self._results, self._failures, self._waiting, self._to_resend, self._sent):
+            table.clear()
+        self.taken.unpark_all()
+
     # ---- making batches ----
 
     async def next(self) -> tuple[Completed, list[TaskRange]]:
@@ -266,7 +279,7 @@ class CompletionQueue:
         failures: list[TaskFailure] = []
         blobs: list[bytes] = []
         ranges: list[TaskRange] = []
-        inline_bytes = 0
+        inline_bytes, discards = 0, self._discards
         while (
             self._results
             and inline_bytes < limits.COMPLETION_BYTES_MAX
@@ -283,6 +296,8 @@ class CompletionQueue:
             else:
                 blob = await self._store(body)
                 blobs.append(blob)
+                if discards != self._discards:
+                    return self._sign([], [], [], blobs)
             results.append(
                 ResultRange(
                     stage, function, lo, hi, lo, inline, blob, size, elapsed_us, segment, receipt

@@ -630,6 +630,7 @@ class Helper:
 
     async def _collect(self, remote: RemoteScheduler) -> list[Completed]:
         """Return all unacknowledged results as signed batches."""
+        remote.forget_answers()
         try:
             return await remote.completions.collect()
         # Collecting writes results to disk, which may be full. The results that can't be stored are

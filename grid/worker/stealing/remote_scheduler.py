@@ -15,7 +15,8 @@ in that stage.
   the leader, and may be lost if the connection to the leader ends. The task's worker is killed in
   that case.
 - When the leader changes (see `follow`), queued and running tasks carry on, and unacknowledged
-  results are sent to the new leader.
+  results are sent to the new leader. The exception is results that may rest on an actor's answers
+  (see `forget_answers`).
 """
 
 from __future__ import annotations
@@ -122,6 +123,8 @@ class RemoteScheduler:
         self._print_dropped = 0
         self._interval_s = limits.HEARTBEAT_S
         self._claimed_s = -math.inf
+        self._has_answers = False
+        """True if the current leader has told a task here something that may rest on an actor."""
         self._relays = Relays(data, self._relay, self._end_child)
 
     def attach(self, runner: TaskRunner) -> None:
@@ -150,6 +153,7 @@ class RemoteScheduler:
         """
         if (leader, branch, epoch) == (self.leader, self.branch, self.epoch):
             return
+        self.forget_answers()
         self.disconnected()
         self._interval_s = limits.HEARTBEAT_S
         self.leader, self.branch, self.epoch = leader, branch, epoch
@@ -163,6 +167,20 @@ class RemoteScheduler:
         self._claim()
         self.completions.renew(epoch)
         self.runner.slots.fill()
+
+    def forget_answers(self) -> None:
+        """Drop everything that may rest on answers of actors. Call this when the leader changes.
+
+        The old leader gave those answers before they were committed, so the new one may lack them.
+        The tasks run again, and then get the answers that the log has.
+        """
+        if self._has_answers:
+            self._has_answers = False
+            self.completions.discard()
+            for worker in self.runner.workers:
+                if worker.has_nested_calls:
+                    worker.disown()
+            self.runner.checkpoints.discard()
 
     def stored(self) -> list[Have]:
         """Return messages that list, for a new leader, the blobs that tasks have stored here."""
@@ -289,7 +307,10 @@ class RemoteScheduler:
             error = f"the machine that leads the job lacks {feature}: update peergrid there"
             worker.post(wire.Reply(message.id, error))
             return
-        self._outgoing.post(self.leader, self._data.relay(worker.token, message, body))
+        task = wire.calling_task(message)
+        segment = self._segment(*task) if task and task[0] in self.runner.store.stages else b""
+        relay = self._data.relay(worker.token, message, body, epoch=self.epoch, segment=segment)
+        self._outgoing.post(self.leader, relay)
 
     def _about_checkpoint(self, request: TaskResume | TaskCheckpoint) -> None:
         """Send the leader a request about a task's checkpoint."""
@@ -414,6 +435,7 @@ class RemoteScheduler:
     def _relay(self, peer: PeerId, message: Relay, path: Path | None) -> None:
         """Deliver the leader's message about a nested call to the worker that made the call."""
         frame = relayed(message, wire.to_child_decoder)
+        self._has_answers |= message.has_actors
         for worker in self.runner.workers:
             if worker.token == message.token:
                 if path is not None and isinstance(frame, wire.Result):

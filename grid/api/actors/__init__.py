@@ -1,0 +1,10 @@
+"""Actors, as the script, its tasks and the actors' own workers see them.
+
+docs/design/actors.md has the design, and `grid.scheduler.actors` is the leader's side.
+
+- `handles.py` has `grid.actor` and the handle that it returns. Read it first.
+- `calls.py` sends a process's calls and completes their futures.
+- `serving.py` is the endless task that holds an actor's object.
+- `parcels.py` pickles the arguments, answers and snapshots.
+- `local.py` stands in for all that with `GRID_IN_PROCESS`.
+"""

@@ -1,0 +1,180 @@
+"""Sends the calls that one process makes to actors, and completes their futures.
+
+Calls are numbered in the order in which the caller makes them, whichever actor they go to, and are
+sent in that order. The leader recognises a repeated call by its number. An isolated call is sent at
+once, and calls in quick succession share a message.
+
+A caller ends only when all its calls are answered, even if it fails. A call can't be cancelled,
+because it may already have taken effect.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import threading
+import time
+from typing import Any, Final
+
+from grid.api.actors import parcels
+from grid.api.channel import open_stages
+from grid.api.channel.flusher import FLUSH_S
+from grid.api.errors import GridError
+from grid.api.session.session import Session
+from grid.api.stages.outcomes import Outcome
+from grid.api.stages.submit_stage import GridFuture
+from grid.ipc import wire
+
+UNANSWERED_BYTES_MAX: Final = 1 << 20
+"""A further call blocks while the caller's unanswered calls take more than this in messages."""
+BATCH_CALLS_MAX: Final = 128
+"""The most calls in one message. A larger batch would leave the actor idle while it fills."""
+
+
+class ActorCalls(open_stages.Stage):
+    """The unanswered calls of one process. The session treats them like one of its stages."""
+
+    number = wire.ACTOR_CALLS
+
+    def __init__(self, session: Session) -> None:
+        self._session = session
+        self._lock = threading.RLock()
+        """Guards the numbering and sending of calls. The reader thread never takes it."""
+        self._changed = threading.Condition()
+        self._futures: dict[int, ActorFuture] = {}
+        self._sent_bytes = self._answered_bytes = 0
+        self._is_stalled = False
+        self._actor, self._first = b"", 0
+        self._batch: list[tuple[bytes, wire.Parcel]] = []
+        self._batch_bytes = 0
+        self._flushed_at = 0.0
+
+    @property
+    def idle(self) -> bool:
+        """True if no call is unanswered. A task keeps its slot until the leader says otherwise, so
+        its calls don't count until then.
+        """
+        return not self._futures or (self._session.worker and not self._is_stalled)
+
+    def call(self, actor: bytes, digest: bytes, arguments: wire.Parcel) -> ActorFuture:
+        """Send or buffer a call, and return its future. Raises GridError if the session failed."""
+        session, future = self._session, ActorFuture(self._session, self)
+        future.size = len(arguments.data) + wire.ACTOR_ITEM_BYTES * (1 + len(arguments.blobs))
+        if self._sent_bytes - self._answered_bytes > UNANSWERED_BYTES_MAX:
+            self.flush()
+            session.wait(self._changed, self._has_room, keeps_slot=True)
+        with self._lock:
+            if self.number not in session.stages.by_number:
+                session.enlist(self)
+            if actor != self._actor or session.caller.calls != self._first + len(self._batch):
+                self.flush()
+                self._actor, self._first = actor, session.caller.calls
+            future.index = session.caller.next_call()
+            self._futures[future.index] = future
+            self._sent_bytes += future.size
+            self._batch.append((digest, arguments))
+            self._batch_bytes += future.size
+            if (
+                len(self._futures) == 1
+                or len(self._batch) >= BATCH_CALLS_MAX
+                or self._batch_bytes >= wire.ACTOR_FRAME_BYTES
+                or time.monotonic() - self._flushed_at > FLUSH_S
+            ):
+                self.flush()
+            elif len(self._batch) == 1:
+                session.flusher.soon(self)
+        if session.error is not None:
+            self.fail(session.error)
+        return future
+
+    def _has_room(self) -> bool:
+        return (
+            not self._futures or self._sent_bytes - self._answered_bytes < UNANSWERED_BYTES_MAX / 2
+        )
+
+    def flush(self) -> None:
+        if not self._batch:
+            return
+        with self._lock:
+            batch, self._batch, self._batch_bytes = tuple(self._batch), [], 0
+            first, self._first = self._first, self._first + len(batch)
+            self._flushed_at = time.monotonic()
+            # If sending fails, the session sets the error on the futures.
+            with contextlib.suppress(GridError):
+                if batch:
+                    caller = self._session.begin_call()
+                    self._session.send(wire.ActorCalls(caller, self._actor, first, batch))
+
+    def on_actor(self, message: wire.ActorAnswers | wire.ActorStalled) -> None:
+        if isinstance(message, wire.ActorStalled):
+            self._is_stalled = bool(self._futures)
+            return
+        self._is_stalled = False
+        for position, answer in message.answers:
+            self._complete(position, _Answer(answer))
+        self._notify()
+
+    def _complete(self, position: int, outcome: Outcome) -> None:
+        if (future := self._futures.get(position)) is not None:
+            self._answered_bytes += future.size
+            self._session.callbacks.complete((future,), outcome)
+            self._futures.pop(position, None)
+
+    def _notify(self) -> None:
+        with self._changed:
+            self._changed.notify_all()
+
+    def fail(self, error: GridError) -> None:
+        for position in list(self._futures):
+            self._complete(position, Outcome(error=error))
+        self._notify()
+
+    def finish(self) -> None:
+        self.flush()
+        self._session.wait(self._changed, lambda: not self._futures, keeps_slot=True)
+        with self._lock:
+            if not self._futures:
+                self._session.stages.remove(self)
+
+
+class ActorFuture(GridFuture):
+    """The future of one call to an actor. `index` is its position among its caller's calls."""
+
+    size = 0
+    keeps_slot = True
+
+    def __init__(self, session: Session, calls: ActorCalls) -> None:
+        super().__init__(session)
+        self.stage = calls  # type: ignore[assignment]
+
+    def cancel(self) -> bool:
+        """Return False, because the call may already have taken effect."""
+        return False
+
+
+class _Answer(Outcome):
+    """An actor's answer, which is unpickled on first use."""
+
+    def __init__(self, parcel: wire.Parcel) -> None:
+        super().__init__()
+        self.failed = bool(parcel.error)
+        self._parcel = parcel
+
+    def load(self, index: int) -> tuple[Any, BaseException | None]:
+        try:
+            if self.failed:
+                return None, parcels.error_of(self._parcel)
+            return parcels.load(parcels.fetch(self._parcel)), None
+        except Exception as error:
+            return None, error
+
+
+_making = threading.Lock()
+
+
+def calls_of(session: Session) -> ActorCalls:
+    """Return the session's `ActorCalls`."""
+    if session.actor_calls is None:
+        with _making:
+            session.actor_calls = session.actor_calls or ActorCalls(session)
+    calls: ActorCalls = session.actor_calls
+    return calls

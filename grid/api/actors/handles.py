@@ -1,0 +1,134 @@
+"""`grid.actor`, and the handle through which the script and its tasks call an actor's methods.
+
+A handle holds only the actor's identity and the names of its methods, so it is cheap to pickle and
+has the same bytes in every run of the script.
+"""
+
+from __future__ import annotations
+
+import functools
+import inspect
+from collections.abc import Callable
+from concurrent.futures import Future
+from typing import Any
+
+from grid.api.actors import local, parcels, serving
+from grid.api.actors.calls import ActorFuture, calls_of
+from grid.api.needs import ACTORS, GPUS, need
+from grid.api.pickling import serialize
+from grid.api.session.current import current
+from grid.api.session.function_table import function_name
+from grid.api.stages.outcomes import Outcome
+from grid.ipc import segment_format, wire
+
+
+class Actor:
+    """A handle of an object that `grid.actor` has made in a worker of its own.
+
+    `handle.method(*args, **kwargs)` calls the object's method, and returns a
+    `concurrent.futures.Future`. A handle can be passed to tasks and to other actors.
+    """
+
+    __slots__ = ("_identity", "_methods", "_name")
+
+    def __init__(self, identity: bytes, name: str, methods: tuple[str, ...] | None) -> None:
+        self._identity = identity
+        self._name = name
+        self._methods = methods
+
+    def __getattr__(self, method: str) -> Callable[..., Future[Any]]:
+        if method.startswith("_") if self._methods is None else method not in self._methods:
+            raise AttributeError(
+                f"the actor {self._name} has no public method {method!r}: a handle only calls "
+                "methods, so add one that returns what you need"
+            )
+        return functools.partial(_call, self._identity, method)
+
+    def __call__(self, /, *args: Any, **kwargs: Any) -> Future[Any]:
+        """Call the object itself."""
+        return _call(self._identity, "__call__", *args, **kwargs)
+
+    def __dir__(self) -> list[str]:
+        return list(self._methods or ())
+
+    def __repr__(self) -> str:
+        return f"<grid.Actor {self._name} {self._identity.hex()[:8]}>"
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, Actor) and other._identity == self._identity
+
+    def __hash__(self) -> int:
+        return int.from_bytes(self._identity[:7])
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return Actor, (self._identity, self._name, self._methods)
+
+
+def create(
+    options: wire.Options,
+    stateless: bool,
+    factory: Callable[..., Any],
+    args: tuple[Any, ...],
+    kwargs: dict[str, Any],
+) -> Actor:
+    """Make an actor as `grid.api.calls.Options.actor` describes, and return its handle."""
+    if not callable(factory):
+        raise TypeError(
+            f"actor needs a class as its first argument, not a {type(factory).__name__}: "
+            "write grid.actor(Class, *args)"
+        )
+    if options.task_timeout_s is not None:
+        raise ValueError("an actor has no task_timeout: use future.result(timeout) for its calls")
+    session, name, methods = current(), function_name(factory), _methods_of(factory)
+    try:
+        digest, parcel = parcels.pack_call(name.encode(), "", args, kwargs)
+    except parcels.DependencyError as failure:
+        raise failure.error from None
+    if session.in_process is not None:
+        return Actor(local.create(factory, parcel), name, methods)
+    need(ACTORS)
+    if options.gpus:
+        need(GPUS)
+    task = functools.partial(serving.serve, factory)
+    vars(task)["__qualname__"] = name
+    defined = session.functions.define(task, inline_bytes_max=parcels.ARGUMENT_BYTES_MAX)
+    item = parcel.data, parcel.blobs, stateless, options.cpus is not None
+    arguments = b"".join(serialize.dump_segment([item], segment_format.MANY)[0])
+    calls = calls_of(session)
+    calls.flush()
+    session.enlist(calls)
+    caller, position = session.begin_call(), session.caller.next_call()
+    blobs = (*defined.blobs, *parcel.blobs)
+    reply = session.requests.ask(
+        lambda number: wire.ActorCreate(
+            number, caller, position, defined.number, options, stateless, digest, arguments, blobs
+        )
+    )
+    return Actor(bytes.fromhex(reply.text), name, methods)
+
+
+def _call(actor: bytes, method: str, /, *args: Any, **kwargs: Any) -> Future[Any]:
+    session = current()
+    try:
+        digest, arguments = parcels.pack_call(actor, method, args, kwargs)
+    except parcels.DependencyError as failure:
+        if session.in_process is not None:
+            return local.failed(failure.error)
+        future = ActorFuture(session, calls_of(session))
+        future.settle(Outcome(error=failure.error))
+        return future
+    if session.in_process is not None:
+        return local.call(actor, arguments)
+    return calls_of(session).call(actor, digest, arguments)
+
+
+def _methods_of(factory: Callable[..., Any]) -> tuple[str, ...] | None:
+    """Return the names of the object's public methods, or None if only the object knows them."""
+    if not isinstance(factory, type) or hasattr(factory, "__getattr__"):
+        return None
+    return tuple(
+        name
+        for name in dir(factory)
+        if not name.startswith("_")
+        and not inspect.isdatadescriptor(inspect.getattr_static(factory, name, None))
+    )

@@ -1,0 +1,162 @@
+"""Packs the arguments, answers and snapshots of actors into `wire.Parcel`s, and unpacks them.
+
+A parcel's data has one of three forms. A small value of built-in types is a bare pickle, which
+keeps the job's log compact. Any other value is a segment with one item. A large segment is stored
+as a blob, and the data only names it.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import io
+import pickle
+from collections.abc import Callable
+from concurrent.futures import CancelledError, Future
+from typing import Any, Final
+
+from grid.api import refs
+from grid.api.channel import requests
+from grid.api.pickling import placeholders, serialize
+from grid.api.pickling.class_table import ClassTable
+from grid.api.pickling.paths import relocatable
+from grid.api.pickling.values import BlobRead, Pickled, pickle_call, pickle_value
+from grid.api.session.function_table import STORED
+from grid.api.stages.outcomes import Failure
+from grid.ipc import segment_format, wire
+
+ARGUMENT_BYTES_MAX: Final = 16 << 10
+"""Larger arguments and snapshots are stored as blobs, instead of in the job's log."""
+ANSWER_BYTES_MAX: Final = 4 << 10
+"""Larger answers are stored as blobs. An answer stays in the log for longer than its arguments."""
+DIGEST_BYTES: Final = 8
+"""The length of the hash by which the leader compares a repeated call with the first one."""
+
+
+class DependencyError(Exception):
+    """A future among a call's arguments has failed with `error`, or was cancelled."""
+
+    def __init__(self, error: BaseException) -> None:
+        self.error = error
+
+
+def pack(value: Any, inline_bytes_max: int) -> wire.Parcel:
+    """Return a parcel with `value`. Errors from pickling propagate."""
+    table = ClassTable()
+    return _wrap(pickle_value(value, table), table, inline_bytes_max)
+
+
+def pack_call(
+    actor: bytes, method: str, args: tuple[Any, ...], kwargs: dict[str, Any]
+) -> tuple[bytes, wire.Parcel]:
+    """Return the digest of a call, and a parcel that `unpack_call` reads.
+
+    This waits for the futures among the arguments, and raises DependencyError if one fails. The
+    caller waits, and not the call, because the caller's later calls must not overtake this one.
+    """
+    table, args = ClassTable(), (*args, method)
+    item = pickle_call(args, kwargs, table)
+    digest = hashlib.blake2b(actor, digest_size=DIGEST_BYTES)
+    if isinstance(item, Pickled):
+        if futures := placeholders.futures_in(item):
+            item = _with_results(item, futures)
+        for part in (*item.parts, *item.buffers):
+            digest.update(part)
+    elif len(item) > ARGUMENT_BYTES_MAX or table.saw_instances:
+        digest.update(item)
+    else:
+        digest.update(_without_identities((args, kwargs)) or item)
+    return digest.digest(), _wrap(item, table, ARGUMENT_BYTES_MAX)
+
+
+def _with_results(item: Pickled, futures: list[Future[Any]]) -> Pickled:
+    segments: list[bytes] = []
+    names: list[str] = []
+    for future in futures:
+        try:
+            error = future.exception()
+        except CancelledError as cancelled:
+            error = cancelled
+        if error is not None:
+            raise DependencyError(error)
+        value = future.result()
+        segments.append(placeholders.segment_of(value))
+        if isinstance(value, refs.Ref):
+            names += pickle_value(value, ClassTable()).refs  # type: ignore[union-attr]
+    return placeholders.filled(item, segments, tuple(names))
+
+
+def _without_identities(value: Any) -> bytes:
+    """Return a pickle that is the same whether equal strings are one object or two, or b"".
+
+    A script that resumes from a checkpoint has the same values as before, but in other objects.
+    """
+    out = io.BytesIO()
+    pickler = pickle.Pickler(out, 5)
+    pickler.fast = True
+    with contextlib.suppress(ValueError, RecursionError):  # The value contains itself.
+        pickler.dump(value)
+        return relocatable(out.getvalue())
+    return b""
+
+
+def _wrap(item: bytes | Pickled, table: ClassTable, inline_bytes_max: int) -> wire.Parcel:
+    if isinstance(item, bytes) and len(item) <= inline_bytes_max:
+        return wire.Parcel(item)
+    writer = serialize.SegmentWriter(segment_format.STORED, table)
+    writer.add_pickled(item)
+    parts, size = writer.finish()
+    blobs = {
+        bytes.fromhex(name): name.read[1]
+        for name in (item.refs if isinstance(item, Pickled) else ())
+        if isinstance(name, BlobRead) and name.read[2]
+    }
+    if size <= inline_bytes_max:
+        return wire.Parcel(b"".join(parts), tuple(blobs.items()))
+    return stored(parts, size, blobs)
+
+
+def stored(parts: list[wire.Buffer], size: int, blobs: dict[bytes, int]) -> wire.Parcel:
+    """Store a segment that refers to `blobs`, and return a parcel that names it."""
+    name = requests.current().put(parts, size)
+    return wire.Parcel(STORED, ((bytes.fromhex(name), size), *blobs.items()))
+
+
+def fetch(parcel: wire.Parcel) -> wire.Buffer:
+    """Return a parcel's pickle or segment. Raises GridError if its blob is lost."""
+    if parcel.data != STORED:
+        return parcel.data
+    blob, size = parcel.blobs[0]
+    return serialize.map_file(requests.current().fetch(blob.hex(), size))
+
+
+def load(data: wire.Buffer) -> Any:
+    """Return the value in the bytes that `fetch` returned. Errors from unpickling propagate."""
+    if data[:1] == pickle.PROTO:
+        return pickle.loads(data)
+    return serialize.load_results(data)[0]
+
+
+def error_of(parcel: wire.Parcel) -> BaseException | None:
+    """Return the exception in an answer that has `error` set."""
+    return Failure(wire.Failure(0, 0, *parcel.error), bytes(fetch(parcel))).load(0)[1]
+
+
+def unpack_call(parcel: wire.Parcel) -> Callable[[], tuple[str, list[Any], dict[str, Any]]]:
+    """Fetch a call, and return a function that unpickles its method's name and its arguments.
+
+    The steps are apart because a failure of the first is the machine's, and one of the second is
+    the call's. A `Ref` is replaced with a copy of its object, which the actor may keep and change.
+    """
+    data = fetch(parcel)
+    for blob, size in parcel.blobs:
+        requests.current().fetch(blob.hex(), size)
+
+    def unpickle() -> tuple[str, list[Any], dict[str, Any]]:
+        (*args, method), kwargs = load(data)
+        if parcel.blobs:
+            args = [refs.resolve(value, copy=True) for value in args]
+            kwargs = {key: refs.resolve(value, copy=True) for key, value in (kwargs or {}).items()}
+        return method, args, kwargs or {}
+
+    return unpickle

@@ -1,0 +1,272 @@
+"""The endless task that holds an actor's object and runs its methods, one call at a time.
+
+The leader first sends the newest snapshot, if there is one, and then all calls since. A call that
+was answered before comes with that answer. If the method now gives another, the object is not the
+one that its callers have seen, and the job fails.
+
+An exception in a method is that call's answer. An exception anywhere else, such as in the
+constructor, fails the task, and the leader decides whether it runs again.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import importlib
+import reprlib
+import threading
+import time
+import traceback
+import types
+from collections import deque
+from collections.abc import Callable
+from typing import Any, Final, NoReturn
+
+from grid.api.actors import parcels
+from grid.api.channel import open_stages
+from grid.api.errors import GridError, UnpicklableResult
+from grid.api.pickling import compare, serialize
+from grid.api.pickling.unsendable import unpicklable
+from grid.api.session.attempts import generator_states, restore_generators
+from grid.api.session.current import current
+from grid.api.session.session import Session
+from grid.ipc import wire
+
+SAVE_AFTER_S: Final = 1.0
+SAVE_AFTER_BYTES: Final = 1 << 20
+"""A snapshot is due once a rebuild would spend this long in methods, or once the calls since the
+last snapshot take this much of the job's log.
+"""
+SAVE_SHARE: Final = 0.1
+"""Snapshots that are due to time take at most this share of the time that the methods take."""
+BATCH_ANSWERS_MAX: Final = 128
+TRACEBACK_CHARS_MAX: Final = 4 << 10
+_REPLAYED: Final = wire.Parcel(b"")
+"""The answer that is sent for a call whose answer the leader already has."""
+
+
+def serve(
+    factory: Callable[..., Any],
+    data: bytes,
+    blobs: tuple[tuple[bytes, int], ...],
+    stateless: bool,
+    keeps_slot: bool,
+) -> NoReturn:
+    """Run an actor. `data` and `blobs` are the parcel with its constructor's arguments.
+
+    Stored pickles refer to this function by name, so it must not be renamed or moved.
+    """
+    session = current()
+    assert session.slot is not None, "an actor runs outside a worker"
+    server = session.actor_server = _Server(session, stateless)
+    try:
+        start = server.begin()
+        with contextlib.nullcontext() if keeps_slot else session.slot.free(keeps_memory=True):
+            server.build(start, factory, wire.Parcel(data, blobs))
+            server.run()
+    finally:
+        session.actor_server = None
+
+
+def finished(value: Any) -> Any:
+    """Return a method's result. The coroutine of an `async def` method is first run to its end."""
+    if isinstance(value, types.CoroutineType):
+        return importlib.import_module("asyncio").run(value)
+    return value
+
+
+class _Server(open_stages.Stage):
+    """One run of an actor's task. It is a `Stage` only so that the flusher can send its answers."""
+
+    def __init__(self, session: Session, stateless: bool) -> None:
+        self._session = session
+        self._object: Any = None
+        self._number = 0
+        """The number of the next call."""
+        self._inbox: deque[wire.ActorStart | wire.ActorWork] = deque()
+        self._arrived = threading.Condition()
+        self._answers: list[wire.Parcel] = []
+        self._answer_bytes = 0
+        self._sending = threading.RLock()
+        self._can_save = not stateless
+        self._was_restored = False
+        """True once a snapshot of the object has been unpickled, which proves that it can be."""
+        self._unsaved_s, self._unsaved_bytes, self._save_s = 0.0, 0, 0.0
+
+    def take(self, message: wire.ActorStart | wire.ActorWork) -> None:
+        """Queue a message from the leader. Any thread may call this."""
+        with self._arrived:
+            self._inbox.append(message)
+            self._arrived.notify()
+
+    def _next(self) -> Any:
+        session = self._session
+        if not self._inbox:
+            self.flush()
+            session.wait(self._arrived, lambda: self._inbox or session.error, keeps_slot=True)
+        if session.error is not None:
+            raise session.error
+        return self._inbox.popleft()
+
+    def begin(self) -> wire.ActorStart:
+        """Announce this worker to the leader, and return the state to start from."""
+        self._session.nested = True
+        self._session.send(wire.ActorServe(self._session.begin_call()))
+        # Work may still arrive for an earlier attempt in this process.
+        while not isinstance(start := self._next(), wire.ActorStart):
+            pass
+        return start
+
+    def build(
+        self, start: wire.ActorStart, factory: Callable[..., Any], arguments: wire.Parcel
+    ) -> None:
+        """Make the object from its snapshot, or else with its constructor."""
+        self._number = start.first
+        if start.snapshot is None:
+            _, args, kwargs = parcels.unpack_call(arguments)()
+            began_s = time.monotonic()
+            self._object = self._as_caller(-1, factory, args, kwargs)
+            self._unsaved_s = time.monotonic() - began_s
+            return
+        self._object, generators = parcels.load(parcels.fetch(start.snapshot))
+        self._was_restored = True
+        restore_generators(generators)
+
+    def run(self) -> NoReturn:
+        """Answer calls until the worker is ended."""
+        while True:
+            work: wire.ActorWork = self._next()
+            for arguments, recorded in work.calls:
+                began_s = time.monotonic()
+                answer = self._answer(arguments, recorded)
+                self._number += 1
+                self._add(answer, is_last=not self._inbox and len(work.calls) == 1)
+                self._unsaved_s += time.monotonic() - began_s
+                self._unsaved_bytes += (
+                    wire.ACTOR_ITEM_BYTES + len(arguments.data) + len(answer.data)
+                )
+                if self._can_save and (
+                    self._unsaved_s > max(SAVE_AFTER_S, self._save_s / SAVE_SHARE)
+                    or self._unsaved_bytes > SAVE_AFTER_BYTES
+                ):
+                    self._save()
+            if work.save:
+                self._save()
+
+    def _as_caller(
+        self, number: int, function: Callable[..., Any], args: list[Any], kwargs: dict[str, Any]
+    ) -> Any:
+        """Run the method of call `number`, and wait for the calls that it makes itself."""
+        session = self._session
+        session.caller.begin(number)
+        try:
+            return finished(function(*args, **kwargs))
+        except BaseException:
+            session.cancel_all("the method that made the call failed")
+            raise
+        finally:
+            if session.caller.calls or session.caller.stages:
+                session.finish()
+                session.open_functions = None
+
+    def _answer(self, arguments: wire.Parcel, recorded: wire.Parcel | None) -> wire.Parcel:
+        unpickle, method = parcels.unpack_call(arguments), "a method"
+        value, error = None, None
+        try:
+            method, args, kwargs = unpickle()
+            value = self._as_caller(self._number, getattr(self._object, method), args, kwargs)
+        except BaseException as raised:
+            if self._session.error is not None:
+                raise
+            error = raised
+        answer = _pack_error(error) if error is not None else _pack_value(value)
+        if recorded is None:
+            return answer
+        if answer != recorded and not _is_alike(answer, recorded):
+            why = (
+                f"the actor {type(self._object).__name__} was rebuilt in a new worker, "
+                f"and {method} (its call number {self._number + 1}) answered {_shown(answer)} "
+                f"instead of {_shown(recorded)}. An actor's methods must be deterministic: keep "
+                "clocks and unseeded randomness out of them, or use grid.options(stateless=True)"
+            )
+            self._session.send(wire.ActorDiverged(why))
+            while True:  # The job is about to end.
+                self._next()
+        return _REPLAYED
+
+    def _add(self, answer: wire.Parcel, is_last: bool) -> None:
+        with self._sending:
+            self._answers.append(answer)
+            self._answer_bytes += len(answer.data) + wire.ACTOR_ITEM_BYTES * (1 + len(answer.blobs))
+            self._answer_bytes += sum(map(len, answer.error))
+            if (
+                is_last
+                or len(self._answers) >= BATCH_ANSWERS_MAX
+                or self._answer_bytes >= wire.ACTOR_FRAME_BYTES
+            ):
+                self.flush()
+            elif len(self._answers) == 1:
+                # The next method may take long.
+                self._session.flusher.soon(self)
+
+    def flush(self) -> None:
+        """Send the answers that are buffered."""
+        with self._sending:
+            if self._answers:
+                answers, self._answers, self._answer_bytes = tuple(self._answers), [], 0
+                self._session.send(wire.ActorDone(answers))
+
+    def _save(self) -> None:
+        """Send a snapshot, or the news that there is none. The object is then never tried again."""
+        self.flush()
+        began_s, snapshot = time.monotonic(), None
+        try:
+            if self._can_save:
+                snapshot = parcels.pack(
+                    (self._object, generator_states()), parcels.ARGUMENT_BYTES_MAX
+                )
+                if not self._was_restored:
+                    parcels.load(parcels.fetch(snapshot))
+                    self._was_restored = True
+        except Exception:
+            snapshot, self._can_save = None, False
+        self._session.send(wire.ActorSnapshot(snapshot))
+        self._unsaved_s, self._unsaved_bytes, self._save_s = 0.0, 0, time.monotonic() - began_s
+
+
+def _pack_value(value: Any) -> wire.Parcel:
+    try:
+        return parcels.pack(value, parcels.ANSWER_BYTES_MAX)
+    except GridError:
+        # The machine has failed to store the answer, which another machine might not.
+        raise
+    except Exception as error:
+        return _pack_error(UnpicklableResult(unpicklable(value, error)))
+
+
+def _pack_error(error: BaseException) -> wire.Parcel:
+    trace = error.__traceback__
+    while trace is not None and trace.tb_frame.f_globals is globals():
+        trace = trace.tb_next
+    error.__traceback__ = trace
+    lines = traceback.format_exception(error)
+    text = "".join(lines)[-TRACEBACK_CHARS_MAX:]
+    about = "raised", type(error).__qualname__, lines[-1].partition(": ")[2][:1000].strip(), text
+    data = serialize.dump_exception(error)
+    if len(data) <= parcels.ANSWER_BYTES_MAX:
+        return wire.Parcel(data, (), about)
+    parcel = parcels.stored([data], len(data), {})
+    return wire.Parcel(parcel.data, parcel.blobs, about)
+
+
+def _is_alike(answer: wire.Parcel, recorded: wire.Parcel) -> bool:
+    """Return whether two answers with different bytes mean the same.
+
+    Only the types of exceptions are compared, since their texts may hold paths and addresses.
+    """
+    if answer.error or recorded.error:
+        return answer.error[:2] == recorded.error[:2]
+    return compare.same_values(parcels.fetch(recorded), parcels.fetch(answer), parcels.load)
+
+
+def _shown(answer: wire.Parcel) -> str:
+    return answer.error[1] if answer.error else reprlib.repr(parcels.load(parcels.fetch(answer)))

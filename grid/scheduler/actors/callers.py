@@ -1,0 +1,76 @@
+"""Identifies the callers of actors, and tracks which actors wait for each other.
+
+A call takes effect once because a caller that runs again is recognised. The job's stage numbers
+can't serve for that, since a task that runs again opens new stages. A caller's identity is instead
+the hash of its path from the script: "task 7 of the second stage of task 3 of the script's first
+stage". A path may also start at an actor: "call 41 of this actor". This module does no I/O.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Mapping
+from typing import TYPE_CHECKING, Final
+
+from blake3 import blake3
+
+from grid.replication.state.actors import SCRIPT
+from grid.replication.state.events import Origin
+
+if TYPE_CHECKING:
+    from grid.scheduler.ledger import Ledger
+
+IDENTITY_BYTES: Final = 12
+"""The length of an identity. A billion callers have a collision in one of 10^11 jobs."""
+
+
+def step(identity: bytes, *path: object) -> bytes:
+    """Return the identity at the end of `path`, which starts at `identity`."""
+    return blake3(repr((identity, path)).encode()).digest(IDENTITY_BYTES)
+
+
+def origin_of(ledger: Ledger, actors: Mapping[int, bytes], caller: tuple[int, int, int]) -> Origin:
+    """Return the origin of a `wire.Caller`. `actors` has the actor of each stage that runs one.
+
+    Raises RefusedError if the job has no such stage.
+    """
+    index, task, call = caller
+    if index < 0:
+        return SCRIPT
+    if index in actors:
+        return Origin(step(actors[index], "call", call), -1, actors[index], call)
+    stage = ledger.stage(index)
+    call, position = stage.place
+    above = origin_of(ledger, actors, (*(stage.parent or (-1, -1)), call))
+    root = index if stage.parent is None else above.root
+    return Origin(step(above.identity, position, task), root, above.owner, above.call)
+
+
+class Waits:
+    """Counts the unanswered calls that each actor's running method has made to other actors.
+
+    The calls of the tasks that the method has started count too.
+    """
+
+    def __init__(self) -> None:
+        self._calls: dict[bytes, Counter[bytes]] = {}
+
+    def add(self, owner: bytes, actor: bytes, count: int) -> None:
+        """Note that `owner` waits for `count` more calls to `actor`. `count` may be negative."""
+        calls = self._calls.setdefault(owner, Counter())
+        calls[actor] += count
+        if calls[actor] <= 0:
+            del calls[actor]
+
+    def path(self, start: bytes, end: bytes) -> list[bytes]:
+        """Return actors from `start` to `end`, of which each waits for the next, or []."""
+        paths, seen = [[start]], {start}
+        while paths:
+            path = paths.pop()
+            if path[-1] == end:
+                return path
+            for actor in self._calls.get(path[-1], ()):
+                if actor not in seen:
+                    seen.add(actor)
+                    paths.append([*path, actor])
+        return []

@@ -1,0 +1,121 @@
+"""Tests actors in real processes, without and with a grid, as long as no machine fails."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.e2e.grids import Done, Peer, runs
+
+pytestmark = pytest.mark.real
+
+CALLS = Path(__file__).with_name("calls_script.py").read_text()
+COUNTER = """
+import os, random, time, grid
+
+class Counter:
+    def __init__(self, is_picklable=True):
+        self.total, self.lazy = 0, None if is_picklable else (each for each in ())
+    def add(self, padding=b""):
+        self.total += 1
+        return self.total
+    def roll(self):
+        return random.random()
+    def now(self):
+        return time.time_ns()
+    def crash_once(self, path):
+        if not os.path.exists(path):
+            open(path, "w").close()
+            os._exit(1)
+    def crash(self):
+        os._exit(1)
+"""
+
+
+def python(peer: Peer, text: str, **environment: str) -> Done:
+    done = subprocess.run(
+        [sys.executable, peer.script(text)],
+        capture_output=True,
+        text=True,
+        timeout=120,
+        check=False,
+        env=peer.environment(GRID_SLOTS="1", **environment),
+        cwd=peer.folder,
+    )
+    return Done(done.returncode, done.stdout, done.stderr)
+
+
+@pytest.mark.long
+def test_ordinary_uses(run) -> None:
+    runs(run(CALLS), "ok\n")
+
+
+def test_ordinary_uses_in_process(one: Peer) -> None:
+    runs(python(one, CALLS, GRID_IN_PROCESS="1"), "ok\n")
+
+
+@pytest.mark.long
+def test_ordinary_uses_from_a_connected_process(one: Peer) -> None:
+    runs(python(one, CALLS.replace("\nlog = ", "\ngrid.connect()\nlog = ")), "ok\n")
+
+
+def test_crashed_actor_is_rebuilt_with_or_without_snapshots(one: Peer, tmp_path: Path) -> None:
+    script = f"""
+for is_picklable in (True, False):
+    counter = grid.actor(Counter, is_picklable)
+    for _ in range(150):  # These arguments are large enough to make a snapshot due.
+        counter.add(bytes(10_000))
+        counter.roll()
+    counter.crash_once(f"{tmp_path}/{{is_picklable}}")
+    print(counter.add().result())
+model = grid.options(stateless=True).actor(Counter)
+model.add(), model.now().result(), model.crash_once("{tmp_path}/model")
+print(model.add().result())
+print(type(model.crash().exception()).__name__, type(model.add().exception()).__name__)
+"""
+    runs(python(one, COUNTER + script), "151\n151\n1\nWorkerDied WorkerDied\n")
+
+
+def test_rebuilt_actor_that_answers_differently_fails_the_job(one: Peer, tmp_path: Path) -> None:
+    script = f"""
+counter = grid.actor(Counter, False)
+counter.now().result()
+counter.crash_once("{tmp_path}/crashed").result()
+"""
+    done = python(one, COUNTER + script)
+    assert done.status == 1
+    assert "now (its call number 1) answered" in done.err
+    assert "must be deterministic" in done.err
+
+
+def test_rerun_that_makes_another_call_fails_the_job(one: Peer) -> None:
+    script = """
+def work(counter):
+    counter.add(grid.context().attempt).result()
+    raise OSError
+grid.options(retries=1).submit(work, grid.actor(Counter)).exception()
+"""
+    done = one.job(COUNTER + script)
+    assert done.status != 0
+    assert "task 0 of work ran again, and its call number 1 to an actor (Counter)" in done.said
+
+
+def test_resumed_task_continues_with_its_next_call(one: Peer) -> None:
+    script = """
+def add(counter):
+    return counter.add().result()
+def work(counter):
+    for step in range(grid.resume(0), 4):
+        counter.add(step)
+        grid.submit(add, counter)
+        if (step, grid.context().attempt) == (2, 0):
+            raise OSError
+        grid.checkpoint(step + 1)
+counter = grid.actor(Counter)
+grid.options(retries=1).submit(work, counter).result()
+print(counter.add().result())
+"""
+    runs(one.job(COUNTER + script), "9\n")
