@@ -4,9 +4,9 @@ A program is a coroutine that uses the `Script` interface. The same coroutine ru
 grid and, through `serial`, without a grid. Both runs must print the same bytes and write the same
 files.
 
-A task's value and duration depend only on its function and its argument. Only the program
-"arrivals" prints in the order in which unordered results arrive. In "tickets", an actor decides
-which task gets which value.
+A task's value and duration depend only on its function and its argument. Only the programs
+"arrivals" and "pipeline" print in the order in which unordered results arrive. In "tickets", an
+actor decides which task gets which value.
 """
 
 from __future__ import annotations
@@ -112,6 +112,19 @@ def value_of(function: Function, argument: int) -> int | None:
     return function.value(argument)
 
 
+@dataclass(frozen=True)
+class Node:
+    """A call in a graph of calls. It depends on the calls whose positions are in `after`."""
+
+    function: Function
+    base: int
+    after: tuple[int, ...] = ()
+
+    def argument(self, values: list[int | None]) -> int | None:
+        """Return the call's argument, given its dependencies' values, or None if one has failed."""
+        return None if None in values else self.base + sum(value or 0 for value in values)
+
+
 class Script(Protocol):
     """The operations that a program can use."""
 
@@ -134,6 +147,11 @@ class Script(Protocol):
 
     def tickets(self, desk: int, function: Function, count: int) -> AsyncIterator[int]:
         """Yield the tickets of `count` tasks as they arrive, and draw one more for each."""
+
+    def graph(self, nodes: list[Node]) -> AsyncIterator[tuple[int, int | None]]:
+        """Submit calls with futures as arguments. Yield each call's position and its result as it
+        ends, with None if the call or one of its dependencies has failed.
+        """
 
     def discard(self, arguments: Iterable[int]) -> None:
         """Discard the files that the tasks of "pass" with these arguments have stored."""
@@ -210,6 +228,24 @@ async def threads(script: Script) -> None:
     half = script.tasks // 2
     values = await script.submit_all(function, [list(range(half)), list(range(half, script.tasks))])
     script.say(f"sum {sum(value or 0 for value in values)}")
+
+
+async def pipeline(script: Script) -> None:
+    """Run interleaved chains of dependent calls, in which some calls join two chains and some fail.
+    Print the results as they arrive, so that a replay must keep their order.
+    """
+    width, nodes = 8, []
+    for number in range(script.tasks):
+        after = [number - width, number - width - 1][: 1 + (number % 5 == 0)]
+        function = Function("odd" if number % 3 == 0 else "call", script.mean_s)
+        nodes.append(Node(function, number * 10**7, tuple(each for each in after if each >= 0)))
+    failed = 0
+    async for number, value in script.graph(nodes):
+        if value is None:
+            failed += 1
+        else:
+            script.say(f"{number}: {value}")
+    script.say(f"{failed} failed")
 
 
 async def nested(script: Script) -> None:
@@ -326,6 +362,7 @@ PROGRAMS: dict[str, Callable[[Script], Awaitable[None]]] = {
     "arrivals": arrivals,
     "eager": eager,
     "threads": threads,
+    "pipeline": pipeline,
     "shuffle": shuffle,
     "nested": nested,
     "refs": refs,
@@ -378,6 +415,13 @@ class Serial:
         for _ in range(count * (1 + DRAWS * (CHILDREN if function.name == "delegate" else 1))):
             yield next(self._tickets)
 
+    async def graph(self, nodes: list[Node]) -> AsyncIterator[tuple[int, int | None]]:
+        values: list[int | None] = []
+        for number, node in enumerate(nodes):
+            argument = node.argument([values[each] for each in node.after])
+            values.append(None if argument is None else value_of(node.function, argument))
+            yield number, values[-1]
+
     def discard(self, arguments: Iterable[int]) -> None:
         return
 
@@ -408,6 +452,6 @@ def serial(program: str, tasks: int, mean_s: float) -> Expected:
             script.shown[1],
             script.shown[2],
             tuple(sorted(script.files.items())),
-            program in ("arrivals", "tickets"),
+            program in ("arrivals", "pipeline", "tickets"),
         )
     raise AssertionError(f"the program {program} waits for something in its serial run")

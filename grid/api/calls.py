@@ -36,6 +36,7 @@ from grid.api.session.current import current
 from grid.api.session.function_table import function_name
 from grid.api.session.session import Session
 from grid.api.stages import feed, progress
+from grid.api.stages.dependent_map import DependentMap, has_futures
 from grid.api.stages.map_stage import MapStage
 from grid.api.stages.submit_stage import GridFuture, SubmitStage
 from grid.ipc import segment_format, wire
@@ -197,7 +198,8 @@ class Options:
                 print(size)
 
         With several `iterables`, each call gets one item from each, until the shortest ends. The
-        calls start at once. Items are taken gradually, so an iterable may be endless.
+        calls start at once. Items are taken gradually, so an iterable may be endless. A list of
+        futures stands for their values, as in `submit`.
 
         If a call raises an exception, the iterator raises it in place of that result and cancels
         the remaining calls. With `return_exceptions=True`, it yields the exception as a result and
@@ -237,6 +239,10 @@ class Options:
         The arguments are copied before this returns, so you may change them afterwards. If the call
         raises an exception, `future.result()` raises it. `future.cancel()` also cancels a call that
         is already running.
+
+        An argument may be a future of the grid, or contain some. The call then runs when they are
+        done, and gets their values in their place. If one of them fails or is cancelled, so does
+        this call.
 
         Raises `TypeError` if `function` is not callable, or if it or an argument can't be pickled.
         Raises `GridError` if the connection to the grid is lost.
@@ -292,7 +298,7 @@ class Options:
         iterables: tuple[Iterable[Any], ...],
         ordered: bool,
         return_exceptions: bool,
-    ) -> MapStage:
+    ) -> MapStage | DependentMap:
         """Start a map, and return its stage, from which the caller can read the results later."""
         if not callable(function):
             raise TypeError(
@@ -303,6 +309,9 @@ class Options:
         for iterable in iterables:
             if not hasattr(iterable, "__iter__") and not hasattr(iterable, "__getitem__"):
                 raise TypeError(f"{type(iterable).__name__!r} object is not iterable")
+        if has_futures(iterables):
+            calls = [self.submit(function, *row) for row in zip(*iterables, strict=False)]
+            return DependentMap(calls, ordered, return_exceptions)
         session = current()
         if session.in_process is not None:
             return session.in_process.map(function, self._options, iterables, return_exceptions)  # type: ignore[no-any-return]

@@ -37,6 +37,7 @@ from grid.api.session import task_output
 from grid.api.session.current import current
 from grid.api.session.function_table import function_name
 from grid.api.session.session import Session
+from grid.api.stages.dependent_map import DependentMap
 from grid.api.stages.map_stage import MapStage
 from grid.api.stages.outcomes import CANCELLED, Outcome
 from grid.api.stages.submit_stage import GridFuture, flush_all
@@ -166,7 +167,7 @@ class Executor(concurrent.futures.Executor):
         """The ids of calls that have ended, but still have printed output to show. `shutdown` shows
         that output.
         """
-        self._stages: weakref.WeakSet[MapStage] = weakref.WeakSet()
+        self._stages: weakref.WeakSet[MapStage | DependentMap] = weakref.WeakSet()
         self._backlog: deque[_Call] = deque()
         self._feeding = False
         # With `max_workers`, this counts the calls that have been sent and have not ended.

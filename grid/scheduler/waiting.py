@@ -137,6 +137,9 @@ def explain(
         # `add` puts the count first: "1 task is running on desk" or "3 tasks are running on desk".
         add("running", running, f"is running on {here}", f"are running on {here}")
     elsewhere = lead.scheduler.unsettled - queued - running
+    if reserved := sum(stage.reserved.count for stage in lead.scheduler.ledger.live):
+        what = "waiting for the results of other tasks"
+        add("dependent", reserved, f"is {what}", f"are {what}")
     gate = lead.scheduler.gate
     if unchecked := sum(work.size for work in gate.held()):
         add(

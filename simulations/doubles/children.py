@@ -19,7 +19,7 @@ from grid.api.pickling import serialize
 from grid.ipc import segment_format, wire
 from grid.ipc.verification import PROBED
 from grid.worker import result_hashes
-from simulations.doubles import long_tasks
+from simulations.doubles import dependents, long_tasks
 from simulations.doubles.actors import Drawing
 from simulations.doubles.processes import SimChild
 from simulations.doubles.session import Session, SimStage, TaskFailedError, segment
@@ -29,6 +29,7 @@ from simulations.programs import (
     PROGRAMS,
     ROUND,
     Function,
+    Node,
     file_of,
     value_of,
 )
@@ -318,6 +319,9 @@ class _Driver:
                 return
             for ticket in (*drawn, await self._drawing.draw(desk, drawn[0])):
                 yield ticket
+
+    def graph(self, nodes: list[Node]) -> AsyncIterator[tuple[int, int | None]]:
+        return dependents.graph(self.session, self._nursery, nodes)
 
     def discard(self, arguments: Iterable[int]) -> None:
         self._child.say(wire.Discard(tuple(map(_blob_of, arguments))))

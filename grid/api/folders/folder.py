@@ -59,8 +59,9 @@ from grid.api.folders.changes import (
     Change,
     State,
 )
-from grid.api.folders.layers import LayerBuilder, Layers
+from grid.api.folders.layers import LayerBuilder, Layers, written
 from grid.api.folders.local_copy import LocalCopy, open_inodes, removals, replaces_folder
+from grid.api.pickling import serialize
 from grid.api.refs import Ref
 
 REMOVED_SHOWN_MAX: Final = 5
@@ -382,6 +383,7 @@ class Folder:
             self._index_special_file(name)
 
     def _apply_layer(self, layer: list[Change]) -> None:
+        layer = [self._as_whole(each) if each.kind == APPENDED else each for each in layer]
         self._layer_names.append([change.name for change in layer])
         for change in layer:
             self._layered.setdefault(change.name, []).append(change)
@@ -395,6 +397,14 @@ class Folder:
             else:
                 self._adopt(change.name)
             self._index_special_file(change.name)
+
+    def _as_whole(self, change: Change) -> Change:
+        """Return the whole file that an append results in, so that it can be restored later."""
+        path = self.copy.path(change.name)
+        if change.name in self._deferred:
+            path = requests.current().fetch(*self._deferred[change.name])
+        before = changes.read(path) if os.path.isfile(path) else b""
+        return change._replace(kind=WHOLE, data=b"".join((before, change.data)))
 
     def _index_special_file(self, name: str) -> None:
         """Update the tables of deferred files, databases and logs after a layer changed `name`."""
@@ -517,6 +527,30 @@ _user_folder: changes.Arrivals | None = None
 """Applies tasks' changes to the user's own folder in a process that has called `grid.connect`."""
 calls = itertools.count()
 """The counter that numbers this process's calls. Tasks' changes are merged in this order."""
+inherited: list[tuple[str, int]] = []
+"""The layers that the arguments of a worker's dependent call have named. The worker applies them
+after loading the arguments (see `grid.api.stages.inherited_files`).
+"""
+
+
+def load_with_layers(layers: list[tuple[str, int]], segment: bytes) -> Any:
+    """Note a dependent call's layers, and return the value in `segment`. Pickles name this
+    function, so it must not be renamed or moved.
+    """
+    inherited[:] = layers
+    return serialize.load_results(bytearray(segment))[0]
+
+
+def enter_inherited(layers: Layers) -> None:
+    """Make the worker's copy consist of the caller's `layers` and the layers in `inherited`."""
+    assert current is not None
+    if inherited:
+        fingerprint, more = written(layers), []
+        for blob, size in inherited:
+            fingerprint ^= int(blob[:32], 16)
+            more.append((blob, size, fingerprint))
+        layers = (*layers, *more)
+    current.enter(layers)
 
 
 def begin(root: str, base_snapshot: str, worker: bool) -> None:

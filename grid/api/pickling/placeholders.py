@@ -20,11 +20,12 @@ from typing import Any, NamedTuple
 
 from grid.api.channel import requests
 from grid.api.pickling import serialize, values
+from grid.api.pickling.unsendable import FUTURE_ADVICE
 from grid.api.pickling.values import Pickled, Placeholder
 from grid.ipc.segment_format import CHUNK, HEAD, MAGIC, ONE
 from grid.ipc.wire import Buffer
 
-MISPLACED = "a future can be sent only as an argument of submit: use future.result()"
+MISPLACED = f"a future can't be sent here: {FUTURE_ADVICE}"
 _CLASS_AT = b"class_at"
 """These bytes appear in every pickle that refers to its segment's table of classes."""
 

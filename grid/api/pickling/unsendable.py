@@ -16,6 +16,7 @@ import re
 import threading
 import types
 from collections.abc import Iterator, Mapping
+from concurrent.futures import Future
 from typing import Any
 
 from cloudpickle import cloudpickle
@@ -33,6 +34,10 @@ ADVICE = "send plain data instead, and create such an object in the process that
 SHARING_ADVICE = (
     "To share one object among tasks, make it an actor: write `shared = grid.actor(Class, *args)` "
     "in the script, and `shared.method(...).result()` wherever it is used"
+)
+FUTURE_ADVICE = (
+    "pass a future of the grid as an argument of submit, as in grid.submit(function, future), "
+    "and use future.result() anywhere else"
 )
 
 
@@ -54,7 +59,7 @@ def explain(function: Any, error: Exception) -> str:
     todo = advice(variable[1] or variable[2]) if variable else "create it in the task instead"
     if variable and value is not chain[-1][1]:
         todo = f"{variable[1] or variable[2]} is a {type_name(type(value))}; {todo}"
-    return f"it uses {words}{_culprit(chain, error)}: {todo}{_sharing_hint(chain)}"
+    return f"it uses {words}{_culprit(chain, error, todo)}{_sharing_hint(chain)}"
 
 
 def _sharing_hint(chain: list[tuple[str, Any]]) -> str:
@@ -75,8 +80,10 @@ def advice(variable: str) -> str:
 def unpicklable(value: object, error: BaseException) -> str:
     """Return the error message for a task's result, `value`, that can't be pickled."""
     chain = _search(value, "result")
-    cause = f"it holds {_culprit(chain, error)}" if chain else error
-    return f"the task's result, of type {type_name(type(value))}, can't be sent: {cause}: {ADVICE}"
+    cause = f"it holds {_culprit(chain, error)}" if chain else f"{error}: {ADVICE}"
+    if isinstance(value, Future):
+        cause = "return future.result() instead"
+    return f"the task's result, of type {type_name(type(value))}, can't be sent: {cause}"
 
 
 def note_argument(error: Exception, arguments: Mapping[str, Any]) -> None:
@@ -85,7 +92,7 @@ def note_argument(error: Exception, arguments: Mapping[str, Any]) -> None:
         if not isinstance(error, MemoryError) and _failure(value):
             chain = [(place, value), *_search(value, place)]
             todo = ADVICE + _sharing_hint(chain)
-            add_note(error, f"a task can't be given {_culprit(chain, error)}: {todo}")
+            add_note(error, f"a task can't be given {_culprit(chain, error, todo)}")
             return
 
 
@@ -94,11 +101,12 @@ def add_note(error: BaseException, text: str) -> None:
     vars(error).setdefault("__notes__", []).append(f"grid: {text}")
 
 
-def _culprit(chain: list[tuple[str, Any]], error: BaseException) -> str:
+def _culprit(chain: list[tuple[str, Any]], error: BaseException, todo: str = ADVICE) -> str:
     place, value = chain[-1]
-    return (
-        f"{place}, a {type_name(type(value))}, which can't be pickled ({_failure(value) or error})"
-    )
+    if isinstance(value, Future):
+        return f"{place}, which is a future: {FUTURE_ADVICE}"
+    why = _failure(value) or error
+    return f"{place}, a {type_name(type(value))}, which can't be pickled ({why}): {todo}"
 
 
 def _search(value: Any, place: str) -> list[tuple[str, Any]]:
@@ -145,6 +153,8 @@ def _parts(value: Any, place: str) -> Iterator[tuple[str, Any]]:
 
     `place` is the description of `value` itself.
     """
+    if isinstance(value, Future):
+        return
     if isinstance(value, types.FunctionType):
         for name in cloudpickle._extract_code_globals(value.__code__):
             if name in value.__globals__:

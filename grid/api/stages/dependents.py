@@ -19,15 +19,21 @@ from __future__ import annotations
 import contextlib
 import queue
 import threading
+import weakref
 from collections import deque
 from typing import Any
 
 from grid.api.errors import GridError
+from grid.api.folders import folder
 from grid.api.pickling import placeholders
-from grid.api.pickling.values import Pickled
+from grid.api.pickling.class_table import ClassTable
+from grid.api.pickling.values import Pickled, pickle_value
+from grid.api.refs import Ref
 from grid.api.session.session import Session
+from grid.api.stages import inherited_files
 from grid.api.stages.futures import OrderedFuture
 from grid.api.stages.outcomes import CANCELLED, Outcome
+from grid.ipc import wire
 
 FUTURES = "futures"
 """The name of the feature in `grid.protocol.features`."""
@@ -39,7 +45,7 @@ _starting = threading.Lock()
 class _Call:
     """A dependent call. The first `done` of its dependencies are known to have succeeded."""
 
-    __slots__ = ("dependencies", "done", "future", "item", "owner")
+    __slots__ = ("dependencies", "done", "future", "item", "owner", "unread")
 
     def __init__(
         self, owner: Dependents, future: Any, item: Pickled, dependencies: list[OrderedFuture]
@@ -49,6 +55,13 @@ class _Call:
         self.item = item
         self.dependencies = dependencies
         self.done = 0
+        self.unread = [
+            each for each in dependencies if folder.current is None or not each.was_read()
+        ]
+        """The dependencies whose files the call inherits. The files of a future that has been read
+        are in the caller's folder, where the caller may have changed them since. The folder of
+        `grid.connect` is not sent with calls.
+        """
 
     def __call__(self) -> None:
         self.owner.advance(self)
@@ -65,8 +78,10 @@ class Dependents:
     def __init__(self, session: Session) -> None:
         self._session = session
         self._unvisited = _Unvisited()
-        self._decided: queue.SimpleQueue[_Call | None] = queue.SimpleQueue()
-        """The calls that can be sent, or that have ended without being sent."""
+        self._decided: queue.SimpleQueue[_Call | wire.Discard | None] = queue.SimpleQueue()
+        """The calls that can be sent, or that have ended without being sent. Values are discarded
+        through the same queue, so that this can't overlap with storing an equal value.
+        """
         session.start_threads()
         if session.start_thread("grid-dependents", self._serve) is None:
             raise GridError(
@@ -86,6 +101,14 @@ class Dependents:
     def add(self, future: Any, item: Pickled, dependencies: list[OrderedFuture]) -> None:
         """Take a call whose number is reserved. `item` holds its pickled arguments."""
         self.advance(_Call(self, future, item, dependencies))
+
+    def discard_later(self, value: Ref[Any]) -> None:
+        """Have a stored value deleted once neither its future nor a dependent call needs it.
+
+        A submitted job keeps its values, because its log refers to the same blobs.
+        """
+        if not self._session.worker and folder.current is None:
+            weakref.finalize(value, self._decided.put, wire.Discard((value.name,))).atexit = False
 
     def advance(self, call: _Call) -> None:
         """Look at a call that is new, or whose awaited dependency has been settled."""
@@ -122,38 +145,53 @@ class Dependents:
         self._decided.put(call)
 
     def _serve(self) -> None:
-        while (first := self._decided.get()) is not None:
-            self._send(first)
-            del first
-
-    def _send(self, call: _Call | None) -> None:
-        """Send `call`, together with the calls that are queued behind it."""
         stages: dict[Any, None] = {}
-        for left in reversed(range(BATCH_CALLS_MAX)):
-            if call is None:
-                self._decided.put(None)
-                break
-            future = call.future
-            if future.settled >= 0:
-                future.stage.cancel_one(future.index)
-            else:
-                try:
-                    future.stage.release(future.index, _fill(call))
-                    stages[future.stage] = None
-                # A large value can't be stored, perhaps because the disk is full.
-                except GridError as error:
-                    self._end(call, Outcome(error=error))
-            if not left or self._decided.empty():
-                break
-            call = self._decided.get()
-        for stage in stages:
-            # If sending fails, the session sets the error on the futures.
+        count = 0
+        while (entry := self._decided.get()) is not None:
+            # If sending fails, the session sets the error on all futures.
             with contextlib.suppress(GridError):
-                stage.flush()
+                if isinstance(entry, wire.Discard):
+                    self._session.send(entry)
+                else:
+                    stages[entry.future.stage] = None
+                    self._release(entry)
+            del entry
+            count += 1
+            if count >= BATCH_CALLS_MAX or self._decided.empty():
+                count = 0
+                while stages:
+                    with contextlib.suppress(GridError):
+                        stages.popitem()[0].flush()
+
+    def _release(self, call: _Call) -> None:
+        """Give a call's arguments to its stage, or cancel its number if the call has ended."""
+        future = call.future
+        if future.settled >= 0:
+            future.stage.cancel_one(future.index)
+            return
+        try:
+            future.stage.release(future.index, _fill(call))
+        # The disk may be too full for a large value, or an actor's answer may not load.
+        except Exception as error:
+            self._end(call, Outcome(error=error))
 
 
 def _fill(call: _Call) -> Pickled:
-    """Return the call's arguments with the values of its dependencies. Raises GridError."""
-    refs: list[str] = []
+    """Return the call's arguments with the values and files of its dependencies. Raises
+    GridError.
+    """
+    future = call.future
+    refs: list[Ref[Any]] = []
     segments = [each.kept.passed_on(each.index, refs) for each in call.dependencies]
-    return placeholders.filled(call.item, segments, tuple(refs))
+    if layers := inherited_files.inherit(call.unread, future.stage.seen_until):
+        future.layers = layers
+        segments[0] = placeholders.segment_of(inherited_files.WithLayers(layers, segments[0]))
+        refs += [layer.stored for layer in layers]
+    if not refs:
+        return placeholders.filled(call.item, segments)
+    # Pickling the Refs yields their names together with the hints for placing the call.
+    named = pickle_value(refs, ClassTable())
+    assert isinstance(named, Pickled)
+    # This keeps the Refs, and so their blobs, until the call has ended.
+    future.notify_later(refs.clear)
+    return placeholders.filled(call.item, segments, named.refs)

@@ -33,6 +33,11 @@ else:
 _settled = itertools.count()
 
 
+def next_settled() -> int:
+    """Return a number above the `settled` of all futures so far, and below that of all others."""
+    return next(_settled)
+
+
 class _LazyCondition(_RLock):
     """A lock that creates a real condition only when a thread waits on it, which is rare.
 
@@ -77,6 +82,10 @@ class OrderedFuture(concurrent.futures.Future[Any]):
     """The pickled result or error, from the time the future is settled until it is unpickled."""
     kept: Outcome
     """The outcome of a settled future, as dependent calls get it (see `dependents.py`)."""
+    has_files = False
+    """True if the task has changed files, and `layers` doesn't include them yet."""
+    layers: tuple[Any, ...] = ()
+    """The files that a dependent call inherits from this one (see `inherited_files.py`)."""
     _dependents: list[Callable[[], None]] | None = None
     _trail: task_output.Trail | None = None
 
@@ -102,6 +111,10 @@ class OrderedFuture(concurrent.futures.Future[Any]):
 
     def __reduce__(self) -> tuple[Any, ...]:
         return placeholders.reduce_future(self)
+
+    def was_read(self) -> bool:
+        """Return whether the caller has asked this future for its outcome, and has got it."""
+        return self.settled >= 0 and self._outcome is None
 
     def notify_later(self, dependent: Callable[[], None]) -> bool:
         """Have `dependent` called when this future is settled. Return False if it is already.

@@ -10,8 +10,11 @@ Results arrive in segments. A segment holds the pickled results of consecutive t
 
 from __future__ import annotations
 
+import contextlib
+import io
 import mmap
 import os
+import pickle
 import threading
 import weakref
 from typing import Any
@@ -20,12 +23,12 @@ from grid.api.channel import open_stages
 from grid.api.channel.requests import Requests
 from grid.api.errors import BY_KIND, GridError, RemoteTraceback, TaskError
 from grid.api.pickling import placeholders, serialize
-from grid.api.pickling.class_table import ClassTable
-from grid.api.pickling.values import OUT_OF_BAND_BYTES, pickle_value
+from grid.api.pickling.values import OUT_OF_BAND_BYTES
 from grid.api.refs import Ref
 from grid.api.session.session import Session
 from grid.api.stages.setup_hints import add_hint
 from grid.ipc import wire
+from grid.ipc.segment_format import CHUNK, HEAD
 from grid.ipc.watching import task_notes
 
 MAPPED_FILES_MAX = 128
@@ -58,13 +61,20 @@ class Outcome:
     def release(self, index: int) -> None:
         """Drop the reference to a task's value, after its future has taken the value."""
 
-    def passed_on(self, index: int, refs: list[str]) -> bytes:
+    def files(self, index: int) -> list[Any]:
+        """Return the file changes that have arrived with a task's value. Raises GridError."""
+        return []
+
+    def passed_on(self, index: int, refs: list[Ref[Any]]) -> bytes:
         """Return a task's value for a dependent call, as `placeholders.filled` takes it.
 
-        The names of any blobs that the call will need are added to `refs`. Raises GridError if the
-        value can't be stored.
+        A Ref for each blob that the call will need is added to `refs`. Raises GridError if the
+        value can't be stored. Errors from pickling and unpickling propagate.
         """
-        return placeholders.segment_of(self.load(index)[0])
+        value, error = self.load(index)
+        if error is not None:
+            raise error
+        return placeholders.segment_of(value)
 
 
 CANCELLED = Outcome()
@@ -115,21 +125,26 @@ class Unloaded(Outcome):
         # Only large buffers are loaded without a copy, and so could change the original.
         return self._body if self.size < OUT_OF_BAND_BYTES else bytearray(self._body)
 
-    def passed_on(self, index: int, refs: list[str]) -> bytes:
+    def _view(self) -> wire.Buffer:
         try:
-            splitter = self._splitter or placeholders.Splitter(
-                serialize.map_file(self._path) if self._path else self._body
-            )
+            return serialize.map_file(self._path) if self._path else self._body
         except OSError as error:
             raise GridError(f"a future's result can't be read: {error}") from error
+
+    def files(self, index: int) -> list[Any]:
+        return serialize.files_in(self._view())[index + self.offset]
+
+    def passed_on(self, index: int, refs: list[Ref[Any]]) -> bytes:
+        splitter = self._splitter or placeholders.Splitter(self._view())
         if not self._path:
             self._splitter = splitter
         if (small := splitter.small(index + self.offset)) is not None:
+            refs += _refs_in(small)
             return small
         if self._stored is None:
             self._stored = Ref(self._store(), self.size)
-        # Pickling the Ref yields its name together with the hints for placing the call.
-        refs += pickle_value(self._stored, ClassTable()).refs  # type: ignore[union-attr]
+            self._session.dependents.discard_later(self._stored)
+        refs.append(self._stored)
         where = placeholders.Stored(self._stored.name, self.size, index + self.offset)
         return placeholders.segment_of(where)
 
@@ -138,6 +153,32 @@ class Unloaded(Outcome):
         if self._path:
             return requests.ask(lambda number: wire.Put(number, self._path, True)).text
         return requests.put([self._body], self.size)
+
+
+class _RefFinder(pickle.Unpickler):
+    """Collects the Refs in a pickle, and stops at the first object of any other class."""
+
+    def __init__(self, data: bytes, found: list[Ref[Any]]) -> None:
+        super().__init__(io.BytesIO(data))
+        self._found = found
+
+    def find_class(self, module: str, name: str) -> Any:
+        if (module, name) != (Ref.__module__, Ref.__name__):
+            raise pickle.UnpicklingError(f"{module}.{name} is not a Ref")
+        return lambda *fields: self._found.append(Ref(*fields))
+
+
+def _refs_in(segment: bytes) -> list[Ref[Any]]:
+    """Return the Refs in a segment from `Splitter.small`, so that its call can run near them.
+
+    None of the user's code runs, so a Ref is missed if it follows an object that is not built in.
+    """
+    found: list[Ref[Any]] = []
+    if Ref.__module__.encode() in segment:
+        start = HEAD.size + CHUNK.size + HEAD.unpack_from(segment)[-1]
+        with contextlib.suppress(pickle.UnpicklingError):
+            _RefFinder(segment[start:], found).load()
+    return found
 
 
 class _Removal(open_stages.Stage):

@@ -38,7 +38,8 @@ from grid.api.pickling.values import Pickled, pickle_call
 from grid.api.session import task_output
 from grid.api.session.session import Session
 from grid.api.stages.dependents import Dependents
-from grid.api.stages.futures import OrderedFuture
+from grid.api.stages.futures import OrderedFuture, next_settled
+from grid.api.stages.inherited_files import is_file
 from grid.api.stages.outcomes import CANCELLED, Failure, Outcome, Unloaded, Values, can_map
 from grid.api.stages.stage import SEGMENT_BYTES, Stage
 from grid.ipc import segment_format, wire
@@ -67,6 +68,8 @@ class SubmitStage(Stage):
         self._announced = 0
         """The peer has been told of the reserved calls below this number."""
         self._reserved_until = 0
+        self.seen_until = 0 if folder.current is None else next_settled()
+        """The stage's tasks see the files of the futures whose `settled` is below this number."""
         super().__init__(
             session,
             function,
@@ -251,6 +254,7 @@ class SubmitStage(Stage):
                 index = lo + position - skip
                 if lo <= index < hi and (future := self._futures.get(index)) is not None:
                     task_output.arrive(found, (future.call, 0))
+                    future.has_files = any(map(is_file, found))
         except GridError as error:
             return Outcome(error=error)
         return None
@@ -369,7 +373,10 @@ class GridFuture(OrderedFuture):
     def exception(self, timeout: float | None = None) -> BaseException | None:
         """Send the call if it is buffered, wait for it, and return its exception or None."""
         if self.settled < 0:
-            if self.stage is not None:
+            if self._session.dependents is not None:
+                # The call may depend on buffered calls of any stage.
+                flush_all(self._session)
+            elif self.stage is not None:
                 # If sending fails, the session sets the error on this future too.
                 with contextlib.suppress(GridError):
                     self.stage.flush()

@@ -129,7 +129,10 @@ class TaskLoop:
             reporter.fail_all("raised", error, f"the function can't be loaded: {error}")
             return
         try:
+            folder.inherited.clear()
             call, items, kind = self.loader.arguments(run, body, loaded.function)
+            if self._files is not None:
+                folder.enter_inherited(loaded.states.get(folder.ASPECT.name) or ())
         except BaseException as error:
             reporter.fail_all("raised", error, f"the arguments can't be loaded: {error}")
             return

@@ -33,3 +33,103 @@ def test_futures_stand_for_their_values_in_process() -> None:
         env=os.environ | {"GRID_IN_PROCESS": "1"},
     )
     assert (done.returncode, done.stdout) == (0, "done\n"), done.stderr
+
+
+WAITING = """
+import concurrent.futures, os, time
+import grid
+
+def same(value):
+    return value
+
+def blocked(path):
+    while not os.path.exists(path):
+        time.sleep(0.01)
+    raise KeyError("late")
+
+def chain(last):
+    for _ in range(10_000):
+        last = grid.submit(same, last)
+    return last
+"""
+
+
+@pytest.mark.long
+def test_failure_and_cancellation_pass_down_ten_thousand_links(run: Run, tmp_path: Path) -> None:
+    script = f"""{WAITING}
+early = grid.submit(int, "early")
+early.exception()
+late = grid.submit(blocked, {str(tmp_path / "go")!r})
+failing, both = chain(late), grid.submit(max, late, early)
+link = grid.submit(same, late)
+cancelled = chain(link)
+link.cancel()
+print(cancelled.cancelled(), failing.done(), both.done())
+open({str(tmp_path / "go")!r}, "w").close()
+print(repr(failing.exception()), repr(both.exception()))
+"""
+    runs(run(script), "True False False\nKeyError('late') KeyError('late')\n")
+
+
+def test_prints_come_in_order_and_the_script_waits_for_its_last_calls(run: Run) -> None:
+    script = """
+import grid
+def say(word, *before):
+    print(word)
+last = grid.submit(say, "c", grid.submit(str, grid.submit(say, "a")), grid.submit(say, "b"))
+last.result()
+print("read")
+grid.submit(say, "e", grid.submit(say, "d"))
+"""
+    runs(run(script), "a\nb\nc\nread\nd\ne\n")
+
+
+def test_calls_see_the_files_of_the_calls_before_them(run: Run) -> None:
+    script = """
+import os
+import grid
+def write(name, text, mode, *before):
+    os.makedirs("made", exist_ok=True)
+    with open(f"made/{name}", mode) as file:
+        file.write(text)
+def read(name, *before):
+    return open(f"made/{name}").read()
+first = grid.submit(write, "a", "first", "w")
+last = grid.submit(write, "log", "", "w", first)
+for digit in "123":
+    last = grid.submit(write, "log", digit, "a", last)
+reads = [grid.submit(read, name, last) for name in ("a", "log")]
+print(*(each.result() for each in reads), grid.submit(read, "log", last).result(), read("log"))
+first.result()
+write("a", "changed", "w")
+print(grid.submit(read, "a", first).result())
+"""
+    runs(run(script), "first 123 123 123\nchanged\n")
+
+
+def test_checkpoint_waits_for_dependent_calls_and_keeps_their_values(run: Run) -> None:
+    script = """
+import grid
+large = grid.submit(bytes, 300_000)
+first, total = grid.resume((0, 0))
+for i in range(first, 3):
+    total += grid.submit(len, large).result()
+    grid.submit(print, grid.submit(abs, -i))
+    grid.checkpoint((i + 1, total))
+print(total)
+"""
+    runs(run(script), "0\n1\n2\n900000\n")
+
+
+def test_large_values_are_not_loaded_by_the_script(run: Run) -> None:
+    script = """
+import resource
+import grid
+def peak():
+    return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss << 10
+grid.submit(len, grid.submit(bytes, 1)).result()
+before = peak()
+print(grid.submit(len, grid.submit(lambda: b"x" * 40_000_000)).result())
+print(peak() - before < 10_000_000)
+"""
+    runs(run(script), "40000000\nTrue\n")

@@ -1,7 +1,9 @@
 """A script that passes futures as arguments in every way, and prints "done" if all of them work."""
 
+import concurrent.futures
 import dataclasses
 import operator
+import os
 import pickle
 
 import numpy
@@ -101,6 +103,10 @@ def misplaced():
     future = grid.submit(same, 1)
     advice = "future.result()"
     raises(TypeError, advice, lambda: grid.put(future))
+    raises(Exception, advice, grid.submit(lambda: grid.submit(same, 1)).result)
+    raises(TypeError, advice, lambda: grid.submit(same, concurrent.futures.Future()))
+    if "GRID_IN_PROCESS" not in os.environ:
+        raises(TypeError, "which is a future", lambda: grid.submit(lambda: future.result()))
     raises(TypeError, advice, lambda: pickle.dumps(future))
 
 
@@ -113,12 +119,23 @@ def executors():
             assert grid.submit(same, last).result() == 5
 
 
+def maps():
+    numbers = [grid.submit(same, n) for n in (1, 0, 2)]
+    assert list(grid.map(pow, numbers, [2] * 3)) == [1, 0, 4]
+    assert sorted(grid.map_unordered(same, numbers)) == [0, 1, 2]
+    inverses = list(grid.map(divide, [1] * 3, numbers, return_exceptions=True))
+    assert [type(each) for each in inverses] == [float, ZeroDivisionError, float]
+    raises(TypeError, "future.result()", lambda: list(grid.map(same, iter(numbers))))
+    with grid.Executor() as executor:
+        assert list(executor.map(same, iter(numbers))) == [1, 0, 2]
+
+
 def inner():
     return grid.submit(len, grid.submit(bytes, grid.submit(same, 2_000_000))).result()
 
 
 if __name__ == "__main__":
-    for check in (shapes, copies, arrays, graphs, failures, misplaced, executors):
+    for check in (shapes, copies, arrays, graphs, failures, misplaced, executors, maps):
         check()
     assert [each.result() for each in [grid.submit(inner) for _ in range(3)]] == [2_000_000] * 3
     print("done")

@@ -1,0 +1,100 @@
+"""Gives a dependent call the files that the calls before it have written.
+
+A task normally sees the caller's folder as it was when the call was submitted (see
+`grid.api.folders.folder`). The dependencies of a call may not even have started by then. The
+changes of each such task are therefore stored as a layer, which is a blob with a list of changes.
+A dependent call names the layers of all calls that it depends on, directly or not, and its worker
+applies them on top of the caller's own.
+
+The layers are part of the call's arguments, so they should be the same in a replay, whichever
+results have arrived at the time of the call. Applying a change twice is harmless, so a layer is
+named even if the caller's folder has it already. Appending is the exception: if any layer appends
+to a file, those that the caller's folder has are left out.
+"""
+
+from __future__ import annotations
+
+import stat
+from collections.abc import Iterable
+from typing import Any, NamedTuple
+
+from grid.api.channel import requests
+from grid.api.folders import folder
+from grid.api.folders.changes import APPENDED, EDIT, FOLDER, WHOLE, Change
+from grid.api.pickling import serialize
+from grid.api.refs import Ref
+from grid.api.stages.futures import OrderedFuture
+
+
+class Layer(NamedTuple):
+    """The stored changes of one task. `call` and `settled` are the numbers of its future."""
+
+    call: int
+    settled: int
+    stored: Ref[list[Change]]
+    names: frozenset[str]
+    appended: frozenset[str]
+
+
+def inherit(dependencies: Iterable[OrderedFuture], seen_until: int) -> tuple[Layer, ...]:
+    """Return the layers for a call with these dependencies, in the order of the calls.
+
+    The caller's folder has the files of the futures whose `settled` is below `seen_until`. Raises
+    GridError if a layer can't be stored.
+    """
+    found: dict[int, Layer] = {}
+    for future in dependencies:
+        if future.has_files:
+            future.layers, future.has_files = (*future.layers, _store(future)), False
+        for layer in future.layers:
+            found[layer.call] = layer
+    if not found:
+        return ()
+    if not any(layer.appended for layer in found.values()):
+        seen_until = 0
+    needed: list[Layer] = []
+    replaced: set[str] = set()
+    for _, layer in sorted(found.items(), reverse=True):
+        if layer.settled >= seen_until and not layer.names <= replaced:
+            needed.append(layer)
+            replaced |= layer.names - layer.appended
+    return tuple(reversed(needed))
+
+
+def _store(future: OrderedFuture) -> Layer:
+    changes = [_for_layer(each) for each in future.kept.files(future.index) if is_file(each)]
+    parts, _ = serialize.dump_segment([changes])
+    size = sum(memoryview(part).nbytes for part in parts)
+    return Layer(
+        future.call,
+        future.settled,
+        Ref(requests.current().put(parts, size), size),
+        frozenset(each.name for each in changes),
+        frozenset(each.name for each in changes if each.kind == APPENDED),
+    )
+
+
+def is_file(change: Change) -> bool:
+    """Return True if the change is to the job's folder, unlike printed text or a warning."""
+    return bool(change.name) and change.kind >= WHOLE
+
+
+def _for_layer(change: Change) -> Change:
+    if change.kind == FOLDER:
+        # A worker needs full access to the folder in order to create the files in it.
+        return change._replace(mode=change.mode | stat.S_IRWXU)
+    if change.kind > EDIT:
+        return change
+    kind = APPENDED if change.kind == APPENDED else WHOLE
+    return change._replace(kind=kind, data=bytes(memoryview(change.data)), before=b"")
+
+
+class WithLayers(NamedTuple):
+    """A value for a dependent call, whose unpickling also tells the worker of the call's layers."""
+
+    layers: tuple[Layer, ...]
+    segment: bytes
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        blobs = [(layer.stored.name, layer.stored.size) for layer in self.layers]
+        return folder.load_with_layers, (blobs, self.segment)

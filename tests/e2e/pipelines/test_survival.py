@@ -1,0 +1,58 @@
+"""Tests that dependent calls survive the loss of machines, and run where their inputs are."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.e2e.grids import Grid, until
+from tests.e2e.survival.jobs import NOTE, grow, submit
+
+pytestmark = [pytest.mark.real, pytest.mark.long]
+
+CHAINS = (
+    NOTE
+    + """
+import concurrent.futures, random
+
+def step(chain, link, before):
+    if link == 4:
+        gate()
+    note("+", f"{chain}.{link}")
+    # A large result is kept only if it took longer to compute than to copy.
+    time.sleep(0.05)
+    if link == 1:
+        with open(f"chain-{chain}", "w") as file:
+            file.write(str(chain))
+    total = before[0] + link + (int(open(f"chain-{chain}").read()) if link > 0 else 0)
+    note("-", f"{chain}.{link}")
+    return total, random.randbytes(200_000 if link % 2 else 8)
+
+calls = {}
+for chain in range(3):
+    last = (0, b"")
+    for link in range(7):
+        last = grid.submit(step, chain, link, last)
+        calls[last] = f"{chain}.{link}"
+for call in concurrent.futures.as_completed(calls):
+    print(calls[call], call.result()[0], flush=True)
+"""
+)
+
+
+def test_no_finished_call_runs_again_after_the_leader_is_killed(grid: Grid) -> None:
+    peers = grow(grid, 3, slots=3)
+    job = submit(peers[0], peers, CHAINS)
+    until(lambda: job.stdout().count("\n") == 12, "the first four links of each chain are shown")
+    shown, leader = job.stdout(), job.leader()
+    assert "6 tasks are waiting for the results of other tasks" in leader("explain", job.id).out
+    job.kill(leader)
+    job.gate.open()
+    done = job.witnesses[0]("result", job.id)
+    assert done.status == 0, (done, job.logs())
+    assert done.out.startswith(shown)
+    assert sorted(done.out.splitlines()) == [
+        f"{chain}.{link} {sum(range(link + 1)) + chain * link}"
+        for chain in range(3)
+        for link in range(7)
+    ]
+    assert job.wasted() == set()
