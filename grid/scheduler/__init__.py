@@ -11,7 +11,8 @@ This package executes tasks through `grid.worker` and writes the job's replicate
 - `scheduler.py` connects the job's tasks to the workers on this machine.
 - `ledger.py` knows which tasks exist and which of them are finished.
 - `recorder.py` writes the job's events to its log.
-- `checkpoints.py` serves `grid.checkpoint` and `grid.resume`.
+- `checkpoints.py` serves `grid.checkpoint` and `grid.resume`, and `task_checkpoints.py` does so for
+  tasks.
 - `discards.py` deletes the blobs (stored files and objects) that the script has discarded.
 - `lost_blobs.py` restarts the script when a blob that it needs is lost.
 - `local_gpus.py` gives this machine's GPUs to a job that runs without a real grid.

@@ -94,6 +94,8 @@ class _Entry:
     saved: Saved | None = None
     note: str = ""
     """The name of the log's note, or "" before the first checkpoint."""
+    has_new_run: bool = False
+    """True if a run has begun since the last checkpoint."""
     twin: tuple[int, bytes] = (0, b"")
     """The highest count that another machine has offered, and that machine."""
     copying: tuple[bytes, trio.CancelScope] | None = None
@@ -169,15 +171,18 @@ class TaskCheckpoints:
 
     def _resume(self, peer: PeerId, request: TaskResume, post: Post) -> None:
         scheduler, stage = self._scheduler, request.stage
-        if stage not in scheduler.ledger or request.index >= scheduler.ledger.stage(stage).declared:
-            # The script is being replayed, and has not made this call again yet.
+        known = scheduler.runner.store.stages.get(stage)
+        if known is None or known.segments.at(request.index) is None:
+            # Either the task is settled, or a replayed script has not made this call again yet.
             return
         self.require_feature()
         answer = TaskSaved(request.job, request.id, self._call(request))
         entry = self._entry(peer, self._key(peer, request, answer.call))
+        if entry is not None:
+            entry.has_new_run = True
         if entry is not None and (saved := entry.saved) is not None:
-            known = self._copies.holders(saved.blob) if self._copies is not None else []
-            holders = tuple(each for each in known if each != peer)[: limits.HOLDERS_MAX]
+            peers = self._copies.holders(saved.blob) if self._copies is not None else []
+            holders = tuple(each for each in peers if each != peer)[: limits.HOLDERS_MAX]
             answer = TaskSaved(
                 request.job, request.id, answer.call, saved.count, saved.blob, saved.size, holders
             )
@@ -188,10 +193,9 @@ class TaskCheckpoints:
         function = self._scheduler.ledger.stage(request.stage).function
         known = self._scheduler.runner.store.stages[request.stage]
         segment = known.segments.at(request.index)
-        held = known.held[segment.first] if segment is not None else None
-        if segment is None or held is None or held.body is None:
-            # The task is settled, so its sender is about to be stopped.
-            return blake3(request.runs).digest()
+        assert segment is not None, f"task {request.stage}:{request.index} has no segment"
+        held = known.held[segment.first]
+        assert held.body is not None, f"the leader lacks the arguments of {segment}"
         if not held.digest and self._scheduler.recorder.keeps:
             held.digest = payloads.hash_of(held.body)
         arguments = segment_name(segment.first, held.digest)
@@ -275,7 +279,10 @@ class TaskCheckpoints:
         obsolete: Saved | None = saved
         answer = TaskSaved(offer.job, offer.id, warning=warning)
         if not scope.cancel_called and not warning:
-            obsolete, entry.saved = entry.saved, saved
+            if entry.has_new_run:
+                # The log must have a run before its checkpoints, or a later run has its number.
+                self._scheduler.reruns.sweep()
+            obsolete, entry.saved, entry.has_new_run = entry.saved, saved, False
             entry.note = entry.note or self._free_note()
             self._scheduler.recorder.note(entry.note, codec.encode(saved))
             answer = TaskSaved(offer.job, offer.id, blob=saved.blob)

@@ -15,6 +15,7 @@ one leads the job. Start reading at `runner.py`.
 - `segment_store.py`, `segments.py` and `fetches.py` hold and download the tasks' functions and
   arguments.
 - `scheduler_link.py` is the interface through which results reach the job's scheduler.
+- `checkpoints.py` carries tasks' checkpoints to the job's leader, and fetches them back.
 - `result_hashes.py` hashes each task's result for jobs that run with `--verify`.
 - `tracing.py` records in the job's trace what the workers do.
 - `stealing/` gets tasks from other peers and sends the results back.

@@ -6,5 +6,6 @@ A task is tracked from the moment the script declares (submits) it until its res
 - `result_gate.py` defines the interface through which results reach the dispatcher.
 - `claims.py` knows which other peer holds which tasks, and finds the tasks that are lost.
 - `granted.py` knows which tasks each peer was given. A peer may send results only for those.
+- `reruns.py` counts the runs that tasks lose with their machine.
 - `speculation.py` finds late tasks, so that they can be started a second time.
 """

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import contextlib
 import itertools
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Final, Protocol
 
 from dht.core.identity import PeerId
@@ -63,7 +63,8 @@ class Reruns:
         with contextlib.suppress(codec.CodecError):
             self._noted = codec.decode(notes[NOTE], list[Run]) if NOTE in notes else []
         for peer, stage, task, attempt in self._noted:
-            self._inherited.setdefault(stage, {})[task] = attempt
+            attempts = self._inherited.setdefault(stage, {})
+            attempts[task] = max(attempt, attempts.get(task, 0))
             if peer != self._scheduler.me:
                 self._started.setdefault(peer, {})[stage, task] = attempt
 
@@ -107,6 +108,12 @@ class Reruns:
     def failed(self, peer: PeerId, task: Task) -> None:
         """Forget a run that has failed, since the ledger counts it."""
         self._started.get(peer, {}).pop(task, None)
+
+    def granted(self, peer: PeerId, works: Sequence[TaskRange]) -> None:
+        """Forget a helper's earlier runs of the tasks that it is given again."""
+        for stage, task in list(self._started.get(peer, ())):
+            if any(work.stage == stage and work.lo <= task < work.hi for work in works):
+                del self._started[peer][stage, task]
 
     def _count(self, index: int, task: int, attempt: int) -> None:
         """Make sure that the task's next run has a higher number than `attempt`."""

@@ -18,6 +18,7 @@ Running tasks in a worker:
 - `tasks.py` is the loop over tasks, and `loading.py` unpickles their functions and arguments.
 - `results.py` reports results and failures, and `prints.py` captures output.
 - `stopwatch.py` times single tasks for the trace, and `argument_text.py` describes their arguments.
+- `checkpoints.py` saves and restores a task's checkpoints, with its files and output.
 - `seeding.py` seeds random number generators.
 - `tidy.py` undoes a task's changes to the process, and `open_files.py` flushes the task's files.
 - `separate.py` and `probe.py` are used only by jobs that run with `--verify`.
