@@ -31,6 +31,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from cli import command_jobs
+from cli import reuse as reusing
 from cli.command_jobs import Array, Command, CommandFollower, Each, EachLine
 from cli.commands.results import report_end
 from cli.display.console import console, is_terminal
@@ -39,10 +40,11 @@ from cli.display.verify import checked_mode
 from cli.errors import DETACHED, GRID_FAILED, Failure, UsageError, status_of_outcome
 from cli.follow import Detached, Follower
 from cli.interrupts import termination_raises
-from cli.options import Debug, Json, Module, Overwrite, requirements_option
+from cli.options import Debug, Json, Module, Overwrite, requirements_option, resolve_job
 from grid.ipc.control_client import Client, ControlError, NoPeer, Stream
 from grid.ipc.units import GPUS_MAX, PRIORITY_MAX, checked_gpus
 from grid.peer.home import Home, parse_duration, parse_size
+from grid.protocol import features
 
 if TYPE_CHECKING:
     from grid.packing.own_code.runnable import Runnable
@@ -232,6 +234,23 @@ def submit(
             rich_help_panel=PLACE,
         ),
     ] = None,
+    reuse: Annotated[
+        str | None,
+        typer.Option(
+            metavar="JOB",
+            help="Take the results of unchanged calls from this ended job of yours.",
+            rich_help_panel=PLACE,
+        ),
+    ] = None,
+    keep_results_of: Annotated[
+        list[str] | None,
+        typer.Option(
+            metavar="NAME",
+            help="With --reuse: take this function's or program's finished results even if it has "
+            "changed. Repeatable.",
+            rich_help_panel=PLACE,
+        ),
+    ] = None,
     local: Annotated[
         int | None,
         typer.Option(
@@ -292,6 +311,7 @@ def submit(
             "a throwaway grid ends with this command, so --local can't be detached",
             "leave out -d or --local",
         )
+    reusing.check_options(reuse, keep_results_of, local)
     options: dict[str, Any] = {
         "files": file or None,
         "with": requirement or None,
@@ -335,6 +355,8 @@ def submit(
                 found = command_jobs.command_of(words, before == "--", each, each_line, array)
                 command, words = (found, words) if isinstance(found, Command) else (None, found)
                 job = replace(job, script=Path(words[0]), arguments=words[1:], command=command)
+            job = replace(job, reuse=reuse, kept=keep_results_of or (), typed=context.obj)
+            reusing.check_programs(job.command, job.kept)
             status = _submit(job, local)
     except KeyboardInterrupt:
         console.say("Interrupted before the job was accepted: nothing runs")
@@ -360,6 +382,11 @@ class Job:
     """The command to run, or None if `script` is a Python script that runs as the job's script."""
     module: Runnable | None = None
     """The module that `-m` names. `script` is then its file."""
+    reuse: str | None = None
+    kept: Sequence[str] = ()
+    """The values of `--keep-results-of`."""
+    typed: Sequence[str] = ()
+    """The words of the command line, after `grid`."""
 
     @property
     def called(self) -> str:
@@ -392,7 +419,7 @@ def _submit(job: Job, local: int | None) -> int:
         try:
             client = Client.open(home.path)
         except NoPeer:
-            if home.joined or job.detach:
+            if home.joined or job.detach or job.reuse is not None:
                 raise
             job.notes.append("this machine isn't on a grid: the job runs on a throwaway grid here")
             local = 1
@@ -425,7 +452,12 @@ def _check_local_gpus(wanted: float) -> None:
 
 
 def _run(job: Job, home: Home, client: Client, staging: Path) -> int:
+    earlier = job.reuse is not None and resolve_job(home, client, job.reuse, own=True)
     submission = pack_job(job, staging, partial(_peers_index, client))
+    if earlier:
+        # A peer of an earlier release refuses a job that needs a feature which it lacks.
+        needs = [*submission["needs"], features.REUSE]
+        submission |= {"reuse": earlier, "kept": list(job.kept), "needs": needs}
     console.busy(f"Handing {job.called} to the grid")
     if job.detach:
         return _detached(job, home, _request(client, submission, detach=True))
@@ -582,6 +614,8 @@ def _follow(
         report_end(follower.client, follower.job, outcome)
         output = job.output or submission["options"].get("output")
         _download_files(follower, job, Path(output) if output else None, status)
+        if status and not throwaway:
+            reusing.offer(follower.client, follower.job, job.typed, len(job.arguments), job.command)
     except Detached:
         return DETACHED
     finally:

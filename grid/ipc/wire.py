@@ -259,6 +259,10 @@ class Setup(ToChild, tag=1, frozen=True):
 
     resumes_tasks: bool = False
     """True if the peer answers `ResumeTask` and `SaveTask`."""
+    logs_keys: bool = False
+    """True if the peer writes `Stage.key` to the job's log, so that later jobs can reuse it."""
+    reuse: str = ""
+    """The path of the book of a job with `--reuse` (see `grid.ipc.reuse.book`), or ""."""
 
 
 class Function(ToChild, tag=2, frozen=True):
@@ -537,6 +541,14 @@ class Stage(FromChild, tag=22, frozen=True):
     """For a nested stage, the third item of its task's `Caller`, and the number of stages that this
     caller has opened before. These are the same in every attempt at the task.
     """
+    key: bytes = b""
+    """The digests by which a later job recognises the stage (see `grid.api.reuse.keys`)."""
+
+
+class Reusable(FromChild, tag=110, frozen=True):
+    """Precedes each of the script's pages in a job with `--reuse`. The body is a `book.Verdict`."""
+
+    stage: int
 
 
 class Page(FromChild, tag=23, frozen=True):

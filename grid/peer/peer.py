@@ -88,6 +88,7 @@ from grid.peer.policy.refusals import refusals
 from grid.peer.policy.shares import gpus_of, sandbox_of
 from grid.peer.policy.trust import TrustList
 from grid.peer.rest.manners import Manners
+from grid.peer.reuse.requests import ReuseRequests
 from grid.peer.router import ABOUT_JOBS, JobMessages, MessageRouter
 from grid.peer.takeover.readiness import Readiness
 from grid.peer.takeover.successors import Candidates
@@ -585,6 +586,9 @@ class Peer:
         submissions = Submissions(
             membership, store, node, mesh, replicas.choose, rng, access, verification.check_owners
         )
+        assert services.fetcher is not None
+        reuse = ReuseRequests(queries, store, services.fetcher, membership)
+        submissions.reuse, queries.local.reusable = reuse.prepare, reuse.answer
         releases = Releases(node, mesh, self._profile, presence, members.name, overseer)
         releases.start()
         relays = Relays(self._network, mesh, node)

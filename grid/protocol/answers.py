@@ -210,6 +210,7 @@ _SHAPES: Final[dict[str, Any]] = {
     "poll": Poll,
     "files": list[File],
     "credentials": None,
+    "reusable": None,
     "forget": dict[str, Any],
     "fetched": dict[str, Any],
     "cancel": State,

@@ -95,6 +95,9 @@ ACTORS: Final = "actors"
 FUTURES: Final = "futures"
 """The peer runs calls that have futures as arguments. See `grid.api.stages.dependents`."""
 
+REUSE: Final = "reuse"
+"""The peer can lead a job that takes an earlier job's results (see `JobSpec.reuse`)."""
+
 ABILITIES: Final[dict[str, str]] = {
     PREPARE: "prepare a job's packages ahead of a takeover",
     FORGET: "remove a job when its owner types `grid forget`",
@@ -117,6 +120,7 @@ ABILITIES: Final[dict[str, str]] = {
     TRACE: "show its load, or record what it does for a job",
     TASK_CHECKPOINTS: "run tasks that call `grid.checkpoint`",
     ACTORS: "take part in jobs that have actors",
+    REUSE: "take part in jobs that were submitted with --reuse",
     FUTURES: "take part in jobs that pass futures as arguments",
 }
 """Each feature of this release, with a phrase that completes "this machine can't ..." in messages.

@@ -175,6 +175,8 @@ class JobSpec(msgspec.Struct, array_like=True, frozen=True):
     """The kinds of machine that can load the job's compiled code, such as "compiled for Linux
     x86_64". Empty means any machine. Where a peer ignores this field, the code fails to load.
     """
+    reuse: BlobRef | None = None
+    """The book that describes the earlier job of `--reuse`. See `grid.ipc.reuse.book`."""
 
     @classmethod
     def from_earlier_layout(cls, payload: bytes) -> JobSpec | None:

@@ -330,6 +330,10 @@ class Completed(Message, tag=20, frozen=True):
     """Reports a batch of results from a helper to the leader. `signed` holds a `Completion`."""
 
     signed: Signed
+    exposure: int = 1
+    """The flags that say what the helper's tasks could reach (`grid.ipc.reuse.book.OUTSIDE`). The
+    default is `UNREPORTED`, because earlier releases don't send this field.
+    """
 
 
 class Accepted(Message, tag=21, frozen=True):

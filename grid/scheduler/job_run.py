@@ -60,6 +60,7 @@ from grid.scheduler.output.output_files import keep_output
 from grid.scheduler.output.output_search import warn_of_limits
 from grid.scheduler.recorder import EventRecorder
 from grid.scheduler.replay.replayer import Recorded, Replayer
+from grid.scheduler.reuse import start as reuse
 from grid.scheduler.scheduler import Scheduler
 from grid.scheduler.summary import describe, pack_outcome, pack_shown, progress_of
 from grid.scheduler.task_checkpoints import TaskCheckpoints
@@ -79,6 +80,10 @@ if TYPE_CHECKING:
 OUTCOME_COPIES_S = 120.0
 """The time that the job's replicas get to copy the script's output files. The outcome is written
 afterwards.
+"""
+RESULT_COPIES_S = 2.0
+"""A job that has failed waits this long for the pending copies of its results, so that `--reuse`
+finds them even if this machine is gone.
 """
 EARLY_MESSAGES_MAX = 10_000
 """This many messages from other peers are held until the workspace is ready. Further ones are
@@ -354,6 +359,8 @@ class JobRun:
                 if self.copies is not None and outcome.files:
                     files = {bytes(file.blob.id): file.blob.size for file in outcome.files}
                     await self.copies.durable(files, self.replica.voters, OUTCOME_COPIES_S)
+                if self.copies is not None and outcome.state != FINISHED:
+                    await self.copies.caught_up(RESULT_COPIES_S)
                 if self.scheduler is not None:
                     self._last_progress = progress_of(self.scheduler)
                 with contextlib.suppress(NotLeadingError):
@@ -528,6 +535,8 @@ class JobRun:
         place.data.stored = partial(recorder.stored, self._services.me)
         nursery.start_soon(recorder.run)
         leaders = recorder.succeed(first_leader(self.spec), self.epoch)
+        recorder.exposure.begin(self.epoch, replica.job_state.notes)
+        scheduler.exposure = lambda: place.data.exposure
         scheduler.record_to(recorder, replica.job_state, leaders)
         if recorded is not None:
             scheduler.start_replay(
@@ -633,6 +642,8 @@ class JobRun:
             place.runner.start_worker()
         if scheduler.replayer is not None:
             await scheduler.replayer.prepare()
+        assert self._recorder is not None
+        await reuse.start(spec, place, scheduler, self._recorder, self.copies, nursery)
         driver, pipes = await start_driver(place, spec.stdin)
         self._execution.driver = driver
         replica, recorder = self.replica, self._recorder
@@ -664,6 +675,8 @@ class JobRun:
             output.cancel_scope.deadline = trio.current_time() + OUTPUT_LINGER_S
         if how := killed(driver, self._services.name):
             return await self._killed(how)
+        if scheduler.reuser is not None:
+            recorder.tell("reuse", scheduler.reuser.summary())
         status = driver.status if driver.status is not None else 1
         exit_code = status if status >= 0 else 128 - status
         files, error = await self._keep_files(place)

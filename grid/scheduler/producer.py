@@ -31,7 +31,7 @@ from grid.protocol.signed import StageOptions
 from grid.scheduler.actors.service import Actors, Link
 from grid.scheduler.delivery import Delivery
 from grid.scheduler.ledger import StageState
-from grid.scheduler.tasks.dispatcher import Dispatcher, Function, Item
+from grid.scheduler.tasks.dispatcher import Declare, Dispatcher, Function, Item
 from grid.storage import payload as payloads
 from grid.storage.payload import FileSlice, Payload, SpoolFile
 
@@ -64,6 +64,7 @@ class Producer:
         self._post = post
         self._replayer = replayer
         self._nested = nested
+        self._reuser = None if nested else scheduler.reuser
         self._functions: dict[int, Function] = {}
         self._stale: list[int] = []
         """The functions that were defined before the script last saved its state with
@@ -137,6 +138,8 @@ class Producer:
                 scheduler, function = self._scheduler, self._functions[message.fn]
                 options = merged(scheduler.defaults, message.options, True, scheduler.gpus_max)
                 self._actors.create(self.link, message, function, options)
+            case wire.Reusable(stage) if self._reuser is not None:
+                self._reuser.expect(stage, payloads.read(body))
             case wire.Need():
                 self._scheduler.hooks.need(message, self._post, self._nested)
             case wire.Same(number, ranges) if not self._nested:
@@ -207,7 +210,7 @@ class Producer:
             self._begin(message, None)
 
     def _begin(self, message: wire.Stage, first: tuple[int, bytes] | None) -> StageState:
-        function = self._functions[message.fn]
+        function = self._functions[message.fn]._replace(key=message.key)
         parent = (message.parent_stage, message.parent_index) if self._nested else None
         options = merged(
             self._scheduler.defaults, message.options, self._nested, self._scheduler.gpus_max
@@ -223,6 +226,8 @@ class Producer:
             index = self._replayer.open(
                 function.same, name, message.ordered, parent, options, first
             )
+        if self._reuser is not None and index is None:
+            self._reuser.skip_nested()
         stage = self._scheduler.open_stage(
             self, function, name, message.ordered, options, parent, index, submitted
         )
@@ -253,7 +258,9 @@ class Producer:
         first = (pieces[0][0], digests[0]) if digests else None
         # If task 0 is reserved, the stage is not empty, but its first segment is not known.
         stage = self._stage(message.stage, (0, b"") if message.first else first)
-        declare = self._replayer.declare if self._replayer is not None else None
+        declare: Declare | None = self._replayer.declare if self._replayer is not None else None
+        if self._reuser is not None:
+            declare = self._reuser.declare(message.stage, declare)
         if message.reads:
             self._scheduler.hooks.will_read(stage.index, message.reads)
         self._scheduler.add_page(stage, message.first, pieces, body, digests, declare)
@@ -267,12 +274,12 @@ class Producer:
     def _digests(self, lengths: Sequence[int], body: Payload) -> list[bytes]:
         """Return the BLAKE3 hash of each segment of a page, or an empty list if none is needed yet.
 
-        A job without a log needs no hashes. Outside a replay, a single large segment is hashed
-        later, in the background.
+        A job without a log needs no hashes. Unless it may match a recorded one, a single large
+        segment is hashed later, in the background.
         """
         one = len(lengths) == 1
         if not self._scheduler.recorder.keeps or (
-            self._replayer is None and one and isinstance(body, FileSlice)
+            self._replayer is None and self._reuser is None and one and isinstance(body, FileSlice)
         ):
             return []
         if one:

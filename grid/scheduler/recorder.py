@@ -34,6 +34,7 @@ import trio
 
 from dht.core.identity import PeerId
 from grid.ipc import wire
+from grid.ipc.segment_format import MAGIC, MANY, ONE
 from grid.protocol import codec, limits
 from grid.protocol.errors import NotLeadingError
 from grid.protocol.grant_chain import LEADERS_MAX, Leadership
@@ -55,6 +56,7 @@ from grid.replication.state.events import (
     Told,
     Where,
 )
+from grid.replication.state.exposure import Exposure
 from grid.storage import payload as payloads
 from grid.storage.blobs.blob import BLOB_BYTES_MAX, StoreFull
 from grid.storage.copies import owner_of
@@ -88,6 +90,13 @@ ARGUMENTS_KEPT_BYTES_MAX: Final = 64 << 20
 arguments with them. For further segments, only a hash is stored. If the hash of one of those
 segments differs in a replay, all tasks of that segment run again.
 """
+LONE_BYTES_MAX: Final = 128 << 10
+"""A job keeps this many bytes of segments with a single task, so that `--reuse` can compare their
+values. That is enough for the first task of each `map`, which is sent by itself.
+"""
+_MAP_HEADS: Final = tuple(MAGIC + bytes([kind]) for kind in (ONE, MANY))
+KEY_BYTES_MAX: Final = 128
+"""The size limit of a stage's key, which leaves room for later releases."""
 COPY_BYTES_PER_S: Final = 100e6
 """The assumed speed of copying a result, which is that of a gigabit network. A pure task's result
 is not stored if the task took less than `COPY_S` plus the time to copy the result.
@@ -143,8 +152,14 @@ class Recorder:
         Raises NotLeadingError if this peer has lost the leadership.
         """
 
-    def stage(self, stage: StageState, submitted: bool) -> None:
-        """Record a new stage. `submitted` is True for submitted calls, and False for a `map`."""
+    def stage(self, stage: StageState, submitted: bool, key: bytes = b"") -> None:
+        """Record a new stage. `submitted` is True for submitted calls, and False for a `map`.
+
+        `key` is `wire.Stage.key`.
+        """
+
+    def exposed(self, peer: PeerId, stage: int, flags: int) -> None:
+        """Record what a stage's tasks on `peer` could reach, before their results."""
 
     def segments(
         self, stage: int, first: int, pieces: Sequence[tuple[int, int, bytes]], data: bytes | None
@@ -242,6 +257,8 @@ class EventRecorder(Recorder):
         """The number of urgent events in the queue."""
         self._wake = trio.lowlevel.ParkingLot()
         self._storing = trio.Lock()
+        self.exposure = Exposure(self._append)
+        self._lone_bytes = 0
         self._sequence = 0
         self._appended = 0
         self._proposed = 0
@@ -297,7 +314,10 @@ class EventRecorder(Recorder):
         self._inline_bytes += len(data)
         return data
 
-    def stage(self, stage: StageState, submitted: bool) -> None:
+    def exposed(self, peer: PeerId, stage: int, flags: int) -> None:
+        self.exposure.add(peer, stage, flags)
+
+    def stage(self, stage: StageState, submitted: bool, key: bytes = b"") -> None:
         function = stage.function, stage.function_size
         self._append(
             StageOpened(
@@ -308,6 +328,7 @@ class EventRecorder(Recorder):
                 stage.options,
                 stage.parent,
                 submitted,
+                key[:KEY_BYTES_MAX],
             )
         )
 
@@ -318,6 +339,16 @@ class EventRecorder(Recorder):
         # If a segment holds only one task, a replay can match it by its hash alone. The bytes
         # aren't needed.
         alone = all(count == 1 for count, _, _ in pieces)
+        # `--reuse` needs them if the task may move into a larger segment of a map, or if they hold
+        # the script's code, whose line numbers may change.
+        if (
+            alone
+            and data is not None
+            and len(data) <= min(2 * INLINE_RANGE_BYTES, LONE_BYTES_MAX - self._lone_bytes)
+            and (data.startswith(_MAP_HEADS) or b"__main__" in data)
+        ):
+            self._lone_bytes += len(data)
+            alone = False
         if data is None or alone or self._argument_bytes + len(data) > ARGUMENTS_KEPT_BYTES_MAX:
             self._append(SegmentsCut(stage, first, short))
             return

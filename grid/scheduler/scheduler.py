@@ -73,6 +73,8 @@ class Scheduler(Dispatcher):
         The replayer answers a restarted script's calls from the job's log. Tasks can still be held
         back after `self.replayer` is cleared, so we store this function separately.
         """
+        self.exposure: Callable[[], int] = int
+        """A function that returns what this machine's tasks could reach (`JobData.exposure`)."""
         self._printed = printed
         self._children: dict[WorkerHandle | tuple[PeerId, int], Producer] = {}
         """The producer of each task that makes calls. See `relay_from` for the keys."""
@@ -113,7 +115,8 @@ class Scheduler(Dispatcher):
         These are the tasks that `Dispatcher.in_transit` returns, plus those that a replay or the
         gate holds back.
         """
-        return [*self._replay_holds(), *super().in_transit(), *self.gate.held()]
+        reused = self.reuser.held() if self.reuser is not None else []
+        return [*self._replay_holds(), *reused, *super().in_transit(), *self.gate.held()]
 
     def sweep(self, now_s: float) -> list[TaskRange]:
         """Do the periodic housekeeping, and return the lost tasks that were queued again."""
@@ -183,6 +186,7 @@ class Scheduler(Dispatcher):
 
     def result(self, stage: int, lo: int, hi: int, body: Payload, elapsed_us: int) -> None:
         """Take the results of tasks [lo, hi) from a worker on this machine."""
+        self.recorder.exposed(self.me, stage, self.exposure())
         self.gate.own_result(stage, lo, hi, body, elapsed_us)
 
     def failure(self, stage: int, failure: wire.Failed, exception: bytes) -> None:

@@ -536,6 +536,14 @@ class CopyManager:
         while not all(is_safe(blob) for blob in blobs if blob in self._plan):
             await self._changed.park()
 
+    async def caught_up(self, timeout_s: float) -> None:
+        """Wait until no blob is waiting for a copy, for at most `timeout_s`."""
+        with trio.move_on_after(timeout_s):
+            while self.uncopied_bytes and any(
+                peer != self._me and self.is_up(peer) for peer in self._replicas
+            ):
+                await self._changed.park()
+
     @property
     def uncopied_bytes(self) -> int:
         """The total size of the blobs that are still waiting for a copy."""

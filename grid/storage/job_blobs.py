@@ -27,6 +27,7 @@ import trio
 from dht.core.identity import PeerId
 from grid import msgpack
 from grid.ipc import frames, wire
+from grid.ipc.reuse.book import GRID_FILES
 from grid.protocol import limits
 from grid.protocol.errors import BlobLostError, RefusedError
 from grid.protocol.job import BlobRef, JobId
@@ -134,6 +135,8 @@ class JobData:
         """The hard links through which a sandboxed job reads blobs. This is None if the job has no
         sandbox and reads the store's files directly.
         """
+        self.exposure = 0
+        """The flags that say what the job's tasks here could reach so far. See `book.OUTSIDE`."""
         self.counts = StoredBlobs()
         self.discarded: Callable[[dict[bytes, list[Task]]], list[bytes]] = list
         """A callback for blobs that the script has freed with `grid.discard`. It receives a map
@@ -332,6 +335,7 @@ class JobData:
                         id_, path=str(await self.lend(self.manifest)) if self.manifest else ""
                     )
                 case wire.Files(id_) if self.files is not None:
+                    self.exposure |= GRID_FILES if task is not None else 0
                     reply = wire.Reply(id_, text=await self.files(data))
                 case wire.CountSlots(id_):
                     count, warning = await self.count_slots()

@@ -30,6 +30,7 @@ import trio
 from dht.core.identity import PeerId
 from dht.supervision import Nursery
 from grid.ipc import patterns, secrets, wire
+from grid.ipc.reuse import book
 from grid.platform import executables
 from grid.protocol import features
 from grid.protocol.errors import RefusedError
@@ -255,6 +256,7 @@ async def open_workspace(
         made.mkdir(parents=True, exist_ok=True)
     data.exchange, data.quota = spool.exchange, Quota(services.name, services.limits.scratch_bytes)
     data.lane = services.lane(job)
+    data.exposure |= _exposure(spec, sandbox_spec)
     processes: JobProcesses | None = None
     runner: TaskRunner | None = None
     loans: Loans | None = None
@@ -381,6 +383,13 @@ async def open_workspace(
             spool.close()
             await trio.to_thread.run_sync(trees.remove, folder)
         services.slots.fill()
+
+
+def _exposure(spec: JobSpec, sandbox_spec: SandboxSpec | None) -> int:
+    """Return the flags for what a job's tasks can reach on this machine, outside the job."""
+    if sandbox_spec is None:
+        return book.UNSANDBOXED
+    return book.SHARED * bool(sandbox_spec.sandbox.shares) | book.NETWORK * spec.options.network
 
 
 async def _give_up(error: Exception) -> None:

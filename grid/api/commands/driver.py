@@ -17,6 +17,7 @@ from grid.api import calls
 from grid.api.commands import plan, process, task
 from grid.api.errors import TaskTimeout
 from grid.api.folders import folder
+from grid.api.session.current import current
 
 FAILED: Final = 1
 """The exit status of a job in which some items have failed."""
@@ -38,6 +39,8 @@ def main() -> int:
     assert folder.current is not None, "a job of commands has no copy of its folder"
     conflicts: list[str] = []
     folder.current.copy.arrivals.conflicts = conflicts
+    if (judge := current().judge) is not None:
+        judge.commands = partial(_item, judge.book.kept), lambda result: result.ended.status != 0
     options = calls.options(
         pure=False,
         task_timeout=settings.timeout_s + TIMEOUT_GRACE_S if settings.timeout_s else None,
@@ -71,6 +74,12 @@ def main() -> int:
         _say("\n".join([f"{len(failures):,} of {len(lines):,} commands failed:", *failures]))
         return FAILED
     return status
+
+
+def _item(kept: tuple[str, ...], line: str) -> str | None:
+    """Return the item of a line of the plan, or None unless it runs one of the `kept` programs."""
+    call = plan.Call(*json.loads(line))
+    return call.item if any(plan.runs(call.argv, program) for program in kept) else None
 
 
 def _quoted(text: str) -> str:

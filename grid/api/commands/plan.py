@@ -10,6 +10,9 @@ folder. A machine therefore fetches one only when a process asks for it by name.
 
 from __future__ import annotations
 
+import os
+import re
+from collections.abc import Iterable
 from typing import Final, NamedTuple
 
 from grid.ipc.patterns import manifest_name
@@ -40,6 +43,12 @@ class Call(NamedTuple):
     """Maps the path of each file that only this command gets to the file's permissions."""
     folders: list[str]
     """The folders that must exist when the command starts."""
+
+
+def runs(argv: Iterable[str], program: str) -> bool:
+    """Return True if a command names `program`, even inside the script of `sh -c`."""
+    words = (word for each in argv for word in (each, *re.split(r"[\s;|&()]+", each)))
+    return os.path.basename(program) in map(os.path.basename, filter(None, words))
 
 
 def input_name(path: str) -> str:

@@ -112,6 +112,14 @@ class LayerBuilder:
         self._bytes = 0
         self._own: dict[str, int] = {}
         """The fingerprint of each file that this process itself has changed, by name."""
+        self._all: dict[str, int] = {}
+        """The fingerprint of each name in this process's layers, whoever has changed it."""
+        self._files = self._folders = 0
+        self._folder_names: set[str] = set()
+        self.contents: tuple[Layers, int, int] = layers, 0, 0
+        """The current layers, and the XORs of the fingerprints of their files and of their folders.
+        Unlike the layers' hashes, these don't depend on the order in which files were written.
+        """
         self._written = written(layers)
         """The XOR of the fingerprints in `_own` and the fingerprint of the inherited layers."""
 
@@ -160,6 +168,7 @@ class LayerBuilder:
             self._layers = *self._layers, (*stored, self._written)
             self._records.append(self._next)
             self._next = _Record()
+        self.contents = self._layers, self._files, self._folders
         return self._layers
 
     def _take_layer(self) -> list[Change]:
@@ -186,6 +195,7 @@ class LayerBuilder:
             return []
         if not self._owns_states:
             self._states, self._owns_states = dict(self._states), True
+        fresh = list(changed)
         earlier = {name: self._states.get(name) for name in changed}
         for name, state in changed.items():
             if state is None:
@@ -208,11 +218,28 @@ class LayerBuilder:
             for name, state in sorted(there, key=lambda each: each[1].changed_ns)
         ]
         by_name = {change.name: change for change in layer}
+        for name in fresh:
+            self._count(by_name.get(name) or Change(name, changes.REMOVED))
         for name in own:
-            new = _fingerprint(by_name[name]) if name in by_name else 0
+            new = self._all[name] if name in by_name else 0
             self._written ^= self._own.get(name, 0) ^ new
             self._own[name] = new
         return layer
+
+    def _count(self, change: Change) -> None:
+        """Replace a name's fingerprint in `_all`, and in the XOR of its kind."""
+        name, new = change.name, _fingerprint(change)
+        if name in self._folder_names:
+            self._folders ^= self._all[name]
+            self._folder_names.remove(name)
+        else:
+            self._files ^= self._all.get(name, 0)
+        self._all[name] = new
+        if change.kind == FOLDER:
+            self._folders ^= new
+            self._folder_names.add(name)
+        else:
+            self._files ^= new
 
     def _drop_newest_layers(self, earlier: dict[str, State | None]) -> dict[str, State | None]:
         """Drop the newest layers, which are about to be merged into a new layer.

@@ -293,6 +293,23 @@ def read_tables(
     return kind, flags, rows, out_of_band, start, classes_length
 
 
+def chunks_of(
+    data: Buffer,
+) -> tuple[int, memoryview, list[tuple[memoryview, int, list[memoryview]]]]:
+    """Split a segment of arguments without loading it. Raise SegmentError if it is invalid.
+
+    Return its kind, the pickle of its classes, and each chunk's pickle, number of scalars (0 for a
+    single item) and buffers.
+    """
+    view = memoryview(data)
+    kind, _, rows, out_of_band, start, classes_length = read_tables(view)
+    at, area, chunks = start + classes_length, 0, []
+    for length, count, buffers in rows:
+        chunks.append((view[at : at + length], count, out_of_band[area : area + buffers]))
+        at, area = at + length, area + buffers
+    return kind, view[start : start + classes_length], chunks
+
+
 def load_segment(
     data: Buffer | mmap.mmap, lo: int = 0, hi: int | None = None, is_result: bool = False
 ) -> Segment:

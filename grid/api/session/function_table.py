@@ -20,7 +20,7 @@ from grid.api.channel import requests
 from grid.api.errors import GridError, warn
 from grid.api.pickling import serialize
 from grid.api.pickling.definitions import DEFINITIONS
-from grid.api.pickling.functions import dump_function
+from grid.api.pickling.functions import States, dump_function
 from grid.api.pickling.main_module import Script
 from grid.api.session import process_state
 from grid.ipc import wire
@@ -48,6 +48,8 @@ class Defined(NamedTuple):
     """The definitions in `__main__` that the function's tasks will see."""
     blobs: tuple[tuple[bytes, int], ...] = ()
     """The same blobs as `refs`, with their sizes."""
+    described: Any = None
+    """The function's `grid.api.reuse.keys.Described`, if the peer logs keys for later jobs."""
 
 
 class Functions:
@@ -58,6 +60,8 @@ class Functions:
         self._requests = asked
         self._numbers: dict[bytes, int] = {}
         self._count = itertools.count()
+        self.describe: Callable[[bytes, States], Any] | None = None
+        """The function that computes keys. It is set only in a script whose job has a log."""
 
     def define(
         self,
@@ -100,7 +104,8 @@ class Functions:
             if len(self._numbers) < FUNCTIONS_MAX:
                 self._numbers[data] = number
         blobs = tuple((bytes.fromhex(name), len(pickled)) for name in refs)
-        return Defined(number, refs, states[DEFINITIONS.name], blobs)
+        described = self.describe(pickled, states) if self.describe else None
+        return Defined(number, refs, states[DEFINITIONS.name], blobs, described)
 
     def forget(self) -> None:
         """Forget the sent functions, so that the peer may drop them. Later calls resend them."""

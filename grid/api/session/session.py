@@ -82,6 +82,8 @@ class Session:
     """This process's calls to actors (`grid.api.actors.calls.ActorCalls`)."""
     actor_server: Any = None
     """The actor that this worker is running (see `grid.api.actors.serving`)."""
+    judge: Any = None
+    """The `grid.api.reuse.judge.Judge` of a script that was submitted with `--reuse`."""
     loop: Any = None
     """The script's most recent loop with checkpoints (`grid.api.checkpoints.Loop`)."""
 
@@ -297,13 +299,20 @@ class Session:
     # ---- stages ----
 
     def open_stage(
-        self, stage: Stage, fn: int, name: str, ordered: bool, options: wire.Options, kind: int = 0
+        self,
+        stage: Stage,
+        fn: int,
+        name: str,
+        ordered: bool,
+        options: wire.Options,
+        kind: int = 0,
+        key: bytes = b"",
     ) -> int:
         """Announce a new stage to the peer, and return the stage's number.
 
         `fn` is the number that `Functions.define` gave to the stage's function. `kind` is a
-        constant of `segment_format` that says how the arguments are packed. Raises GridError if the
-        session has failed.
+        constant of `segment_format` that says how the arguments are packed. `key` is
+        `wire.Stage.key`. Raises GridError if the session has failed.
         """
         with self.stages.lock:
             if self.error is not None:
@@ -313,7 +322,7 @@ class Session:
             self.caller.stages += 1
         self.nested = self.worker
         parent = self.begin_call()[:2]
-        self.send(wire.Stage(number, fn, name, ordered, options, *parent, kind, place))
+        self.send(wire.Stage(number, fn, name, ordered, options, *parent, kind, place, key))
         return number
 
     def enlist(self, calls: Stage) -> None:

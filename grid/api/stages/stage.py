@@ -80,7 +80,7 @@ class Stage(open_stages.Stage):
         """
         if options.gpus:
             need(GPUS)
-        fn, self._function_refs, script, _ = session.functions.define(function, given)
+        fn, self._function_refs, script, _, described = session.functions.define(function, given)
         self.session = session
         self.name = name
         self.sent = 0
@@ -112,7 +112,10 @@ class Stage(open_stages.Stage):
         """In a replay, the number of tasks that each upcoming segment must have to match the
         earlier run. It is empty if no earlier run was recorded.
         """
-        self.number = session.open_stage(self, fn, name, ordered, options, kind)
+        self._pairing = session.judge and session.judge.pair(name, described)
+        """The earlier job's counterpart of this stage, if the job has `--reuse`."""
+        key = b"".join(described.key) if described else b""
+        self.number = session.open_stage(self, fn, name, ordered, options, kind, key)
 
     # ---- sending (under the lock) ----
 
@@ -160,6 +163,9 @@ class Stage(open_stages.Stage):
             refs = tuple((*self._function_refs, *each) for each in named)
         reads, self._reads = tuple(self._reads), []
         first = self._flushed
+        if self._pairing:
+            verdict = self._pairing.verdict(first, zip(buffers, counts, strict=True))
+            self.session.send(wire.Reusable(self.number), verdict)
         self._flushed += sum(counts)
         self._flushed_at = time.monotonic()
         if size > wire.INLINE_BYTES_MAX:

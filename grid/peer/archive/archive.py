@@ -210,9 +210,12 @@ class Archive(Mapping[JobId, ArchivedJob]):
         since_s = folders.kept_since(path, self._since_s(job, outcome.ended_s))
         row = summary(describe(job, spec, outcome.state, outcome, shown))
         blobs = {file.blob.id: max(0, file.blob.size) for file in outcome.files}
+        reusable = folders.reusable_blobs(path)
+        blobs |= reusable or {}
         entry = Entry(
             job, spec.owner, name_hash(row["name"]), spec.created_s, since_s, folders.stamp(path)
         )
+        entry.is_reusable = reusable is not None
         entry.folder_bytes = folders.disk_bytes(path)
         entry.fetched = os.access(f"{path}/{folders.FETCHED}", os.F_OK)
         entry.blobs, entry.blob_bytes = tuple(blobs), min(sum(blobs.values()), 1 << 62)
@@ -275,6 +278,19 @@ class Archive(Mapping[JobId, ArchivedJob]):
         for entry, _ in records:
             self._delete(JobId(entry.job))
         self._tidy()
+
+    def drop_reusable(self, job: JobId, trim: Callable[[str, frozenset[bytes]], object]) -> None:
+        """Release what a job keeps for `--reuse`. Its output and its files stay.
+
+        `trim(owner, needed)` deletes the blobs of `owner` that are not in `needed`.
+        """
+        with contextlib.suppress(OSError):
+            os.unlink(f"{self._path(job)}/{folders.REUSABLE}")
+        self.refresh(job)
+        if job in self:
+            # If the file can't be deleted, the next sweep must evict the whole job.
+            self.entries[job].is_reusable = False
+            trim(pins_of(job), frozenset(self.entries[job].blobs))
 
     def _delete(self, job: JobId) -> None:
         path = self._path(job)

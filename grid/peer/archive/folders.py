@@ -44,9 +44,13 @@ FETCHED: Final = "fetched"
 """An empty file that records that the job's owner has downloaded its output and files."""
 TRACE: Final = "trace"
 """The file that records what each machine did for the job. See `grid.peer.watching.traces`."""
+REUSABLE: Final = "reusable"
+"""The file with what a later job needs for `--reuse`. See `keeping.py`."""
+REUSABLE_BLOBS: Final = "reusable-blobs"
+"""The file with the size of each blob that `REUSABLE` needs. It stays if `REUSABLE` is dropped."""
 SIGNS_OF_AN_END: Final = ("outcome", "shown.json", KEPT)
 """The files that exist only in the folder of an ended job."""
-MAY_BE_LARGE: Final = ("stdout", "stderr", "outcome", "shown.json", TRACE)
+MAY_BE_LARGE: Final = ("stdout", "stderr", "outcome", "shown.json", TRACE, REUSABLE, REUSABLE_BLOBS)
 BLOCK_BYTES: Final = 4_096
 
 
@@ -150,6 +154,16 @@ def disk_bytes(folder: str) -> int:
                 os.stat(f"{folder}/{name}").st_size if name in MAY_BE_LARGE else 0
             )
     return size
+
+
+def reusable_blobs(folder: str) -> dict[bytes, int] | None:
+    """Return the size of each blob that is kept for `--reuse`, or None if nothing is kept."""
+    if not os.access(f"{folder}/{REUSABLE}", os.F_OK):
+        return None
+    try:
+        return dict(codec.decode(read(f"{folder}/{REUSABLE_BLOBS}"), list[tuple[bytes, int]]))
+    except (OSError, codec.CodecError):
+        return {}
 
 
 def has_ended(folder: Path) -> bool:

@@ -49,6 +49,8 @@ class Entry(msgspec.Struct, array_like=True, gc=False):
     """The total size of the job's output files, including those that this machine doesn't store."""
     fetched: bool = False
     blobs: tuple[bytes, ...] = ()
+    is_reusable: bool = False
+    """True if the job's results are kept for `--reuse`. `blobs` and `blob_bytes` include them."""
 
 
 def name_hash(name: str) -> int:

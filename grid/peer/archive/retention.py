@@ -4,6 +4,7 @@ A job's owner is the user who submitted it. When the share is exceeded, we evict
 who uses the most space. One owner therefore can't push out the results of another owner who uses
 less space. Among the chosen owner's jobs, those whose results were already fetched (downloaded) are
 evicted first, and then the oldest.
+Before any job is evicted, that owner's jobs lose the results that they keep for `--reuse`.
 
 A job's output files are blobs in the peer's content-addressed store. They are pinned (protected
 from the store's own eviction) while the job is kept, so only this module can free their space. The
@@ -13,6 +14,7 @@ store may use half of the available disk space, and ended jobs normally get only
 
 from __future__ import annotations
 
+import heapq
 import time
 from collections import Counter, deque
 from collections.abc import Callable, Iterable
@@ -91,7 +93,22 @@ class Retention:
         if due := list(islice((job for job in expired if not self._is_open(job)), REMOVALS_MAX)):
             archive.remove(due, EXPIRED)
         if len(due) < REMOVALS_MAX and (victims := self._victims(now_s)):
-            archive.remove(victims, NO_ROOM)
+            if spare := self._reusable(victims):
+                for job in spare:
+                    archive.drop_reusable(job, self._store.trim)
+            else:
+                archive.remove(victims, NO_ROOM)
+
+    def _reusable(self, victims: list[JobId]) -> list[JobId]:
+        """Return the oldest jobs of the victims' owners that keep results for `--reuse`.
+
+        Those results can be computed again, so they go before any job's output does.
+        """
+        entries = self._archive.entries
+        owners = {entries[job].owner for job in victims}
+        found = (each for each in entries.values() if each.is_reusable and each.owner in owners)
+        oldest = heapq.nsmallest(len(victims), found, key=lambda entry: entry.since_s)
+        return [JobId(entry.job) for entry in oldest]
 
     def _victims(self, now_s: float) -> list[JobId]:
         """Return the jobs to evict, in order."""

@@ -38,6 +38,7 @@ import trio
 from dht.core.identity import PeerId
 from dht.supervision import Nursery, contained
 from grid.ipc.control_client import ControlError
+from grid.peer.archive import keeping
 from grid.peer.archive.archive import pins_of
 from grid.peer.jobs.queries import HOLDERS_ASKED
 from grid.peer.takeover.detach_wait import until_copied
@@ -425,7 +426,10 @@ class HostedJobs:
                 self.restored(other)
             return
         outcome = held.output.outcome
-        files = [file.blob.id for file in outcome.files] if outcome is not None else ()
+        files = [file.blob.id for file in outcome.files] if outcome is not None else []
+        if outcome is not None and held.history == replica.branch.name:
+            with contained(f"keeping the results of job {replica.job.hex()[:8]}"):
+                files = [*files, *keeping.keep(replica, held.folder, self.led.identity)]
         self.copy_holder.release(replica.job, files, final=outcome is not None)
         if outcome is not None and replica.job not in self.jobs.archived:
             self.jobs.archive(replica.job, replica.spec, outcome, held.describe())

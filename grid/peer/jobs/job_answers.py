@@ -84,6 +84,8 @@ class JobAnswers:
     """A function that describes the machines that refuse to run a job, for `grid explain`."""
     for_owner: Callable[[JobId, str, PeerId], Awaitable[None]] | None = None
     """The handler of the methods "forget" and "fetched" (see `grid.peer.jobs.owner_requests`)."""
+    reusable: Callable[[JobId, PeerId], Awaitable[bytes]] | None = None
+    """The handler of the method "reusable" (see `grid.peer.reuse.requests`)."""
     machines: Callable[[JobRun, bool], Awaitable[Machines]] | None = None
     """A function that asks the grid's machines for their resources, for `grid explain`. Its last
     argument is true if the reasons are only for a progress line.
@@ -114,6 +116,8 @@ class JobAnswers:
         if method in ("forget", "fetched") and self.for_owner is not None:
             await self.for_owner(job, method, asker)
             return {}, b""
+        if method == "reusable" and self.reusable is not None:
+            return None, await self.reusable(job, asker)
         if isinstance(source, HostedJob) and source.output.outcome is None:
             if not params.get("replica"):
                 raise ControlError("not-leader", f"this peer does not run job {job.hex()[:12]}")

@@ -16,7 +16,7 @@ import os
 import random
 import secrets
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -82,6 +82,10 @@ class Submissions:
     rng: random.Random
     access: Access
     check_owners: Callable[[JobSpec, Access], None] = lambda spec, access: None
+    reuse: Callable[[JobSpec, dict[str, Any], str], Awaitable[tuple[JobSpec, BlobRef]]] | None = (
+        None
+    )
+    """A function that adds the book of `--reuse` to a spec (see `grid.peer.reuse.requests`)."""
 
     def check_allowed(self) -> None:
         """Raise ControlError unless this member may submit jobs."""
@@ -105,6 +109,9 @@ class Submissions:
         key = secrets.token_bytes(sealing.KEY_BYTES) if submission.get("env") else b""
         try:
             spec, blobs = await self._make(submission, pins, key)
+            if submission.get("reuse") and self.reuse is not None:
+                spec, book = await self.reuse(spec, submission, pins)
+                blobs.append(book)
             spec = await self._place(spec, bool((submission.get("options") or {}).get("here")))
             self.check_owners(spec, self.access)
         except (ControlError, trio.Cancelled):

@@ -54,6 +54,10 @@ class StageOpened(Event, tag=1, frozen=True):
     """The stage and index of the task that created this stage, or None if the script did."""
     submitted: bool = False
     """True if the tasks were submitted one by one, and False if they come from a `map`."""
+    key: bytes = b""
+    """The digests by which a later job recognises the stage (see `grid.api.reuse.keys`). Earlier
+    releases drop this field, and the stage then counts as changed.
+    """
 
 
 class SegmentsCut(Event, tag=2, frozen=True):

@@ -103,7 +103,7 @@ class Completions:
         self._unacknowledged: dict[tuple[PeerId, int], _Session] = {}
         self._wake = trio.lowlevel.ParkingLot()
 
-    def take(self, peer: PeerId, signed: Signed) -> None:
+    def take(self, peer: PeerId, signed: Signed, exposure: int = 0) -> None:
         """Take in a signed batch from `peer`.
 
         Raises BadSignature, CodecError or RefusedError if the batch is invalid, and FencedError if
@@ -145,6 +145,8 @@ class Completions:
             for result in completion.results
             if allows(peer, result.stage, result.lo, result.hi)
         ]
+        for result in results:
+            self._scheduler.recorder.exposed(peer, result.stage, exposure)
         for result in results:
             if not result.blob:
                 self._complete(peer, result, result.inline, None, batch)

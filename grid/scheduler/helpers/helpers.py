@@ -369,7 +369,7 @@ class Helpers:
             case Completed(signed=signed):
                 if not self._policy.may_lead():
                     raise FencedError("this peer has stopped leading the job")
-                self._completions.take(peer, signed)
+                self._completions.take(peer, signed, message.exposure)
             case Printed(lines=lines, dropped_bytes=dropped):
                 lines = tuple(
                     line for line in lines if granted.allows(peer, line[0], line[1], line[1] + 1)

@@ -90,6 +90,8 @@ class Function(NamedTuple):
     digest: bytes
     body: Payload
     name: str
+    key: bytes = b""
+    """The value of `wire.Stage.key`."""
 
 
 class StageOwner(Protocol):
@@ -122,6 +124,20 @@ class StageOwner(Protocol):
 
     def remove(self, index: int) -> None:
         """Forget the stage."""
+
+
+class Reuser(Protocol):
+    """Answers the script's calls from an earlier job. See `grid.scheduler.reuse.reuser`."""
+
+    def expect(self, number: int, body: bytes) -> None: ...
+
+    def skip_nested(self) -> None: ...
+
+    def declare(self, number: int, replay: Declare | None) -> Declare: ...
+
+    def held(self) -> list[TaskRange]: ...
+
+    def summary(self) -> str: ...
 
 
 NeedHandler = Callable[[wire.Need, Callable[[wire.ToChild, Payload], None], bool], None]
@@ -171,6 +187,8 @@ class Dispatcher:
     ) -> None:
         self.recorder = Recorder()
         self.hooks = HelperHooks()
+        self.reuser: Reuser | None = None
+        """The object that answers calls from an earlier job, if this job has `--reuse`."""
         self.gpus_max = GPUS_MAX
         """The number of GPUs that a task gets if it asks for more. See `local_gpus.py`."""
         self.job = job
@@ -226,7 +244,7 @@ class Dispatcher:
         size = payloads.size_of(function.body)
         stage = self.ledger.open_stage(name, ordered, options, function.same, size, parent, index)
         if index is None:
-            self.recorder.stage(stage, submitted)
+            self.recorder.stage(stage, submitted, function.key)
         self._owners[stage.index] = owner
         self.runner.store.add_stage(
             stage.index,

@@ -23,6 +23,8 @@ import types
 from typing import Any
 
 from grid.api.folders import folder, unsent_messages
+from grid.api.pickling.classes import set_namespace
+from grid.api.reuse import keys
 from grid.api.session import current
 from grid.api.session.seeds import stage_seed
 from grid.api.session.session import Session
@@ -88,6 +90,13 @@ def _attach(channel: Channel, setup: wire.Setup) -> Session:
             comparer.take(message, body)
 
     session = current.attach(channel, setup, take)
+    if setup.logs_keys:
+        session.functions.describe = keys.describe
+    if setup.reuse:
+        from grid.api.reuse.judge import Judge
+
+        session.judge = Judge.of(setup, session.requests)
+        set_namespace(session.judge.book.earlier.namespace)
     if comparer is not None:
         session.on_close.append(comparer.stop)
     return session

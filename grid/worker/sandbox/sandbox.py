@@ -70,6 +70,7 @@ class Sandbox:
         writable.
         """
         self._bwrap = bwrap
+        self.shares = shares = tuple(shares)
         self._accounts = visible.accounts()
         # Symbolic links are resolved only once, here, before any job could have changed them.
         self._mounts = [

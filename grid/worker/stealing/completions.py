@@ -350,7 +350,9 @@ class CompletionQueue:
         completion = Completion(
             self.job, self.epoch, self._number, tuple(results), tuple(failures), self._session
         )
-        message = Completed(sign(completion, COMPLETION_DOMAIN, self._identity))
+        message = Completed(
+            sign(completion, COMPLETION_DOMAIN, self._identity), self._data.exposure
+        )
         size = sum(result.size for result in results)
         batch = _Batch(message, ranges, blobs, size, self._data.lane.now_us())
         self._sent[self._number] = batch

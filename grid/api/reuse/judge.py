@@ -1,0 +1,239 @@
+"""Compares the script's calls with those of an earlier job, in a job with `--reuse`.
+
+A stage is one `map`, or the submitted calls of one function. Each new stage is paired with one
+stage of the earlier job: the next one that has the same function, or else the same name. Before a
+page of calls is sent, `Pairing` tells the job's leader which of them are unchanged. The leader then
+looks for their results (see `grid.scheduler.reuse`).
+
+The arguments are compared by their outlines (see `outline.py`). The earlier job's arguments are
+fetched when the stage opens, because pages are sent under a lock, where no request may wait.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import pickle
+import threading
+from collections import deque
+from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
+from typing import Any
+
+import msgspec
+
+from grid.api.channel.requests import Requests
+from grid.api.errors import GridError
+from grid.api.folders.private import Private
+from grid.api.pickling import serialize
+from grid.api.reuse.keys import Described, Key
+from grid.api.reuse.outline import Outline, digest
+from grid.api.reuse.reach import Reach, Sources, names_of
+from grid.ipc import wire
+from grid.ipc.reuse import book
+from grid.ipc.reuse.book import Book, Data, Part, Segment, Verdict
+
+
+class Judge:
+    """Pairs the stages of one run of a script with those of the earlier job."""
+
+    def __init__(self, known: Book, sources: Sources, fetch: Callable[[Data], bytes | None]):
+        """`fetch` returns the bytes of one of the earlier job's segments, or None."""
+        self.book = known
+        self.sources = sources
+        self.fetch = fetch
+        self.has_private_files: Callable[[], bool] = bool
+        """A function that returns True if the job has written to its sandbox's /tmp or home."""
+        self.commands: tuple[Callable[[Any], Hashable], Callable[[Any], bool]] | None = None
+        """In a job of shell commands, two functions. The first returns the item of a task's
+        argument, and the second returns True if a task's result describes a failure.
+        """
+        self._free: dict[str, list[book.Stage]] = {}
+        for stage in known.earlier.stages:
+            self._free.setdefault(stage.name, []).append(stage)
+        self._lock = threading.Lock()
+
+    @classmethod
+    def of(cls, setup: wire.Setup, requests: Requests) -> Judge:
+        """Return the judge of a job's script. Raises OSError if the book can't be read."""
+        with open(setup.reuse, "rb") as file:
+            known = msgspec.msgpack.decode(file.read(), type=Book)
+        holders = tuple(peer.hex() for peer in known.holders)
+
+        def fetch(data: Data) -> bytes | None:
+            if not isinstance(data, Part):
+                return data
+            with contextlib.suppress(GridError, OSError):
+                name, size = data.blob.hex(), data.blob_size
+                path = requests.ask(lambda number: wire.Fetch(number, name, size, holders)).path
+                return bytes(serialize.map_file(path)[data.offset : data.offset + data.size])
+            return None
+
+        workdir, script = (
+            os.path.join(setup.base_snapshot, os.path.relpath(path, setup.code))
+            for path in (setup.workdir, setup.script)
+        )
+        judge = cls(known, Sources(setup.base_snapshot, workdir, script, known.sources), fetch)
+        if setup.sandbox is not None:
+            private = Private(setup, setup.sandbox)
+            judge.has_private_files = lambda: any(any(private.files(one)) for one in private.roots)
+        return judge
+
+    def pair(self, name: str, described: Described) -> Pairing:
+        """Pair a new stage with an earlier one. No earlier stage is paired twice."""
+        kept = self.book.kept
+        is_vouched = bool(kept) if self.commands else book.is_named(name, kept)
+        with self._lock:
+            free = self._free.get(name, [])
+            same = (each for each in free if Key.read(each.key).function == described.key.function)
+            # A changed function takes no stage away, because it may be a new use of the name.
+            source = next(iter(free) if is_vouched else same, None)
+            if source is not None:
+                free.remove(source)
+        doubt = "" if source else book.FUNCTION if free else book.NEW
+        return Pairing(self, described, source, doubt, is_vouched)
+
+
+class Pairing:
+    """A new stage and its earlier counterpart."""
+
+    def __init__(
+        self,
+        judge: Judge,
+        described: Described,
+        source: book.Stage | None,
+        doubt: str,
+        is_vouched: bool,
+    ) -> None:
+        self._judge = judge
+        self._key = described.key
+        self._source = source
+        self._doubt = doubt
+        self._is_vouched = is_vouched
+        self._reach = Reach(described.outlines)
+        # Settings name libraries that tasks never use, as in a filter for their warnings.
+        for outline in described.settings:
+            if outline.codes or not outline.is_whole or judge.sources.follow(Reach([outline])):
+                self._reach.add_outline(outline)
+        self._has_private_files = judge.has_private_files()
+        self._before = {
+            piece.first: data
+            for piece in (source.arguments if source else ())
+            if (data := judge.fetch(piece.data)) is not None
+        }
+        """The earlier stage's segments of arguments, by their first task."""
+        self._keys: dict[int, Hashable] = {}
+        """The key of each earlier task's arguments. It is filled when a segment differs."""
+        self._tasks: dict[Hashable, deque[int]] = {}
+        self._unfit = tuple(self._failures(source)) if source and is_vouched else ()
+
+    def _failures(self, source: book.Stage) -> Iterator[int]:
+        if self._judge.commands is not None:
+            has_failed = self._judge.commands[1]
+            for row in source.results:
+                data = self._judge.fetch(row.data)
+                values = data and serialize.load_results(data)
+                for task in range(row.lo, row.hi):
+                    if not values or has_failed(values[task - row.first]):
+                        yield task
+
+    def verdict(self, first: int, segments: Iterable[tuple[Sequence[wire.Buffer], int]]) -> bytes:
+        """Return the encoded `Verdict` on a page that starts at task `first`.
+
+        Each segment is given as its parts and its number of tasks.
+        """
+        found = []
+        for parts, count in segments:
+            found.append(Segment(self._doubt) if self._doubt else self._judged(first, count, parts))
+            first += count
+        unfit, self._unfit = self._unfit, ()
+        source = self._source.index if self._source else -1
+        return msgspec.msgpack.encode(Verdict(source, self._is_vouched, tuple(found), unfit))
+
+    def _judged(self, first: int, count: int, parts: Sequence[wire.Buffer]) -> Segment:
+        data, reach = b"".join(parts), self._reach.copy()
+        for outline in _outlines(data):
+            reach.add_outline(outline)
+        files = self._judge.sources.follow(reach)
+        is_confined = reach.is_confined(names_of(files))
+        if not is_confined and self._judge.book.earlier.has_actors and _may_call_actor(reach):
+            return Segment(book.ACTOR)
+        if not self._is_vouched and (doubt := self._changed(reach, files, is_confined)):
+            return Segment(doubt)
+        is_seeded = not self._is_vouched and (reach.is_seeded or not is_confined)
+        if self._before.get(first) == data:
+            return Segment("", is_confined, is_seeded, ((first, first + count, first),))
+        return Segment("", is_confined, is_seeded, self._equal(first, data, is_seeded))
+
+    def _changed(self, reach: Reach, files: list[Any], is_confined: bool) -> str:
+        """Return why calls with this reach differ from the earlier stage's, or ""."""
+        assert self._source is not None
+        known, sources, before = self._judge.book, self._judge.sources, Key.read(self._source.key)
+        if known.changed:
+            return known.changed
+        if (
+            sources.any_changed(files)
+            or (reach.is_dynamic and before.script != self._key.script)
+            or ((reach.is_dynamic or reach.has_stored) and sources.has_changed_modules)
+            or {"context", "job"} <= reach.attributes
+        ):
+            return book.FUNCTION
+        if is_confined:
+            return ""
+        differs = before.folder != self._key.folder or self._has_private_files
+        if known.has_more_files or before.subfolders != self._key.subfolders:
+            differs = differs or reach.looks_for_files(names_of(files))
+        if differs or sources.has_changed_data or (reach.reads_source and sources.is_edited):
+            return book.FILES
+        return known.inputs
+
+    def _equal(self, first: int, data: bytes, is_seeded: bool) -> tuple[tuple[int, int, int], ...]:
+        """Return the runs of a segment's tasks whose arguments are those of earlier tasks."""
+        if not self._keys:
+            for start, before in self._before.items():
+                for task, key in enumerate(self._item_keys(before), start):
+                    self._keys[task] = key
+                    self._tasks.setdefault(key, deque()).append(task)
+        runs: list[tuple[int, int, int]] = []
+        for task, key in enumerate(self._item_keys(data) if self._keys else (), first):
+            source = task
+            if self._keys.get(task) != key:
+                if is_seeded or not self._tasks.get(key):
+                    continue
+                source = self._tasks[key].popleft()
+            if runs and runs[-1][1] == task and runs[-1][2] - runs[-1][0] == source - task:
+                runs[-1] = (runs[-1][0], task + 1, runs[-1][2])
+            else:
+                runs.append((task, task + 1, source))
+        return tuple(runs)
+
+    def _item_keys(self, data: bytes) -> Iterator[Hashable]:
+        if self._judge.commands is not None:
+            items = map(self._judge.commands[0], serialize.load_segment(data).items)
+            yield from (object() if item is None else item for item in items)
+            return
+        kind, table, chunks = serialize.chunks_of(data)
+        classes = _classes(table)
+        for chunk, count, buffers in chunks:
+            if count:
+                yield from ((kind, pickle.dumps(each, 5)) for each in pickle.loads(chunk))
+            else:
+                yield kind, digest(Outline(chunk, buffers, classes).text)
+
+
+def _may_call_actor(reach: Reach) -> bool:
+    named = reach.packages | reach.attributes
+    return reach.is_dynamic or reach.has_stored or not named.isdisjoint(("actor", "actors"))
+
+
+def _classes(table: wire.Buffer) -> dict[bytes, Outline]:
+    rows = pickle.loads(table) if len(table) else {}
+    return {key: Outline(data) for key, (_, data) in rows.items()}
+
+
+def _outlines(data: bytes) -> Iterator[Outline]:
+    """Yield the outlines of a segment's classes and arguments, without their large buffers."""
+    _, table, chunks = serialize.chunks_of(data)
+    classes = _classes(table)
+    yield from classes.values()
+    for chunk, _, buffers in chunks:
+        yield Outline(chunk, [b""] * len(buffers), classes)

@@ -1,0 +1,121 @@
+"""Computes the key of a stage, by which a later job recognises the stage as unchanged.
+
+A stage is one `map`, or the submitted calls of one function. Its key covers all that is sent to
+workers with the function (see `grid.api.session.process_state`). The files and packages that were
+submitted are not covered. They are compared when a job asks for `--reuse`, so that other jobs don't
+pay for it.
+"""
+
+from __future__ import annotations
+
+import functools
+import os
+import pickle
+import sys
+from typing import Final, NamedTuple
+
+import grid
+from grid.api.folders import folder
+from grid.api.pickling.functions import States, unwrap
+from grid.api.pickling.main_module import Rest
+from grid.api.reuse.outline import DIGEST_BYTES, Outline, digest
+from grid.api.session.setups import Step
+
+CACHED_BYTES_MAX: Final = 64 << 10
+"""The outlines of pickles up to this size are cached, because loops send them again and again."""
+_OUTLINED: Final = ("setups", "modules", "process", "main", "folder")
+_RELEASE: Final = repr((sys.version_info, grid.__version__)).encode()
+
+
+class Key(NamedTuple):
+    """The digests of what a stage depends on. Most stages need only some of them to be equal."""
+
+    function: bytes
+    """The function with all that it refers to, the process's settings, and the set-ups."""
+    script: bytes
+    """All of the script's definitions. They matter if a task looks a name up at run time."""
+    folder: bytes
+    """The files that the script and earlier tasks have written. They matter if a task can read."""
+    subfolders: bytes
+    """The folders that they have created. They matter if a task can look for files."""
+
+    @classmethod
+    def read(cls, data: bytes) -> Key:
+        """Split the bytes of a recorded key. If there are none, all parts are empty."""
+        return cls(*(data[at * DIGEST_BYTES : (at + 1) * DIGEST_BYTES] for at in range(4)))
+
+
+class Described(NamedTuple):
+    """A stage's key, and the outlines from which `Key.function` was computed."""
+
+    key: Key
+    outlines: list[Outline]
+    settings: list[Outline]
+    """The outlines of the process's settings, which are not among `outlines`."""
+
+
+def describe(data: bytes, states: States) -> Described:
+    """Describe a function. `data` is its pickle, wrapped with the process's `states`."""
+    steps = [Step(*fields) for fields in states.get("setups", ())]
+    pickles, packed = [bytes(unwrap(data)[1]), states.get("modules")], [states.get("process")]
+    for step in steps:
+        around, function = unwrap(step.data)
+        # A set-up that runs during an import is sent as the name of its module.
+        named = f"c{step.module}\n__name__\n.".encode()
+        pickles += [bytes(function) or named, pickle.loads(around).get("modules")]
+        packed.append(step.settings)
+    outlines = [_outline(each) for each in pickles]
+    settings = [_outline(part) for each in packed for part in _parts(each, steps)]
+    plain = (
+        [(step.module, step.variables, step.may_fail) for step in steps],
+        {name: state for name, state in states.items() if name not in _OUTLINED},
+    )
+    texts = (each.text for each in (*outlines, *settings))
+    function_key = digest(_RELEASE, pickle.dumps(plain, 5), *texts)
+    key = Key(function_key, _script(states["main"].rest), *_folder(states.get("folder")))
+    return Described(key, outlines, settings)
+
+
+def _parts(settings: bytes | None, steps: list[Step]) -> tuple[bytes | None, ...]:
+    """Return the pickles in the result of `Process.pack`.
+
+    They name set-ups by a hash that includes line numbers, which is replaced with a serial number.
+    """
+    if settings is None:
+        return None, None
+    for number, step in enumerate(steps):
+        if not step.module:
+            name = step.key.partition("/")[0].encode()
+            settings = settings.replace(name, b"%0*d" % (len(name), number))
+    return tuple(pickle.loads(settings))
+
+
+def _outline(data: bytes | None) -> Outline:
+    data = data or b"N."  # This is the pickle of None.
+    return _cached(data) if len(data) <= CACHED_BYTES_MAX else Outline(data)
+
+
+_cached = functools.lru_cache(64)(Outline)
+
+
+@functools.lru_cache(1)
+def _script(pickled: bytes) -> bytes:
+    rest = Rest(*pickle.loads(pickled))
+    names = repr((rest.imported, rest.submodules, [*rest.values], [*rest.missing]))
+    return digest(names.encode(), _definitions(rest.definitions), *rest.values.values())
+
+
+@functools.lru_cache(1)
+def _definitions(pickled: bytes) -> bytes:
+    return digest(Outline(pickled).text)
+
+
+def _folder(layers: object) -> list[bytes]:
+    if not layers or folder.current is None:
+        return [bytes(DIGEST_BYTES)] * 2
+    known, *numbers = folder.current.layer_builder.contents
+    # Another thread may have added a layer meanwhile. A random digest equals no other.
+    is_known = known == layers
+    return [
+        each.to_bytes(DIGEST_BYTES) if is_known else os.urandom(DIGEST_BYTES) for each in numbers
+    ]

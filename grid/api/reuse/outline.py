@@ -1,0 +1,167 @@
+"""Hashes a pickle so that moved lines and comments make no difference, and nothing else is lost.
+
+The pickle of a script's function holds its code, with line numbers for tracebacks. Two runs can't
+be compared by these bytes. Nor can the objects be compared, because loading an earlier job's pickle
+would run its code, and would find today's classes in place of its own.
+
+The pickle is therefore loaded against stand-ins. Every global that it names becomes a `_Symbol`,
+which only records how it is called. The record is the pickle's *outline*. It holds plain data, and
+it omits the file names and line numbers of code. No code of the job runs.
+
+A pickle that can't be outlined is hashed as it is, which errs towards "changed".
+"""
+
+from __future__ import annotations
+
+import functools
+import hashlib
+import io
+import pickle
+import threading
+import types
+from collections.abc import Mapping, Sequence
+from typing import Any, Final
+
+from grid.ipc.wire import Buffer
+
+DIGEST_BYTES: Final = 16
+STEPS_MAX: Final = 50_000
+"""The maximum number of calls in an outline. Recording that many takes about 0.1 s."""
+_CLASS_MAKERS: Final = frozenset({"find_class", "class_at", "named"})
+"""The functions that return a script's class. Pickle insists that their results are types."""
+_FILE, _FIRST_LINE, _LINES = 10, 13, 14
+"""The places of `co_filename`, `co_firstlineno` and `co_linetable` among a code's fields."""
+_loading = threading.local()
+
+
+class Outline:
+    """The outline of one pickle."""
+
+    def __init__(
+        self,
+        data: Buffer,
+        buffers: Sequence[Buffer] = (),
+        classes: Mapping[bytes, Outline] | None = None,
+    ) -> None:
+        """`classes` has the outlines of a segment's classes, by the keys that its items use."""
+        self.globals: dict[tuple[str, str], None] = {}
+        """The module and name of each global that the pickle refers to. A whole module has the name
+        "".
+        """
+        self.codes: list[tuple[Any, ...]] = []
+        """The fields of each code object."""
+        self.is_whole = True
+        """False if the pickle could not be outlined, so that `globals` and `codes` lack parts."""
+        self._classes = classes or {}
+        self._steps: list[Any] = []
+        outer, _loading.outline = getattr(_loading, "outline", None), self
+        try:
+            root = _Unpickler(io.BytesIO(data), buffers=map(digest, buffers)).load()
+            out = io.BytesIO()
+            _Pickler(out, 5).dump((root, self._steps))
+            self.text = out.getvalue()
+        # A stand-in is not accepted everywhere, for example as the class of a `NEWOBJ`.
+        except Exception:
+            self.is_whole = False
+            self.text = b"".join((data, *map(digest, buffers)))
+        finally:
+            _loading.outline, self._steps = outer, []
+
+    def record(self, *step: Any) -> int:
+        """Add a step, and return its number. Raises OverflowError beyond `STEPS_MAX`."""
+        if len(self._steps) >= STEPS_MAX:
+            raise OverflowError(f"the pickle makes more than {STEPS_MAX} calls")
+        self._steps.append(step)
+        return len(self._steps)
+
+    def call(self, callee: Any, arguments: tuple[Any, ...]) -> Any:
+        """Record a call, and return the stand-in for its result."""
+        module, name = getattr(callee, "origin", ("", ""))
+        if module.startswith(("cloudpickle", "grid.api.pickling.")):
+            if name == "_builtin_type" and arguments == ("CodeType",):
+                return _symbol("cloudpickle", "CodeType")
+            if name == "resolve":
+                # The path is left out of the steps, so that it vanishes with a code's file name.
+                return (callee, *arguments)
+            arguments = self._without_positions(name, arguments)
+            if name in _CLASS_MAKERS:
+                return type(name, (_Symbol,), {"number": self.record(callee, arguments)})
+        result = object.__new__(_Symbol)
+        result.number = self.record(callee, arguments)
+        return result
+
+    def _without_positions(self, name: str, arguments: tuple[Any, ...]) -> tuple[Any, ...]:
+        """Return the arguments to record for a call of one of the picklers' own functions."""
+        if name == "CodeType":
+            fields = (*arguments[:_FILE], "", *arguments[_FILE + 1 : _FIRST_LINE], 1, b"")
+            arguments = (*fields, *arguments[_LINES + 1 :])
+            self.codes.append(arguments)
+        elif name == "subimport":
+            self.globals[arguments[0], ""] = None
+        elif name == "_globals":
+            # A function that uses `__file__` has it among its own globals, too.
+            arguments[0].pop("__file__", None)
+        elif name == "settle_class":
+            arguments[1][0].pop("__firstlineno__", None)
+        elif name == "class_at":
+            return (self._classes[arguments[0]].text,)
+        return arguments
+
+
+class _Symbol:
+    """A stand-in. A subclass stands for a class or a global, and an instance for other objects."""
+
+    number: Any
+
+    def __new__(cls, *arguments: Any, **keywords: Any) -> Any:
+        return _loading.outline.call(cls, (*arguments, keywords) if keywords else arguments)
+
+    def __call__(self, *arguments: Any) -> Any:
+        return _loading.outline.call(self, arguments)
+
+    def __hash__(self) -> int:
+        # The order of a set must not depend on addresses.
+        return int(self.number)
+
+    def __setstate__(self, state: Any) -> None:
+        _loading.outline.record("state", self, state)
+
+    def __setitem__(self, key: Any, value: Any) -> None:
+        _loading.outline.record("item", self, key, value)
+
+    def extend(self, items: list[Any]) -> None:
+        _loading.outline.record("items", self, items)
+
+
+@functools.lru_cache(4096)
+def _symbol(module: str, name: str) -> type:
+    return type("Global", (_Symbol,), {"origin": (module, name), "number": f"{module}:{name}"})
+
+
+class _Unpickler(pickle.Unpickler):
+    def find_class(self, module: str, name: str) -> Any:
+        _loading.outline.globals[module, name] = None
+        return _symbol(module, name)
+
+
+class _Pickler(pickle.Pickler):
+    def reducer_override(self, obj: Any) -> Any:
+        return NotImplemented if obj is str else (str, (obj.number,))
+
+
+def digest(*parts: Buffer) -> bytes:
+    """Return a hash of a sequence of byte strings."""
+    hasher = hashlib.blake2b(digest_size=DIGEST_BYTES)
+    for part in parts:
+        hasher.update(b"%d " % memoryview(part).nbytes)
+        hasher.update(part)
+    return hasher.digest()
+
+
+def code_of(fields: tuple[Any, ...]) -> types.CodeType:
+    """Return a code object to inspect, given an item of `Outline.codes`.
+
+    Its constants are placeholders. The code that is nested in it is in `Outline.codes`, too.
+    """
+    arguments: list[Any] = [*fields[:7], (None,) * len(fields[7]), *fields[8:]]
+    return types.CodeType(*arguments)

@@ -1,0 +1,165 @@
+"""Defines the *book*, which tells a job what it can take over from an earlier job.
+
+The submitting peer writes the book, and it travels with the job as one of its files. The script's
+process reads it to decide which calls are unchanged (`grid.api.reuse`), and sends the job's leader
+a `Verdict` before each page of calls. The leader reads it to find the results
+(`grid.scheduler.reuse`).
+
+A stage is one `map`, or the submitted calls of one function. A segment holds the pickled arguments
+or results of consecutive tasks. Ended jobs store `Earlier` on disk, so fields may only be added at
+the end, with a default.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Final, TypeAlias
+
+import msgspec
+
+# These are the reasons why a call runs again. Each follows a number in the job's summary line.
+NEW: Final = "new calls"
+FUNCTION: Final = "changed function"
+ARGUMENTS: Final = "changed arguments"
+FILES: Final = "changed files"
+ARGV: Final = "changed command line"
+PACKAGES: Final = "changed packages or Python"
+ENVIRONMENT: Final = "changed environment variables"
+SEED: Final = "changed seed"
+IMPURE: Final = "marked impure"
+ACTOR: Final = "could have called an actor"
+UNFINISHED: Final = "failed or never ran"
+NOT_KEPT: Final = "result not kept"
+
+# These flags say what the tasks on one machine could reach, apart from the job's own files.
+UNREPORTED, UNSANDBOXED, SHARED, NETWORK, GRID_FILES = 1, 2, 4, 8, 16
+OUTSIDE: Final = {
+    GRID_FILES: "could have seen grid://",
+    NETWORK: "could have seen the network",
+    SHARED: "could have seen a shared folder",
+    UNSANDBOXED: "ran without a sandbox",
+    UNREPORTED: "ran on an earlier release",
+}
+
+
+class _Row(msgspec.Struct, array_like=True, frozen=True):
+    pass
+
+
+class Part(_Row, frozen=True):
+    """A range of `size` bytes at `offset` in a blob, which is a file named by its hash."""
+
+    blob: bytes
+    blob_size: int
+    offset: int
+    size: int
+
+
+Data: TypeAlias = bytes | Part | None
+"""A segment's bytes, their location, or None if they were not kept."""
+
+
+class Arguments(_Row, frozen=True):
+    """The segment with the arguments of `count` tasks, starting with task `first`."""
+
+    first: int
+    count: int
+    digest: bytes
+    data: Data
+
+
+class Results(_Row, frozen=True):
+    """The results of tasks [lo, hi), in a segment whose first value belongs to task `first`."""
+
+    lo: int
+    hi: int
+    first: int
+    data: Data
+    peer: bytes
+    elapsed_us: int
+    outside: int
+    """The flags of `OUTSIDE` for these tasks, and for the tasks that they started."""
+
+
+class Stage(_Row, frozen=True):
+    """A stage that the earlier script opened. Its tuples are sorted by task."""
+
+    index: int
+    name: str
+    ordered: bool
+    submitted: bool
+    key: bytes
+    """The digests of `grid.api.reuse.keys.Key`, or b"" if none were recorded."""
+    resources: bytes
+    """The encoded options that tasks can notice, such as their GPUs."""
+    pure: bool
+    """True if this stage is pure, and so are all stages that its tasks opened."""
+    arguments: tuple[Arguments, ...]
+    results: tuple[Results, ...]
+    blobs: tuple[tuple[int, Part], ...]
+    """Pairs of a task and a blob that it has stored, itself or through its own calls."""
+
+
+class Earlier(_Row, frozen=True):
+    """The part of an ended job's log that a later job can use."""
+
+    namespace: str
+    """The string from which the identifiers of the script's classes were derived. A later script
+    must use it too, or the instances in the results would not belong to its classes.
+    """
+    stages: tuple[Stage, ...]
+    has_actors: bool
+    has_checkpoints: bool
+
+
+class Book(_Row, frozen=True):
+    """An earlier job, and how the new job differs from it."""
+
+    job: str
+    earlier: Earlier
+    holders: tuple[bytes, ...] = ()
+    """The peers that kept the earlier job."""
+    kept: tuple[str, ...] = ()
+    """The values of `--keep-results-of`."""
+    changed: str = ""
+    """The reason why no call is unchanged, or ""."""
+    inputs: str = ""
+    """The reason why calls that can read files or `sys.argv` have changed, or ""."""
+    sources: dict[str, bytes | None] = {}
+    """The earlier text of each Python file that was edited, added or removed, by its path from the
+    working folder. An added file has None.
+    """
+    has_more_files: bool = False
+    """True if files were added, as when the earlier job's output files are sent with this one."""
+
+
+class Segment(_Row, frozen=True):
+    """The script's findings about one segment of calls."""
+
+    doubt: str
+    """The reason why these calls must run, or "" if equal arguments are enough."""
+    is_confined: bool = False
+    """True if the calls can reach nothing but their function and their arguments."""
+    is_seeded: bool = True
+    """True if the calls may use their seeds, which depend on their positions in the job."""
+    equal: tuple[tuple[int, int, int], ...] = ()
+    """Each item (lo, hi, source) says that tasks [lo, hi) have the arguments of the earlier tasks
+    from `source` on. The leader adds the calls whose arguments are known only by their hash.
+    """
+
+
+class Verdict(_Row, frozen=True):
+    """The script's findings about one page of calls. It is the body of `wire.Reusable`."""
+
+    source: int
+    """The index of the earlier stage that corresponds to the page's stage, or -1."""
+    is_vouched: bool
+    """True if `--keep-results-of` names the stage."""
+    segments: tuple[Segment, ...]
+    unfit: tuple[int, ...] = ()
+    """The earlier tasks whose results describe a failure, as that of a shell command can."""
+
+
+def is_named(name: str, kept: Iterable[str]) -> bool:
+    """Return True if `--keep-results-of` names this function, with or without its class."""
+    return any(f".{name}".endswith(f".{each}") for each in kept)

@@ -1,0 +1,83 @@
+"""Keeps what a later job needs to reuse an ended one, on each of the ended job's replicas.
+
+When a replica deletes the job's log, it writes the reusable part into the job's folder. The archive
+pins the blobs that this part refers to, and counts them towards the ended jobs' share of the disk.
+
+The values of `--env` are not kept. Their digest is, with a key that is derived from the job's own
+key. The digest's key is encrypted on the disk, and only the machines of the job's owner are given
+it, so other members can't test guesses against the digest.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Mapping
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+from blake3 import blake3
+
+from dht.core.identity import Identity
+from grid.peer.archive import folders
+from grid.protocol import codec, sealing
+from grid.protocol.job import first_leader
+from grid.replication.state import exposure
+from grid.scheduler.recorder import recorded_leaders
+from grid.scheduler.reuse import earlier
+
+if TYPE_CHECKING:
+    from grid.replication.replica import Replica
+
+KEY_DOMAIN: Final = "grid/reuse-env/1"
+log = logging.getLogger(__name__)
+
+
+class Kept(msgspec.Struct, array_like=True, frozen=True):
+    """The content of the file `folders.REUSABLE`."""
+
+    earlier: bytes
+    """The encoded `book.Earlier`."""
+    env_digest: bytes
+    wrapped_key: bytes
+
+
+def env_digest(env: Mapping[str, str], key: bytes) -> bytes:
+    """Return the keyed digest of a job's variables. A job without any has an empty key."""
+    return blake3(codec.encode(sorted(env.items())), key=key or bytes(32)).digest()
+
+
+def env_key(kept: Kept, job: bytes, identity: Identity) -> bytes:
+    """Return the key of `kept.env_digest`. Raises RefusedError if another peer has wrapped it."""
+    return sealing.unwrap(kept.wrapped_key, job + KEY_DOMAIN.encode(), identity)
+
+
+def keep(replica: Replica, folder: Path, identity: Identity) -> list[bytes]:
+    """Write the reusable part of an ended job to its folder, unless this replica lacks it.
+
+    Return the blobs that it needs. An error of the disk is only logged, and the job then can't be
+    reused from this machine.
+    """
+    state, spec = replica.job_state, replica.spec
+    if state.outcome is None or not exposure.is_recorded(state.notes):
+        return []
+    epochs = [epoch for _, epoch in recorded_leaders(replica, first_leader(spec))]
+    found = earlier.extract(replica.job, state, epochs)
+    key = replica.key and blake3(replica.key, derive_key_context=KEY_DOMAIN).digest()
+    kept = Kept(
+        codec.encode(found),
+        env_digest(sealing.unseal(spec, replica.key), key),
+        sealing.wrap(key, replica.job + KEY_DOMAIN.encode(), identity),
+    )
+    blobs: dict[bytes, int] = {}
+    if any(stage.key and stage.results for stage in found.stages):
+        blobs = {ref.id: ref.size for ref in (spec.code, spec.inputs) if ref is not None}
+        blobs |= {part.blob: part.blob_size for part in earlier.parts_of(found)}
+    try:
+        # The files are not synced. If a power cut damages them, the tasks merely run again.
+        (folder / folders.REUSABLE_BLOBS).write_bytes(codec.encode(list(blobs.items())))
+        (folder / folders.REUSABLE).write_bytes(codec.encode(kept))
+    except OSError as error:
+        log.warning("the results of %s can't be kept for --reuse: %s", spec.name, error)
+        return []
+    return list(blobs)

@@ -1,0 +1,69 @@
+"""Compares the files that two jobs were submitted with. The functions block, so use a thread.
+
+Files are compared by their path from the working folder, their content and whether they are
+executable. A copy of a project in another folder, or on another machine, thus counts as the same.
+"""
+
+from __future__ import annotations
+
+import posixpath
+import tarfile
+from pathlib import Path
+
+from grid.protocol.job import JobSpec
+from grid.storage.blobs.manifest import Manifest
+
+
+def in_archives(
+    old: Path, old_spec: JobSpec, new: Path, new_spec: JobSpec
+) -> tuple[bool, dict[str, bytes | None], bool]:
+    """Compare two archives of code.
+
+    Return whether a file other than Python's was edited or removed, `Book.sources`, and
+    `Book.has_more_files`. The earlier script counts as the earlier text of the new one, whatever
+    its name. Raises OSError or tarfile.TarError.
+    """
+    before, after = _files(old, old_spec), _files(new, new_spec)
+    scripts = _name(old_spec.script, old_spec), _name(new_spec.script, new_spec)
+    if scripts[0] not in after and scripts[1] not in before and scripts[0] in before:
+        before[scripts[1]] = before.pop(scripts[0])
+    differing = [name for name in before | after if before.get(name) != after.get(name)]
+    sources = {
+        name: before[name][1] if name in before else None
+        for name in differing
+        if name.endswith(".py") or name == scripts[1]
+    }
+    others = [name for name in differing if name not in sources]
+    # An empty folder has an entry of its own only until it has files.
+    is_edited = any(name in before and before[name][1] is not None for name in others)
+    return is_edited, sources, bool(others)
+
+
+def _files(archive: Path, spec: JobSpec) -> dict[str, tuple[int, bytes | None]]:
+    """Return the executable bit and the content of each entry. A folder's content is None."""
+    found: dict[str, tuple[int, bytes | None]] = {}
+    with tarfile.open(archive, "r:") as tar:
+        for member in tar:
+            file = tar.extractfile(member) if member.isreg() and not member.issparse() else None
+            found[_name(member.name, spec)] = member.mode & 0o100, file.read() if file else None
+    return found
+
+
+def _name(name: str, spec: JobSpec) -> str:
+    # The files that the grid itself adds lie at the archive's root, wherever the user's folder is.
+    return name if name.startswith(".grid/") else posixpath.relpath(f"/{name}", f"/{spec.cwd}")
+
+
+def in_manifests(old: Path, new: Path) -> bool:
+    """Return whether two lists of input files differ in more than the files' times.
+
+    Raises OSError or ValueError.
+    """
+    before, after = (
+        {
+            name: (file.size, file.pack, file.offset)
+            for name, file in Manifest.read(path).files.items()
+        }
+        for path in (old, new)
+    )
+    return before != after

@@ -1,0 +1,225 @@
+"""Prepares a job that is submitted with `--reuse`, and answers other machines that do so.
+
+The submitting peer asks the earlier job's replicas for what they have kept (`archive/keeping.py`).
+It compares the two jobs, and writes the findings into a *book* (`grid.ipc.reuse.book`). The book is
+one of the new job's files, so any of the new job's leaders can read it.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import tarfile
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+import trio
+from msgspec.structs import replace
+
+from dht.core.identity import PeerId
+from dht.core.membership import Membership
+from grid.ipc.control_client import ControlError
+from grid.ipc.reuse import book
+from grid.ipc.verification import parse_mode
+from grid.peer.archive import folders, keeping
+from grid.peer.archive.archive import REMOVED
+from grid.peer.reuse import differences
+from grid.protocol import codec, features
+from grid.protocol.errors import RefusedError
+from grid.protocol.job import FINAL, BlobRef, JobId, JobSpec, SignedSpec, job_id
+from grid.storage.blobs.blob import BLOB_ERRORS, BlobId
+
+if TYPE_CHECKING:
+    from grid.peer.job_registry import JobRegistry
+    from grid.peer.jobs.queries import JobQueries
+    from grid.storage.blobs.fetch import Fetcher
+    from grid.storage.blobs.store import BlobStore
+
+WITHOUT = "submit the job without --reuse"
+
+
+class _Answer(NamedTuple):
+    """A replica's answer to the question "reusable"."""
+
+    signed: SignedSpec
+    earlier: BlobRef
+    env_digest: bytes
+    env_key: bytes
+
+
+@dataclass
+class ReuseRequests:
+    """Asks for an earlier job's results, and answers such requests."""
+
+    queries: JobQueries
+    store: BlobStore
+    fetcher: Fetcher
+    membership: Membership
+
+    @property
+    def jobs(self) -> JobRegistry:
+        return self.queries.local.jobs
+
+    def _owner_of(self, peer: PeerId) -> bytes | None:
+        if peer == self.jobs.me:
+            return self.membership.owner
+        hello = self.queries.mesh.hello(peer)
+        return hello.chain[-1].owner if hello is not None else None
+
+    async def answer(self, job: JobId, asker: PeerId) -> bytes:
+        """Return the encoded answer for a machine of the job's owner. Raises ControlError."""
+        source, held = self.jobs.get(job), self.jobs.hosted.get(job)
+        if source is None or self._owner_of(asker) != source.spec.owner:
+            raise _foreign(job)
+        folder = self.jobs.folder / job.hex()
+        if held is not None and held.replica is not None:
+            keeping.keep(held.replica, folder, self.membership.identity)
+        try:
+            kept = codec.decode(folders.read(folder / folders.REUSABLE), keeping.Kept)
+            signed = codec.decode(folders.read(folder / "spec"), SignedSpec)
+            key = keeping.env_key(kept, job, self.membership.identity)
+            blob = BlobRef(bytes(await self.store.put(kept.earlier)), len(kept.earlier))
+        except (OSError, codec.CodecError, RefusedError, *BLOB_ERRORS):
+            code = "no-room" if (folder / folders.REUSABLE_BLOBS).exists() else "too-old"
+            raise ControlError(code, f"the results of job {job.hex()[:8]} are not kept") from None
+        return codec.encode(_Answer(signed, blob, kept.env_digest, key))
+
+    async def prepare(
+        self, spec: JobSpec, submission: Mapping[str, Any], pins: str
+    ) -> tuple[JobSpec, BlobRef]:
+        """Store the book of a new job under the pin `pins`. Return the job's spec and the book.
+
+        Raises ControlError if the earlier job can't be reused.
+        """
+        job, kept = JobId(bytes.fromhex(submission["reuse"])), tuple(submission.get("kept") or ())
+        holders = await self._holders(job, spec)
+        old, earlier, (digest, key) = await self._ask(job, holders, pins)
+        _check_verified(job, old, spec)
+        _check_kept(job, old, spec, earlier, kept)
+        if (submission.get("options") or {}).get("seed") is None:
+            spec = replace(spec, seed=old.seed)
+        changed = ""
+        if (old.python, old.lock, old.wheels) != (spec.python, spec.lock, spec.wheels):
+            changed = book.PACKAGES
+        elif old.env != spec.env or keeping.env_digest(submission.get("env") or {}, key) != digest:
+            changed = book.ENVIRONMENT
+        elif old.seed != spec.seed:
+            changed = book.SEED
+        known = book.Book(job.hex(), earlier, tuple(holders), kept, changed)
+        try:
+            known = await self._compare(known, old, spec, pins)
+        except (OSError, ValueError, tarfile.TarError, *BLOB_ERRORS):
+            known = replace(known, changed=changed or book.NOT_KEPT)
+        data = codec.encode(known)
+        ref = BlobRef(bytes(await self.store.put(data, owner=pins, durable=True)), len(data))
+        return replace(spec, reuse=ref, needs=tuple(sorted({*spec.needs, features.REUSE}))), ref
+
+    async def _holders(self, job: JobId, spec: JobSpec) -> list[PeerId]:
+        """Return the machines that may keep the job, if it is an ended job of the same owner."""
+        try:
+            shown = (await self.queries.ask(job, "show", {}))[0]
+        except ControlError as error:
+            hint = WITHOUT if error.code == REMOVED else error.hint
+            raise ControlError(error.code, error.message, hint) from None
+        name = job.hex()[:8]
+        if shown.get("owner") != spec.owner.hex():
+            raise _foreign(job)
+        if shown.get("state") not in FINAL:
+            raise ControlError(
+                "running",
+                f"job {name} is still running, and only an ended job can be reused",
+                f"wait for it with: grid wait {name}. To stop it: grid cancel {name}",
+            )
+        replicas = [PeerId(bytes.fromhex(peer)) for peer in shown.get("replicas", ())]
+        here = [self.jobs.me] if self.jobs.get(job) is not None else []
+        others = [peer for peer in (*replicas, *self.queries.replicas(job)) if peer != self.jobs.me]
+        connected = self.queries.mesh.connected()
+        return [*here, *sorted(dict.fromkeys(others), key=lambda peer: peer not in connected)]
+
+    async def _ask(
+        self, job: JobId, holders: Sequence[PeerId], pins: str
+    ) -> tuple[JobSpec, book.Earlier, tuple[bytes, bytes]]:
+        """Return the job's spec, its reusable part, and its variables' digest and key."""
+        codes = []
+        for peer in holders:
+            try:
+                if peer == self.jobs.me:
+                    body = await self.answer(job, peer)
+                else:
+                    body = (await self.queries.request(peer, job, "reusable", {}))[1]
+                signed, ref, digest, key = codec.decode(body, _Answer)
+                if job_id(signed.payload) == job and len(key) in (0, 32):
+                    data = await trio.Path(await self._path(ref, [peer], pins)).read_bytes()
+                    old = codec.decode(signed.payload, JobSpec)
+                    return old, codec.decode(data, book.Earlier), (digest, key)
+            except ControlError as error:
+                codes.append(error.code)
+            except (codec.CodecError, OSError, *BLOB_ERRORS):
+                codes.append("damaged")
+        why = "none of the machines that keep its results can supply them"
+        if "no-room" in codes:
+            why = "its results were dropped, because disk space was running low"
+        elif codes and all(code in ("too-old", "unknown-method") for code in codes):
+            why = "an earlier release or grid.connect() ran it, so its results were not kept"
+        raise ControlError("not-reusable", f"job {job.hex()[:8]} can't be reused: {why}", WITHOUT)
+
+    async def _path(self, ref: BlobRef, holders: Sequence[PeerId], pins: str) -> Path:
+        others = [peer for peer in holders if peer != self.jobs.me]
+        return await self.fetcher.fetch(BlobId(ref.id), ref.size, others, owner=pins)
+
+    async def _compare(self, known: book.Book, old: JobSpec, new: JobSpec, pins: str) -> book.Book:
+        """Return the book with the differences between the two jobs' files and arguments."""
+        holders = [PeerId(peer) for peer in known.holders]
+        before, after = [await self._path(each.code, holders, pins) for each in (old, new)]
+        differs, sources, has_more = await trio.to_thread.run_sync(
+            differences.in_archives, before, old, after, new
+        )
+        if old.inputs != new.inputs:
+            paths = [
+                await self._path(ref, holders, pins) for ref in (old.inputs, new.inputs) if ref
+            ]
+            differs |= len(paths) < 2 or await trio.to_thread.run_sync(
+                differences.in_manifests, paths[0], paths[1]
+            )
+        typed = [(each.script.rpartition("/")[2], each.argv) for each in (old, new)]
+        inputs = book.FILES if differs else book.ARGV if typed[0] != typed[1] else ""
+        return replace(known, inputs=inputs, sources=sources, has_more_files=has_more)
+
+
+def _foreign(job: JobId) -> ControlError:
+    text = f"job {job.hex()[:8]} belongs to another owner, and only your own jobs can be reused"
+    return ControlError("not-owner", text, WITHOUT)
+
+
+def _check_verified(job: JobId, old: JobSpec, new: JobSpec) -> None:
+    """Raise ControlError unless the earlier job was verified at least as strictly."""
+    before, wanted = None, parse_mode(new.options.verify)
+    with contextlib.suppress(ValueError):
+        before = parse_mode(old.options.verify)
+    if wanted and not (
+        before and all(had >= want for had, want in zip(before, wanted, strict=True))
+    ):
+        raise ControlError(
+            "not-reusable",
+            f"job {job.hex()[:8]} ran with --verify {old.options.verify or 'none'}, "
+            f"which is less strict than --verify {new.options.verify}",
+            f"{WITHOUT}, or with --verify {old.options.verify or 'none'}",
+        )
+
+
+def _check_kept(
+    job: JobId, old: JobSpec, new: JobSpec, earlier: book.Earlier, kept: Sequence[str]
+) -> None:
+    """Raise ControlError if `--keep-results-of` names a function that the job didn't call."""
+    if features.COMMANDS in old.needs and features.COMMANDS in new.needs:
+        return
+    is_script = features.COMMANDS not in (*old.needs, *new.needs)
+    names = list(dict.fromkeys(stage.name for stage in earlier.stages if is_script))
+    for each in kept:
+        if not any(book.is_named(name, [each]) for name in names):
+            raise ControlError(
+                "not-reusable",
+                f"job {job.hex()[:8]} made no calls of {each}",
+                f"give --keep-results-of one of: {', '.join(names[:20])}" if names else WITHOUT,
+            )

@@ -1,0 +1,72 @@
+"""Records in a job's log what the tasks on each machine could reach outside the job.
+
+A machine reports the flags of `book.OUTSIDE` with its results. They describe all of the job's
+processes there, because a task may cache what it has read for later tasks. For each machine and
+flag, a note in the log holds the lowest stage that has a result with that flag. The note precedes
+that result, and a job writes only a few notes however many tasks it has.
+
+A leader of an earlier release writes no such notes. Every other leader therefore leaves a note that
+says that it does.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping
+
+from grid.ipc.reuse import book
+from grid.replication.state.events import JobEvent, Noted
+from grid.replication.state.job_state import TOLD_MAX
+
+_LEADER = "reports exposure:"
+
+
+class Exposure:
+    """Writes the notes of one leader."""
+
+    def __init__(self, record: Callable[[JobEvent], None]) -> None:
+        """`record` appends an event to the log."""
+        self._notes: Mapping[str, bytes] = {}
+        self._record = record
+        self._lowest: dict[tuple[bytes, int], int] = {}
+
+    def begin(self, epoch: int, notes: Mapping[str, bytes]) -> None:
+        """Record that the leader of this term writes the notes. The log has `notes` so far."""
+        self._notes = notes
+        self._record(Noted(f"{_LEADER}{epoch}", b""))
+
+    def add(self, peer: bytes, stage: int, flags: int) -> None:
+        """Note that `peer` has a result of `stage`. Call this before the result is recorded."""
+        for flag in book.OUTSIDE if flags else ():
+            if flags & flag and stage < self._lowest.get((peer, flag), stage + 1):
+                self._lowest[peer, flag] = stage
+                if stage < _stage(self._notes.get(_key(peer, flag)), stage + 1):
+                    self._record(Noted(_key(peer, flag), b"%d" % stage))
+
+
+def is_recorded(notes: Mapping[str, bytes]) -> bool:
+    """Return True if any of a job's leaders has recorded what reuse needs."""
+    return any(key.startswith(_LEADER) for key in notes)
+
+
+def is_complete(notes: Mapping[str, bytes], epochs: Iterable[int]) -> bool:
+    """Return True if no note can be missing. `epochs` are those in which the job had a leader.
+
+    The first leader doesn't count. If its release is too early, its stages have no keys anyway.
+    """
+    reported = all(f"{_LEADER}{epoch}" in notes for epoch in epochs if epoch > 1)
+    return reported and len(notes) < TOLD_MAX
+
+
+def flags_of(notes: Mapping[str, bytes], peer: bytes, stage: int) -> int:
+    """Return the flags for the results that `peer` has contributed to a stage."""
+    return sum(
+        flag for flag in book.OUTSIDE if _stage(notes.get(_key(peer, flag)), stage + 1) <= stage
+    )
+
+
+def _key(peer: bytes, flag: int) -> str:
+    return f"exposed:{peer.hex()}:{flag}"
+
+
+def _stage(note: bytes | None, default: int) -> int:
+    return default if note is None else int(note[:18]) if note.isdigit() else 0

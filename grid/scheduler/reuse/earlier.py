@@ -1,0 +1,97 @@
+"""Extracts from an ended job's state what a later job can reuse. This module does no I/O.
+
+Only the stages that the script itself opened are listed. A task that made calls of its own is
+reused as a whole, so it inherits the blobs, the impurity and the exposure of those calls.
+"""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Iterable, Iterator
+
+from grid.ipc.reuse import book
+from grid.protocol import codec, features
+from grid.protocol.job import Stored
+from grid.protocol.signed import StageOptions
+from grid.replication.state import exposure
+from grid.replication.state.events import Where
+from grid.replication.state.job_state import JobState
+from grid.replication.state.records import StageRecord
+
+NAMESPACE = "class namespace"
+"""The key of the note that holds `Earlier.namespace`, in a job that has reused another."""
+
+
+def extract(job: bytes, state: JobState, epochs: Iterable[int]) -> book.Earlier:
+    """Return the reusable part of a job. `epochs` are those in which the job had a leader."""
+    everywhere = 0 if exposure.is_complete(state.notes, epochs) else book.UNREPORTED
+    flags_of = functools.cache(functools.partial(exposure.flags_of, state.notes))
+    children: dict[int, list[tuple[int, book.Stage]]] = {}
+    stages = []
+    # A stage has a higher index than its parent's stage, so the reverse order visits it first.
+    for index, record in sorted(state.stages.items(), reverse=True):
+        below = children.pop(index, [])
+        inherited = everywhere
+        for row in (row for _, child in below for row in child.results):
+            inherited |= row.outside
+        results = tuple(
+            book.Results(lo, hi, first, _data(result), peer, us, flags_of(peer, index) | inherited)
+            for lo, hi, first, result, peer, us, _ in record.results.all()
+        )
+        stage = _stage(record, results, below)
+        if record.parent is not None:
+            children.setdefault(record.parent[0], []).append((record.parent[1], stage))
+        else:
+            stages.append(stage)
+    return book.Earlier(
+        state.notes.get(NAMESPACE, job.hex().encode()).decode(errors="replace"),
+        tuple(reversed(stages)),
+        features.ACTORS in state.needs,
+        bool(state.checkpoints),
+    )
+
+
+def _stage(
+    record: StageRecord, results: tuple[book.Results, ...], below: list[tuple[int, book.Stage]]
+) -> book.Stage:
+    blobs = [(task, _part(one)) for task, stored in record.blobs.items() for one in stored]
+    blobs += [(task, part) for task, child in below for _, part in child.blobs]
+    options = record.opened.options
+    # A task may have caught a failure of its own calls, and failures are never reused.
+    is_pure = options.pure and not (record.parent and record.failures)
+    return book.Stage(
+        record.index,
+        record.name,
+        record.ordered,
+        record.opened.submitted,
+        record.opened.key,
+        resources_of(options),
+        is_pure and all(child.pure for _, child in below),
+        tuple(
+            book.Arguments(piece.first, piece.count, piece.digest, _data(piece.arguments))
+            for piece in record.segments.all()
+        ),
+        results,
+        tuple(sorted(blobs, key=lambda pair: pair[0])),
+    )
+
+
+def resources_of(options: StageOptions) -> bytes:
+    """Return `Stage.resources` for a stage with these options."""
+    return codec.encode((options.cpus, float(options.gpus), options.tags))
+
+
+def parts_of(earlier: book.Earlier) -> Iterator[book.Part]:
+    """Yield the parts of blobs that a later job may need."""
+    for stage in earlier.stages:
+        rows: list[book.Arguments | book.Results] = [*stage.arguments, *stage.results]
+        yield from (row.data for row in rows if isinstance(row.data, book.Part))
+        yield from (part for _, part in stage.blobs if part.size)
+
+
+def _part(stored: Stored) -> book.Part:
+    return book.Part(stored.blob, stored.blob_size, stored.offset, stored.size)
+
+
+def _data(where: Where) -> book.Data:
+    return _part(where) if isinstance(where, Stored) else where

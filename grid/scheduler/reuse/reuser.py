@@ -1,0 +1,321 @@
+"""Settles a job's unchanged calls with an earlier job's results, on the job's leader.
+
+Before each page of calls, the script sends a verdict, which says which earlier tasks had the same
+function and arguments (see `grid.api.reuse.judge`). The leader adds what only it knows: the seeds,
+the options, and what became of the earlier tasks. It then fetches the results.
+
+- A reused result enters the log like a computed one, and its blobs are copied like the job's own.
+- Each earlier result is used at most once. A result that can't be fetched is computed again.
+- After a takeover, the log answers first. The verdicts are the same as before, so the calls are
+  counted in the same way, and only those that the log lacks are taken from the earlier job.
+"""
+
+from __future__ import annotations
+
+import bisect
+import logging
+import math
+from collections import Counter
+from collections.abc import Iterator
+from functools import partial
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+import trio
+
+from dht.core.identity import PeerId
+from grid.ipc.ranges import RangeSet, TaskRange
+from grid.ipc.reuse import book
+from grid.ipc.segment_format import CALL, HAS_FILES
+from grid.protocol import codec
+from grid.protocol.errors import RefusedError
+from grid.protocol.job import Stored
+from grid.replication.state.events import DIGEST_BYTES
+from grid.scheduler.replay.calls import Arguments
+from grid.scheduler.replay.items import kind_of
+from grid.scheduler.reuse.earlier import resources_of
+from grid.storage import payload as payloads
+from grid.storage.blobs.blob import StoreFull
+
+if TYPE_CHECKING:
+    from grid.scheduler.ledger import StageState
+    from grid.scheduler.tasks.dispatcher import Declare, Dispatcher
+    from grid.storage.copies import CopyManager
+    from grid.storage.payload import Payload
+    from grid.storage.stored_blobs import StoredBlobs
+
+FETCHES_MAX: Final = 8
+"""The maximum number of results that are fetched from other peers at once."""
+BURST_S: Final = 0.05
+"""Submitted calls get their results only after the script has paused for this long. A result may
+bring files, and the calls that follow it would then see other files than in the earlier job.
+"""
+log = logging.getLogger(__name__)
+
+
+class _Match(NamedTuple):
+    """Tasks [lo, hi) can take results from `row`. Task `lo` corresponds to the task `source`."""
+
+    lo: int
+    hi: int
+    source: int
+    row: book.Results
+
+
+class _Source:
+    """An earlier stage, indexed for lookups."""
+
+    def __init__(self, stage: book.Stage) -> None:
+        self.stage = stage
+        self.used = RangeSet()
+        self.unfit = RangeSet()
+        self.segments: dict[bytes, list[int]] = {}
+        """The first tasks of the segments whose arguments were not kept, by their hash."""
+        for piece in stage.arguments:
+            if piece.data is None:
+                self.segments.setdefault(piece.digest, []).append(piece.first)
+
+    def rows(self, lo: int, hi: int) -> Iterator[tuple[int, int, book.Results]]:
+        """Yield the ranges of [lo, hi) that have unused results, each with its row."""
+        results = self.stage.results
+        for at in range(bisect.bisect_right(results, lo, key=lambda row: row.hi), len(results)):
+            if (row := results[at]).lo >= hi:
+                return
+            for gap in self.unfit.gaps(max(lo, row.lo), min(hi, row.hi)):
+                yield from ((a, b, row) for a, b in self.used.gaps(*gap))
+
+
+class Reuser:
+    """Answers the calls of one run of a script from an earlier job."""
+
+    def __init__(
+        self,
+        known: book.Book,
+        scheduler: Dispatcher,
+        copies: CopyManager,
+        counts: StoredBlobs,
+        nursery: trio.Nursery,
+    ) -> None:
+        self._book = known
+        self._scheduler = scheduler
+        self._copies = copies
+        self._counts = counts
+        self._nursery = nursery
+        self._sources = {stage.index: _Source(stage) for stage in known.earlier.stages}
+        self._verdicts: dict[int, book.Verdict] = {}
+        """The verdict on the next page of each stage, by the script's own number for the stage."""
+        self._fetching: dict[TaskRange, None] = {}
+        self._fetches = trio.CapacityLimiter(FETCHES_MAX)
+        self._declared_s = 0.0
+        self._reasons: Counter[str] = Counter()
+        """The number of calls that run, by reason. The reason "" counts the reused calls."""
+
+    def expect(self, number: int, body: bytes) -> None:
+        """Take the verdict on the next page of a stage. Raises RefusedError if it is malformed."""
+        try:
+            self._verdicts[number] = codec.decode(body, book.Verdict)
+        except codec.CodecError as error:
+            raise RefusedError(f"the verdict on stage {number} is malformed: {error}") from None
+
+    def skip_nested(self) -> None:
+        """Give the script's next stage the index that it would have without reuse.
+
+        Seeds depend on that index. Reused tasks make no calls of their own, so the indexes of the
+        stages that they opened in the earlier job are left out.
+        """
+        ledger, stages = self._scheduler.ledger, self._book.earlier.stages
+        at = bisect.bisect_left(stages, ledger.next_stage, key=lambda stage: stage.index)
+        if 0 < at < len(stages) and self._reasons[""] and not self._book.earlier.has_checkpoints:
+            ledger.next_stage = stages[at].index
+
+    def declare(self, number: int, replay: Declare | None) -> Declare:
+        """Return the function that declares the next page of the script's stage `number`.
+
+        `replay` answers from this job's own log, after a takeover.
+        """
+        return partial(self._declare, self._verdicts.pop(number, None), replay)
+
+    def _declare(
+        self,
+        verdict: book.Verdict | None,
+        replay: Declare | None,
+        stage: StageState,
+        lo: int,
+        table: list[tuple[int, int, bytes]],
+        data: bytes | None,
+    ) -> list[TaskRange]:
+        if verdict is None or len(verdict.segments) != len(table):
+            raise RefusedError(f"the page at task {lo} of stage {stage.index} has no verdict")
+        works = [TaskRange(stage.index, lo, lo + sum(count for count, _, _ in table))]
+        if replay is not None:
+            works = replay(stage, lo, table, data)
+        else:
+            self._scheduler.recorder.segments(stage.index, lo, table, data)
+        self._declared_s = trio.current_time()
+        source, taken, offset = self._sources.get(verdict.source), RangeSet(), 0
+        if source is not None:
+            source.unfit.update((task, task + 1) for task in verdict.unfit)
+        for (count, size, digest), found in zip(table, verdict.segments, strict=True):
+            piece = data[offset : offset + size] if data is not None else None
+            if doubt := self._doubt(stage, source, verdict.is_vouched, found):
+                self._reasons[doubt] += count
+            elif source is not None:
+                equal = [*found.equal, *_by_hash(source, lo, count, digest, piece, found.is_seeded)]
+                is_safe = verdict.is_vouched or found.is_confined
+                for match in self._matches(source, lo, lo + count, equal, is_safe):
+                    taken.add(match.lo, match.hi)
+                    self._take(stage, source, match, piece is not None and kind_of(piece) == CALL)
+            lo, offset = lo + count, offset + size
+        return [TaskRange(stage.index, *gap) for _, a, b in works for gap in taken.gaps(a, b)]
+
+    def _doubt(
+        self, stage: StageState, source: _Source | None, is_vouched: bool, found: book.Segment
+    ) -> str:
+        """Return why none of a segment's calls can be reused, or ""."""
+        if source is None:
+            return found.doubt or book.NEW
+        if is_vouched:
+            return found.doubt
+        if not (stage.options.pure and source.stage.pure):
+            return book.IMPURE
+        if resources_of(stage.options) != source.stage.resources:
+            return found.doubt or book.FUNCTION
+        moved = found.is_seeded and stage.index != source.stage.index
+        return found.doubt or (book.SEED if moved else "")
+
+    def _matches(
+        self, source: _Source, lo: int, hi: int, equal: list[tuple[int, int, int]], is_safe: bool
+    ) -> list[_Match]:
+        """Return the results for tasks [lo, hi), and count the reasons why the others run.
+
+        `is_safe` is True if it doesn't matter what the earlier tasks could reach outside the job.
+        """
+        matches, compared, ended = [], RangeSet(), 0
+        for first, end, start in equal:
+            shift = start - first
+            for gap_lo, gap_hi in compared.add(first, end) if lo <= first < end <= hi else ():
+                for a, b, row in list(source.rows(gap_lo + shift, gap_hi + shift)):
+                    ended += b - a
+                    source.used.add(a, b)
+                    flags = 0 if is_safe else row.outside
+                    reason = next((text for flag, text in book.OUTSIDE.items() if flags & flag), "")
+                    self._reasons[reason] += b - a
+                    if not reason:
+                        matches.append(_Match(a - shift, b - shift, a, row))
+        last = source.stage.arguments[-1] if source.stage.arguments else None
+        known = max(lo, min(hi, last.first + last.count if last else 0))
+        new = sum(b - a for a, b in compared.gaps(known, hi)) if known < hi else 0
+        self._reasons[book.NEW] += new
+        self._reasons[book.ARGUMENTS] += hi - lo - compared.count - new
+        self._reasons[book.UNFINISHED] += compared.count - ended
+        return matches
+
+    # ---- taking results ----
+
+    def _take(self, stage: StageState, source: _Source, match: _Match, is_call: bool) -> None:
+        if stage.settled.covers(match.lo, match.hi):
+            return
+        stored, shift = source.stage.blobs, match.source - match.lo
+        first, end = (
+            bisect.bisect_left(stored, task + shift, key=lambda pair: pair[0])
+            for task in (match.lo, match.hi)
+        )
+        blobs = [(task - shift, part) for task, part in stored[first:end]]
+        self._fetching[TaskRange(stage.index, match.lo, match.hi)] = None
+        self._nursery.start_soon(self._fetch, stage, match, blobs, is_call)
+
+    async def _fetch(
+        self, stage: StageState, match: _Match, blobs: list[tuple[int, book.Part]], is_call: bool
+    ) -> None:
+        """Settle tasks with their earlier results, or queue them if anything is missing."""
+        data = match.row.data
+        body: Payload | None = None
+        try:
+            async with self._fetches:
+                if all([await self._has(part) for _, part in blobs]):
+                    body = (
+                        await self._copies.fetch(self._stored(data))
+                        if isinstance(data, book.Part)
+                        else data
+                    )
+        except (OSError, StoreFull) as error:
+            log.warning("a result of job %s could not be fetched: %s", self._book.job[:8], error)
+        if is_call and body is not None and _has_files(body):
+            due_s = -math.inf
+            while due_s < self._declared_s + BURST_S:
+                due_s = self._declared_s + BURST_S
+                await trio.sleep_until(due_s)
+        work = TaskRange(stage.index, match.lo, match.hi)
+        del self._fetching[work]
+        if body is not None:
+            self._settle(stage, match, blobs, body)
+        elif stage.index in self._scheduler.ledger:
+            self._reasons.update({"": -work.size, book.NOT_KEPT: work.size})
+            self._scheduler.run_again(work, first=False)
+
+    async def _has(self, part: book.Part) -> bool:
+        """Fetch a blob that a task has stored. Return False if it is lost or was discarded."""
+        body = (
+            await self._copies.fetch(self._stored(part))
+            if part.size or not part.blob_size
+            else None
+        )
+        if body is not None:
+            payloads.release(body)
+        return body is not None
+
+    def _stored(self, part: book.Part) -> Stored:
+        return Stored(part.blob, part.blob_size, part.offset, part.size, self._book.holders)
+
+    def _settle(
+        self, stage: StageState, match: _Match, blobs: list[tuple[int, book.Part]], body: Payload
+    ) -> None:
+        scheduler, (lo, hi, source, row) = self._scheduler, match
+        if stage.index not in scheduler.ledger or stage.settled.covers(lo, hi):
+            payloads.release(body)
+            return
+        for task, part in blobs:
+            self._counts.add(part.blob, (stage.index, task))
+            scheduler.recorder.stored(scheduler.me, (stage.index, task), part.blob, part.size)
+        stored = None
+        if isinstance(data := row.data, book.Part):
+            stored = Stored(data.blob, data.blob_size, data.offset, data.size, (scheduler.me,))
+        skip = source - row.first
+        for a, b in list(stage.settled.gaps(lo, hi)):
+            peer = PeerId(row.peer)
+            scheduler.recorder.done(stage, a, b, lo - skip, body, peer, row.elapsed_us, stored)
+        scheduler.recorded(stage, lo, hi, skip, body, row.peer)
+
+    def held(self) -> list[TaskRange]:
+        """Return the tasks whose results are being fetched, which must not be treated as lost."""
+        return list(self._fetching)
+
+    def summary(self) -> str:
+        """Return the line that says how many calls were reused, and why the others were not."""
+        reused, total = self._reasons[""], self._reasons.total()
+        text = f"reused {reused:,} of {total:,} result{'s' * (total != 1)} from job "
+        why = [f"{count:,} {each}" for each, count in self._reasons.most_common() if each and count]
+        return text + self._book.job[:8] + (f"; not reused: {', '.join(why)}" if why else "")
+
+
+def _has_files(body: Payload) -> bool:
+    return not isinstance(body, bytes) or bool(body[3:4] and body[3] & HAS_FILES)
+
+
+def _by_hash(
+    source: _Source, lo: int, count: int, digest: bytes, data: bytes | None, is_seeded: bool
+) -> Iterator[tuple[int, int, int]]:
+    """Yield (lo, hi, source) for the calls that equal earlier ones of which only a hash is known.
+
+    Submitted calls may be grouped differently in each run, so they are also looked up one by one.
+    """
+    if not source.segments:
+        return
+    wanted = [(lo, count, digest[:DIGEST_BYTES])]
+    each = Arguments().keys_of(count, b"", data) if count > 1 else None
+    wanted += [(task, 1, key) for task, keys in enumerate(each or (), lo) for key in keys]
+    for first, size, key in wanted:
+        starts = source.segments.get(key, [])
+        if starts and (first in starts or not is_seeded):
+            start = first if first in starts else starts[0]
+            starts.remove(start)
+            yield first, first + size, start

@@ -1,0 +1,218 @@
+"""Tests `grid submit --reuse` and `--keep-results-of` on real peers."""
+
+from __future__ import annotations
+
+import shlex
+from pathlib import Path
+from random import Random
+
+import pytest
+
+from tests.api.reuse import projects
+from tests.e2e.gates import GATE, Gate
+from tests.e2e.grids import Grid, Peer, runs
+from tests.e2e.reuse.conftest import job_of, summary
+from tests.program import until
+
+long = pytest.mark.long
+AGAIN = "--reuse", "last"
+
+TYPO = """
+import os, random, grid
+def work(x):
+    print("task", x)
+    os.makedirs("out", exist_ok=True)
+    with open(f"out/{x}.txt", "w") as file:
+        file.write(os.urandom(8).hex())
+    return x, random.random()
+def size(x):
+    return len(open(f"out/{x}.txt").read())
+def main():
+    values = list(grid.map(work, range(20)))
+    print(values, sum(grid.map(size, range(20))), open("out/7.txt").read(), flush=True)
+    prnt("done")
+main()
+"""
+
+
+def test_after_a_typo_the_offered_command_runs_no_task_again(peer: Peer) -> None:
+    failed = peer.job(TYPO, "--retries", "1")
+    offered = failed.err.splitlines()[-1].partition(": ")[2]
+    assert offered == f"grid submit --reuse {job_of(failed)[:8]} --retries 1 job.py"
+    peer.script("# A remark.\n\n" + TYPO.replace("prnt", "print"))
+    done = peer(*shlex.split(offered)[1:])
+    runs(done, failed.out + "done\n")
+    assert summary(done) == "40 of 40"
+
+
+RAISES = """
+import grid, uuid
+def work(x):
+    if x == 5:
+        raise ValueError(x)
+    return uuid.uuid4().hex
+futures = [grid.submit(work, x) for x in range(8)]
+print([future.exception() or future.result() for future in futures][:5])
+futures[5].result()
+"""
+
+
+def test_the_finished_results_of_a_fixed_function_are_kept_on_request(peer: Peer) -> None:
+    failed = peer.job(RAISES)
+    assert "add --keep-results-of work" in failed.err
+    earlier, fixed = ("--reuse", job_of(failed)), RAISES.replace("x == 5", "x == 50")
+    done = peer.job(fixed, *earlier, "--keep-results-of", "work")
+    runs(done, failed.out)
+    assert summary(done) == "7 of 8; not reused: 1 failed or never ran"
+    assert summary(peer.job(fixed, *earlier)) == "0 of 8; not reused: 8 changed function"
+    assert "made no calls of wrok" in peer.job(fixed, *earlier, "--keep-results-of", "wrok").error
+
+
+def test_only_the_commands_that_failed_or_are_new_run_again(peer: Peer) -> None:
+    command = "--", "sh", "-c", "echo {} old; test {} != 3"
+    failed = peer("submit", "--array", "1-4", *command)
+    assert f"--reuse {job_of(failed)[:8]} --keep-results-of sh --array 1-4 -- sh" in failed.err
+    kept = *AGAIN, "--keep-results-of", "sh"
+    done = peer("submit", *kept, "--array", "0-4", "--", "sh", "-c", "echo {} new")
+    runs(done, "0 new\n1 old\n2 old\n3 new\n4 old\n")
+    assert summary(done).startswith("3 of 5")
+
+
+@pytest.mark.parametrize(
+    "examples", [pytest.param(4, marks=long), pytest.param(100, marks=pytest.mark.full)]
+)
+def test_reuse_prints_what_a_fresh_run_prints_after_random_edits(peer: Peer, examples: int) -> None:
+    random, knobs = Random(1), dict.fromkeys(projects.KNOBS, 1)
+    projects.write(peer.folder, knobs)
+    earlier = job_of(peer("submit", "job.py"))
+    for _ in range(examples):
+        before, knobs = knobs, projects.edited(knobs, random)
+        projects.write(peer.folder, knobs)
+        (peer.folder / "written.txt").unlink()
+        fresh = peer("submit", "job.py")
+        (peer.folder / "written.txt").unlink()
+        done = peer("submit", "--reuse", earlier, "job.py")
+        runs(done, fresh.out)
+        assert summary(done).startswith(f"{sum(projects.reusable(before, knobs))} of 8"), knobs
+        earlier = job_of(done)
+
+
+DEPENDENCIES = """
+import decimal, os, random, sys, time, grid
+def prepare():
+    os.environ["PREPARED"] = "p1"
+def inner(x):
+    return x + 1000
+def passed(x):
+    return x + 2000
+def show(name, function, *items, **options):
+    print(name, list(grid.options(**options).map(function, items or [1])))
+show("nested", lambda x: sum(grid.map(inner, [x, x])))
+show("seeded", lambda x: random.random())
+show("passed", lambda function: function(1), passed)
+show("stored", lambda table: table[0], grid.put([3000]))
+show("storing", lambda x: time.sleep(0.01) or grid.put("s" * 9).size)
+show("argv", lambda x: sys.argv[1:])
+show("impure", abs, pure=False)
+decimal.getcontext().prec = 5
+show("setting", lambda x: str(decimal.Decimal(1) / 3))
+grid.setup(prepare)
+show("set-up", lambda x: os.environ["PREPARED"])
+"""
+
+
+@long
+def test_a_change_that_the_pickle_does_not_show_is_noticed(peer: Peer) -> None:
+    first = peer.job(DEPENDENCIES, "--seed", "7")
+    earlier = "--reuse", job_of(first)
+    same = peer.job("# A remark.\n" + DEPENDENCIES, *earlier)
+    runs(same, first.out)
+    assert summary(same) == "8 of 9; not reused: 1 marked impure"
+    changed = DEPENDENCIES.replace("000", "001").replace("p1", "p2").replace("= 5", "= 6")
+    fresh = peer.job(changed, "--seed", "7", arguments=["a"])
+    runs(peer.job(changed, *earlier, arguments=["a"]), fresh.out)
+    assert "8 changed seed" in summary(peer.job(DEPENDENCIES, *earlier, "--seed", "8"))
+
+
+@long
+def test_other_variables_and_stricter_verification_prevent_reuse(peer: Peer) -> None:
+    script = "import os, grid\nprint(grid.submit(lambda: os.environ['TOKEN'][-1]).result())"
+    earlier = "--reuse", job_of(peer.job(script, "--env", "TOKEN=secret-1"))
+    assert summary(peer.job(script, *earlier, "--env", "TOKEN=secret-1")) == "1 of 1"
+    done = peer.job(script, *earlier, "--env", "TOKEN=secret-2")
+    runs(done, "2\n")
+    assert summary(done) == "0 of 1; not reused: 1 changed environment variables"
+    assert "less strict than --verify" in peer.job(script, *earlier, "--verify", "quorum:2").error
+    assert peer("forget", earlier[1]).status == 0
+    assert "was removed" in peer.job(script, *earlier).error
+
+
+@long
+def test_calls_that_could_have_seen_the_outside_run_again(peer: Peer, one: Peer) -> None:
+    script = (
+        "import grid, sys\n"
+        "print(list(grid.map(lambda x: x + 1, [1, 2])))\n"
+        "print(grid.submit(lambda path: grid.File(path).read_text(), sys.argv[1]).result())"
+    )
+    if peer.trusts_all:
+        pytest.skip("there is no sandbox")
+    path = peer.folder / "shared.txt"
+    path.write_text("old")
+    reading = script.replace("grid.File(path).read_text()", f"open({str(path)!r}[:]).read()")
+    runs(one.job(reading, arguments=["-"]), "[2, 3]\nold\n")
+    assert peer("put", "shared.txt", "grid://shared.txt").status == 0
+    script = script.replace("grid.File(path)", "grid.files(path)[0]")
+    runs(peer.job(script, arguments=["grid://shared.txt"]), "[2, 3]\nold\n")
+    path.write_text("new")
+    assert peer("put", "shared.txt", "grid://shared.txt").status == 0
+    for done, seen in (
+        (one.job(reading, *AGAIN, arguments=["-"]), "a shared folder"),
+        (peer.job(script, *AGAIN, arguments=["grid://shared.txt"]), "grid://"),
+    ):
+        runs(done, "[2, 3]\nnew\n")
+        assert summary(done) == f"2 of 3; not reused: 1 could have seen {seen}"
+
+
+TAKEOVER = (
+    GATE
+    + """
+import time, uuid, zlib, grid
+def work(x):
+    time.sleep(0.02)
+    return uuid.uuid4().hex * 1000
+print(zlib.crc32(repr(list(grid.map(work, range(8)))).encode()), flush=True)
+gate()
+print(zlib.crc32(repr(list(grid.map(work, range(8, 16)))).encode()), flush=True)
+raise SystemExit(3)
+"""
+)
+
+
+@long
+def test_reuse_survives_the_loss_of_the_earlier_leader_and_of_its_own(
+    grid: Grid, tmp_path: Path
+) -> None:
+    first = grid.found()
+    own = [
+        grid.home().start(first("invite", "--json", "--same-owner").json["invite"])
+        for _ in range(2)
+    ]
+    stranger = grid.join(first)
+    until(lambda: len(first.status()["peers"]) == 4, "all machines have met")
+    gate = Gate(tmp_path / "gate")
+    earlier = first.detached(TAKEOVER, *gate.options)
+    assert "is still running" in first.job(TAKEOVER, "--reuse", earlier).error
+    gate.open()
+    failed = first("result", earlier)
+    assert "another owner" in stranger.job(TAKEOVER, "--reuse", earlier).error
+    first.kill()
+    gate = Gate(tmp_path / "gate")
+    for seen in tmp_path.glob("gate.*"):
+        seen.unlink()
+    job = own[0].detached(TAKEOVER, "--reuse", earlier, *gate.options)
+    until(lambda: gate.seen(own[0].id), "the script has reused its first map")
+    own[0].stop()
+    gate.open()
+    done = own[1]("logs", "-f", job)
+    assert (done.out, summary(done)) == (failed.out, "16 of 16")
+    assert own[1].show(job)["epoch"] > 1
