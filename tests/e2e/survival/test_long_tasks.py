@@ -5,20 +5,22 @@ Their results, output and files must match those of a task that was never interr
 
 from __future__ import annotations
 
+import re
 import subprocess
 import sys
 from pathlib import Path
 
 import pytest
 
+from grid.scheduler.task_checkpoints import NOTE as CHECKPOINT_NOTE
 from tests import PATIENCE_S
-from tests.e2e.grids import Peer
+from tests.e2e.grids import Grid, Peer, until
+from tests.e2e.survival.jobs import NOTE, can_come_back, grow, revive, submit
 
 pytestmark = pytest.mark.real
 
 EVERYTHING = """
 import dataclasses, os, pathlib, random, sys, time
-import numpy
 import grid
 
 @dataclasses.dataclass
@@ -32,13 +34,13 @@ def train(name):
     print("begins", random.random())
     pathlib.Path(f"doomed-{name}").write_text("")
     with open(f"log-{name}.txt", "w") as log:
-        state = grid.resume(State(weights=numpy.zeros(200_000)))
+        state = grid.resume(State(weights=bytearray(1_500_000)))
         assert type(state) is State
         began = state.step
         while state.step < 4:
-            state.total += random.random() + numpy.random.random()
+            state.total += random.random() + draw()
             state.total += grid.submit(abs, -state.step).result() if name == "nests" else 0
-            state.weights += state.total
+            state.weights[-1] += state.step
             print("step", state.step, state.total, state.stored and state.stored.get())
             print(state.step, state.total, file=log)
             if state.step == 0:
@@ -131,7 +133,12 @@ print(*grid.options(retries=1, **OPTIONS).map(count, [0, 0]))
 
 
 def script(stumble: str, names: list[str], shares: bool = True, **options: int) -> str:
-    return f"NAMES, SHARES, OPTIONS = {names}, {shares}, {options}\n{stumble}{EVERYTHING}"
+    settings = f"NAMES, SHARES, OPTIONS = {names}, {shares}, {options}"
+    # Only plain Python gets numpy, because a grid would have to install it.
+    draw = (
+        f"import {'random' if shares else 'numpy.random'} as source\ndraw = lambda: source.random()"
+    )
+    return f"{settings}\n{draw}\n{stumble}{EVERYTHING}"
 
 
 def run(peer: Peer, folder: Path, text: str, mode: str = "embedded") -> str:
@@ -178,7 +185,7 @@ def test_tasks_with_equal_arguments_have_their_own_checkpoints(
 
 @pytest.mark.long
 def test_retry_after_a_timeout_resumes(one: Peer, tmp_path: Path) -> None:
-    text = f"OPTIONS = dict(timeout=3)\n{SAME_ARGUMENTS.replace('HOW', 'time.sleep(1e6)')}"
+    text = f"OPTIONS = dict(task_timeout=3)\n{SAME_ARGUMENTS.replace('HOW', 'time.sleep(1e6)')}"
     assert run(one, tmp_path, text) == "(2, True) (2, True)\n"
 
 
@@ -188,3 +195,48 @@ def test_checkpoint_that_could_change_the_result_is_not_made(one: Peer) -> None:
     wanted = ["range(first", "generator", "unread", "1 2", "packed", "later", "nested", "`total`"]
     for line, words in zip(done.out.splitlines(), wanted, strict=True):
         assert words in line
+
+
+def has_logged(peer: Peer, job: str, count: int) -> bool:
+    """Return True if a peer's journal has the checkpoint with this count of the job's only task."""
+    note = re.escape(CHECKPOINT_NOTE.encode()) + b".{1,64}\xc4\x00" + bytes([count]) + b"\xc4\x20"
+    paths = (peer.home / "jobs" / job).glob("raft-*/log")
+    return any(re.search(note, path.read_bytes(), re.DOTALL) for path in paths if path.is_file())
+
+
+@pytest.mark.long
+def test_task_resumes_after_a_kill_a_pause_and_a_power_cut(tmp_path: Path) -> None:
+    with Grid(tmp_path) as grid:
+        peers = grow(grid, 3)
+        text = NOTE + script(WAITS, ["nests"])
+        calm = submit(peers[0], peers, text, "--seed", "7")
+        calm.gate.open()
+        wanted = peers[0]("result", calm.id)
+        assert wanted.status == 0, calm.output()
+        can_come_back(peers)
+        job = submit(peers[0], peers, text, "--seed", "7")
+
+        def waits_in(attempt: int, step: int) -> Peer:
+            """Let the task go on to this step. Return its machine once its checkpoint is logged."""
+            job.gate.open(step - 2)
+            task = f"nests.{attempt}.{step}"
+            ids = until(lambda: [n.peer for n in job.diary.notes() if n.task == task], task)
+            until(lambda: all(has_logged(peer, job.id, step) for peer in peers), "it is logged")
+            return next(peer for peer in peers if peer.id in ids)
+
+        job.kill(waits_in(0, 2))
+        revive(peers)
+        paused = waits_in(1, 3)
+        assert paused("pause").status == 0
+        waits_in(2, 5)
+        assert paused("resume").status == 0
+        job.kill(*peers)
+        revive(peers)
+        job.gate.open()
+        done = peers[0]("result", job.id)
+        assert (done.status, done.out) == (0, wanted.out), job.output()
+        steps = {0: "012", 1: "23", 2: "345", 3: "56"}
+        assert [note.task for note in job.diary.notes()] == [
+            f"nests.{attempt}.{step}" for attempt in steps for step in steps[attempt]
+        ]
+        assert not any("Traceback" in peer.log.read_text() for peer in peers), job.logs()
