@@ -265,6 +265,7 @@ class Helpers:
         if found is not None:
             give, works = found
             self.scheduler.granted.add(thief, works)
+            self.scheduler.reruns.granted(thief, works)
             self.scheduler.claims.grant(thief, works, trio.current_time())
             self._referrals.heard(thief)
             self._idle.remove(thief)
@@ -412,6 +413,8 @@ class Helpers:
         self.installing.pop(peer, None)
         held, unproven = self.scheduler.granted.sift(peer, message.held)
         before = self.scheduler.claims.table(peer)
+        if message.returned:
+            self.scheduler.reruns.look(peer)
         self.scheduler.claims.claim(peer, dict(held), trio.current_time())
         if message.returned:
             self._requeue(before, message.returned)
