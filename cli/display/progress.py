@@ -19,6 +19,7 @@ from typing import Any
 from cli.display.console import Console, is_terminal
 from cli.display.text import Line, bar, format_duration, one_line, plural
 from grid.ipc.phrases import progress_words
+from grid.ipc.wire import ACTOR_PREFIX
 
 REDRAW_INTERVAL_S = 0.1
 LINE_INTERVAL_S = 10.0
@@ -80,6 +81,8 @@ class Progress:
 
     def _update(self, stages: list[Mapping[str, Any]], machines: int) -> None:
         now_s = self._now()
+        # An actor's one task lasts as long as the job, so it has no progress to show.
+        stages = [each for each in stages if not str(each.get("name")).startswith(ACTOR_PREFIX)]
         self._stages, self._machines = stages, machines
         # A long-running job can create stages indefinitely, so forget the stages that the latest
         # progress event does not list.

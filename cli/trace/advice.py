@@ -25,6 +25,7 @@ from cli.display.text import fit, format_duration, format_size, listed, one_line
 from cli.trace.growth import growths
 from cli.trace.reading import LOST, JobTrace, PlacedLane
 from cli.trace.speeds import slow_machines
+from grid.ipc.wire import ACTOR_PREFIX
 from grid.protocol.reports import trace as kinds
 from grid.protocol.reports.trace import Span
 
@@ -166,10 +167,11 @@ def _script(job: _Job) -> Iterator[tuple[float, Advice]]:
 
 def _slow_task(job: _Job) -> Iterator[tuple[float, Advice]]:
     """Charge the longest task with the time in which only it ran, if no other is nearly as long."""
+    # An actor's task is endless, and not slow.
     # A task may have run several times. The run that finished, or else the longest one that is
     # still going on, says how long the task takes.
     ranked = sorted(
-        job.tasks,
+        (row for row in job.tasks if not row["function"].startswith(ACTOR_PREFIX)),
         key=lambda row: (row["state"] == kinds.DONE, row["state"] != LOST, row["seconds"]),
     )
     runs = sorted({_key(row): row for row in ranked}.values(), key=lambda row: -row["seconds"])

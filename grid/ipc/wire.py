@@ -65,6 +65,8 @@ ACTOR_ITEM_BYTES = 48
 """A message with calls or answers is sent once it has `ACTOR_FRAME_BYTES`. Each call, answer and
 blob in it counts as `ACTOR_ITEM_BYTES`, besides its data.
 """
+STORED_PARCEL = b"stored"
+"""The data of a `Parcel` whose value is in its first blob."""
 Caller = tuple[int, int, int]
 """The stage and the number of the task that calls an actor, as in `Run`, or -1 for the driver. If
 that task is itself an actor, the third item is the number of the call that it is running.
@@ -160,6 +162,8 @@ class Parcel(Message, frozen=True, omit_defaults=True):
     """The hash and the size of each blob that the value needs."""
     error: tuple[str, ...] = ()
     """If the value is an exception, the four texts of a `Failure`."""
+    printed: bytes = b""
+    """In an answer, the method's text on stdout, or `STORED_PARCEL` if the last blob has it."""
 
 
 # ---- peer → child ----

@@ -114,6 +114,12 @@ class Checkpoints:
                     )
                 )
 
+    async def free(self, blobs: list[bytes]) -> None:
+        """Delete blobs that an actor's snapshot has replaced, as the script's would."""
+        for blob in blobs:
+            self._place.data.counts.expire(blob)
+        self._place.data.discard(wire.Discard(tuple(blob.hex() for blob in blobs)))
+
     async def _resume(self, request: int) -> wire.Reply:
         data = self._place.data
         self._loop += 1
@@ -177,6 +183,15 @@ class LoggedCheckpoints(Checkpoints):
         return wire.Reply(
             request, text=wire.SAVES, path=self._place.spool.write("state", saved.state).path
         )
+
+    async def free(self, blobs: list[bytes]) -> None:
+        with contextlib.suppress(NotLeadingError):
+            await self._recorder.flushed()
+            if self._replica.job_state.provisional is None:
+                holders = {blob: self._copies.remove(blob) for blob in blobs}
+                if self._scheduler.checkpoints is not None:
+                    self._scheduler.checkpoints.discard(holders)
+                await super().free(blobs)
 
     async def _fetch(self, stored: Stored) -> None:
         """Wait until the blob is on this machine.

@@ -91,6 +91,7 @@ async def serve_driver(
         post(wire.Released(path, reusable))
 
     checkpoints = checkpoints or Checkpoints(scheduler, place)
+    scheduler.actors.free = partial(nursery.start_soon, checkpoints.free)
     producer = Producer(
         scheduler,
         partial(post_body, place.spool, post),

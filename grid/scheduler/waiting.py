@@ -113,7 +113,7 @@ def explain(
     queued = runner.queue.total
     held = why_held(lead, names)
     reasons: list[dict[str, Any]] = [{"code": "held", "text": held, "tasks": 0}] if held else []
-    if lead.scheduler.unsettled == 0:
+    if lead.scheduler.is_idle:
         text = f"the script itself is running on {here}; no task is waiting"
         return [*reasons, {"code": "driver", "text": text, "tasks": 0}]
     installing = list(lead.helpers.installing) if lead.helpers is not None else []

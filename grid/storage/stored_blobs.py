@@ -71,6 +71,10 @@ class StoredBlobs:
             self.add(blob, None)
         return blob not in self.freed
 
+    def expire(self, blob: bytes) -> None:
+        """Make the next discard free a blob, however often it has been stored or held."""
+        self._counts.setdefault(blob, _Count()).times = 1
+
     def trim(self, needed: Container[bytes]) -> None:
         """Forget the blobs that are not in `needed`.
 

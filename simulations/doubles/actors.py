@@ -115,8 +115,9 @@ class Drawing:
             return await self._delegate(Function("draw", function.mean_s), argument)
         tickets = [argument % 1000]
         for number in range(DRAWS):
-            tickets.append(await self.draw(argument // 1000, tickets[-1]))
+            # The task ends right after an answer, so its result may well outlive that answer.
             await self._child.work(function.seconds(argument + number) / DRAWS)
+            tickets.append(await self.draw(argument // 1000, tickets[-1]))
         return tickets[1:]
 
     async def _delegate(self, function: Function, argument: int) -> list[int]:

@@ -19,6 +19,8 @@ from grid.api.actors import parcels
 from grid.api.channel import open_stages
 from grid.api.channel.flusher import FLUSH_S
 from grid.api.errors import GridError
+from grid.api.folders import changes, folder
+from grid.api.session import task_output
 from grid.api.session.session import Session
 from grid.api.stages.outcomes import Outcome
 from grid.api.stages.submit_stage import GridFuture
@@ -68,7 +70,7 @@ class ActorCalls(open_stages.Stage):
             if actor != self._actor or session.caller.calls != self._first + len(self._batch):
                 self.flush()
                 self._actor, self._first = actor, session.caller.calls
-            future.index = session.caller.next_call()
+            future.index, future.call = session.caller.next_call(), next(folder.calls)
             self._futures[future.index] = future
             self._sent_bytes += future.size
             self._batch.append((digest, arguments))
@@ -110,6 +112,8 @@ class ActorCalls(open_stages.Stage):
             return
         self._is_stalled = False
         for position, answer in message.answers:
+            if answer.printed and (future := self._futures.get(position)) is not None:
+                task_output.arrive([_text_of(answer)], (future.call, 0))
             self._complete(position, _Answer(answer))
         self._notify()
 
@@ -166,6 +170,13 @@ class _Answer(Outcome):
             return parcels.load(parcels.fetch(self._parcel)), None
         except Exception as error:
             return None, error
+
+
+def _text_of(answer: wire.Parcel) -> changes.Change:
+    text: Any = answer.printed
+    if text == parcels.STORED:
+        text = answer.blobs[-1][0].hex(), answer.blobs[-1][1]
+    return changes.Change("", changes.PRINTED, data=text)
 
 
 _making = threading.Lock()

@@ -10,6 +10,7 @@ from __future__ import annotations
 import contextlib
 import hashlib
 import io
+import os
 import pickle
 from collections.abc import Callable
 from concurrent.futures import CancelledError, Future
@@ -21,10 +22,10 @@ from grid.api.pickling import placeholders, serialize
 from grid.api.pickling.class_table import ClassTable
 from grid.api.pickling.paths import relocatable
 from grid.api.pickling.values import BlobRead, Pickled, pickle_call, pickle_value
-from grid.api.session.function_table import STORED
 from grid.api.stages.outcomes import Failure
 from grid.ipc import segment_format, wire
 
+STORED: Final = wire.STORED_PARCEL
 ARGUMENT_BYTES_MAX: Final = 16 << 10
 """Larger arguments and snapshots are stored as blobs, instead of in the job's log."""
 ANSWER_BYTES_MAX: Final = 4 << 10
@@ -118,6 +119,8 @@ def _wrap(item: bytes | Pickled, table: ClassTable, inline_bytes_max: int) -> wi
 
 def stored(parts: list[wire.Buffer], size: int, blobs: dict[bytes, int]) -> wire.Parcel:
     """Store a segment that refers to `blobs`, and return a parcel that names it."""
+    # The leader deletes the blob by its hash when it is obsolete, so no other may have its bytes.
+    parts, size = [*parts, os.urandom(16)], size + 16
     name = requests.current().put(parts, size)
     return wire.Parcel(STORED, ((bytes.fromhex(name), size), *blobs.items()))
 

@@ -26,6 +26,7 @@ from grid.api.channel import open_stages
 from grid.api.errors import GridError, UnpicklableResult
 from grid.api.pickling import compare, serialize
 from grid.api.pickling.unsendable import unpicklable
+from grid.api.session import task_output
 from grid.api.session.attempts import generator_states, restore_generators
 from grid.api.session.current import current
 from grid.api.session.session import Session
@@ -36,6 +37,8 @@ SAVE_AFTER_BYTES: Final = 1 << 20
 """A snapshot is due once a rebuild would spend this long in methods, or once the calls since the
 last snapshot take this much of the job's log.
 """
+SAVE_AFTER_STORED_BYTES: Final = 8 << 20
+"""A snapshot is also due once it would free this many bytes of blobs, and more than it takes."""
 SAVE_SHARE: Final = 0.1
 """Snapshots that are due to time take at most this share of the time that the methods take."""
 BATCH_ANSWERS_MAX: Final = 128
@@ -91,6 +94,7 @@ class _Server(open_stages.Stage):
         self._was_restored = False
         """True once a snapshot of the object has been unpickled, which proves that it can be."""
         self._unsaved_s, self._unsaved_bytes, self._save_s = 0.0, 0, 0.0
+        self._stored_bytes = self._snapshot_bytes = 0
 
     def take(self, message: wire.ActorStart | wire.ActorWork) -> None:
         """Queue a message from the leader. Any thread may call this."""
@@ -144,9 +148,12 @@ class _Server(open_stages.Stage):
                 self._unsaved_bytes += (
                     wire.ACTOR_ITEM_BYTES + len(arguments.data) + len(answer.data)
                 )
+                if arguments.data == parcels.STORED:
+                    self._stored_bytes += arguments.blobs[0][1]
                 if self._can_save and (
                     self._unsaved_s > max(SAVE_AFTER_S, self._save_s / SAVE_SHARE)
                     or self._unsaved_bytes > SAVE_AFTER_BYTES
+                    or self._stored_bytes > max(SAVE_AFTER_STORED_BYTES, self._snapshot_bytes)
                 ):
                     self._save()
             if work.save:
@@ -179,9 +186,10 @@ class _Server(open_stages.Stage):
                 raise
             error = raised
         answer = _pack_error(error) if error is not None else _pack_value(value)
+        printed = task_output.take_own()
         if recorded is None:
-            return answer
-        if answer != recorded and not _is_alike(answer, recorded):
+            return _with_text(answer, printed) if printed else answer
+        if not _is_alike(answer, recorded):
             why = (
                 f"the actor {type(self._object).__name__} was rebuilt in a new worker, "
                 f"and {method} (its call number {self._number + 1}) answered {_shown(answer)} "
@@ -197,7 +205,7 @@ class _Server(open_stages.Stage):
         with self._sending:
             self._answers.append(answer)
             self._answer_bytes += len(answer.data) + wire.ACTOR_ITEM_BYTES * (1 + len(answer.blobs))
-            self._answer_bytes += sum(map(len, answer.error))
+            self._answer_bytes += sum(map(len, answer.error)) + len(answer.printed)
             if (
                 is_last
                 or len(self._answers) >= BATCH_ANSWERS_MAX
@@ -230,6 +238,9 @@ class _Server(open_stages.Stage):
         except Exception:
             snapshot, self._can_save = None, False
         self._session.send(wire.ActorSnapshot(snapshot))
+        self._stored_bytes = 0
+        if snapshot is not None and snapshot.data == parcels.STORED:
+            self._snapshot_bytes = snapshot.blobs[0][1]
         self._unsaved_s, self._unsaved_bytes, self._save_s = 0.0, 0, time.monotonic() - began_s
 
 
@@ -258,11 +269,21 @@ def _pack_error(error: BaseException) -> wire.Parcel:
     return wire.Parcel(parcel.data, parcel.blobs, about)
 
 
+def _with_text(answer: wire.Parcel, printed: bytes) -> wire.Parcel:
+    blobs = answer.blobs
+    if len(printed) > parcels.ANSWER_BYTES_MAX or printed == parcels.STORED:
+        blob = bytes.fromhex(current().requests.put([printed], len(printed)))
+        blobs, printed = (*blobs, (blob, len(printed))), parcels.STORED
+    return wire.Parcel(answer.data, blobs, answer.error, printed)
+
+
 def _is_alike(answer: wire.Parcel, recorded: wire.Parcel) -> bool:
-    """Return whether two answers with different bytes mean the same.
+    """Return whether two answers mean the same, even if their bytes differ.
 
     Only the types of exceptions are compared, since their texts may hold paths and addresses.
     """
+    if answer.data == recorded.data != parcels.STORED:
+        return True
     if answer.error or recorded.error:
         return answer.error[:2] == recorded.error[:2]
     return compare.same_values(parcels.fetch(recorded), parcels.fetch(answer), parcels.load)

@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import io
 import sys
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 from grid.api.channel import requests
@@ -27,6 +27,8 @@ shown_live = False
 as it is printed. The same text arrives again with the task's result, and this module drops that
 second copy.
 """
+take_own: Callable[[], bytes] = bytes
+"""In a worker, a function that removes and returns what the running task has printed so far."""
 _kept: dict[Key, list[Any]] = {}
 
 

@@ -226,7 +226,7 @@ def size_of(parcel: Parcel | None) -> int:
     if parcel is None:
         return 0
     if not parcel.blobs and not parcel.error:
-        return len(parcel.data)
+        return len(parcel.data) + len(parcel.printed)
     return len(codec.encode(parcel))
 
 

@@ -100,6 +100,8 @@ class Actors:
         self.fail_job: Callable[[str], None] = lambda why: None
         self.hold: Callable[[bytes], bool] = lambda blob: True
         """A function that keeps `grid.discard` from deleting a blob, unless that is too late."""
+        self.free: Callable[[list[bytes]], None] = lambda blobs: None
+        """A function that deletes blobs once the events so far are committed."""
         self.script: Link | None = None
         self.stages: dict[int, bytes] = {}
         """The actor of each stage that runs one."""
@@ -358,10 +360,14 @@ class Actors:
         elif isinstance(message, wire.ActorDone):
             self._done(host, message.answers)
         else:
-            if message.snapshot is not None:
+            actor = self.table.actors[host.actor]
+            if message.snapshot is not None and host.done > actor.base:
+                calls = actor.calls[: host.done - actor.base]
+                replaced = [actor.snapshot, *(call.arguments for call in calls)]
                 event = ActorSaved(host.actor, host.done, message.snapshot)
                 _check_size(event)
                 self._record(event, message.snapshot.blobs)
+                self._free(replaced)
             if host.done >= host.save_at:
                 host.save_at = 0
                 self._scheduler.changed()
@@ -378,12 +384,21 @@ class Actors:
             self._feed(host)
             return
         at = actor.answered - actor.base
-        for call in actor.calls[at : at + len(new)]:
+        calls = actor.calls[at : at + len(new)]
+        for call in calls:
             if call.owner:
                 self._waits.add(call.owner, host.actor, -1)
         # Only deaths without progress in between count against the limit on a task's deaths.
         host.stage.lost.clear()
         self._record(event, [blob for answer in new for blob in answer.blobs])
+        if actor.created.stateless:
+            self._free(call.arguments for call in calls)
+
+    def _free(self, parcels: Iterable[wire.Parcel | None]) -> None:
+        """Have the blobs deleted that hold these parcels, which the table has dropped."""
+        stored = [each for each in parcels if each is not None and each.data == wire.STORED_PARCEL]
+        if blobs := [blob for each in stored for blob, _ in each.blobs[:1]]:
+            self.free(blobs)
 
     def settle(self, stage: StageState, lo: int, hi: int, item: Item) -> None:
         """Note that an actor's task has ended. If it has failed, so do all unanswered calls."""

@@ -25,7 +25,7 @@ from typing import Any, Final
 from grid.api.folders import folder, outside_writes
 from grid.api.pickling import main_module
 from grid.api.ref_cache import cache
-from grid.api.session import current
+from grid.api.session import current, task_output
 from grid.api.session.seeds import stage_seed, task_seed
 from grid.api.session.session import Session
 from grid.api.session.setups import SETUPS
@@ -98,6 +98,7 @@ class TaskLoop:
             setup,
         )
         self.prints.install()
+        task_output.take_own = self._take_prints
         secrets = [setup.env[name] for name in setup.sealed]
         self._text = ArgumentText(secrets, setup.workdir if setup.code else "")
         self.stopwatch = Stopwatch(cell, channel.send if setup.traces else None)
@@ -271,6 +272,10 @@ class TaskLoop:
         """Run a task that may be started a second time, after a file has been downloaded."""
         self._attempt = None
         return call(item)
+
+    def _take_prints(self) -> bytes:
+        self.prints.flush()
+        return self.prints.take() if self.prints.noted else b""
 
     def _seed_of(self, number: int) -> int:
         return task_seed(stage_seed(number, self.session.task[0]), self._cell[0])

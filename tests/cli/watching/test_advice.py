@@ -34,6 +34,12 @@ def test_one_slow_task_is_named_with_its_arguments_and_machine(job):
     assert said(job) == Advice("slow_task", text, id_of("b"), (0, 30))
 
 
+def test_actor_is_not_a_slow_task(job):
+    job.map([0.5] * 30)
+    job.task("b", (1, 0), 0, 45, trace.RUNNING, function="actor Counter")
+    assert advice(job.trace(without)) is None
+
+
 def test_second_copy_of_a_running_slow_task_does_not_hide_it(job):
     job.map([0.5] * 30)
     job.task("b", (0, 30), 5, 40, trace.RUNNING)

@@ -8,7 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.grids import Done, Peer, runs
+from tests.e2e.grids import Done, Grid, Peer, runs
+from tests.e2e.test_gpus import with_devices
 
 pytestmark = pytest.mark.real
 
@@ -119,3 +120,66 @@ grid.options(retries=1).submit(work, counter).result()
 print(counter.add().result())
 """
     runs(one.job(COUNTER + script), "9\n")
+
+
+def test_text_of_methods_is_shown_with_their_answers(one: Peer) -> None:
+    script = """
+import grid
+class Talker:
+    def say(self, text):
+        print(text)
+talker = grid.actor(Talker)
+talker.say("first").result()
+print("second")
+grid.submit(lambda: talker.say("x" * 5000).result()).result()
+talker.say("unread")
+"""
+    runs(one.job(script), f"first\nsecond\n{'x' * 5000}\nunread\n")
+
+
+@pytest.mark.long
+def test_snapshots_free_the_arguments_and_snapshots_before_them(grid: Grid) -> None:
+    peer = grid.home().start("--scratch", "60M")
+    script = """
+import grid
+class Weights:
+    def set(self, data):
+        self.data = data
+weights = grid.actor(Weights)
+for step in range(40):
+    weights.set(bytes([step]) * 3_000_000).result()
+    print(end=".", flush=True)
+"""
+    runs(peer.job(script), "." * 40)
+
+
+@pytest.mark.long
+def test_actor_holds_the_slots_and_the_gpu_that_it_asks_for(grid: Grid) -> None:
+    with_devices(grid, "2,3")
+    script = """
+import concurrent.futures, os, grid
+def sees():
+    return os.environ["CUDA_VISIBLE_DEVICES"]
+class Model:
+    def sees(self):
+        return sees()
+own = grid.options(gpus=1).actor(Model).sees().result()
+print(sorted({own, *grid.options(gpus=1).map(lambda _: sees(), range(4))}), grid.actor(Model).sees().result() == "")
+assert own not in set(grid.options(gpus=1).map(lambda _: sees(), range(4)))
+grid.options(cpus=1).actor(Model).sees().result()
+starved = grid.submit(abs, 1)
+print(len(concurrent.futures.wait([starved], 1).done), starved.cancel())
+"""
+    runs(grid.home().start("--gpus", "2,3").job(script), "['2', '3'] True\n0 True\n")
+
+
+@pytest.mark.long
+def test_verified_job_counts_each_call_once(grid: Grid) -> None:
+    first = grid.found()
+    grid.join(first), grid.join(first)
+    script = """
+counter = grid.actor(Counter)
+print(sorted(grid.map(lambda _: counter.add().result(), range(12))) == list(range(1, 13)))
+print(counter.add().result())
+"""
+    runs(first.job(COUNTER + script, "--verify", "quorum:2"), "True\n13\n")
