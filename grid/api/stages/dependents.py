@@ -117,63 +117,72 @@ class Dependents:
             unvisited.calls.append(call)
             return
         calls = unvisited.calls = deque((call,))
+        decided: list[_Call] = []
         try:
             while calls:
-                self._visit(calls.popleft())
+                if self._decide(call := calls.popleft()):
+                    decided.append(call)
         finally:
             unvisited.calls = None
+            # If the other thread were woken sooner, it would cancel a long chain call by call.
+            for call in decided:
+                self._decided.put(call)
 
-    def _visit(self, call: _Call) -> None:
+    def _decide(self, call: _Call) -> bool:
+        """Return True if the call is ready or has failed, and False if it waits or is cancelled."""
         future, dependencies = call.future, call.dependencies
         while future.settled < 0 and call.done < len(dependencies):
             dependency = dependencies[call.done]
             if dependency.notify_later(call):
-                return
+                return False
             outcome = dependency.kept
             if outcome is CANCELLED or outcome.failed:
                 future.follow(dependencies[: call.done + 1])
                 self._end(call, outcome)
-                return
+                return True
             call.done += 1
-        if future.settled < 0:
-            future.follow(dependencies)
-            self._decided.put(call)
+        if future.settled >= 0:
+            return False
+        future.follow(dependencies)
+        return True
 
     def _end(self, call: _Call, outcome: Outcome) -> None:
         call.future.settle(outcome)
         self._session.callbacks.complete([call.future], outcome)
-        self._decided.put(call)
 
     def _serve(self) -> None:
-        stages: dict[Any, None] = {}
+        # These are the stages of the current batch, each with its calls that have ended unsent.
+        ended: dict[Any, list[int]] = {}
         count = 0
         while (entry := self._decided.get()) is not None:
-            # If sending fails, the session sets the error on all futures.
-            with contextlib.suppress(GridError):
-                if isinstance(entry, wire.Discard):
+            if isinstance(entry, wire.Discard):
+                with contextlib.suppress(GridError):
                     self._session.send(entry)
-                else:
-                    stages[entry.future.stage] = None
-                    self._release(entry)
+            elif entry.future.settled >= 0:
+                ended.setdefault(entry.future.stage, []).append(entry.future.index)
+            else:
+                ended.setdefault(entry.future.stage, [])
+                self._release(entry)
             del entry
             count += 1
             if count >= BATCH_CALLS_MAX or self._decided.empty():
                 count = 0
-                while stages:
+                while ended:
+                    stage, indexes = ended.popitem()
+                    stage.cancel_some(indexes)
+                    # If sending fails, the session sets the error on all futures.
                     with contextlib.suppress(GridError):
-                        stages.popitem()[0].flush()
+                        stage.flush()
 
     def _release(self, call: _Call) -> None:
-        """Give a call's arguments to its stage, or cancel its number if the call has ended."""
+        """Give a call's arguments to its stage."""
         future = call.future
-        if future.settled >= 0:
-            future.stage.cancel_one(future.index)
-            return
         try:
             future.stage.release(future.index, _fill(call))
         # The disk may be too full for a large value, or an actor's answer may not load.
         except Exception as error:
             self._end(call, Outcome(error=error))
+            self._decided.put(call)
 
 
 def _fill(call: _Call) -> Pickled:

@@ -26,7 +26,7 @@ import contextlib
 import heapq
 import threading
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
 from grid.api.analysis.captures import Captures
@@ -43,6 +43,7 @@ from grid.api.stages.inherited_files import is_file
 from grid.api.stages.outcomes import CANCELLED, Failure, Outcome, Unloaded, Values, can_map
 from grid.api.stages.stage import SEGMENT_BYTES, Stage
 from grid.ipc import segment_format, wire
+from grid.ipc.ranges import RangeSet
 
 PENDING_BYTES_MAX = 64 << 20
 """While the peer has asked for a pause, calls are buffered up to this many bytes. Beyond this,
@@ -278,14 +279,16 @@ class SubmitStage(Stage):
                 self.session.stages.remove(self)
             self.changed.notify_all()
 
-    def cancel_one(self, index: int) -> None:
-        """Ask the peer to cancel the task with this index, unless the task is done."""
-        if self._futures.pop(index, None) is None or self.session.error is not None:
+    def cancel_some(self, indexes: Iterable[int]) -> None:
+        """Ask the peer to cancel the tasks with these indexes, except those that are done."""
+        ranges = RangeSet((at, at + 1) for at in indexes if self._futures.pop(at, None) is not None)
+        if not ranges or self.session.error is not None:
             return
-        # Under the lock, the call's arguments are sent either before this message or never.
+        # Under the lock, a call's arguments are sent either before its cancellation or never.
         with contextlib.suppress(GridError), self._lock:
             self.flush()
-            self.session.send(wire.Cancel(self.number, index, index + 1, "cancelled by the script"))
+            for lo, hi in ranges:
+                self.session.send(wire.Cancel(self.number, lo, hi, "cancelled by the script"))
         if not self._futures:
             self._notify_idle()
 
@@ -399,7 +402,7 @@ class GridFuture(OrderedFuture):
         if not self.cancelled():
             return False
         if self.stage is not None:
-            self.stage.cancel_one(self.index)
+            self.stage.cancel_some([self.index])
         self.run_callbacks()
         return True
 
