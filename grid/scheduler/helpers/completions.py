@@ -81,9 +81,11 @@ class Completions:
         outgoing: OutgoingQueue,
         nursery: trio.Nursery,
         on_missing: Callable[[PeerId, str], None],
+        on_fetched: Callable[[PeerId, bytes], None] = lambda peer, blob: None,
     ) -> None:
         """`epoch` is the number of this leader's term. If a result can't be fetched from a peer,
-        `on_missing` is called with the peer and the reason.
+        `on_missing` is called with the peer and the reason. `on_fetched` is called with the peer
+        and the blob of each large result, so that a call that depends on it can run there.
         """
         self.excuses: Callable[[wire.Failed], bool] = lambda failure: False
         """A function that returns True if a failure is to be ignored. The task then runs again."""
@@ -93,6 +95,7 @@ class Completions:
         self._outgoing = outgoing
         self._nursery = nursery
         self._on_missing = on_missing
+        self._on_fetched = on_fetched
         self.backlog_s = 0.0
         """The estimated time until all announced large results have arrived."""
         self._transfers: dict[_Transfer, None] = {}
@@ -305,6 +308,7 @@ class Completions:
             return
         body = payloads.whole_file(self._scheduler.spool.link(str(path)))
         stored = Stored(result.blob, result.size, 0, result.size, (peer, self._scheduler.me))
+        self._on_fetched(peer, result.blob)
         self._complete(peer, result, body, stored, batch)
         self._data.store.unpin(self._data.owner, result.blob)  # type: ignore[arg-type]
 

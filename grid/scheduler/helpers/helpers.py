@@ -189,7 +189,13 @@ class Helpers:
         if request is not None:
             self._reclaimer = Reclaimer(scheduler, self.hints, epoch, outgoing, request)
         self._completions = Completions(
-            scheduler, data, epoch, outgoing, nursery, self.reasons.__setitem__
+            scheduler,
+            data,
+            epoch,
+            outgoing,
+            nursery,
+            self.reasons.__setitem__,
+            self._placement.holds,
         )
         self._checkpoints: TaskCheckpoints | None = None
         self._calls = RemoteCalls(scheduler, data, outgoing, epoch)
