@@ -115,7 +115,7 @@ class Checkpoints:
                 )
 
     async def free(self, blobs: list[bytes]) -> None:
-        """Delete blobs that an actor's snapshot has replaced, as the script's would."""
+        """Delete blobs that an actor's snapshot has replaced, once that snapshot is safe."""
         for blob in blobs:
             self._place.data.counts.expire(blob)
         self._place.data.discard(wire.Discard(tuple(blob.hex() for blob in blobs)))
@@ -188,9 +188,7 @@ class LoggedCheckpoints(Checkpoints):
         with contextlib.suppress(NotLeadingError):
             await self._recorder.flushed()
             if self._replica.job_state.provisional is None:
-                holders = {blob: self._copies.remove(blob) for blob in blobs}
-                if self._scheduler.checkpoints is not None:
-                    self._scheduler.checkpoints.discard(holders)
+                self._copies.demote(blobs)
                 await super().free(blobs)
 
     async def _fetch(self, stored: Stored) -> None:

@@ -403,6 +403,11 @@ class CopyManager:
         self._wake.unpark_all()
         return found
 
+    def demote(self, blobs: Iterable[bytes]) -> None:
+        """Stop treating these blobs as vital, so that `discard` drops them."""
+        for blob in blobs:
+            self._plan.demote(blob)
+
     def __contains__(self, blob: bytes) -> bool:
         return blob in self._plan
 

@@ -294,6 +294,12 @@ class CopyPlan:
             return []
         return None if self._blobs[name].vital else list(filter(self.is_up, self.remove(name)))
 
+    def demote(self, name: bytes) -> None:
+        """Stop treating a blob as vital, right before it is discarded."""
+        if (blob := self._blobs.get(name)) is not None and blob.vital:
+            blob.vital = False
+            self._results += 1
+
     def remove(self, name: bytes) -> list[PeerId]:
         """Stop tracking a blob, and return all peers that may have it."""
         peers = [peer for peer, names in self._known_at.items() if name in names]

@@ -63,13 +63,14 @@ class Drawing:
         data = str(number).encode()
         if number % STORED_EVERY:
             return wire.Parcel(data)
+        data += f" {self._child.rng.getrandbits(64)}".encode()
         await self._session.ask(wire.Put, data)
-        return wire.Parcel(b"", ((blake3(data).digest(), len(data)),))
+        return wire.Parcel(wire.STORED_PARCEL, ((blake3(data).digest(), len(data)),))
 
     async def _unpack(self, parcel: wire.Parcel) -> int:
         for blob, size in parcel.blobs:
             path = await self._session.ask(lambda at: wire.Fetch(at, blob.hex(), size))  # noqa: B023
-            return int(Path(path).read_bytes())  # noqa: ASYNC240
+            return int(Path(path).read_bytes().split()[0])  # noqa: ASYNC240
         return int(parcel.data)
 
     # ---- callers ----

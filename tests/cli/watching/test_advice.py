@@ -37,7 +37,7 @@ def test_one_slow_task_is_named_with_its_arguments_and_machine(job):
 def test_actor_is_not_a_slow_task(job):
     job.map([0.5] * 30)
     job.task("b", (1, 0), 0, 45, trace.RUNNING, function="actor Counter")
-    assert advice(job.trace(without)) is None
+    assert advice(job.trace()) is None
 
 
 def test_second_copy_of_a_running_slow_task_does_not_hide_it(job):
