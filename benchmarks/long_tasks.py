@@ -67,6 +67,7 @@ def main() -> None:
     arguments = parser.parse_args()
     lost_s, calls_s = [], []
     with tempfile.TemporaryDirectory() as folder, Grid(Path(folder)) as grid:
+        grid.options = ["--share", f"{folder}:rw"]  # The tasks keep their diary there.
         peers = grow(grid, 3)
         can_come_back(peers)
         for number in range(arguments.kills):

@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 
 from grid.scheduler.task_checkpoints import NOTE as CHECKPOINT_NOTE
+from grid.worker.sandbox.probe import probe
 from tests import PATIENCE_S
 from tests.e2e.grids import Grid, Peer, until
 from tests.e2e.survival.jobs import NOTE, can_come_back, grow, revive, submit
@@ -240,3 +241,54 @@ def test_task_resumes_after_a_kill_a_pause_and_a_power_cut(tmp_path: Path) -> No
             f"nests.{attempt}.{step}" for attempt in steps for step in steps[attempt]
         ]
         assert not any("Traceback" in peer.log.read_text() for peer in peers), job.logs()
+
+
+FILES = """
+import logging, os, pathlib, sqlite3
+import grid
+
+pathlib.Path("counter").write_text("0")
+
+def task(name):
+    logger = logging.getLogger(name)
+    logger.addHandler(handler := logging.FileHandler("events.log"))
+    logger.warning("begins")
+    first = grid.resume(0)
+    for step in range(first, 3):
+        logger.warning(f"step {step}")
+        os.makedirs(f"out/{step}")
+        os.symlink(".", f"out/{step}/here")
+        counter = pathlib.Path("counter")
+        counter.write_text(str(int(counter.read_text()) + 1))
+        database = sqlite3.connect("data.db")
+        with database:
+            database.execute("create table if not exists steps (n)")
+            database.execute("insert into steps values (?)", [step])
+        database.close()
+        if step == 2 and grid.context().attempt == 0:
+            os.remove("/tmp/notes")
+            os._exit(1)
+        with open("/tmp/notes", "a") as notes:
+            notes.write(str(step))
+        grid.checkpoint(step + 1)
+    handler.close()
+    return first, open("/tmp/notes").read()
+
+print(grid.submit(task, "one").result(), open("counter").read(), open("events.log").read().split())
+print(sorted(os.listdir("out")), os.readlink("out/0/here"))
+print(sqlite3.connect("data.db").execute("select * from steps").fetchall())
+"""
+
+
+def test_resumed_task_has_its_log_database_folders_and_temporary_files(one: Peer) -> None:
+    if probe().why:
+        pytest.skip("the task needs a /tmp of its own")
+    done = one.job(FILES)
+    assert (done.status, done.out.splitlines()) == (
+        0,
+        [
+            "(2, '012') 3 ['begins', 'step', '0', 'step', '1', 'step', '2']",
+            "['0', '1', '2'] .",
+            "[(0,), (1,), (2,)]",
+        ],
+    ), done.err
