@@ -469,6 +469,8 @@ class ActorAnswers(ToChild, tag=90, frozen=True):
     """Delivers answers of actors to their caller, each with the position of its call."""
 
     answers: tuple[tuple[int, Parcel], ...]
+    known: int = 0
+    """The position after the last call that the caller has made, in this run or an earlier one."""
 
 
 class ActorStalled(ToChild, tag=91, frozen=True):

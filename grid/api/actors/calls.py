@@ -110,7 +110,7 @@ class ActorCalls(open_stages.Stage):
         if isinstance(message, wire.ActorStalled):
             self._is_stalled = bool(self._futures)
             return
-        self._is_stalled = False
+        self._is_stalled, self._session.caller.known = False, message.known
         for position, answer in message.answers:
             if answer.printed and (future := self._futures.get(position)) is not None:
                 task_output.arrive([_text_of(answer)], (future.call, 0))

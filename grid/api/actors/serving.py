@@ -11,7 +11,6 @@ constructor, fails the task, and the leader decides whether it runs again.
 from __future__ import annotations
 
 import contextlib
-import importlib
 import reprlib
 import threading
 import time
@@ -71,9 +70,13 @@ def serve(
 
 
 def finished(value: Any) -> Any:
-    """Return a method's result. The coroutine of an `async def` method is first run to its end."""
+    """Return a method's result. Raises TypeError for the coroutine of an `async def` method."""
     if isinstance(value, types.CoroutineType):
-        return importlib.import_module("asyncio").run(value)
+        value.close()
+        raise TypeError(
+            f"{value.__qualname__} is an `async def` method, which an actor doesn't run: "
+            "call it with asyncio.run from an ordinary method"
+        )
     return value
 
 
@@ -166,7 +169,7 @@ class _Server(open_stages.Stage):
         session = self._session
         session.caller.begin(number)
         try:
-            return finished(function(*args, **kwargs))
+            value = finished(function(*args, **kwargs))
         except BaseException:
             session.cancel_all("the method that made the call failed")
             raise
@@ -174,6 +177,8 @@ class _Server(open_stages.Stage):
             if session.caller.calls or session.caller.stages:
                 session.finish()
                 session.open_functions = None
+        session.caller.check_end()
+        return value
 
     def _answer(self, arguments: wire.Parcel, recorded: wire.Parcel | None) -> wire.Parcel:
         unpickle, method = parcels.unpack_call(arguments), "a method"

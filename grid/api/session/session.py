@@ -374,6 +374,8 @@ class Session:
         if failed:
             self.cancel_all("the task that made the call failed")
         self.finish()
+        if not failed:
+            self.caller.check_end()
         self.nested = False
         self.caller.begin(-1)
         assert self.slot is not None

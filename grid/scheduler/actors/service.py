@@ -268,8 +268,9 @@ class Actors:
             link.wanted.discard(position)
             if caller is not None and (answer := caller.calls[position].answer) is not None:
                 answers.append((position, answer))
+        known = next(reversed(caller.calls), -1) + 1 if caller is not None else 0
         for part in _frames(answers, lambda each: size_of(each[1])):
-            link.post(wire.ActorAnswers(part), b"")
+            link.post(wire.ActorAnswers(part, known), b"")
 
     def _leave(self, link: Link) -> None:
         links = self._links.get(link.origin.identity, [])

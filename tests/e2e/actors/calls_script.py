@@ -30,7 +30,10 @@ class Log:
     def ask_through_task(self, other):
         return grid.submit(lambda: other.read().result()).result()
 
-    async def twice(self, value):
+    async def later(self):
+        return 1
+
+    def twice(self, value):
         return value * 2
 
 
@@ -62,6 +65,7 @@ assert not futures[0].cancel()
 
 assert repr(log.fail().exception()) == "KeyError('missing')"
 assert isinstance(log.lazy().exception(), grid.UnpicklableResult)
+assert "asyncio.run" in str(log.later().exception())
 assert not hasattr(log, "items")
 assert isinstance(grid.actor(int, "x").bit_length().exception(), ValueError)
 

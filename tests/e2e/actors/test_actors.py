@@ -104,6 +104,21 @@ grid.options(retries=1).submit(work, grid.actor(Counter)).exception()
     assert "task 0 of work ran again, and its call number 1 to an actor (Counter)" in done.said
 
 
+def test_rerun_that_stops_short_of_its_earlier_calls_fails(one: Peer) -> None:
+    script = """
+def work(counter):
+    counter.add().result()
+    if grid.context().attempt == 0:
+        counter.add()
+        raise OSError
+print(grid.options(retries=1).submit(work, grid.actor(Counter)).exception())
+print(grid.submit(lambda: grid.actor(Counter).add().result()).result())
+"""
+    done = python(one, COUNTER + script)
+    assert "returned after 1 of the 2 calls" in done.out
+    assert done.out.endswith("\n1\n")
+
+
 def test_resumed_task_continues_with_its_next_call(one: Peer) -> None:
     script = """
 def add(counter):
