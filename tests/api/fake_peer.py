@@ -139,6 +139,8 @@ class FakePeer:
                 known = self.blobs / ref
                 assert known.stat().st_size == size
                 self.post(wire.Reply(id_, path=str(known)))
+            case wire.Need(id_, "futures"):
+                self.post(wire.Reply(id_))
             case wire.CountSlots(id_):
                 self.post(wire.Reply(id_, text="3", warning=self.slots_warning))
             case wire.ListInputs(id_):

@@ -11,7 +11,7 @@ import pytest
 
 from tests import PATIENCE_S
 from tests.e2e.conftest import Run
-from tests.e2e.grids import runs
+from tests.e2e.grids import NO_PACKAGES, Peer, runs
 
 pytestmark = pytest.mark.real
 
@@ -133,3 +133,49 @@ print(grid.submit(len, grid.submit(lambda: b"x" * 40_000_000)).result())
 print(peak() - before < 10_000_000)
 """
     runs(run(script), "40000000\nTrue\n")
+
+
+def test_a_connected_process_passes_files_on_and_frees_large_values(one: Peer) -> None:
+    script = """
+import pathlib, sys, time
+import grid
+def grow(before):
+    return before + b"x"
+def large_files():
+    found = pathlib.Path(sys.argv[1]).rglob("*")
+    return [path for path in found if path.is_file() and 3_000_000 < path.stat().st_size < 3_001_000]
+grid.connect()
+written = grid.submit(lambda: pathlib.Path("note.txt").write_text("hello"))
+written.result()
+print(grid.submit(lambda _: pathlib.Path("note.txt").read_text(), written).result())
+last = grid.submit(bytes, 3_000_000)
+for _ in range(5):
+    last = grid.submit(grow, last)
+print(grid.submit(len, last).result(), bool(large_files()))
+del last
+while True:
+    try:
+        if not large_files():
+            break
+    except FileNotFoundError:
+        time.sleep(0.05)
+"""
+    command = one._command([sys.executable, one.script(NO_PACKAGES + script), str(one.home)])
+    runs(command.finish(), "hello\n3000005 True\n")
+
+
+def test_seeds_do_not_depend_on_the_order_of_completion(one: Peer) -> None:
+    script = """
+import random, sys
+import grid
+def draw(before):
+    return random.random()
+roots = [grid.submit(abs, n) for n in range(4)]
+if sys.argv[1] == "done":
+    [root.result() for root in roots]
+first = grid.submit(draw, grid.submit(sum, roots))
+print([call.result() for call in (first, grid.submit(draw, 0), grid.submit(draw, roots[0]))])
+"""
+    early, late = (one.job(script, "--seed", "7", arguments=[when]) for when in ("done", "pending"))
+    assert early.out.startswith("[0.")
+    runs(late, early.out)

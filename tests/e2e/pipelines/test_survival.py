@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from tests.e2e.grids import Grid, until
-from tests.e2e.survival.jobs import NOTE, grow, submit
+from tests.e2e.grids import Grid, runs, until
+from tests.e2e.survival.jobs import NOTE, grow, see_each_other, submit
 
 pytestmark = [pytest.mark.real, pytest.mark.long]
 
@@ -56,3 +56,35 @@ def test_no_finished_call_runs_again_after_the_leader_is_killed(grid: Grid) -> N
         for link in range(7)
     ]
     assert job.wasted() == set()
+
+
+NEAR = (
+    NOTE
+    + """
+def make(i, wrap):
+    data = bytes([i]) * 5_000_000
+    return wrap((grid.context().peer, data))
+
+def use(made):
+    return made[0] == grid.context().peer, len(made[1])
+
+def inner(i):
+    return grid.submit(use, grid.submit(make, i, tuple)).result()[1]
+
+list(grid.map(lambda i: gate(), range(2)))
+for wrap in (tuple, grid.put):
+    print({grid.submit(use, grid.submit(make, i, wrap)).result() for i in range(4)})
+print(grid.submit(inner, grid.submit(abs, 9)).result())
+"""
+)
+
+
+def test_a_call_runs_on_the_machine_that_made_its_large_argument(grid: Grid) -> None:
+    leader = grid.found()
+    helpers = [grid.join(leader), grid.join(leader)]
+    see_each_other([leader, *helpers])
+    assert leader("set", "--slots", "0").status == 0
+    job = submit(leader, [leader, *helpers], NEAR)
+    until(lambda: job.gate.seen(*(peer.id for peer in helpers)), "both helpers take part")
+    job.gate.open()
+    runs(leader("result", job.id), "{(True, 5000000)}\n" * 2 + "5000000\n")
