@@ -292,6 +292,7 @@ class FakeData:
     """Keeps the blobs of all peers in one dictionary, and provides them as files on request."""
 
     bytes_per_s: float | None = None
+    exposure = 0
 
     def __init__(self, folder: Path, blobs: dict[bytes, bytes] | None = None) -> None:
         self.job = JOB
