@@ -10,6 +10,7 @@ daemon that `grid join` runs on each machine, and they print the answer.
 - `trace/` reads the traces of jobs, and `ui/` is the page of `grid ui` with its server.
 - `options.py` declares shared options, and `option_types.py` makes parsing them fast.
 - `errors.py` maps errors to exit statuses, and `interrupts.py` handles signals.
+- `reuse.py` checks `--reuse`, and offers it after a failed job.
 - `follow.py` shows a submitted job until it ends.
 - `download.py` fetches a job's output files, and `destination.py` writes them safely.
   `project_files.py` recognizes those that would choose a later submission's packages.

@@ -20,6 +20,7 @@ Formats:
 - `ranges.py` stores sets of task numbers as ranges.
 - `patterns.py` names and finds a job's input files.
 - `script_header.py` reads a script's `# /// script` comment. `units.py` parses sizes and durations.
+- `reuse/book.py` describes an earlier job to one that reuses its results.
 - `watching/task_notes.py` makes the note that names a task in its error.
 - `verification.py` holds the modes and flags of `--verify`.
 

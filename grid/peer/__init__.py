@@ -14,6 +14,7 @@ also answers the user's commands. Start reading at `peer.py`, which does the bui
 - `members/` joins a grid, and invites, renews and revokes its members.
 - `usage/` counts the work that this machine does for each owner.
 - `offered.py` describes the settings that can change while the peer runs.
+- `reuse/` prepares a job that takes an earlier job's results.
 - `metrics_option.py` checks the address at which `watching/metrics/` serves metrics.
 - `policy/` decides whom this peer trusts and what each member may do here.
 - `home.py` describes the peer's folder on disk, and `migration/` upgrades a folder that an older

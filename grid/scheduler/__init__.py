@@ -24,5 +24,6 @@ This package executes tasks through `grid.worker` and writes the job's replicate
 - `helpers/` gives tasks to other peers and takes in their results.
 - `output/` records the text and the files that the script produces.
 - `replay/` restarts the script after a leader has died, and answers its calls from the log.
+- `reuse/` answers calls from an earlier job's results, for jobs with `--reuse`.
 - `verify/` checks results for jobs with `--verify`.
 """

@@ -153,6 +153,22 @@ async def test_owner_who_uses_most_loses_fetched_results_first_then_the_oldest(m
     assert "disk space" in machine.archive.tombstone(old)["why"]
 
 
+async def test_results_for_reuse_count_and_go_before_any_output_does(machine):
+    jobs, blobs = [await machine.ends(content=os.urandom(MIB)) for _ in range(2)], []
+    for job in jobs:
+        blobs.append(await machine.store.put(os.urandom(MIB), durable=True))
+        (machine.folder(job) / folders.REUSABLE).write_bytes(b"")
+        (machine.folder(job) / folders.REUSABLE_BLOBS).write_bytes(codec.encode([(blobs[-1], MIB)]))
+    machine.start()
+    assert all(map(machine.store.pinned, blobs))
+    machine.retention.share_bytes = 7 * MIB // 2
+    assert machine.after(FRESH_S) == machine.after(0) == jobs
+    assert [machine.store.has(blob) for blob in blobs] == [False, True]
+    assert [machine.archive.entries[job].is_reusable for job in jobs] == [False, True]
+    machine.retention.share_bytes = 3 * MIB // 2
+    assert [machine.after(0), machine.after(0)] == [jobs, jobs[1:]]
+
+
 async def test_disk_that_something_else_has_filled_costs_no_small_results(machine):
     jobs = [await machine.ends(content=os.urandom(1_000)) for _ in range(5)]
     machine.start(free_bytes=0)

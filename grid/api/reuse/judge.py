@@ -32,6 +32,8 @@ from grid.ipc import wire
 from grid.ipc.reuse import book
 from grid.ipc.reuse.book import Book, Data, Part, Segment, Verdict
 
+_FUTURE_VALUE = "grid.api.pickling.placeholders", "load_value"
+
 
 class Judge:
     """Pairs the stages of one run of a script with those of the earlier job."""
@@ -124,6 +126,7 @@ class Pairing:
         self._keys: dict[int, Hashable] = {}
         """The key of each earlier task's arguments. It is filled when a segment differs."""
         self._tasks: dict[Hashable, deque[int]] = {}
+        self._last: tuple[Hashable, Segment] = None, Segment("")
         self._unfit = tuple(self._failures(source)) if source and is_vouched else ()
 
     def _failures(self, source: book.Stage) -> Iterator[int]:
@@ -150,19 +153,33 @@ class Pairing:
         return msgspec.msgpack.encode(Verdict(source, self._is_vouched, tuple(found), unfit))
 
     def _judged(self, first: int, count: int, parts: Sequence[wire.Buffer]) -> Segment:
-        data, reach = b"".join(parts), self._reach.copy()
-        for outline in _outlines(data):
-            reach.add_outline(outline)
+        data = b"".join(parts)
+        reach = Reach(_outlines(data))
+        # The segments of a stage nearly always name the same things.
+        if (names := reach.frozen()) != self._last[0]:
+            reach.update(self._reach)
+            self._last = names, self._assessed(reach)
+        found = self._last[1]
+        if found.doubt:
+            return found
+        is_same = self._before.get(first) == data
+        equal = (
+            ((first, first + count, first),)
+            if is_same
+            else self._equal(first, data, found.is_seeded)
+        )
+        return msgspec.structs.replace(found, equal=equal)
+
+    def _assessed(self, reach: Reach) -> Segment:
+        """Judge the calls that have this reach, apart from the values of their arguments."""
         files = self._judge.sources.follow(reach)
         is_confined = reach.is_confined(names_of(files))
         if not is_confined and self._judge.book.earlier.has_actors and _may_call_actor(reach):
             return Segment(book.ACTOR)
-        if not self._is_vouched and (doubt := self._changed(reach, files, is_confined)):
-            return Segment(doubt)
-        is_seeded = not self._is_vouched and (reach.is_seeded or not is_confined)
-        if self._before.get(first) == data:
-            return Segment("", is_confined, is_seeded, ((first, first + count, first),))
-        return Segment("", is_confined, is_seeded, self._equal(first, data, is_seeded))
+        if self._is_vouched:
+            return Segment("", is_confined, is_seeded=False)
+        doubt = self._changed(reach, files, is_confined)
+        return Segment(doubt, is_confined, reach.is_seeded or not is_confined)
 
     def _changed(self, reach: Reach, files: list[Any], is_confined: bool) -> str:
         """Return why calls with this reach differ from the earlier stage's, or ""."""
@@ -230,10 +247,14 @@ def _classes(table: wire.Buffer) -> dict[bytes, Outline]:
     return {key: Outline(data) for key, (_, data) in rows.items()}
 
 
-def _outlines(data: bytes) -> Iterator[Outline]:
+def _outlines(data: wire.Buffer) -> Iterator[Outline]:
     """Yield the outlines of a segment's classes and arguments, without their large buffers."""
     _, table, chunks = serialize.chunks_of(data)
     classes = _classes(table)
     yield from classes.values()
     for chunk, _, buffers in chunks:
-        yield Outline(chunk, [b""] * len(buffers), classes)
+        yield (outline := Outline(chunk, [b""] * len(buffers), classes))
+        # The value of a future among the arguments is a segment in a buffer of its own.
+        for buffer in buffers if _FUTURE_VALUE in outline.globals else ():
+            with contextlib.suppress(serialize.SegmentError):
+                yield from _outlines(buffer)

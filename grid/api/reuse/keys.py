@@ -54,8 +54,20 @@ class Described(NamedTuple):
     """The outlines of the process's settings, which are not among `outlines`."""
 
 
+_last: tuple[bytes, Described] | None = None
+
+
 def describe(data: bytes, states: States) -> Described:
     """Describe a function. `data` is its pickle, wrapped with the process's `states`."""
+    global _last
+    if (last := _last) is not None and last[0] == data:
+        return last[1]
+    found = _describe(data, states)
+    _last = (data, found) if len(data) <= CACHED_BYTES_MAX else None
+    return found
+
+
+def _describe(data: bytes, states: States) -> Described:
     steps = [Step(*fields) for fields in states.get("setups", ())]
     pickles, packed = [bytes(unwrap(data)[1]), states.get("modules")], [states.get("process")]
     for step in steps:

@@ -18,14 +18,16 @@ from __future__ import annotations
 
 import dis
 import functools
+import importlib.util
 import os
 import types
 import warnings
-from collections.abc import Iterable, Mapping
+from collections.abc import Hashable, Iterable, Mapping
 from pathlib import Path
 from typing import Final
 
 from grid.api.pickling.definitions import nested
+from grid.api.pickling.module_origin import is_own
 from grid.api.pickling.pickler import cloud_dumps
 from grid.api.reuse.outline import Outline, code_of
 
@@ -73,8 +75,8 @@ _SOURCE: Final = _names(
     "inspect traceback linecache _getframe __code__ __traceback__ subprocess system popen"
 )
 _SEEDED: Final = _names("random seed stage task context map_unordered submit")
-_STORED: Final = _names("grid.api.refs grid.api.pickling.placeholders")
-"""The modules of the stand-ins for stored objects, whose own pickles can't be seen from here."""
+_STORED: Final = "grid.api.refs"
+"""The module of the handles of stored objects, whose own pickles can't be seen from here."""
 
 
 class Reach:
@@ -100,7 +102,9 @@ class Reach:
         for module, name in outline.globals:
             if (module, name) == ("grid.api.pickling.main_module", "named"):
                 self.globals.add("__main__")
-            elif module in _STORED or not module.startswith("grid.api.pickling."):
+            elif (module, name) == ("grid.api.pickling.placeholders", "load_stored"):
+                self.imports.add(_STORED)
+            elif not module.startswith("grid.api.pickling."):
                 self.imports.add(module)
                 if not module.startswith(("cloudpickle", "copyreg")):
                     self.attributes.update(name.split("."))
@@ -135,6 +139,11 @@ class Reach:
         self.catches |= other.catches
         self.names_source |= other.names_source
 
+    def frozen(self) -> Hashable:
+        """Return a value that is equal for equal reaches."""
+        names = map(frozenset, (self.imports, self.globals, self.attributes))
+        return *names, self.is_whole, self.catches, self.names_source
+
     def copy(self) -> Reach:
         """Return a copy that can be changed."""
         twin = Reach()
@@ -149,7 +158,7 @@ class Reach:
     @property
     def has_stored(self) -> bool:
         """True if the call gets a stored object, as from `grid.put`, which may be of any class."""
-        return not _STORED.isdisjoint(self.imports)
+        return _STORED in self.imports
 
     @property
     def is_dynamic(self) -> bool:
@@ -242,7 +251,18 @@ class Sources:
 
 def names_of(files: Iterable[Path]) -> set[str]:
     """Return the names under which these files may be imported."""
-    return {path.parent.name if path.stem == "__init__" else path.stem for path in files}
+    names = (path.parent.name if path.stem == "__init__" else path.stem for path in files)
+    return {name for name in names if not _is_library(name)}
+
+
+@functools.lru_cache(4096)
+def _is_library(name: str) -> bool:
+    """Return True if `import name` finds a library, as it does despite a file `mine/socket.py`."""
+    try:
+        spec = importlib.util.find_spec(name) if name.isidentifier() else None
+    except (ImportError, ValueError):
+        return True
+    return spec is not None and not is_own(spec.origin)
 
 
 def _may_import(path: Path, packages: set[str], reach: Reach) -> bool:

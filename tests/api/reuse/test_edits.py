@@ -24,7 +24,7 @@ from grid.api.pickling.serialize import SegmentWriter
 from grid.api.reuse import keys
 from grid.api.reuse.judge import Judge
 from grid.api.reuse.outline import Outline, digest
-from grid.api.reuse.reach import Reach, Sources
+from grid.api.reuse.reach import Reach, Sources, names_of
 from grid.ipc.reuse import book
 from tests.api.reuse import projects
 
@@ -118,6 +118,10 @@ def test_random_edits_never_get_a_stale_result(tmp_path: Path, examples: int) ->
         random = Random(seed)
         before = {name: random.randrange(1, 4) for name in projects.KNOBS}
         check(tmp_path / str(seed), before, projects.edited(before, random))
+
+
+def test_an_own_file_that_is_named_like_a_library_hides_nothing(tmp_path: Path) -> None:
+    assert names_of([tmp_path / "mine/socket.py", tmp_path / "mine/__init__.py"]) == {"mine"}
 
 
 def function_of(body: str) -> Outline:

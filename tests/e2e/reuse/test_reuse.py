@@ -173,6 +173,29 @@ def test_calls_that_could_have_seen_the_outside_run_again(peer: Peer, one: Peer)
         assert summary(done) == f"2 of 3; not reused: 1 could have seen {seen}"
 
 
+ACTOR = """
+import uuid, grid
+class Counter:
+    count = 0
+    def add(self):
+        self.count += 1
+        return self.count
+counter = grid.actor(Counter)
+def add(x):
+    return counter.add().result()
+print(sorted(grid.map(add, range(4))), counter.add().result())
+print(grid.submit(str.upper, grid.submit(lambda: uuid.uuid4().hex)).result())
+"""
+
+
+@long
+def test_callers_of_actors_run_again_and_dependent_calls_do_not(peer: Peer) -> None:
+    first = peer.job(ACTOR)
+    done = peer.job(ACTOR, *AGAIN, "--keep-results-of", "add")
+    runs(done, first.out)
+    assert summary(done) == "2 of 6; not reused: 4 could have called an actor"
+
+
 TAKEOVER = (
     GATE
     + """
