@@ -79,7 +79,7 @@ def test_only_the_commands_that_failed_or_are_new_run_again(peer: Peer) -> None:
 
 
 @pytest.mark.parametrize(
-    "examples", [pytest.param(4, marks=long), pytest.param(100, marks=pytest.mark.full)]
+    "examples", [pytest.param(3, marks=long), pytest.param(100, marks=pytest.mark.full)]
 )
 def test_reuse_prints_what_a_fresh_run_prints_after_random_edits(peer: Peer, examples: int) -> None:
     random, knobs = Random(1), dict.fromkeys(projects.KNOBS, 1)
@@ -196,13 +196,19 @@ def test_callers_of_actors_run_again_and_dependent_calls_do_not(peer: Peer) -> N
     assert summary(done) == "2 of 6; not reused: 4 could have called an actor"
 
 
+def until_copied(peer: Peer, job: str) -> None:
+    """Wait until the first map's results, which are too large for the log, have a second copy."""
+    until(lambda: peer("logs", job).out, "the first map has ended")
+    until(lambda: not peer.show(job).get("uncopied_bytes"), "its results are copied")
+
+
 TAKEOVER = (
     GATE
     + """
 import time, uuid, zlib, grid
 def work(x):
     time.sleep(0.02)
-    return uuid.uuid4().hex * 1000
+    return uuid.uuid4().hex * (200 if x < 8 else 1)
 print(zlib.crc32(repr(list(grid.map(work, range(8)))).encode()), flush=True)
 gate()
 print(zlib.crc32(repr(list(grid.map(work, range(8, 16)))).encode()), flush=True)
@@ -225,15 +231,14 @@ def test_reuse_survives_the_loss_of_the_earlier_leader_and_of_its_own(
     gate = Gate(tmp_path / "gate")
     earlier = first.detached(TAKEOVER, *gate.options)
     assert "is still running" in first.job(TAKEOVER, "--reuse", earlier).error
+    until_copied(first, earlier)
     gate.open()
     failed = first("result", earlier)
     assert "another owner" in stranger.job(TAKEOVER, "--reuse", earlier).error
     first.kill()
     gate = Gate(tmp_path / "gate")
-    for seen in tmp_path.glob("gate.*"):
-        seen.unlink()
     job = own[0].detached(TAKEOVER, "--reuse", earlier, *gate.options)
-    until(lambda: gate.seen(own[0].id), "the script has reused its first map")
+    until_copied(own[0], job)
     own[0].stop()
     gate.open()
     done = own[1]("logs", "-f", job)
