@@ -24,7 +24,7 @@ class Step(NamedTuple):
     """A step that a task is about to run. `first` is the step at which its attempt began."""
 
     host: str
-    index: int
+    task: int
     attempt: int
     first: int
     number: int

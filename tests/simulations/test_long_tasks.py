@@ -46,7 +46,7 @@ class Story(test_takeover.Story):
         return self.last(host)
 
     def starts(self, index):
-        return [step for step in self.steps if step.index == index and step.number == step.first]
+        return [step for step in self.steps if step.task == index and step.number == step.first]
 
     def saved(self, host):
         """Return the checkpoints in the host's copy of the log."""
@@ -83,7 +83,7 @@ def test_task_of_a_killed_machine_loses_at_most_one_step(play, monkeypatch, vict
         await trio.sleep(0.7)
         await hosts[victim].kill()
         await story.finishes(hosts[2], 200)
-        assert [(step.attempt, step.first) for step in story.starts(lost.index)[:2]] == [
+        assert [(step.attempt, step.first) for step in story.starts(lost.task)[:2]] == [
             (0, 0),
             (1, lost.number),
         ]
@@ -96,7 +96,7 @@ def test_task_keeps_running_and_saving_when_only_the_leader_dies(play):
     async def plot(story, first, *others):
         await story.detach()
         await story.reach(first, 5)
-        running = {host.name: story.last(host).index for host in others}
+        running = {host.name: story.last(host).task for host in others}
         await first.kill()
         await trio.sleep(20)
         leader = (await story.ask(others[0], "show"))["leader"]
@@ -139,7 +139,7 @@ def test_task_of_a_machine_that_leaves_resumes_elsewhere(play):
         await second.leave()
         last = story.last(second)
         await story.finishes(first, 200)
-        again = story.starts(lost.index)[1]
+        again = story.starts(lost.task)[1]
         assert again.attempt == 1
         assert again.first >= last.number - 1
 
@@ -154,7 +154,7 @@ def test_only_tasks_that_had_started_count_a_lost_run(play, monkeypatch):
         lost = await story.reach(second, 2)
         await second.kill()
         await story.finishes(first, 200)
-        assert {step.index for step in story.steps if step.attempt} == {lost.index}
+        assert {step.task for step in story.steps if step.attempt} == {lost.task}
 
     play(plot, tasks=15)
 
@@ -172,7 +172,7 @@ def test_task_without_checkpoints_counts_its_lost_run(play, monkeypatch, victim)
         await trio.sleep(1)
         await hosts[victim].kill()
         await story.finishes(hosts[2])
-        assert [step.attempt for step in story.starts(lost.index)][:2] == [0, 1]
+        assert [step.attempt for step in story.starts(lost.task)][:2] == [0, 1]
 
     monkeypatch.setattr(long_tasks, "run", plain)
     play(plot)
@@ -183,14 +183,14 @@ def test_twin_reads_the_checkpoint_but_writes_only_once_the_first_run_is_lost(pl
     async def plot(story, first, slow, third):
         story.pace = lambda step: 5.0 if step.host == slow.name else 0.1 if not step.first else 1.0
         await story.detach()
-        index = (await story.reach(slow, 1)).index
+        index = (await story.reach(slow, 1)).task
         assert await story.until(lambda: len(story.starts(index)) > 1, 60)
         twin = story.starts(index)[1]
         assert twin.first >= 1
         await trio.sleep(10)
         (saved,) = story.saved(first)
         assert saved.peer == slow.identity.id
-        assert saved.count < max(step.number for step in story.steps if step.index == index)
+        assert saved.count < max(step.number for step in story.steps if step.task == index)
         await slow.kill()
         await trio.sleep(8)
         (later,) = story.saved(first)

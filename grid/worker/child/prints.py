@@ -163,17 +163,24 @@ class Prints:
         return self.size
 
     def since(self, mark: int) -> bytes:
-        """Return what the running task has written to stdout since a call of `mark`."""
+        """Return what the running task has written to stdout since a call of `mark`.
+
+        The daemon gets its copy first, because a later attempt won't send that text again.
+        """
         with self._lock:
+            self._copy_pending()
             return self._read(mark, self.size)
 
     def repeat(self, data: bytes) -> None:
         """Append an earlier attempt's output to stdout. The daemon has had its copy already."""
         with self._lock:
-            if self._logged:
-                self._copy(self._read(self._copied, self.size))
+            self._copy_pending()
             self.write_out(data)
             self._copied = self.size
+
+    def _copy_pending(self) -> None:
+        if self._logged and (size := self.size) > self._copied:
+            self._copy(self._read(self._copied, size))
 
     def take(self) -> bytes:
         """Remove and return everything that has been written to stdout."""
@@ -238,8 +245,7 @@ class Prints:
         """Buffer output that a task wrote to `sys.stderr`."""
         with self._lock:
             self._switch_task()
-            if self._logged and (size := self.size) > self._copied:
-                self._copy(self._read(self._copied, size))
+            self._copy_pending()
             self._pending += self._allowed(data)
             if len(self._pending) >= PRINT_FLUSH_BYTES:
                 self.flush()
