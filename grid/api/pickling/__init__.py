@@ -9,6 +9,7 @@ These files produce the bytes that are sent:
 - `serialize.py` writes and reads segments, which hold the arguments or results of consecutive
   tasks. Start here.
 - `values.py` pickles one value of a segment.
+- `placeholders.py` pickles a future among the arguments, and fills in its value later.
 - `class_table.py` stores each class of the script once per segment.
 - `functions.py` pickles the function that the tasks call.
 - `pickler.py` extends cloudpickle so that a value gives the same bytes on every machine.

@@ -8,6 +8,8 @@ creates the stages. Start with `stage.py`.
 - `progress.py` shows the progress of long maps in a notebook.
 - `submit_stage.py` is the stage of submitted calls, with their futures.
 - `futures.py` is the base class of those futures.
+- `dependents.py` holds back the calls that have futures as arguments. `inherited_files.py` gives
+  them the files of the calls before them, and `dependent_map.py` maps over futures.
 - `outcomes.py` holds results and errors until a thread asks for them to be unpickled.
 - `setup_hints.py` points to `grid.setup` in errors that look like missing set-up.
 - `ordered_wait.py` makes `wait` and `as_completed` repeatable when a script is run again.
