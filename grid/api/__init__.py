@@ -17,6 +17,7 @@ Internal parts:
 
 - `session/` holds the process's connection to its job.
 - `stages/` batches calls and collects their results, and `channel/` exchanges the messages.
+- `actors/` makes actors, calls them, and runs them in their workers.
 - `reuse/` decides which calls can take an earlier job's results.
 - `pickling/` turns functions and data into bytes.
 - `settings/` and `folders/` give a task the same process settings and files as its caller.

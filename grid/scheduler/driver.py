@@ -91,7 +91,8 @@ async def serve_driver(
         post(wire.Released(path, reusable))
 
     checkpoints = checkpoints or Checkpoints(scheduler, place)
-    scheduler.actors.free = partial(nursery.start_soon, checkpoints.free)
+    free = checkpoints.free
+    scheduler.actors.free = lambda blobs: nursery.start_soon(free, blobs)
     producer = Producer(
         scheduler,
         partial(post_body, place.spool, post),

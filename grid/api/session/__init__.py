@@ -11,6 +11,7 @@ which runs the job's tasks. Start with `session.py`.
 - `process_state.py` carries the caller's state, such as its environment variables, to workers.
 - `setups.py` records the functions passed to `grid.setup`, and calls them in workers.
 - `attempts.py` holds the checkpoints of the running task.
+- `call_counts.py` numbers a caller's calls, so that actors can recognise a rerun.
 - `seeds.py` derives the random seed of each task.
 - `task_output.py` writes the stdout of tasks when their results are read.
 - `callers.py` shows the output of tasks in the notebook cell that started them.
