@@ -174,6 +174,15 @@ ROWS = (
         notes=("5,000 leaves are added up in pairs",),
     ),
     Row(
+        "actor", "calls to an actor, one at a time and pipelined", "actor",
+        {"round_trips": 1000, "count": 20_000}, {"round_trips": 20, "count": 200},
+        (Metric("p50_ms", "p50 ms", "low", 3), Metric("per_s", "calls/s", "high", 0)),
+        (
+            Bar("p50: grid / ray", "<=", 1.0, ratio("grid", "p50_ms", "ray")),
+            Bar("calls/s: grid / ray", ">=", 1.0, ratio("grid", "per_s", "ray")),
+        ), "calls",
+    ),
+    Row(
         "map", "map over 1,000,000 small integers", "map_integers",
         {"count": 1_000_000}, {"count": 20_000},
         (Metric("per_s", "items/s", "high", 0), Metric("best", "best way", "")),

@@ -51,6 +51,17 @@ def add(a: int, b: int) -> int:
     return a + b
 
 
+class Total:
+    """The trivial actor."""
+
+    def __init__(self) -> None:
+        self.value = 0
+
+    def add(self, x: int) -> int:
+        self.value += x
+        return self.value
+
+
 def increment_all(numbers: Sequence[int]) -> list[int]:
     """Run a chunk of trivial tasks, for engines whose users must batch tasks themselves."""
     return [increment(x) for x in numbers]
@@ -163,6 +174,10 @@ class Calls:
         """
         return {"map": (count, lambda: self.map(increment, range(count)))}
 
+    def new_total(self) -> Callable[[int], Any]:
+        """Start a `Total` as an actor. Return a function that calls `add` and returns a handle."""
+        raise NotImplementedError
+
     def standard_executor(self, max_workers: int | None) -> Executor:
         """Return a new standard executor. None means as many workers as the engine has."""
         raise NotImplementedError
@@ -200,6 +215,9 @@ class GridCalls(Calls):
 
     def map_words(self, function: Callable[[Any], Any], items: Sequence[Any]) -> Iterable[Any]:
         return self.grid.map_unordered(function, items)
+
+    def new_total(self) -> Callable[[int], Any]:
+        return self.grid.actor(Total).add
 
     def standard_executor(self, max_workers: int | None) -> Executor:
         return self.grid.Executor(max_workers)
@@ -323,6 +341,23 @@ def tree(calls: Calls, *, leaves: int) -> Values:
 
     some(min(leaves, PROBE))
     return {"s": some(leaves)}
+
+
+def actor(calls: Calls, *, round_trips: int, count: int) -> Values:
+    """Call an actor and wait for each answer, then make `count` calls before waiting for any."""
+    warm(calls)
+    call, times = calls.new_total(), []
+    check(calls.gather([call(0) for _ in range(PROBE)]), [0] * PROBE, "the first answers")
+    for i in range(round_trips):
+        began = time.perf_counter()
+        got = calls.result(call(1))
+        times.append(time.perf_counter() - began)
+        check(got, i + 1, "the total")
+    began = time.perf_counter()
+    totals = calls.gather([call(1) for _ in range(count)])
+    elapsed_s = time.perf_counter() - began
+    check(totals, list(range(round_trips + 1, round_trips + count + 1)), "the totals")
+    return {"p50_ms": 1e3 * statistics.median(times), "per_s": count / elapsed_s}
 
 
 def executor_submits(calls: Calls, *, count: int, max_workers: int | None) -> Values:
@@ -637,6 +672,7 @@ MEASURES: dict[str, Callable[..., Values]] = {
     for each in (
         round_trip, submits, map_integers, efficiency, array, results, words, killed, many_workers, tasks,
         executor_submits, small_maps, submit_counts, payloads, sent, idle, first, chain, tree,
+        actor,
     )
 }  # fmt: skip
 

@@ -30,8 +30,8 @@ SHAPES = frozenset({"executor_submits", "small_maps"})
 """The workloads that use the interface of the standard library's process pool. They are measured
 only for the comparison with that pool.
 """
-GRAPHS = frozenset({"chain", "tree"})
-"""The workloads that pass the handles of calls as arguments to other calls."""
+GRAPHS = frozenset({"chain", "tree", "actor"})
+"""The workloads in which calls build on earlier calls, through their handles or an actor."""
 BYTES = frozenset({"array", "results"})
 ALL = CALLS | BYTES | {"words", "cold", "memory", "killed"}
 

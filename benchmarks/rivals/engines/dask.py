@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
 from benchmarks.rivals import work
-from benchmarks.rivals.engines.base import ALL, GRAPHS, Engine
+from benchmarks.rivals.engines.base import ALL, Engine
 
 CHUNK = 10_000
 
@@ -25,7 +25,7 @@ class Dask(Engine):
     name = "dask"
     modules = ("dask", "distributed")
     packages = ("dask", "distributed")
-    rows = ALL | GRAPHS | {"many_workers"}
+    rows = ALL | {"chain", "tree", "many_workers"}
 
     def start(self) -> None:
         self._cluster(self.workers, 1)

@@ -115,5 +115,11 @@ class Ray(Engine):
             "lists by hand": (count, lists),
         }
 
+    def new_total(self) -> Callable[[int], Any]:
+        # Ray ends an actor when its handle is dropped.
+        self.total = self.ray.remote(work.Total).remote()
+        add: Callable[[int], Any] = self.total.add.remote
+        return add
+
     def checksum(self, array: Any) -> int:
         return int(self.result(self.submit(work.checksum, self.ray.put(array))))
