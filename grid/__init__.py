@@ -26,7 +26,7 @@ from typing import TYPE_CHECKING, Any
 from grid import platform  # noqa: F401
 from grid.api.settings.modules import watch
 
-__version__ = "0.7.0"
+__version__ = "0.8.0"
 
 if TYPE_CHECKING:
     from grid.api.actors.handles import Actor as Actor
