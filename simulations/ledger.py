@@ -16,6 +16,7 @@ raised into the code under test.
 
 from __future__ import annotations
 
+import contextlib
 import copy
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
@@ -60,6 +61,8 @@ class Groups:
         self._at: dict[int, tuple[Any, int]] = {}
         # This maps `id(raft)` to the Raft state machine and its group.
         self._group_of: dict[int, tuple[Any, Group]] = {}
+        # A member that was down when its group was abandoned returns with that group's journal.
+        self._joined: dict[NodeId, Group] = {}
 
     def group(self, replica: Replica) -> Group:
         """Return the group of the replica's job and branch."""
@@ -75,33 +78,35 @@ class Groups:
         group = self.group(replica)
         if founds and group.founder is not None:
             group = self._founded_anew(replica, group)
-        self._group_of[id(replica.raft)] = replica.raft, group
+        own = self._joined.setdefault(replica.node, group)
+        self._group_of[id(replica.raft)] = replica.raft, own
         self._at[id(replica)] = replica, 0
         if founds:
             group.founder = replica.node
             return
-        if not (replica.raft.log.last_index or replica.raft.term):
-            group.empty[replica.node] = replica.raft, durable
-        pending = group.writing.pop(replica.node, [])
-        self._settle(group, replica.node, pending, durable)
+        self._settle(own, replica.node, own.writing.pop(replica.node, []), durable)
         try:
-            group.checker.started(replica.node, durable)
+            own.checker.started(replica.node, durable)
         except Violation as violation:
             self._bad(violation)
+        self._join_if_empty(group, replica.raft, durable)
+
+    def _join_if_empty(self, group: Group, raft: Any, durable: Durable) -> None:
+        """Add a member with an empty log to the newest group, which may still enlist it."""
+        if not (raft.log.last_index or raft.term):
+            self._group_of[id(raft)], self._joined[raft.node] = (raft, group), group
+            group.empty[raft.node] = raft, durable
+            with contextlib.suppress(Violation):
+                # `began` has reported any violation already.
+                group.checker.started(raft.node, durable)
 
     def _founded_anew(self, replica: Replica, before: Group) -> Group:
-        """Return the group that replaces the abandoned group `before`.
-
-        A member whose log is still empty may belong to either group, so it is added to the new one.
-        """
+        """Return the group that replaces the abandoned group `before`."""
         if before.leaders or before.events:
             self._bad(f"{replica!r} is founded again, although its group has had a leader")
         group = self.all[bytes(replica.job), bytes(replica.branch.name)] = Group()
-        for node, (raft, durable) in before.empty.items():
-            if not (raft.log.last_index or raft.term):
-                self._group_of[id(raft)] = raft, group
-                group.empty[node] = raft, durable
-                group.checker.started(node, durable)
+        for raft, durable in before.empty.values():
+            self._join_if_empty(group, raft, durable)
         return group
 
     def _settle(self, group: Group, node: NodeId, pending: list[Record], durable: Durable) -> None:
