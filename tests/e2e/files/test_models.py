@@ -87,8 +87,11 @@ print(sorted(os.listdir(folder)), set(grid.map(look, range(12))), grid.files())
     assert done.out in [f"other\n{inode}\n" for inode, _ in before], done.err
     assert [stored(peer) for peer in others] == before
     assert hub.downloads["org/model/onnx/model.onnx"] == 1
-    kept = (path for peer in peers for path in peer.home.rglob("*") if path.is_file())
-    assert not [path for path in kept if TOKEN.encode() in path.read_bytes()]
+    # The peers may still be removing the job's workspaces, which os.walk tolerates.
+    for folder, _, names in (each for peer in peers for each in os.walk(peer.home)):
+        for path in (Path(folder, name) for name in names):
+            with contextlib.suppress(FileNotFoundError):
+                assert not (path.is_file() and TOKEN.encode() in path.read_bytes()), path
 
 
 def test_job_with_the_network_adds_to_its_cache_within_the_limits_of_the_machine(
