@@ -161,7 +161,7 @@ class Loop:
         if session.in_process is not None:
             return
         self._finish_calls()
-        self._first_call = session.caller.calls
+        self._first_call = session.caller.loop_start = session.caller.calls
         # `_inside` maps a blob's hash to the Refs and Files that the stored object contains. Blobs
         # from before the loop are never deleted, and neither are the blobs that they refer to. We
         # therefore record them as containing nothing, which avoids loading them.

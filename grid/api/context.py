@@ -55,7 +55,7 @@ def context() -> Context:
     session = current()
     setup = session.setup
     stage, task, attempt = session.task
-    seed = stage_seed(setup.seed, stage)
+    seed = stage_seed(setup.seed, session.seed_stage if session.seed_stage >= 0 else stage)
     if stage < 0:
         return Context(setup.job, setup.job_name, None, None, 0, setup.peer, setup.name, seed)
     return Context(

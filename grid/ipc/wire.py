@@ -335,6 +335,8 @@ class Run(ToChild, tag=3, frozen=True):
     """True if tasks may share one copy of an object from `grid.put`. The copy is checked for
     changes only after the tasks have run. See `grid.api.ref_cache`.
     """
+    seed: int = 0
+    """If not 0, the tasks' seeds are derived from this number instead of from `stage`."""
 
 
 class Result(ToChild, tag=4, frozen=True):
@@ -469,8 +471,6 @@ class ActorAnswers(ToChild, tag=90, frozen=True):
     """Delivers answers of actors to their caller, each with the position of its call."""
 
     answers: tuple[tuple[int, Parcel], ...]
-    known: int = 0
-    """The position after the last call that the caller has made, in this run or an earlier one."""
 
 
 class ActorStalled(ToChild, tag=91, frozen=True):
@@ -911,6 +911,10 @@ class ActorCalls(FromChild, tag=95, frozen=True):
     actor: bytes
     first: int
     calls: tuple[tuple[bytes, Parcel], ...]
+    spare: tuple[int, int] = (0, 0)
+    """The positions whose answers the peer may drop if it must. The caller has read them, and they
+    lie after its last `grid.resume`, so a rerun from a checkpoint doesn't need the older ones.
+    """
 
 
 class ActorServe(FromChild, tag=96, frozen=True):

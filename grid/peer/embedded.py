@@ -180,7 +180,7 @@ async def _serve(
         return slots.total, ""
 
     data.count_slots = count_slots
-    scheduler.actors.hold = data.counts.hold
+    scheduler.actors.record.hold = data.counts.hold
 
     fetch = functools.partial(fetch_segment, data)
     runner = scheduler.runner = OnlyRunner(

@@ -103,7 +103,7 @@ class Checkpoints:
                 if isinstance(message, wire.Resume):
                     post(await self._resume(message.id))
                 else:
-                    await self._scheduler.actors.save()
+                    await self._scheduler.actors.hosts.save()
                     await self._checkpoint(message, body)
                     post(wire.Reply(message.id))
             except (OSError, StoreFull) as error:
@@ -115,7 +115,7 @@ class Checkpoints:
                 )
 
     async def free(self, blobs: list[bytes]) -> None:
-        """Delete blobs that an actor's snapshot has replaced, once that snapshot is safe."""
+        """Delete blobs that the actors' record has dropped, once that event is safe."""
         for blob in blobs:
             self._place.data.counts.expire(blob)
         self._place.data.discard(wire.Discard(tuple(blob.hex() for blob in blobs)))

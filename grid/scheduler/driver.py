@@ -91,8 +91,7 @@ async def serve_driver(
         post(wire.Released(path, reusable))
 
     checkpoints = checkpoints or Checkpoints(scheduler, place)
-    free = checkpoints.free
-    scheduler.actors.free = lambda blobs: nursery.start_soon(free, blobs)
+    scheduler.actors.record.begin(nursery, checkpoints.free, place.data.store.quota_bytes)
     producer = Producer(
         scheduler,
         partial(post_body, place.spool, post),

@@ -470,7 +470,7 @@ class JobRun:
                     scheduler.spool = place.spool
                     self._execution.place = place
                     place.processes.on_exceeded = self._exceeded
-                    scheduler.actors.hold = data.counts.hold
+                    scheduler.actors.record.hold = data.counts.hold
                     scheduler.actors.fail_job = partial(self.end, FAILED, None)
                     if self.replica is not None:
                         self._record(self.replica, recorded, scheduler, place, nursery)
@@ -682,7 +682,7 @@ class JobRun:
         files, error = await self._keep_files(place)
         if broken:
             return Outcome(FAILED, exit_code, broken, files=files)
-        if error:
+        if error := error or ("" if exit_code else scheduler.actors.check_script()):
             return Outcome(FAILED, exit_code or 1, error, files=files)
         return Outcome(
             FINISHED if exit_code == 0 else FAILED, exit_code, files=files, signal=max(0, -status)

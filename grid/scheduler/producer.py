@@ -21,6 +21,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING
 
+import msgspec
 from blake3 import blake3
 
 from grid.ipc import wire
@@ -28,7 +29,8 @@ from grid.protocol import limits
 from grid.protocol.errors import RefusedError
 from grid.protocol.resources import GPUS_MAX
 from grid.protocol.signed import StageOptions
-from grid.scheduler.actors.service import Actors, Link
+from grid.scheduler.actors.callers import Link
+from grid.scheduler.actors.service import Actors
 from grid.scheduler.delivery import Delivery
 from grid.scheduler.ledger import StageState
 from grid.scheduler.tasks.dispatcher import Declare, Dispatcher, Function, Item
@@ -85,7 +87,7 @@ class Producer:
         self._result_bytes = 0
         self.closed = False
         self._actors = actors or Actors(scheduler)
-        self.link = Link(post)
+        self.link = Link(post, scheduler.me)
         """The process, as the job's actors know it."""
         if not nested:
             self._actors.script = self.link
@@ -130,9 +132,9 @@ class Producer:
             case wire.ActorCalls():
                 self._actors.call(self.link, message)
             case wire.ActorDone() | wire.ActorSnapshot() | wire.ActorDiverged():
-                self._actors.report(self.link, message)
+                self._actors.hosts.report(self.link, message)
             case wire.ActorServe():
-                self._actors.serve(self.link, message)
+                self._actors.hosts.serve(self.link, message)
             case wire.ActorCreate() if message.fn in self._functions:
                 # The job's GPUs are for its tasks. An actor would hold them until the job ends.
                 scheduler, function = self._scheduler, self._functions[message.fn]
@@ -217,7 +219,8 @@ class Producer:
         )
         name = message.name or function.name
         place = message.place or (-1, message.stage)
-        if self._nested and self._actors.exist:
+        if parent is not None and self._actors.exist:
+            options = msgspec.structs.replace(options, seed=self._actors.seed_of(parent, place))
             # The tasks' calls to actors belong to this place. A replay must not give their results
             # to an equal stage in another place, whose own calls would then never be made.
             function = function._replace(same=blake3(function.same + repr(place).encode()).digest())
@@ -234,6 +237,7 @@ class Producer:
         if self._replayer is not None and index is None:
             self._replayer.opened(stage)
         stage.place = place
+        self._actors.opened(stage)
         self._stages[message.stage] = stage
         self._numbers[stage.index] = message.stage
         self._deliveries[stage.index] = Delivery(message.ordered)

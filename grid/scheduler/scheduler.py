@@ -25,12 +25,13 @@ from grid.ipc import wire
 from grid.ipc.ranges import RangeSet, TaskRange
 from grid.protocol import limits
 from grid.protocol.errors import RefusedError
-from grid.protocol.job import JobId
+from grid.protocol.job import JobId, Stored
 from grid.protocol.signed import StageOptions
 from grid.scheduler.actors.service import Actors
 from grid.scheduler.producer import Post, Producer, post_body
 from grid.scheduler.tasks.dispatcher import Dispatcher, HelperHooks, Item, PeerTally
 from grid.scheduler.tasks.result_gate import OpenGate, ResultGate
+from grid.storage import payload as payloads
 from grid.storage.payload import Payload, Spool
 from grid.worker.worker_handle import WorkerHandle
 
@@ -130,14 +131,39 @@ class Scheduler(Dispatcher):
     def deliver(self, index: int, lo: int, hi: int, item: Item) -> None:
         """Deliver an outcome, or an actor's answer, that a replay has held back until its turn."""
         if index == wire.ACTOR_CALLS:
-            self.actors.deliver(index, lo, hi, item)
+            self.actors.deliver(lo, hi)
         else:
             super().deliver(index, lo, hi, item)
+
+    def complete(
+        self,
+        peer: PeerId,
+        index: int,
+        function: bytes,
+        lo: int,
+        hi: int,
+        first: int,
+        body: Payload,
+        elapsed_us: int = 0,
+        stored: Stored | None = None,
+    ) -> int:
+        """Settle tasks with their results, unless a rerun has left out calls to actors."""
+        if self.actors.exist and not self.actors.may_complete(peer, index, lo, hi):
+            payloads.release(body)
+            return 0
+        return super().complete(peer, index, function, lo, hi, first, body, elapsed_us, stored)
+
+    def fail(
+        self, peer: PeerId, index: int, function: bytes, failure: wire.Failed, exception: bytes
+    ) -> None:
+        """Take a task's failure. A retry must repeat the task's calls to actors."""
+        self.actors.failed(peer, index, failure.index)
+        super().fail(peer, index, function, failure, exception)
 
     @property
     def is_idle(self) -> bool:
         """True if no task and no call to an actor is unfinished."""
-        return self.unsettled == self.actors.running and not self.actors.is_busy
+        return self.unsettled == len(self.actors.hosts) and not self.actors.is_busy
 
     def retire(self, kept: RangeSet, calls: tuple[int, int] = (0, 0)) -> None:
         """End any replay, and mark all stages except `kept` as obsolete, as well as the script's
@@ -243,8 +269,10 @@ class Scheduler(Dispatcher):
                 self, post, nested=True, replayer=self.replayer, actors=self.actors
             )
             producer.link.end = end
+            if isinstance(key, tuple):
+                producer.link.peer = key[0]
         producer.handle(message, body)
-        if producer.link.serves is not None and isinstance(message, wire.Page):
+        if producer.link.serves and isinstance(message, wire.Page):
             self.actors.sweep()
 
     def close_child(self, key: WorkerHandle | tuple[PeerId, int]) -> None:

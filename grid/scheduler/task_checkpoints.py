@@ -181,6 +181,7 @@ class TaskCheckpoints:
         if entry is not None:
             entry.has_new_run = True
         if entry is not None and (saved := entry.saved) is not None:
+            scheduler.actors.resumed(peer, stage, request.index)
             peers = self._copies.holders(saved.blob) if self._copies is not None else []
             holders = tuple(each for each in peers if each != peer)[: limits.HOLDERS_MAX]
             answer = TaskSaved(

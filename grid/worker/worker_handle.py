@@ -225,6 +225,7 @@ class WorkerHandle:
                 threads=threads,
                 probe=probe,
                 checks_late=checks_late,
+                seed=options.seed,
             ),
             data,
         )

@@ -13,6 +13,7 @@ from __future__ import annotations
 import contextlib
 import threading
 import time
+import weakref
 from typing import Any, Final
 
 from grid.api.actors import parcels
@@ -28,6 +29,8 @@ from grid.ipc import wire
 
 UNANSWERED_BYTES_MAX: Final = 1 << 20
 """A further call blocks while the caller's unanswered calls take more than this in messages."""
+STORED_DIVISOR: Final = 64
+"""Arguments in blobs count against that limit with their size divided by this."""
 BATCH_CALLS_MAX: Final = 128
 """The most calls in one message. A larger batch would leave the actor idle while it fills."""
 
@@ -43,6 +46,9 @@ class ActorCalls(open_stages.Stage):
         """Guards the numbering and sending of calls. The reader thread never takes it."""
         self._changed = threading.Condition()
         self._futures: dict[int, ActorFuture] = {}
+        self._unread: weakref.WeakValueDictionary[int, _Answer] = weakref.WeakValueDictionary()
+        """The answers that have blobs, and whose futures may still be read."""
+        self._read_until = 0
         self._sent_bytes = self._answered_bytes = 0
         self._is_stalled = False
         self._actor, self._first = b"", 0
@@ -61,6 +67,7 @@ class ActorCalls(open_stages.Stage):
         """Send or buffer a call, and return its future. Raises GridError if the session failed."""
         session, future = self._session, ActorFuture(self._session, self)
         future.size = len(arguments.data) + wire.ACTOR_ITEM_BYTES * (1 + len(arguments.blobs))
+        future.size += parcels.stored_bytes(arguments) // STORED_DIVISOR
         if self._sent_bytes - self._answered_bytes > UNANSWERED_BYTES_MAX:
             self.flush()
             session.wait(self._changed, self._has_room, keeps_slot=True)
@@ -103,18 +110,32 @@ class ActorCalls(open_stages.Stage):
             # If sending fails, the session sets the error on the futures.
             with contextlib.suppress(GridError):
                 if batch:
-                    caller = self._session.begin_call()
-                    self._session.send(wire.ActorCalls(caller, self._actor, first, batch))
+                    caller, spare = self._session.begin_call(), self._spare(first)
+                    self._session.send(wire.ActorCalls(caller, self._actor, first, batch, spare))
+
+    def _spare(self, first: int) -> tuple[int, int]:
+        """Return `wire.ActorCalls.spare` for the calls from position `first` on."""
+        at = min(self._read_until, first)
+        # The reader thread adds an answer to `_unread` before it removes the answer's future.
+        while at < first and at not in self._futures:
+            if (answer := self._unread.get(at)) is not None and not answer.was_read:
+                break
+            at += 1
+        self._read_until = at
+        return self._session.caller.loop_start, at
 
     def on_actor(self, message: wire.ActorAnswers | wire.ActorStalled) -> None:
         if isinstance(message, wire.ActorStalled):
             self._is_stalled = bool(self._futures)
             return
-        self._is_stalled, self._session.caller.known = False, message.known
+        self._is_stalled = False
         for position, answer in message.answers:
             if answer.printed and (future := self._futures.get(position)) is not None:
                 task_output.arrive([_text_of(answer)], (future.call, 0))
-            self._complete(position, _Answer(answer))
+            outcome = _Answer(answer)
+            if answer.blobs:
+                self._unread[position] = outcome
+            self._complete(position, outcome)
         self._notify()
 
     def _complete(self, position: int, outcome: Outcome) -> None:
@@ -161,6 +182,7 @@ class _Answer(Outcome):
     def __init__(self, parcel: wire.Parcel) -> None:
         super().__init__()
         self.failed = bool(parcel.error)
+        self.was_read = False
         self._parcel = parcel
 
     def load(self, index: int) -> tuple[Any, BaseException | None]:
@@ -170,6 +192,8 @@ class _Answer(Outcome):
             return parcels.load(parcels.fetch(self._parcel)), None
         except Exception as error:
             return None, error
+        finally:
+            self.was_read = True
 
 
 def _text_of(answer: wire.Parcel) -> changes.Change:

@@ -30,8 +30,10 @@ ARGUMENT_BYTES_MAX: Final = 16 << 10
 """Larger arguments and snapshots are stored as blobs, instead of in the job's log."""
 ANSWER_BYTES_MAX: Final = 4 << 10
 """Larger answers are stored as blobs. An answer stays in the log for longer than its arguments."""
-DIGEST_BYTES: Final = 8
-"""The length of the hash by which the leader compares a repeated call with the first one."""
+DIGEST_BYTES: Final = 4
+"""The length of the hash by which the leader compares a repeated call with the first one. It
+misses one difference in four billion, and is about half of what the record keeps of a small call.
+"""
 
 
 class DependencyError(Exception):
@@ -123,6 +125,11 @@ def stored(parts: list[wire.Buffer], size: int, blobs: dict[bytes, int]) -> wire
     parts, size = [*parts, os.urandom(16)], size + 16
     name = requests.current().put(parts, size)
     return wire.Parcel(STORED, ((bytes.fromhex(name), size), *blobs.items()))
+
+
+def stored_bytes(parcel: wire.Parcel) -> int:
+    """Return the size of the blob that holds a parcel, or 0 if it has none."""
+    return parcel.blobs[0][1] if parcel.data == STORED else 0
 
 
 def fetch(parcel: wire.Parcel) -> wire.Buffer:

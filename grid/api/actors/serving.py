@@ -38,6 +38,8 @@ last snapshot take this much of the job's log.
 """
 SAVE_AFTER_STORED_BYTES: Final = 8 << 20
 """A snapshot is also due once it would free this many bytes of blobs, and more than it takes."""
+ANSWER_SHARE: Final = 0.25
+"""An answer's blob counts only in part, because its caller keeps it for some time anyway."""
 SAVE_SHARE: Final = 0.1
 """Snapshots that are due to time take at most this share of the time that the methods take."""
 BATCH_ANSWERS_MAX: Final = 128
@@ -151,8 +153,8 @@ class _Server(open_stages.Stage):
                 self._unsaved_bytes += (
                     wire.ACTOR_ITEM_BYTES + len(arguments.data) + len(answer.data)
                 )
-                if arguments.data == parcels.STORED:
-                    self._stored_bytes += arguments.blobs[0][1]
+                self._stored_bytes += parcels.stored_bytes(arguments)
+                self._stored_bytes += int(ANSWER_SHARE * parcels.stored_bytes(answer))
                 if self._can_save and (
                     self._unsaved_s > max(SAVE_AFTER_S, self._save_s / SAVE_SHARE)
                     or self._unsaved_bytes > SAVE_AFTER_BYTES
@@ -177,7 +179,6 @@ class _Server(open_stages.Stage):
             if session.caller.calls or session.caller.stages:
                 session.finish()
                 session.open_functions = None
-        session.caller.check_end()
         return value
 
     def _answer(self, arguments: wire.Parcel, recorded: wire.Parcel | None) -> wire.Parcel:
@@ -244,8 +245,7 @@ class _Server(open_stages.Stage):
             snapshot, self._can_save = None, False
         self._session.send(wire.ActorSnapshot(snapshot))
         self._stored_bytes = 0
-        if snapshot is not None and snapshot.data == parcels.STORED:
-            self._snapshot_bytes = snapshot.blobs[0][1]
+        self._snapshot_bytes = parcels.stored_bytes(snapshot) if snapshot is not None else 0
         self._unsaved_s, self._unsaved_bytes, self._save_s = 0.0, 0, time.monotonic() - began_s
 
 

@@ -49,7 +49,7 @@ class Attempt:
     def resume(self, place: str, state: Any) -> Any:
         """Begin the next loop. Return its saved state, or `state` if it has none."""
         self._number += 1
-        self._place = place
+        self._place, self.caller.loop_start = place, self.caller.calls
         found = self.saved.get(self._number)
         if found is None:
             return state

@@ -9,8 +9,6 @@ from __future__ import annotations
 
 import threading
 
-from grid.api.errors import GridError
-
 
 class Caller:
     """The counts of the code that this process is running."""
@@ -26,17 +24,8 @@ class Caller:
         """The number of stages that the caller has opened."""
         self.calls = 0
         """The number of calls that the caller has made to actors. Making an actor counts too."""
-        self.known = 0
-        """The number of such calls that the leader has from any run of this caller."""
-
-    def check_end(self) -> None:
-        """Raise GridError if the caller has returned without repeating all of its earlier calls."""
-        if self.calls < self.known:
-            raise GridError(
-                f"this code ran again, and returned after {self.calls} of the {self.known} calls "
-                "to actors that have already taken effect. Code that calls actors must make the "
-                "same calls in every run"
-            )
+        self.loop_start = 0
+        """The value of `calls` at the latest `grid.resume`."""
 
     def next_call(self) -> int:
         """Count a call, and return its position."""

@@ -78,6 +78,8 @@ class Session:
     """In a process that runs tasks, a function that returns the running task's checkpoints
     (`grid.api.session.attempts.Attempt`), or None outside a task.
     """
+    seed_stage = -1
+    """In a worker, the number that stands for the running task's stage in its seed."""
     actor_calls: Any = None
     """This process's calls to actors (`grid.api.actors.calls.ActorCalls`)."""
     actor_server: Any = None
@@ -374,8 +376,6 @@ class Session:
         if failed:
             self.cancel_all("the task that made the call failed")
         self.finish()
-        if not failed:
-            self.caller.check_end()
         self.nested = False
         self.caller.begin(-1)
         assert self.slot is not None

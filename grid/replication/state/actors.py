@@ -5,7 +5,8 @@ its calls, which are dropped at different times:
 
 - Each actor has the list of its calls since its last snapshot, from which it can be rebuilt.
 - Each caller has the answers that it got, which it gets again if it runs again. A caller is the
-  script, a task, or one call of an actor's method.
+  script, a task, or one call of an actor's method. Long runs of answers are kept compressed. If
+  the leader trims the table, it still knows which calls were made, so that none is made twice.
 
 Every replica applies the committed events to an `ActorTable`. The leader also keeps a copy, to
 which it applies each event at once. Invalid events are ignored. This module does no I/O.
@@ -13,15 +14,19 @@ which it applies each event at once. Invalid events are ignored. This module doe
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+import bisect
+import functools
+import itertools
+import zlib
+from collections.abc import Callable, Iterable, Iterator
 from typing import Final, TypeAlias
 
 import msgspec
 
 from grid import msgpack
-from grid.ipc.ranges import RangeSet
-from grid.ipc.wire import Parcel
-from grid.protocol import codec
+from grid.ipc.ranges import Range, RangeSet
+from grid.ipc.wire import STORED_PARCEL, Parcel
+from grid.protocol import codec, limits
 from grid.replication.state.events import (
     ActorAnswered,
     ActorCalled,
@@ -29,12 +34,17 @@ from grid.replication.state.events import (
     ActorDied,
     ActorEvent,
     ActorSaved,
+    ActorsTrimmed,
     Origin,
 )
 
 SCRIPT: Final = Origin(b"")
 RECORD_BYTES: Final = 40
 """The size of a record in a snapshot, at most, apart from the parcels in it."""
+RUN_CALLS: Final = 1024
+"""A caller's answered calls are compressed in runs of this many, at about 10 bytes a small call."""
+TASK_BYTES: Final = 6
+"""A task's identity is that of its stage, followed by its number in this many bytes."""
 
 Key: TypeAlias = tuple[bytes, int]
 """A caller's identity, and the position of a call among that caller's calls."""
@@ -50,11 +60,101 @@ class Made(msgspec.Struct, array_like=True, gc=False):
     """The answer's position among all results that the script received, or -1 for a task."""
 
 
+class Run(msgspec.Struct, array_like=True, gc=False):
+    """Answered calls of one caller, compressed. Their positions lie in [lo, hi)."""
+
+    lo: int
+    hi: int
+    data: bytes
+    blobs: list[tuple[bytes, int]]
+    stored_bytes: int
+
+    @staticmethod
+    def of(calls: dict[int, Made]) -> Run:
+        """Compress `calls`, which must not be empty."""
+        answers = [made.answer for made in calls.values() if made.answer and made.answer.blobs]
+        blobs = [blob for answer in answers for blob in answer.blobs]
+        data = zlib.compress(_encoder.encode(calls), 1)
+        return Run(min(calls), max(calls) + 1, data, blobs, stored_bytes(answers))
+
+
 class Caller(msgspec.Struct, array_like=True, gc=False):
-    """The calls of one caller, by position."""
+    """The calls of one caller, by position. The earlier ones are in `runs`, the rest in `calls`."""
 
     origin: Origin
     calls: dict[int, Made]
+    runs: tuple[Run, ...] = ()
+    end: int = 0
+    """The position after the last call that a rerun must repeat, even if its answer was dropped."""
+    reached: dict[tuple[bytes, int], int] | None = None
+    """In the leader's own table, how far the caller has got in each (peer, stage) that ran it."""
+
+    def get(self, position: int) -> Made | None:
+        """Return the call at `position`, or None if it was not made, or has been dropped."""
+        if not self.runs or position >= self.runs[-1].hi:
+            return self.calls.get(position)
+        run = self.runs[bisect.bisect_right(self.runs, position, key=lambda run: run.hi)]
+        return _calls_in(run.data).get(position)
+
+    def items(self) -> Iterator[tuple[int, Made]]:
+        """Yield all calls with their positions, in order."""
+        for run in self.runs:
+            yield from _calls_in(run.data).items()
+        yield from self.calls.items()
+
+    def turns(self) -> Iterator[tuple[int, int, int]]:
+        """Yield (lo, hi, turn) for each range of calls whose answers have consecutive turns."""
+        lo = hi = turn = 0
+        for position, made in self.items():
+            if made.turn < 0:
+                continue
+            if (position, made.turn) != (hi, turn + hi - lo):
+                if lo < hi:
+                    yield lo, hi, turn
+                lo, turn = position, made.turn
+            hi = position + 1
+        if lo < hi:
+            yield lo, hi, turn
+
+    def weigh(self, lo: int, hi: int) -> tuple[int, int]:
+        """Return the bytes that the calls [lo, hi) take in the table, and those in blobs.
+
+        A run counts whole if it overlaps the range.
+        """
+        runs = [run for run in self.runs if run.lo < hi and lo < run.hi]
+        answers = [made.answer for at, made in self.calls.items() if lo <= at < hi]
+        return (
+            sum(map(_run_bytes, runs)) + RECORD_BYTES * len(answers) + sum(map(size_of, answers)),
+            sum(run.stored_bytes for run in runs) + stored_bytes(answers),
+        )
+
+    def compress(self) -> int:
+        """Move the first calls into runs, if enough are answered. Return the bytes saved."""
+        saved = 0
+        while len(self.calls) >= RUN_CALLS and all(
+            made.answer is not None for made in itertools.islice(self.calls.values(), RUN_CALLS)
+        ):
+            items = iter(self.calls.items())
+            first, self.calls = dict(itertools.islice(items, RUN_CALLS)), dict(items)
+            self.runs += (Run.of(first),)
+            saved += sum(RECORD_BYTES + size_of(made.answer) for made in first.values())
+            saved -= _run_bytes(self.runs[-1])
+        return saved
+
+    def drop(self, lo: int, hi: int) -> int:
+        """Drop the calls [lo, hi), and return the bytes saved."""
+
+        def others(calls: dict[int, Made]) -> dict[int, Made]:
+            return {at: made for at, made in calls.items() if not lo <= at < hi}
+
+        before, runs = self.weigh(0, self.end)[0], []
+        for run in self.runs:
+            if run.hi <= lo or hi <= run.lo:
+                runs.append(run)
+            elif (run.lo < lo or hi < run.hi) and (rest := others(_calls_in(run.data))):
+                runs.append(Run.of(rest))
+        self.runs, self.calls = tuple(runs), others(self.calls)
+        return before - self.weigh(0, self.end)[0]
 
 
 class Received(msgspec.Struct, array_like=True, gc=False):
@@ -95,11 +195,13 @@ class ActorTable(msgspec.Struct, array_like=True):
 
     actors: dict[bytes, Actor] = {}
     callers: dict[bytes, Caller] = {}
+    trimmed: dict[bytes, tuple[int, list[Range]]] = {}
+    """By a stage's identity, its `Origin.root` and the tasks that were dropped from `callers`."""
     size: int = 0
     """An estimate of the table's size in a snapshot, in bytes."""
 
     def pack(self) -> bytes:
-        """Return the table's bytes. They are the same after the same events."""
+        """Return the table's bytes."""
         return _encoder.encode(self)
 
     @staticmethod
@@ -118,6 +220,9 @@ class ActorTable(msgspec.Struct, array_like=True):
 
         `next_turn(1)` numbers each answer to the script.
         """
+        if isinstance(event, ActorsTrimmed):
+            self._trim(event)
+            return []
         actor = self.actors.get(event.actor)
         answers: list[tuple[bytes, int, Parcel]] = []
         if isinstance(event, ActorCreated):
@@ -140,6 +245,9 @@ class ActorTable(msgspec.Struct, array_like=True):
             if caller is not None and (made := caller.calls.get(position)) is not None:
                 made.answer, made.turn = answer, -1 if identity else next_turn(1)
                 self.size += size_of(answer)
+        for identity in dict.fromkeys(identity for identity, _, _ in answers):
+            if (caller := self.callers.get(identity)) is not None:
+                self.size -= caller.compress()
         return [(identity, position) for identity, position, _ in answers]
 
     def _called(self, actor: Actor, event: ActorCalled) -> list[tuple[bytes, int, Parcel]]:
@@ -148,6 +256,7 @@ class ActorTable(msgspec.Struct, array_like=True):
         if caller is None:
             caller = self.callers[identity] = Caller(event.origin, {})
             self.size += 2 * RECORD_BYTES
+        caller.end = max(caller.end, event.first + len(event.calls))
         refusal, refused = event.refusal or actor.failure, []
         for position, (digest, arguments) in enumerate(event.calls, event.first):
             caller.calls[position] = Made(digest)
@@ -181,7 +290,7 @@ class ActorTable(msgspec.Struct, array_like=True):
 
     def _forget(self, actor: Actor, count: int, snapshot: Parcel | None) -> None:
         """Replace the actor's calls before number `count` with a snapshot."""
-        self.size -= sum(map(_received_bytes, actor.calls[: count - actor.base]))
+        self.size -= sum(map(received_bytes, actor.calls[: count - actor.base]))
         self.size += size_of(snapshot) - size_of(actor.snapshot)
         del actor.calls[: count - actor.base]
         actor.base, actor.snapshot = count, snapshot
@@ -191,18 +300,41 @@ class ActorTable(msgspec.Struct, array_like=True):
 
         The script keeps only these `stages`, and will not repeat its calls in the range `calls`.
         """
+        if (script := self.callers.get(SCRIPT.identity)) is not None:
+            self.size -= script.drop(*calls)
+            if script.end <= calls[1]:
+                script.end = min(script.end, calls[0])
+        self._remove(lambda origin: origin.root >= 0 and origin.root not in stages)
+        for stage, (root, tasks) in list(self.trimmed.items()):
+            if root >= 0 and root not in stages:
+                del self.trimmed[stage]
+                self.size -= _trimmed_bytes(tasks)
+
+    def _trim(self, event: ActorsTrimmed) -> None:
+        for stage, root, tasks in event.tasks:
+            before = self.trimmed.get(stage, (root, []))[1]
+            valid = [(lo, hi) for lo, hi in tasks if 0 <= lo < hi <= limits.TASKS_MAX]
+            self.trimmed[stage] = root, list(RangeSet([*before, *valid]))
+            self.size += _trimmed_bytes(self.trimmed[stage][1]) - _trimmed_bytes(before)
+        for identity, lo, hi in event.calls:
+            if (caller := self.callers.get(identity)) is not None:
+                self.size -= caller.drop(lo, hi)
+        self._remove(lambda origin: self.was_trimmed(origin.identity))
+
+    def was_trimmed(self, identity: bytes) -> bool:
+        """Return whether this caller is a task that made calls, and was then dropped."""
+        stage, task = identity[:-TASK_BYTES], int.from_bytes(identity[-TASK_BYTES:])
+        tasks = self.trimmed.get(stage, (0, []))[1]
+        at = bisect.bisect_right(tasks, task, key=lambda each: each[1])
+        return at < len(tasks) and tasks[at][0] <= task
+
+    def _remove(self, is_over: Callable[[Origin], bool]) -> None:
+        """Remove the callers that are over, and those of methods that no rebuild will repeat."""
         for identity, caller in list(self.callers.items()):
             origin, owner = caller.origin, self.actors.get(caller.origin.owner)
-            if not identity:
-                over = [position for position in caller.calls if calls[0] <= position < calls[1]]
-            elif _may_run_again(origin, owner) if owner is not None else origin.root in stages:
-                continue
-            else:
-                over = list(caller.calls)
+            if is_over(origin) or (owner is not None and not _may_run_again(origin, owner)):
                 del self.callers[identity]
-                self.size -= 2 * RECORD_BYTES
-            for position in over:
-                self.size -= RECORD_BYTES + size_of(caller.calls.pop(position).answer)
+                self.size -= 2 * RECORD_BYTES + caller.weigh(0, caller.end)[0]
 
     def blobs(self) -> Iterator[tuple[bytes, int]]:
         """Yield the hash and the size of each blob that the table needs, possibly repeatedly."""
@@ -213,12 +345,35 @@ class ActorTable(msgspec.Struct, array_like=True):
                 yield from call.arguments.blobs
                 yield from call.answer.blobs if call.answer is not None else ()
         for caller in self.callers.values():
+            for run in caller.runs:
+                yield from run.blobs
             for made in caller.calls.values():
                 yield from made.answer.blobs if made.answer is not None else ()
 
 
 _encoder: Final = msgpack.Encoder()
 _decoder: Final[msgpack.Decoder[ActorTable]] = msgpack.Decoder(ActorTable)
+_run_decoder: Final[msgpack.Decoder[dict[int, Made]]] = msgpack.Decoder(dict[int, Made])
+
+
+@functools.lru_cache(maxsize=16)
+def _calls_in(data: bytes) -> dict[int, Made]:
+    return _run_decoder.decode(zlib.decompress(data))
+
+
+def own_blobs(parcels: Iterable[Parcel | None]) -> list[tuple[bytes, int]]:
+    """Return the blobs that hold these parcels. Nothing else refers to such a blob."""
+    return [
+        blob
+        for parcel in parcels
+        if parcel is not None and parcel.data == STORED_PARCEL
+        for blob in parcel.blobs[:1]
+    ]
+
+
+def stored_bytes(parcels: Iterable[Parcel | None]) -> int:
+    """Return the total size of the blobs that hold these parcels."""
+    return sum(size for _, size in own_blobs(parcels))
 
 
 def size_of(parcel: Parcel | None) -> int:
@@ -235,9 +390,18 @@ def _may_run_again(origin: Origin, owner: Actor) -> bool:
     return origin.call >= owner.base or (origin.call < 0 and owner.snapshot is None)
 
 
+def _run_bytes(run: Run) -> int:
+    return len(run.data) + RECORD_BYTES * (1 + len(run.blobs))
+
+
+def _trimmed_bytes(tasks: list[Range]) -> int:
+    return RECORD_BYTES + 12 * len(tasks) if tasks else 0
+
+
 def _created_bytes(event: ActorCreated) -> int:
     return len(codec.encode(event))
 
 
-def _received_bytes(call: Received) -> int:
+def received_bytes(call: Received) -> int:
+    """Return the bytes that a call takes in its actor's list."""
     return RECORD_BYTES + size_of(call.arguments) + size_of(call.answer)

@@ -260,6 +260,8 @@ class Origin(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """If the caller is a method or descends from one, `owner` is that method's actor, and `call` is
     the number of the method's call, or -1 for the constructor.
     """
+    stage: int = -1
+    """If the caller is a task, the stage in which it made its first call."""
 
 
 class ActorCreated(Event, tag=36, frozen=True):
@@ -316,7 +318,18 @@ class ActorDied(Event, tag=40, frozen=True):
     failure: Parcel
 
 
-ActorEvent: TypeAlias = ActorCreated | ActorCalled | ActorAnswered | ActorSaved | ActorDied
+class ActorsTrimmed(Event, tag=41, frozen=True):
+    """The leader has dropped recorded answers, to stay within the job's budgets."""
+
+    tasks: tuple[tuple[bytes, int, tuple[tuple[int, int], ...]], ...]
+    """The finished tasks, as a stage's identity, its `Origin.root` and ranges of its tasks."""
+    calls: tuple[tuple[bytes, int, int], ...]
+    """The identities of running callers, each with a range [lo, hi) of its positions."""
+
+
+ActorEvent: TypeAlias = (
+    ActorCreated | ActorCalled | ActorAnswered | ActorSaved | ActorDied | ActorsTrimmed
+)
 
 JobEvent: TypeAlias = (
     StageOpened

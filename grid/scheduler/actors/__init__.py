@@ -2,7 +2,9 @@
 
 The table of calls is `grid.replication.state.actors`, and the users' side is `grid.api.actors`.
 
-- `service.py` passes calls to the actors' workers, and answers to the callers. Read it first.
+- `service.py` takes the callers' calls, recognises reruns, and sends answers. Read it first.
+- `hosts.py` gives the actors' workers their calls, and takes their answers and snapshots.
+- `record.py` logs the events, and keeps the table within its budgets.
 - `callers.py` gives each caller an identity that is the same in every attempt, and finds cycles.
 - `keeping.py` gets the blobs of calls onto the replicas before the calls are logged.
 """

@@ -9,19 +9,43 @@ stage". A path may also start at an actor: "call 41 of this actor". This module 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 
 from blake3 import blake3
 
-from grid.replication.state.actors import SCRIPT
+from grid.ipc import wire
+from grid.replication.state.actors import SCRIPT, TASK_BYTES
 from grid.replication.state.events import Origin
 
 if TYPE_CHECKING:
-    from grid.scheduler.ledger import Ledger
+    from grid.scheduler.ledger import Ledger, StageState
 
 IDENTITY_BYTES: Final = 12
-"""The length of an identity. A billion callers have a collision in one of 10^11 jobs."""
+"""The length of a hashed path. A billion callers have a collision in one of 10^11 jobs."""
+GIVEN_BACK: Final = "given back"
+"""A worker that is ended for this reason doesn't run its task again, and isn't blamed."""
+
+
+@dataclass(slots=True, eq=False)
+class Link:
+    """The leader's connection to one process. `end` kills the process, if it is a worker."""
+
+    post: Callable[[wire.ToChild, bytes], None]
+    peer: bytes
+    end: Callable[[str], None] = lambda why: None
+    caller: wire.Caller | None = None
+    """The latest caller in this process, whose origin is `origin`."""
+    origin: Origin = SCRIPT
+    wanted: set[int] = field(default_factory=set)
+    """The positions of the caller's calls that have no answer yet."""
+    spare: tuple[int, int] = (0, 0)
+    """The latest `wire.ActorCalls.spare`."""
+    is_superseded: bool = False
+    """True if a later attempt at the caller's task has made calls."""
+    serves: bytes = b""
+    """The actor whose worker this process is, if any."""
 
 
 def step(identity: bytes, *path: object) -> bytes:
@@ -40,10 +64,17 @@ def origin_of(ledger: Ledger, actors: Mapping[int, bytes], caller: tuple[int, in
     if index in actors:
         return Origin(step(actors[index], "call", call), -1, actors[index], call)
     stage = ledger.stage(index)
+    above = stage_origin(ledger, actors, stage)
+    identity = above.identity + task.to_bytes(TASK_BYTES)
+    return Origin(identity, above.root, above.owner, above.call, index)
+
+
+def stage_origin(ledger: Ledger, actors: Mapping[int, bytes], stage: StageState) -> Origin:
+    """Return the origin of a stage, with whose identity those of its tasks begin."""
     call, position = stage.place
     above = origin_of(ledger, actors, (*(stage.parent or (-1, -1)), call))
-    root = index if stage.parent is None else above.root
-    return Origin(step(above.identity, position, task), root, above.owner, above.call)
+    root = stage.index if stage.parent is None else above.root
+    return Origin(step(above.identity, position), root, above.owner, above.call)
 
 
 class Waits:

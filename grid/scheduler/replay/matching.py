@@ -142,10 +142,9 @@ class RecordMatcher:
         self.order: Order[Any] = Order(turns)
         self._has_actors = bool(job_state.actors.actors)
         script = job_state.actors.callers.get(SCRIPT.identity)
-        for position, made in script.calls.items() if script is not None else ():
-            if made.turn >= 0:
-                turns.add(made.turn, made.turn + 1)
-                self.order.place(ACTOR_CALLS, position, position + 1, made.turn)
+        for lo, hi, turn in script.turns() if script is not None else ():
+            turns.add(turn, turn + hi - lo)
+            self.order.place(ACTOR_CALLS, lo, hi, turn)
 
     def _lost(self, stage: StageRecord, turns: RangeSet) -> list[Range]:
         """Return the turns of a stage's lost results, except for those that are among `turns`.

@@ -107,7 +107,7 @@ class TaskLoop:
         self._tidy = Tidy(self.prints, lambda: self._cleanup_reasons.append("its process"))
         cache.reuses, cache.running_task = True, lambda: (cell[2], cell[0])
         SETUPS.running_task = lambda: self.session.task
-        self._seeder.watch(lambda: self._seeder.of(*self.session.task[:2]))
+        self._seeder.watch(lambda: self._seeder.of(self.session.seed_stage, self.session.task[1]))
 
     def run(self, run: wire.Run, body: Any) -> None:
         """Run a bundle, and report each of its tasks once."""
@@ -117,6 +117,7 @@ class TaskLoop:
         reporter.take_prints(run.lo)
         # Unpickling can run user code, which is attributed to the bundle's first task.
         self.session.task = (run.stage, run.lo, run.attempt)
+        self.session.seed_stage = run.seed or run.stage
         self._cell[2] = run.bundle
         cache.checks_late = run.checks_late
         try:
@@ -270,6 +271,10 @@ class TaskLoop:
 
     def _call_afresh(self, call: Callable[[Any], Any], item: Any) -> Any:
         """Run a task that may be started a second time, after a file has been downloaded."""
+        if self.session.nested:
+            # The calls to actors must be counted from the start again, to be known as repetitions.
+            self.session.finish_task(failed=True)
+            self._before(self._cell[0])
         self._attempt = None
         return call(item)
 
@@ -278,7 +283,7 @@ class TaskLoop:
         return self.prints.take() if self.prints.noted else b""
 
     def _seed_of(self, number: int) -> int:
-        return task_seed(stage_seed(number, self.session.task[0]), self._cell[0])
+        return task_seed(stage_seed(number, self.session.seed_stage), self._cell[0])
 
     def _failed(self, index: int, error: BaseException) -> None:
         with contextlib.suppress(Exception):
@@ -292,7 +297,7 @@ class TaskLoop:
     def _before(self, index: int) -> None:
         if self._must_exit:
             self._end()
-        self._seeder.seed(self._seeder.of(self.session.task[0], index))
+        self._seeder.seed(self._seeder.of(self.session.seed_stage, index))
 
     def _after(self, failed: bool) -> None:
         """Clean up after a task. Raises any error from waiting for the task's own grid calls."""

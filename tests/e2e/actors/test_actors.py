@@ -104,19 +104,36 @@ grid.options(retries=1).submit(work, grid.actor(Counter)).exception()
     assert "task 0 of work ran again, and its call number 1 to an actor (Counter)" in done.said
 
 
-def test_rerun_that_stops_short_of_its_earlier_calls_fails(one: Peer) -> None:
-    script = """
+@pytest.mark.parametrize(("calls", "failure"), [(0, "raise OSError"), (1, "os._exit(1)")])
+def test_rerun_that_stops_short_of_its_earlier_calls_fails_the_job(
+    one: Peer, calls: int, failure: str
+) -> None:
+    script = f"""
 def work(counter):
-    counter.add().result()
-    if grid.context().attempt == 0:
-        counter.add()
-        raise OSError
-print(grid.options(retries=1).submit(work, grid.actor(Counter)).exception())
-print(grid.submit(lambda: grid.actor(Counter).add().result()).result())
+    for _ in range({calls} if grid.context().attempt else 2):
+        counter.add().result()
+    if not grid.context().attempt:
+        {failure}
+print(grid.options(retries=1).submit(work, grid.actor(Counter)).result())
 """
-    done = python(one, COUNTER + script)
-    assert "returned after 1 of the 2 calls" in done.out
-    assert done.out.endswith("\n1\n")
+    done = one.job(COUNTER + script)
+    assert (done.status, done.out) == (125, "")
+    assert f"task 0 of work ran again, and ended after {calls} of the 2 calls" in done.said
+
+
+def test_nested_tasks_keep_their_seeds_when_their_parent_runs_again(one: Peer) -> None:
+    script = """
+def draw(counter):
+    return counter.add((random.random(), grid.context().seed)).result(), random.random()
+def work(counter):
+    drawn = [*grid.map(draw, [counter] * 2), *grid.map(draw, [counter] * 2)]
+    if not grid.context().attempt:
+        raise OSError
+    return len(set(dict(drawn).values()))
+counter = grid.actor(Counter)
+print(grid.options(retries=1).submit(work, counter).result(), counter.add().result())
+"""
+    runs(one.job(COUNTER + script), "4 5\n")
 
 
 def test_resumed_task_continues_with_its_next_call(one: Peer) -> None:
@@ -130,8 +147,10 @@ def work(counter):
         if (step, grid.context().attempt) == (2, 0):
             raise OSError
         grid.checkpoint(step + 1)
+    if grid.context().attempt == 1:
+        raise OSError  # The last attempt has no call left to make.
 counter = grid.actor(Counter)
-grid.options(retries=1).submit(work, counter).result()
+grid.options(retries=2).submit(work, counter).result()
 print(counter.add().result())
 """
     runs(one.job(COUNTER + script), "9\n")

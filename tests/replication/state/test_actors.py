@@ -5,7 +5,7 @@ from __future__ import annotations
 from grid.ipc.wire import Parcel
 from grid.protocol.signed import StageOptions
 from grid.replication.state import events
-from grid.replication.state.actors import SCRIPT
+from grid.replication.state.actors import RUN_CALLS, SCRIPT
 from grid.replication.state.job_state import JobState
 from grid.replication.state.snapshot import decode_state, encode_state
 
@@ -30,7 +30,7 @@ def state_after(*more: events.JobEvent, stateless: bool = False) -> JobState:
 
 def answers(state: JobState) -> dict[bytes, list[bytes | None]]:
     return {
-        identity: [made.answer and made.answer.data for made in caller.calls.values()]
+        identity: [made.answer and made.answer.data for _, made in caller.items()]
         for identity, caller in state.actors.callers.items()
     }
 
@@ -51,6 +51,39 @@ def test_checkpoint_keeps_only_the_answers_of_callers_that_may_run_again() -> No
     )
     assert answers(drops) == {b"": []}
     assert drops.actors.size < 200
+
+
+def test_long_runs_of_answers_are_compressed_and_can_be_dropped_in_part() -> None:
+    count = 3 * RUN_CALLS
+    more = (
+        events.ActorCalled(b"a", SCRIPT, 1, ((b"d", Parcel(b"")),) * count),
+        events.ActorAnswered(b"a", 3, tuple(Parcel(b"%d" % n) for n in range(1, count + 1))),
+        events.ActorSaved(b"a", count + 3, Parcel(b"")),
+    )
+    state = state_after(*more)
+    assert answers(state)[b""] == [b"%d" % n for n in range(count + 1)]
+    assert list(state.actors.callers[b""].turns()) == [(0, count + 1, 0)]
+    assert len(state.actors.pack()) <= state.actors.size < 10 * count
+    script = state_after(*more, events.ActorsTrimmed((), ((b"", 2, count - 2),))).actors.callers[
+        b""
+    ]
+    assert [at for at in range(count + 2) if script.get(at)] == [0, 1, count - 2, count - 1, count]
+    assert list(script.turns()) == [(0, 2, 0), (count - 2, count + 1, count - 2)]
+    assert script.end == count + 1
+
+
+def test_trimmed_tasks_are_known_until_a_checkpoint_drops_their_stage() -> None:
+    tasks = [events.Origin(b"stage" + task.to_bytes(6), 3) for task in range(3)]
+    more = (
+        *(events.ActorCalled(b"a", task, 0, ((b"d", STORED),)) for task in tasks),
+        events.ActorsTrimmed(((b"stage", 3, ((0, 1), (2, 3), (5, 4))),), ()),
+    )
+    table = state_after(*more).actors
+    assert [table.was_trimmed(task.identity) for task in tasks] == [True, False, True]
+    assert [task.identity in table.callers for task in tasks] == [False, True, False]
+    assert not state_after(
+        *more, events.Checkpointed(0, (), (0, 0), b"", (), (0, 0))
+    ).actors.trimmed
 
 
 def test_dead_actor_answers_waiting_and_later_calls_with_its_failure() -> None:

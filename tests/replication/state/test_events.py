@@ -9,10 +9,17 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from grid.ipc.wire import Parcel
 from grid.protocol.codec import CodecError
 from grid.protocol.job import Stored
 from grid.protocol.signed import StageOptions
 from grid.replication.state.events import (
+    ActorAnswered,
+    ActorCalled,
+    ActorCreated,
+    ActorDied,
+    ActorSaved,
+    ActorsTrimmed,
     Checkpointed,
     Confirmed,
     Discarded,
@@ -21,6 +28,7 @@ from grid.replication.state.events import (
     JobEvent,
     Needed,
     Noted,
+    Origin,
     Output,
     RangeCancelled,
     RangeDone,
@@ -55,6 +63,12 @@ EXAMPLES: list[JobEvent] = [
     Noted("key", b"data"),
     Needed(("actors",)),
     Checkpointed(0, ((0, 2),), (5, 0), b"state", ((b"b", 9),)),
+    ActorCreated(b"a", 4, "Counter", b"f", b"x", ((b"b", 9),), StageOptions(), False, b"d"),
+    ActorCalled(b"a", Origin(b"task", 3, stage=3), 5, ((b"d", Parcel(b"call")),)),
+    ActorAnswered(b"a", 7, (Parcel(b"answer", printed=b"text"),)),
+    ActorSaved(b"a", 8, Parcel(b"stored", ((b"b", 9),))),
+    ActorDied(b"a", Parcel(b"", (), ("raised", "OSError", "no", ""))),
+    ActorsTrimmed(((b"stage", 3, ((0, 9),)),), ((b"", 0, 5),)),
 ]
 
 

@@ -1,0 +1,278 @@
+"""Runs the actors' workers: gives them their calls, and takes their answers and snapshots.
+
+Each actor has a stage with one endless task, which the leader itself owns. The task is placed and
+started again like any other. It announces itself with `wire.ActorServe`, and then gets the actor's
+snapshot and all calls since, followed by the new calls as they arrive.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Final, Protocol, TypeVar
+
+from blake3 import blake3
+
+from grid.ipc import wire
+from grid.ipc.ranges import TaskRange
+from grid.protocol import limits
+from grid.protocol.errors import RefusedError
+from grid.replication.state.actors import size_of
+from grid.replication.state.events import (
+    ActorAnswered,
+    ActorCreated,
+    ActorDied,
+    ActorEvent,
+    ActorSaved,
+)
+from grid.scheduler.actors.record import DROPPED, Record, check_size
+from grid.scheduler.tasks.dispatcher import Dispatcher, Function, Item
+
+if TYPE_CHECKING:
+    from grid.scheduler.actors.callers import Link, Waits
+    from grid.scheduler.ledger import StageState
+    from grid.scheduler.replay.replayer import Replayer
+
+T = TypeVar("T")
+
+AHEAD_MAX: Final = 512
+"""The number of calls that an actor's worker gets before it has answered the first of them."""
+FAILURE_CHARS_MAX: Final = 4 << 10
+"""The limit on each part of an actor's final failure, which is repeated in every later answer."""
+
+
+class Service(Protocol):
+    """The part of `service.Actors` that the hosts use."""
+
+    record: Record
+    replayer: Replayer | None
+    waits: Waits
+
+    def publish(self, event: ActorEvent, parcels: Sequence[wire.Parcel]) -> None: ...
+
+    def dismiss(self, link: Link) -> None: ...
+
+    def fail(self, why: str) -> None: ...
+
+
+@dataclass(slots=True, eq=False)
+class _Host:
+    """The task of one actor, and how far its current worker has got."""
+
+    actor: bytes
+    stage: StageState
+    link: Link | None = None
+    sent: int = 0
+    done: int = 0
+    save_at: int = 0
+    """The number of calls that the script's checkpoint wants in a snapshot, or 0."""
+    was_asked_to_save: bool = False
+
+
+class Hosts:
+    """The tasks of one job's actors. It is the `StageOwner` of their stages."""
+
+    def __init__(self, scheduler: Dispatcher, actors: Service) -> None:
+        self.stages: dict[int, bytes] = {}
+        """The actor of each stage that runs one."""
+        self._scheduler = scheduler
+        self._actors = actors
+        self._record = actors.record
+        self._hosts: dict[bytes, _Host] = {}
+
+    def __len__(self) -> int:
+        return len(self._hosts)
+
+    def start(self, created: ActorCreated, index: int | None) -> None:
+        """Queue an actor's task. `index` is its stage if an earlier leader has opened one."""
+        scheduler, digest = self._scheduler, blake3(created.function).digest()
+        function = Function(digest, digest, created.function, created.name)
+        name = wire.ACTOR_PREFIX + created.name
+        stage = scheduler.open_stage(self, function, name, True, created.options, None, index, True)
+        self.stages[stage.index] = created.actor
+        self._hosts[created.actor] = _Host(created.actor, stage)
+
+        def declare(
+            stage: StageState, lo: int, table: list[tuple[int, int, bytes]], data: bytes | None
+        ) -> list[TaskRange]:
+            if index is not None and self._actors.replayer is not None:
+                return self._actors.replayer.declare(stage, lo, table, data)
+            scheduler.recorder.segments(stage.index, lo, table, data)
+            # The task goes to the front of the queue, because the other tasks may wait for it.
+            scheduler.run_again(TaskRange(stage.index, 0, 1))
+            return []
+
+        data = created.arguments
+        scheduler.add_page(stage, 0, [(1, len(data), ())], data, [blake3(data).digest()], declare)
+        scheduler.close_stage(stage, 1, recorded=index is not None)
+
+    def serve(self, link: Link, message: wire.ActorServe) -> None:
+        """Make a process the actor's worker, in place of any other, and begin to rebuild it."""
+        host = self._hosts.get(self.stages.get(message.caller[0], b""))
+        if host is None:
+            self._actors.dismiss(link)
+            return
+        if host.link is not None and host.link is not link:
+            self._actors.dismiss(host.link)
+        actor = self._record.table.actors[host.actor]
+        host.link, link.serves, host.was_asked_to_save = link, host.actor, False
+        host.sent = host.done = actor.base
+        if actor.snapshot == DROPPED:
+            self._actors.fail(
+                f"the actor {actor.created.name} has lost its worker, and can't be rebuilt: it "
+                "can't be pickled, and has had more calls than a job keeps. Give it __getstate__ "
+                "and __setstate__, or use grid.options(stateless=True)"
+            )
+            return
+        link.post(wire.ActorStart(actor.base, actor.snapshot), b"")
+        self._feed(host)
+
+    def close(self, link: Link) -> None:
+        """Forget a process that is gone, if it is an actor's worker."""
+        if (host := self._hosts.get(link.serves)) is not None:
+            host.link, link.serves = None, b""
+
+    def stop(self) -> None:
+        """End the actors' tasks. There is no event, because the next leader may need the actors."""
+        for host in list(self._hosts.values()):
+            self._scheduler.recorded(host.stage, 0, 1, 0, b"", self._scheduler.me)
+
+    def feed(self, actor: bytes | None = None) -> None:
+        """Send new calls to the worker of `actor`, or to all workers."""
+        for each in list(self._hosts) if actor is None else (actor,):
+            if (host := self._hosts.get(each)) is not None:
+                self._feed(host)
+
+    def _feed(self, host: _Host) -> None:
+        """Send the worker its next calls, each with its recorded answer if it has one."""
+        actor, link = self._record.table.actors[host.actor], host.link
+        if link is None or self._record.is_backlogged:
+            return
+        end = min(actor.end, host.done + AHEAD_MAX)
+        calls = actor.calls[host.sent - actor.base : end - actor.base]
+        host.sent = end
+        work = [(call.arguments, call.answer) for call in calls]
+        for part in frames(work, lambda each: size_of(each[0]) + size_of(each[1])):
+            link.post(wire.ActorWork(part), b"")
+        if 0 < host.save_at <= end and not host.was_asked_to_save:
+            host.was_asked_to_save = True
+            link.post(wire.ActorWork((), save=True), b"")
+
+    def report(
+        self, link: Link, message: wire.ActorDone | wire.ActorSnapshot | wire.ActorDiverged
+    ) -> None:
+        """Take a message from an actor's worker, unless that worker has been replaced."""
+        host = self._hosts.get(link.serves)
+        if host is None:
+            return
+        if isinstance(message, wire.ActorDiverged):
+            self._actors.fail(message.why[: limits.TEXT_MAX])
+        elif isinstance(message, wire.ActorDone):
+            self._done(host, message.answers)
+        else:
+            actor = self._record.table.actors[host.actor]
+            if message.snapshot is None:
+                self._record.unpicklable[host.actor] = None
+            elif host.done > actor.base:
+                calls = actor.calls[: host.done - actor.base]
+                replaced = [actor.snapshot, *(call.arguments for call in calls)]
+                event = ActorSaved(host.actor, host.done, message.snapshot)
+                self._actors.publish(event, [message.snapshot])
+                self._record.free(replaced)
+            if host.done >= host.save_at:
+                host.save_at = 0
+                self._scheduler.changed()
+
+    def _done(self, host: _Host, answers: tuple[wire.Parcel, ...]) -> None:
+        actor = self._record.table.actors[host.actor]
+        if host.done + len(answers) > host.sent:
+            raise RefusedError(f"an actor has answered {len(answers)} calls that it did not get")
+        new = answers[actor.answered - host.done :]
+        check_size(new)
+        host.done += len(answers)
+        if not new:
+            self._feed(host)
+            return
+        at = actor.answered - actor.base
+        calls = actor.calls[at : at + len(new)]
+        for call in calls:
+            if call.owner:
+                self._actors.waits.add(call.owner, host.actor, -1)
+        # Only deaths without progress in between count against the limit on a task's deaths.
+        host.stage.lost.clear()
+        self._actors.publish(ActorAnswered(host.actor, actor.answered, new), new)
+        if actor.created.stateless:
+            self._record.free(call.arguments for call in calls)
+
+    def settle(self, stage: StageState, lo: int, hi: int, item: Item) -> None:
+        """Note that an actor's task has ended. If it has failed, so do all unanswered calls."""
+        host = self._hosts.pop(self.stages[stage.index])
+        if host.link is not None:
+            host.link.serves = b""
+        if (failed := item.failure) is None:
+            return
+        for call in self._record.table.actors[host.actor].unanswered:
+            if call.owner:
+                self._actors.waits.add(call.owner, host.actor, -1)
+        text = f"the {stage.name} has failed: {failed.message[:FAILURE_CHARS_MAX]}"
+        error = failed.kind, failed.type_name[:256], text, failed.traceback[-FAILURE_CHARS_MAX:]
+        exception = item.exception if len(item.exception) <= FAILURE_CHARS_MAX else b""
+        self._actors.publish(ActorDied(host.actor, wire.Parcel(exception, (), error)), ())
+
+    async def save(self) -> None:
+        """Wait until every actor that can be pickled has a snapshot that covers its calls."""
+        for host in list(self._hosts.values()):
+            actor = self._record.table.actors[host.actor]
+            if actor.calls and not actor.created.stateless:
+                host.save_at, host.was_asked_to_save = actor.end, False
+                self._feed(host)
+        while any(host.save_at for host in self._hosts.values()):
+            await self._scheduler.progress.park()
+
+    def need_slots(self) -> bool:
+        """Return whether an actor may be waiting for a slot, for itself or for its own tasks."""
+        return any(host.link is None for host in self._hosts.values()) or (
+            bool(self._hosts) and any(map(self._works_for_actor, self._scheduler.ledger.live))
+        )
+
+    def _works_for_actor(self, stage: StageState) -> bool:
+        if not stage.unsettled:
+            return False
+        ledger = self._scheduler.ledger
+        while stage.parent is not None and stage.parent[0] in ledger:
+            stage = ledger.stage(stage.parent[0])
+            if stage.index in self.stages:
+                return True
+        return False
+
+    # ---- the rest of `StageOwner` ----
+
+    def deliver(self, index: int, lo: int, hi: int, item: Item) -> None:
+        pass
+
+    def number(self, index: int) -> int:
+        return -1
+
+    def compare(
+        self, number: int, index: int, first: int, count: int, old: bytes, new: bytes
+    ) -> bool:
+        return False
+
+    def relax(self) -> None:
+        pass
+
+    def owes(self, index: int) -> bool:
+        return False
+
+    def remove(self, index: int) -> None:
+        del self.stages[index]
+
+
+def frames(items: list[T], size: Callable[[T], int]) -> Iterator[tuple[T, ...]]:
+    """Split `items` into parts that each fit into a message."""
+    start = total = 0
+    for at, item in enumerate(items, 1):
+        total += size(item) + wire.ACTOR_ITEM_BYTES
+        if total >= wire.ACTOR_FRAME_BYTES or at == len(items):
+            yield tuple(items[start:at])
+            start, total = at, 0
