@@ -360,6 +360,8 @@ class JobRun:
                     files = {bytes(file.blob.id): file.blob.size for file in outcome.files}
                     await self.copies.durable(files, self.replica.voters, OUTCOME_COPIES_S)
                 if self.copies is not None and outcome.state != FINISHED:
+                    # The last results may still be queued, and then no copy is pending yet.
+                    await recorder.drain()
                     await self.copies.caught_up(RESULT_COPIES_S)
                 if self.scheduler is not None:
                     self._last_progress = progress_of(self.scheduler)

@@ -229,8 +229,6 @@ class Producer:
             index = self._replayer.open(
                 function.same, name, message.ordered, parent, options, first
             )
-        if self._reuser is not None and index is None:
-            self._reuser.skip_nested()
         stage = self._scheduler.open_stage(
             self, function, name, message.ordered, options, parent, index, submitted
         )

@@ -101,6 +101,10 @@ COPY_BYTES_PER_S: Final = 100e6
 """The assumed speed of copying a result, which is that of a gigabit network. A pure task's result
 is not stored if the task took less than `COPY_S` plus the time to copy the result.
 """
+CHEAP_BYTES_MAX: Final = 2 << 20
+"""A job stores this many bytes of such cheap results anyway, so that `--reuse` repeats none of the
+tasks of a typical job. That takes a few milliseconds.
+"""
 COPY_S: Final = 0.002
 """The total processor time that three replicas spend on storing the results of one range of tasks.
 It was measured with a range whose results were 5,000 integers.
@@ -258,7 +262,7 @@ class EventRecorder(Recorder):
         self._wake = trio.lowlevel.ParkingLot()
         self._storing = trio.Lock()
         self.exposure = Exposure(self._append)
-        self._lone_bytes = 0
+        self._lone_bytes = self._cheap_bytes = 0
         self._sequence = 0
         self._appended = 0
         self._proposed = 0
@@ -393,9 +397,14 @@ class EventRecorder(Recorder):
             return RangeDone(index, lo, hi, first, where, peer, elapsed_us, blobs=blobs)
 
         where = self._inline(payloads.read(body)) if size <= INLINE_RANGE_BYTES else None
+        is_cheap = (
+            where is None and stage.options.pure and made_s < COPY_S + size / COPY_BYTES_PER_S
+        )
+        if is_cheap and self._cheap_bytes + size <= CHEAP_BYTES_MAX:
+            self._cheap_bytes, is_cheap = self._cheap_bytes + size, False
         if where is not None:
             self._append(event(where))
-        elif stage.options.pure and made_s < COPY_S + size / COPY_BYTES_PER_S:
+        elif is_cheap:
             self._append(event(None))
         elif stored is not None:
             self._store.pin(self.owner, stored.blob)  # type: ignore[arg-type]
@@ -527,13 +536,16 @@ class EventRecorder(Recorder):
         while self._replica.job_state.provisional is not None and not self.lost:
             await self._replica.progress.park()
         self._append(Ended(outcome, shown))
-        # `run` may already have been cancelled, so the queue is drained here.
-        while self._queue and not self.lost:
-            await self._store_some()
-            self._flush()
+        await self.drain()
         if self.lost:
             raise NotLeadingError("another peer leads the job")
         await self._replica.committed(self._sequence)
+
+    async def drain(self) -> None:
+        """Store and log all queued events, even if `run` has already been cancelled."""
+        while self._queue and not self.lost:
+            await self._store_some()
+            self._flush()
 
     # ---- storing ----
 

@@ -335,7 +335,8 @@ class JobData:
                         id_, path=str(await self.lend(self.manifest)) if self.manifest else ""
                     )
                 case wire.Files(id_) if self.files is not None:
-                    self.exposure |= GRID_FILES if task is not None else 0
+                    # The script's own requests are recorded, and so don't come this way.
+                    self.exposure |= GRID_FILES
                     reply = wire.Reply(id_, text=await self.files(data))
                 case wire.CountSlots(id_):
                     count, warning = await self.count_slots()

@@ -21,6 +21,7 @@ from grid.scheduler import recorder
 from grid.scheduler.ledger import StageState
 from grid.scheduler.recorder import (
     ALONE_BYTES,
+    CHEAP_BYTES_MAX,
     COPY_S,
     INLINE_JOB_BYTES,
     INLINE_RANGE_BYTES,
@@ -217,17 +218,19 @@ async def test_what_is_cheaper_to_make_than_to_copy_is_not_kept(world: World) ->
 async def test_small_results_quicker_made_than_kept_are_not_kept(
     world: World, nursery: trio.Nursery
 ) -> None:
-    """This applies to results that no longer fit into the log itself. Results that took longer to
-    compute than to store are kept.
+    """This applies to results that fit neither into the log itself nor into the budget for cheap
+    results. Results that took longer to compute than to store are kept.
     """
     data = b"c" * (INLINE_RANGE_BYTES + 1)
     quick_us = int(COPY_S * 1e6)
-    world.done(0, data, elapsed_us=quick_us)
-    world.done(1, data, elapsed_us=2 * quick_us)
+    world.done(0, bytes(CHEAP_BYTES_MAX), elapsed_us=quick_us)
+    world.done(1, data, elapsed_us=quick_us)
+    world.done(2, data, elapsed_us=2 * quick_us)
     nursery.start_soon(world.recorder.run)
-    await settled(world, 2)
-    assert world.replica.events[0].result is None
-    assert await world.stored(world.replica.events[1].result) == data
+    await settled(world, 3)
+    assert await world.stored(world.replica.events[0].result) == bytes(CHEAP_BYTES_MAX)
+    assert world.replica.events[1].result is None
+    assert await world.stored(world.replica.events[2].result) == data
 
 
 async def test_impure_results_are_kept_however_cheap(world: World, nursery: trio.Nursery) -> None:

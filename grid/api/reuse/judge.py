@@ -185,22 +185,29 @@ class Pairing:
         """Return why calls with this reach differ from the earlier stage's, or ""."""
         assert self._source is not None
         known, sources, before = self._judge.book, self._judge.sources, Key.read(self._source.key)
+        is_opaque = reach.is_opaque(names_of(files))
         if known.changed:
             return known.changed
         if (
             sources.any_changed(files)
             or (reach.is_dynamic and before.script != self._key.script)
-            or ((reach.is_dynamic or reach.has_stored) and sources.has_changed_modules)
+            or (is_opaque and sources.has_changed_modules)
             or {"context", "job"} <= reach.attributes
         ):
             return book.FUNCTION
         if is_confined:
             return ""
-        differs = before.folder != self._key.folder or self._has_private_files
-        if known.has_more_files or before.subfolders != self._key.subfolders:
-            differs = differs or reach.looks_for_files(names_of(files))
-        if differs or sources.has_changed_data or (reach.reads_source and sources.is_edited):
+        has_more = known.has_more_files or before.subfolders != self._key.subfolders
+        if (
+            before.folder != self._key.folder
+            or self._has_private_files
+            or sources.has_changed_data
+            or (has_more and (is_opaque or reach.looks_for_files))
+            or (reach.reads_source and sources.is_edited)
+        ):
             return book.FILES
+        if known.inputs == book.ARGV and not (is_opaque or reach.reads_argv):
+            return ""
         return known.inputs
 
     def _equal(self, first: int, data: bytes, is_seeded: bool) -> tuple[tuple[int, int, int], ...]:

@@ -46,7 +46,7 @@ class Outline:
         """`classes` has the outlines of a segment's classes, by the keys that its items use."""
         self.globals: dict[tuple[str, str], None] = {}
         """The module and name of each global that the pickle refers to. A whole module has the name
-        "".
+        "", and a method has the module "".
         """
         self.codes: list[tuple[Any, ...]] = []
         """The fields of each code object."""
@@ -77,7 +77,9 @@ class Outline:
     def call(self, callee: Any, arguments: tuple[Any, ...]) -> Any:
         """Record a call, and return the stand-in for its result."""
         module, name = getattr(callee, "origin", ("", ""))
-        if module.startswith(("cloudpickle", "grid.api.pickling.")):
+        if (module, name) == ("builtins", "getattr") and len(arguments) == 2:
+            self.globals["", str(arguments[1])] = None
+        elif module.startswith(("cloudpickle", "grid.api.pickling.")):
             if name == "_builtin_type" and arguments == ("CodeType",):
                 return _symbol("cloudpickle", "CodeType")
             if name == "resolve":
@@ -98,6 +100,13 @@ class Outline:
             self.codes.append(arguments)
         elif name == "subimport":
             self.globals[arguments[0], ""] = None
+        elif name == "_find_constant" or (name == "own_value" and arguments[2]):
+            self.globals[arguments[:2]] = None
+        elif name in ("settle_function", "_function_setstate"):
+            # The code shows how `__file__` is used, so its value must not look like a file to read.
+            used = arguments[1][1]["__globals__"]
+            if "__file__" in used:
+                used["__file__"] = digest(repr(used["__file__"]).encode()).hex()
         elif name == "_globals":
             # A function that uses `__file__` has it among its own globals, too.
             arguments[0].pop("__file__", None)

@@ -8,6 +8,8 @@ conclusions err towards reaching more:
   anything. It then can't depend on files, `sys.argv`, or anything outside the job.
 - A call is *dynamic* if it may find code by a name that is known only at run time. It then depends
   on all of the script's definitions and modules.
+- A call is *opaque* if it is dynamic, or uses a library that we don't know. Such a library may look
+  for files, read `sys.argv`, or import a module whose name it finds in a configuration.
 - A call *looks for files* if it may notice a file that it doesn't need. Any other call that has
   succeeded is not affected by further files, such as its own output from the earlier job.
 - A call *reads source* if it may see the text or the line numbers of Python files. Comments then
@@ -16,10 +18,12 @@ conclusions err towards reaching more:
 
 from __future__ import annotations
 
+import builtins
 import dis
 import functools
 import importlib.util
 import os
+import re
 import types
 import warnings
 from collections.abc import Hashable, Iterable, Mapping
@@ -45,35 +49,55 @@ _COMPUTING: Final = _names(
 )
 """The packages that read nothing from outside, unless one of `_OPENING` is used."""
 _HARMLESS: Final = {
+    "argparse": _names("Namespace"),
     "grid": _names("context map map_unordered options submit"),
+    "logging": _names("getLogger debug info warning error exception log"),
     "os": _names("getpid urandom"),
     "sys": _names("stdout stderr maxsize float_info"),
 }
 """The attributes that a confined call may use of packages that also offer more."""
 _OPENING: Final = _names(
-    "open input breakpoint __builtins__ __globals__ __subclasses__ chdir ctypeslib f2py DataSource "
+    "open input breakpoint __subclasses__ chdir ctypeslib f2py DataSource "
     "load loadtxt genfromtxt fromfile fromregex memmap open_memmap save savez savez_compressed "
     "savetxt tofile"
 )
-_WRITING: Final = _names(
-    "PIL _io csv gzip grid io matplotlib os pandas pathlib posix posixpath shutil sys"
+_REFLECTING: Final = _names("getattr vars attrgetter methodcaller __dict__")
+"""The names with which code can reach an attribute that it doesn't spell out."""
+_EXPLICIT: Final = _names(
+    "PIL _csv _io _pickle argparse bz2 csv dateutil grid gzip io logging lzma matplotlib networkx "
+    "os pandas pathlib pickle posix posixpath pprint pyarrow pytz scipy seaborn shutil sklearn "
+    "statsmodels sympy sys tempfile threading tomllib tqdm warnings yaml zoneinfo"
 )
-"""The packages that open only the files that they are given, unless one of `_LOOKING` is used."""
+"""The packages that do only what the names in the calling code show. They open the files that they
+are given, and neither read `sys.argv` nor import the job's modules by themselves.
+"""
 _LOOKING: Final = _names(
     "access exists lexists isfile isdir islink is_file is_dir is_symlink stat lstat getsize "
     "getmtime listdir scandir walk fwalk iterdir glob rglob tell seek suppress copytree "
-    "make_archive files sql read_parquet genericpath"
+    "make_archive files sql read_parquet read_table dataset ParquetDataset load_files genericpath"
 )
-_DYNAMIC_GLOBALS: Final = _names(
-    "eval exec globals vars __import__ __main__ importlib pkgutil runpy pydoc pickle dill joblib "
-    "shelve subprocess multiprocessing ctypes"
+_SPECIFIC_ERRORS: Final = frozenset(
+    name
+    for name, value in vars(builtins).items()
+    if isinstance(value, type) and not (issubclass(value, OSError) or issubclass(OSError, value))
 )
-_DYNAMIC_ATTRIBUTES: Final = _names(
-    "modules system popen __globals__ f_globals read_pickle allow_pickle get_type_hints"
+"""The built-in classes that don't catch the error about a missing file."""
+_DYNAMIC: Final = _names(
+    "eval exec globals __import__ __builtins__ __main__ __globals__ f_globals importlib pkgutil "
+    "runpy pydoc shelve subprocess multiprocessing ctypes dill joblib"
 )
-_SOURCE: Final = _names(
-    "inspect traceback linecache _getframe __code__ __traceback__ subprocess system popen"
-)
+_DYNAMIC_ATTRIBUTES: Final = {
+    "sys": _names("modules"),
+    "os posix": _names("system popen execv execvp spawnv spawnvp posix_spawn posix_spawnp"),
+    "pickle _pickle": _names("load loads Unpickler"),
+    "pandas": _names("read_pickle"),
+    "typing": _names("get_type_hints"),
+}
+"""The attributes that find code by its name, for each group of packages."""
+_SOURCE: Final = _names("inspect traceback linecache _getframe __code__ __traceback__ subprocess")
+_FOLDER_OF_FILE: Final = _names("parent parents dirname with_name")
+_ARGV: Final = _names("argv orig_argv parse_args parse_known_args __file__")
+_PYTHON_FILE: Final = re.compile(rb"\.py\b")
 _SEEDED: Final = _names("random seed stage task context map_unordered submit")
 _STORED: Final = "grid.api.refs"
 """The module of the handles of stored objects, whose own pickles can't be seen from here."""
@@ -89,46 +113,58 @@ class Reach:
         self.attributes: set[str] = set()
         self.is_whole = True
         self.catches = False
-        """True if some code handles exceptions, and so may try to open a file that is missing."""
+        """True if some code may handle the error about a missing file."""
         self.names_source = False
-        """True if a string may be the name of a Python file."""
+        """True if a string, or `__file__`, may be used to open a Python file."""
         for outline in outlines:
             self.add_outline(outline)
 
     def add_outline(self, outline: Outline) -> None:
         """Add the names in a pickle."""
         self.is_whole &= outline.is_whole
-        self.names_source |= b".py" in outline.text
+        self.add_text(outline.text)
         for module, name in outline.globals:
             if (module, name) == ("grid.api.pickling.main_module", "named"):
                 self.globals.add("__main__")
             elif (module, name) == ("grid.api.pickling.placeholders", "load_stored"):
                 self.imports.add(_STORED)
+            elif (module, name) == ("grid.api.pickling.reducers", "DirEntry"):
+                self.imports.add("os.scandir")
             elif not module.startswith("grid.api.pickling."):
-                self.imports.add(module)
-                if not module.startswith(("cloudpickle", "copyreg")):
-                    self.attributes.update(name.split("."))
-                if module == "builtins":
-                    self.globals.add(name)
+                # All pickles of code name parts of cloudpickle, but only a user names it whole.
+                is_pickler = module.startswith("cloudpickle") and name in ("", "loads", "load")
+                self.imports.add("pickle" if is_pickler else module)
+                self.attributes.update(name.split("."))
+                if module == "builtins" and name != "getattr":  # Pickles bind methods with it.
+                    self.globals.add(name or "__builtins__")
         for fields in outline.codes:
             self.add_code(code_of(fields))
 
+    def add_text(self, text: bytes) -> None:
+        """Note the telling strings in a pickle or a constant."""
+        self.names_source |= _PYTHON_FILE.search(text) is not None
+        if b"allow_pickle" in text:
+            self.imports.add("pickle")
+
     def add_code(self, code: types.CodeType) -> None:
         """Add the names in one code object, without those of the code that is nested in it."""
-        imported = previous = ""
-        for instruction in dis.get_instructions(code):
-            name = instruction.argval
-            self.catches |= previous == "PUSH_EXC_INFO" and "WITH" not in instruction.opname
-            previous = instruction.opname
-            if instruction.opname == "IMPORT_NAME":
-                self.imports.add(imported := name)
-            elif instruction.opname == "IMPORT_FROM":
+        imported, instructions = "", list(dis.get_instructions(code))
+        for instruction in instructions:
+            operation, name = instruction.opname, instruction.argval
+            if operation == "IMPORT_NAME":
+                self.imports.add(imported := "pickle" if name == "cloudpickle" else name)
+                self.globals.update({"__builtins__"} if name == "builtins" else ())
+            elif operation == "IMPORT_FROM":
                 self.imports.add(f"{imported}.{name}")
                 self.attributes.add(name)
-            elif instruction.opname in ("LOAD_GLOBAL", "LOAD_NAME"):
+            elif operation in ("LOAD_GLOBAL", "LOAD_NAME"):
                 self.globals.add(name)
-            elif instruction.opname in ("LOAD_ATTR", "LOAD_METHOD"):
+            elif operation in ("LOAD_ATTR", "LOAD_METHOD"):
                 self.attributes.add(name)
+        self.catches |= _catches(instructions)
+        self.names_source |= "__file__" in code.co_names and _FOLDER_OF_FILE.isdisjoint(
+            code.co_names
+        )
 
     def update(self, other: Reach) -> None:
         """Add the names of `other`."""
@@ -160,49 +196,83 @@ class Reach:
         """True if the call gets a stored object, as from `grid.put`, which may be of any class."""
         return _STORED in self.imports
 
+    def _uses(self, packages: str) -> bool:
+        """Return True if the call uses an attribute of `_DYNAMIC_ATTRIBUTES[packages]`."""
+        return not (
+            self.packages.isdisjoint(packages.split())
+            or _DYNAMIC_ATTRIBUTES[packages].isdisjoint(self.attributes)
+        )
+
     @property
     def is_dynamic(self) -> bool:
-        return not (
-            self.is_whole
-            and _DYNAMIC_GLOBALS.isdisjoint(self.globals | self.packages)
-            and _DYNAMIC_ATTRIBUTES.isdisjoint(self.attributes)
+        names = self.globals | self.packages | self.attributes - {"eval", "exec", "ctypes"}
+        return not (self.is_whole and _DYNAMIC.isdisjoint(names)) or any(
+            map(self._uses, _DYNAMIC_ATTRIBUTES)
         )
 
     @property
     def reads_source(self) -> bool:
-        return self.names_source or not _SOURCE.isdisjoint(self.attributes | self.packages)
+        names = self.attributes | self.packages
+        return self.names_source or not _SOURCE.isdisjoint(names) or self._uses("os posix")
 
     @property
     def is_seeded(self) -> bool:
         """True if a confined call may use its seed. Any other call may, through a library."""
         return not _SEEDED.isdisjoint(self.attributes | self.packages)
 
-    def looks_for_files(self, own: set[str]) -> bool:
-        """Return True if the call looks for files. `own` is as for `is_confined`."""
+    def is_opaque(self, own: set[str]) -> bool:
+        """Return True if the call is opaque. `own` has the names of the job's own packages."""
         packages = {name.partition(".")[0] for name in self.imports}
-        return (
-            self.catches
-            or self.is_dynamic
-            or self.has_stored
-            or not _LOOKING.isdisjoint(self.attributes | self.packages)
-            or bool(packages - _COMPUTING - _WRITING - own - {""})
-        )
+        others = packages - _COMPUTING - _EXPLICIT - own - {""}
+        return self.is_dynamic or self.has_stored or bool(others)
+
+    @property
+    def looks_for_files(self) -> bool:
+        """True if the call's own code looks for files. An opaque call may do so anyway."""
+        return self.catches or not _LOOKING.isdisjoint(self.attributes | self.packages)
+
+    @property
+    def reads_argv(self) -> bool:
+        """True if the call's own code reads the command line. An opaque call may do so anyway."""
+        return not _ARGV.isdisjoint(self.attributes | self.globals)
 
     def is_confined(self, own: set[str]) -> bool:
-        """Return True if the call is confined. `own` has the names of the job's own packages."""
-        if self.is_dynamic or not _OPENING.isdisjoint(self.globals | self.attributes):
+        """Return True if the call is confined. `own` is as for `is_opaque`."""
+        names = self.globals | self.attributes - {"getattr"}
+        if self.is_dynamic or not _OPENING.isdisjoint(names):
             return False
+        is_reflecting = not _REFLECTING.isdisjoint(names)
         for name in self.imports:
             package, _, rest = name.partition(".")
+            if is_reflecting and package in ("numpy", "os", "sys", "grid", "logging"):
+                return False
             if package in _HARMLESS:
                 module = __import__(package)
                 offered = {*vars(module), *getattr(module, "__all__", ())}
                 used = offered & self.attributes - {"__name__", "__doc__", "__class__"}
-                if "getattr" in self.globals or not {*used, rest} <= {*_HARMLESS[package], ""}:
+                if not {*used, rest} <= {*_HARMLESS[package], ""}:
                     return False
             elif package and package not in _COMPUTING and package not in own:
                 return False
         return True
+
+
+def _catches(instructions: list[dis.Instruction]) -> bool:
+    """Return True if an `except` clause of this code may catch the error about a missing file."""
+    places = {each.offset: at for at, each in enumerate(instructions)}
+    for at, instruction in enumerate(instructions):
+        if instruction.opname == "PUSH_EXC_INFO" and instructions[at + 1].opname == "POP_TOP":
+            return True  # This is a bare `except`.
+        if instruction.opname.startswith("CHECK_E"):
+            count = instructions[at - 1].arg if instructions[at - 1].opname == "BUILD_TUPLE" else 0
+            classes = instructions[at - 1 - count : at - 1] if count else [instructions[at - 1]]
+            jump = next(each for each in instructions[at:] if "JUMP" in each.opname)
+            if instructions[places[jump.argval]].opname == "POP_TOP" or not all(
+                each.opname in ("LOAD_GLOBAL", "LOAD_NAME") and each.argval in _SPECIFIC_ERRORS
+                for each in classes
+            ):
+                return True
+    return False
 
 
 class Sources:
@@ -300,5 +370,6 @@ def _reach_of(path: Path) -> Reach:
     reach, code = Reach(), _compiled(_text(path))
     for part in nested(code) if code is not None else ():
         reach.add_code(part)
-        reach.names_source |= any(type(each) is str and ".py" in each for each in part.co_consts)
+        strings = [each for each in part.co_consts if not isinstance(each, types.CodeType)]
+        reach.add_text(ascii(strings).encode())
     return reach

@@ -98,6 +98,8 @@ class Stage(_Row, frozen=True):
     results: tuple[Results, ...]
     blobs: tuple[tuple[int, Part], ...]
     """Pairs of a task and a blob that it has stored, itself or through its own calls."""
+    nested: tuple[tuple[int, str], ...] = ()
+    """Pairs of a task and the name of a stage that it has opened, itself or through its calls."""
 
 
 class Earlier(_Row, frozen=True):
@@ -109,7 +111,6 @@ class Earlier(_Row, frozen=True):
     """
     stages: tuple[Stage, ...]
     has_actors: bool
-    has_checkpoints: bool
 
 
 class Book(_Row, frozen=True):
@@ -124,7 +125,7 @@ class Book(_Row, frozen=True):
     changed: str = ""
     """The reason why no call is unchanged, or ""."""
     inputs: str = ""
-    """The reason why calls that can read files or `sys.argv` have changed, or ""."""
+    """The reason why calls that don't merely compute have changed, or ""."""
     sources: dict[str, bytes | None] = {}
     """The earlier text of each Python file that was edited, added or removed, by its path from the
     working folder. An added file has None.

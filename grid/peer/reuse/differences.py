@@ -1,7 +1,8 @@
-"""Compares the files that two jobs were submitted with. The functions block, so use a thread.
+"""Compares the files and packages that two jobs were submitted with.
 
 Files are compared by their path from the working folder, their content and whether they are
 executable. A copy of a project in another folder, or on another machine, thus counts as the same.
+The functions block, so use a thread.
 """
 
 from __future__ import annotations
@@ -36,7 +37,7 @@ def in_archives(
     others = [name for name in differing if name not in sources]
     # An empty folder has an entry of its own only until it has files.
     is_edited = any(name in before and before[name][1] is not None for name in others)
-    return is_edited, sources, bool(others)
+    return is_edited, sources, bool(others) or before.keys() != after.keys()
 
 
 def _files(archive: Path, spec: JobSpec) -> dict[str, tuple[int, bytes | None]]:
@@ -54,16 +55,23 @@ def _name(name: str, spec: JobSpec) -> str:
     return name if name.startswith(".grid/") else posixpath.relpath(f"/{name}", f"/{spec.cwd}")
 
 
-def in_manifests(old: Path, new: Path) -> bool:
-    """Return whether two lists of input files differ in more than the files' times.
+def in_manifests(old: Path | None, new: Path | None) -> tuple[bool, bool]:
+    """Compare two lists of input files, apart from the files' times.
 
-    Raises OSError or ValueError.
+    Return whether a file was edited or removed, and whether one was added. Raises OSError or
+    ValueError.
     """
     before, after = (
         {
             name: (file.size, file.pack, file.offset)
-            for name, file in Manifest.read(path).files.items()
+            for name, file in (Manifest.read(path).files if path else {}).items()
         }
         for path in (old, new)
     )
-    return before != after
+    return not before.items() <= after.items(), not after.keys() <= before.keys()
+
+
+def in_locks(old: Path | None, new: Path | None) -> bool:
+    """Return whether a package has another version or was removed. Raises OSError."""
+    before, after = (set(path.read_bytes().splitlines() if path else ()) for path in (old, new))
+    return not before <= after

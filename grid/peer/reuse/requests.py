@@ -12,6 +12,7 @@ import tarfile
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
+from posixpath import basename
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import trio
@@ -100,7 +101,7 @@ class ReuseRequests:
         if (submission.get("options") or {}).get("seed") is None:
             spec = replace(spec, seed=old.seed)
         changed = ""
-        if (old.python, old.lock, old.wheels) != (spec.python, spec.lock, spec.wheels):
+        if old.python != spec.python or not set(old.wheels) <= set(spec.wheels):
             changed = book.PACKAGES
         elif old.env != spec.env or keeping.env_digest(submission.get("env") or {}, key) != digest:
             changed = book.ENVIRONMENT
@@ -171,19 +172,30 @@ class ReuseRequests:
     async def _compare(self, known: book.Book, old: JobSpec, new: JobSpec, pins: str) -> book.Book:
         """Return the book with the differences between the two jobs' files and arguments."""
         holders = [PeerId(peer) for peer in known.holders]
+
+        async def paths(*refs: BlobRef | None) -> list[Path | None]:
+            return [ref and await self._path(ref, holders, pins) for ref in refs]
+
         before, after = [await self._path(each.code, holders, pins) for each in (old, new)]
         differs, sources, has_more = await trio.to_thread.run_sync(
             differences.in_archives, before, old, after, new
         )
         if old.inputs != new.inputs:
-            paths = [
-                await self._path(ref, holders, pins) for ref in (old.inputs, new.inputs) if ref
-            ]
-            differs |= len(paths) < 2 or await trio.to_thread.run_sync(
-                differences.in_manifests, paths[0], paths[1]
-            )
-        typed = [(each.script.rpartition("/")[2], each.argv) for each in (old, new)]
-        inputs = book.FILES if differs else book.ARGV if typed[0] != typed[1] else ""
+            manifests = await paths(old.inputs, new.inputs)
+            edits, adds = await trio.to_thread.run_sync(differences.in_manifests, *manifests)
+            differs, has_more = differs or edits, has_more or adds
+        inputs = ""
+        if old.lock != new.lock:
+            # A package that was only added can't affect a call that merely computes.
+            inputs, locks = book.PACKAGES, await paths(old.lock, new.lock)
+            if await trio.to_thread.run_sync(differences.in_locks, *locks):
+                return replace(known, changed=book.PACKAGES)
+        elif differs:
+            inputs = book.FILES
+        elif new.options.network:
+            inputs = book.OUTSIDE[book.NETWORK]
+        elif (basename(old.script), old.argv) != (basename(new.script), new.argv):
+            inputs = book.ARGV
         return replace(known, inputs=inputs, sources=sources, has_more_files=has_more)
 
 

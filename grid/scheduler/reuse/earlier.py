@@ -47,7 +47,6 @@ def extract(job: bytes, state: JobState, epochs: Iterable[int]) -> book.Earlier:
         state.notes.get(NAMESPACE, job.hex().encode()).decode(errors="replace"),
         tuple(reversed(stages)),
         features.ACTORS in state.needs,
-        bool(state.checkpoints),
     )
 
 
@@ -56,6 +55,8 @@ def _stage(
 ) -> book.Stage:
     blobs = [(task, _part(one)) for task, stored in record.blobs.items() for one in stored]
     blobs += [(task, part) for task, child in below for _, part in child.blobs]
+    nested = [(task, child.name) for task, child in below]
+    nested += [(task, name) for task, child in below for _, name in child.nested]
     options = record.opened.options
     # A task may have caught a failure of its own calls, and failures are never reused.
     is_pure = options.pure and not (record.parent and record.failures)
@@ -73,6 +74,7 @@ def _stage(
         ),
         results,
         tuple(sorted(blobs, key=lambda pair: pair[0])),
+        tuple(sorted(nested)),
     )
 
 

@@ -16,9 +16,9 @@ import bisect
 import logging
 import math
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
 
 import trio
 
@@ -29,7 +29,7 @@ from grid.ipc.segment_format import CALL, HAS_FILES
 from grid.protocol import codec
 from grid.protocol.errors import RefusedError
 from grid.protocol.job import Stored
-from grid.replication.state.events import DIGEST_BYTES
+from grid.replication.state.events import DIGEST_BYTES, JobEvent, StageClosed, StageOpened
 from grid.scheduler.replay.calls import Arguments
 from grid.scheduler.replay.items import kind_of
 from grid.scheduler.reuse.earlier import resources_of
@@ -50,6 +50,7 @@ BURST_S: Final = 0.05
 bring files, and the calls that follow it would then see other files than in the earlier job.
 """
 log = logging.getLogger(__name__)
+T = TypeVar("T")
 
 
 class _Match(NamedTuple):
@@ -59,6 +60,15 @@ class _Match(NamedTuple):
     hi: int
     source: int
     row: book.Results
+
+    def among(self, pairs: Sequence[tuple[int, T]]) -> list[tuple[int, T]]:
+        """Return those of an earlier stage's pairs that belong to these tasks, renumbered."""
+        shift = self.source - self.lo
+        first, end = (
+            bisect.bisect_left(pairs, task + shift, key=lambda pair: pair[0])
+            for task in (self.lo, self.hi)
+        )
+        return [(task - shift, value) for task, value in pairs[first:end]]
 
 
 class _Source:
@@ -91,12 +101,14 @@ class Reuser:
         self,
         known: book.Book,
         scheduler: Dispatcher,
+        record: Callable[[JobEvent], None],
         copies: CopyManager,
         counts: StoredBlobs,
         nursery: trio.Nursery,
     ) -> None:
         self._book = known
         self._scheduler = scheduler
+        self._record = record
         self._copies = copies
         self._counts = counts
         self._nursery = nursery
@@ -115,17 +127,6 @@ class Reuser:
             self._verdicts[number] = codec.decode(body, book.Verdict)
         except codec.CodecError as error:
             raise RefusedError(f"the verdict on stage {number} is malformed: {error}") from None
-
-    def skip_nested(self) -> None:
-        """Give the script's next stage the index that it would have without reuse.
-
-        Seeds depend on that index. Reused tasks make no calls of their own, so the indexes of the
-        stages that they opened in the earlier job are left out.
-        """
-        ledger, stages = self._scheduler.ledger, self._book.earlier.stages
-        at = bisect.bisect_left(stages, ledger.next_stage, key=lambda stage: stage.index)
-        if 0 < at < len(stages) and self._reasons[""] and not self._book.earlier.has_checkpoints:
-            ledger.next_stage = stages[at].index
 
     def declare(self, number: int, replay: Declare | None) -> Declare:
         """Return the function that declares the next page of the script's stage `number`.
@@ -163,6 +164,10 @@ class Reuser:
                 is_safe = verdict.is_vouched or found.is_confined
                 for match in self._matches(source, lo, lo + count, equal, is_safe):
                     taken.add(match.lo, match.hi)
+                    if not found.is_confined:
+                        self._scheduler.recorder.exposed(
+                            PeerId(match.row.peer), stage.index, match.row.outside
+                        )
                     self._take(stage, source, match, piece is not None and kind_of(piece) == CALL)
             lo, offset = lo + count, offset + size
         return [TaskRange(stage.index, *gap) for _, a, b in works for gap in taken.gaps(a, b)]
@@ -214,24 +219,18 @@ class Reuser:
     def _take(self, stage: StageState, source: _Source, match: _Match, is_call: bool) -> None:
         if stage.settled.covers(match.lo, match.hi):
             return
-        stored, shift = source.stage.blobs, match.source - match.lo
-        first, end = (
-            bisect.bisect_left(stored, task + shift, key=lambda pair: pair[0])
-            for task in (match.lo, match.hi)
-        )
-        blobs = [(task - shift, part) for task, part in stored[first:end]]
         self._fetching[TaskRange(stage.index, match.lo, match.hi)] = None
-        self._nursery.start_soon(self._fetch, stage, match, blobs, is_call)
+        self._nursery.start_soon(self._fetch, stage, source.stage, match, is_call)
 
     async def _fetch(
-        self, stage: StageState, match: _Match, blobs: list[tuple[int, book.Part]], is_call: bool
+        self, stage: StageState, earlier: book.Stage, match: _Match, is_call: bool
     ) -> None:
         """Settle tasks with their earlier results, or queue them if anything is missing."""
         data = match.row.data
         body: Payload | None = None
         try:
             async with self._fetches:
-                if all([await self._has(part) for _, part in blobs]):
+                if all([await self._has(part) for _, part in match.among(earlier.blobs)]):
                     body = (
                         await self._copies.fetch(self._stored(data))
                         if isinstance(data, book.Part)
@@ -247,7 +246,7 @@ class Reuser:
         work = TaskRange(stage.index, match.lo, match.hi)
         del self._fetching[work]
         if body is not None:
-            self._settle(stage, match, blobs, body)
+            self._settle(stage, earlier, match, body)
         elif stage.index in self._scheduler.ledger:
             self._reasons.update({"": -work.size, book.NOT_KEPT: work.size})
             self._scheduler.run_again(work, first=False)
@@ -266,14 +265,18 @@ class Reuser:
     def _stored(self, part: book.Part) -> Stored:
         return Stored(part.blob, part.blob_size, part.offset, part.size, self._book.holders)
 
-    def _settle(
-        self, stage: StageState, match: _Match, blobs: list[tuple[int, book.Part]], body: Payload
-    ) -> None:
+    def _settle(self, stage: StageState, earlier: book.Stage, match: _Match, body: Payload) -> None:
         scheduler, (lo, hi, source, row) = self._scheduler, match
         if stage.index not in scheduler.ledger or stage.settled.covers(lo, hi):
             payloads.release(body)
             return
-        for task, part in blobs:
+        # Seeds depend on the indexes of stages, so a task's own stages are logged, though empty.
+        for task, name in match.among(earlier.nested):
+            index, parent = scheduler.ledger.next_stage, (stage.index, task)
+            scheduler.ledger.next_stage += 1
+            self._record(StageOpened(index, bytes(32), 0, name, True, stage.options, parent))
+            self._record(StageClosed(index, 0))
+        for task, part in match.among(earlier.blobs):
             self._counts.add(part.blob, (stage.index, task))
             scheduler.recorder.stored(scheduler.me, (stage.index, task), part.blob, part.size)
         stored = None

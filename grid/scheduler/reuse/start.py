@@ -40,7 +40,7 @@ async def start(
     path = await place.data.path(spec.reuse.id, spec.reuse.size)
     known = await trio.to_thread.run_sync(lambda: codec.decode(path.read_bytes(), Book))
     recorder.again(Noted(NAMESPACE, known.earlier.namespace.encode()))
-    scheduler.reuser = Reuser(known, scheduler, copies, place.data.counts, nursery)
+    scheduler.reuser = Reuser(known, scheduler, recorder.again, copies, place.data.counts, nursery)
     place.setup = replace(place.setup, reuse=str(await place.data.lend(path)))
     if not place.setup.replay:
         # Large arguments are known only by their segment's hash, so maps must be cut as before.

@@ -84,7 +84,7 @@ def reused_after(old: Path, new: Path) -> tuple[int, ...]:
         if (text := (old / path.name).read_bytes()) != path.read_bytes()
     }
     inputs = book.FILES if differing.pop("input.txt", None) else ""
-    known = book.Book("", book.Earlier("job", stages, False, False), inputs=inputs)
+    known = book.Book("", book.Earlier("job", stages, False), inputs=inputs)
     sources = Sources(str(new), str(new), str(new / "job.py"), differing)
     judge = Judge(known, sources, lambda data: data if isinstance(data, bytes) else None)
     counts = []

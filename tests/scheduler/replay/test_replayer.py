@@ -27,7 +27,7 @@ from grid.replication.state.events import (
 from grid.replication.state.job_state import JobState
 from grid.replication.state.snapshot import decode_state, encode_state
 from grid.scheduler.producer import Producer
-from grid.scheduler.recorder import EventRecorder
+from grid.scheduler.recorder import CHEAP_BYTES_MAX, EventRecorder
 from grid.scheduler.replay.replayer import COMPARE_S, GRACE_S, QUIET_SWEEPS_MAX, Recorded, Replayer
 from grid.scheduler.tasks.claims import ClaimTable
 from grid.storage import payload as payloads
@@ -287,7 +287,7 @@ async def test_results_without_bytes_run_again(job: Job, autojump_clock: Any) ->
     first.open()
     first.page(4, final=True)
     # This result is cheap to compute again, so the log does not keep it.
-    large = json.dumps([index * 10 for index in range(4)]).encode() + b" " * 5000
+    large = json.dumps([index * 10 for index in range(4)]).encode() + b" " * CHEAP_BYTES_MAX
     first.done(0, 4, body=large)
     assert first.log.events[-1].result is None
     second = job.next(first)
