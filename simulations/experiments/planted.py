@@ -19,6 +19,7 @@ from grid.replication.raft.raft import Raft
 from grid.replication.raft_loop import RaftLoop
 from grid.replication.replica import Replica
 from grid.replication.state.events import Output
+from grid.scheduler.ledger import StageState
 from grid.scheduler.tasks.claims import ClaimTable
 from grid.worker.sharing.gpus import Gpus
 from grid.worker.stealing.remote_scheduler import RemoteScheduler
@@ -145,6 +146,11 @@ def keeps_answers() -> AbstractContextManager[None]:
     return _replaced(RemoteScheduler, "forget_answers", lambda self: None)
 
 
+def loses_reserved() -> AbstractContextManager[None]:
+    """A leader regards a dependent call as lost while it waits for its arguments, and queues it."""
+    return _replaced(StageState, "runnable", lambda self, lo, hi: self.settled.gaps(lo, hi))
+
+
 def _home(kind: type, name: str) -> type:
     """Return the class that defines the method `name`, which is `kind` or one of its bases."""
     return next(each for each in kind.__mro__ if name in each.__dict__)
@@ -160,6 +166,7 @@ BUGS: dict[str, Callable[[], AbstractContextManager[None]]] = {
     "requeues a claimed range": requeues_claimed,
     "frees the GPU of an idle worker": frees_idle_gpus,
     "keeps results that rest on an actor's lost answers": keeps_answers,
+    "queues a dependent call that has no arguments": loses_reserved,
 }
 WHERE: dict[str, str] = {
     "drops an fsync": "blackout",
@@ -171,4 +178,5 @@ WHERE: dict[str, str] = {
     "requeues a claimed range": "quiet",
     "frees the GPU of an idle worker": "gpus",
     "keeps results that rest on an actor's lost answers": "actors",
+    "queues a dependent call that has no arguments": "pipeline",
 }
