@@ -61,6 +61,7 @@ from grid.api.session.attempts import Attempt, generator_states, restore_generat
 from grid.api.session.current import current
 from grid.api.session.session import Session
 from grid.api.session.setups import SETUPS
+from grid.api.stages.stored_results import spent
 from grid.api.stages.submit_stage import SubmitStage
 from grid.ipc import segment_format, wire
 
@@ -223,6 +224,7 @@ class Loop:
             _warn_not_saved(f"the script has more than {BLOBS_MAX} files and stored objects")
             return
         session.functions.forget()
+        spent.forget()
         session.requests.ask(
             lambda number: wire.Checkpoint(number, lists[0], lists[1], (self._first_call, calls)),
             *(parts if self._saves else ()),

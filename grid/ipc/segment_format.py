@@ -47,3 +47,7 @@ STORED = 3
 which covers the kind. A stored object therefore has a different hash than an equal argument or
 result, and discarding the object never deletes that argument or result.
 """
+IN_BLOB = 4
+"""The kind of a segment that stands for one large result, which its worker has stored. Its value
+has the hash and size of the stored segment, and whether the task was faster than copying that.
+"""

@@ -335,6 +335,10 @@ class Run(ToChild, tag=3, frozen=True):
     """True if tasks may share one copy of an object from `grid.put`. The copy is checked for
     changes only after the tasks have run. See `grid.api.ref_cache`.
     """
+    stores_results: bool = False
+    """True if the large results of submitted calls stay on this machine. See
+    `grid.api.stages.stored_results`.
+    """
     seed: int = 0
     """If not 0, the tasks' seeds are derived from this number instead of from `stage`."""
 

@@ -310,6 +310,7 @@ class Peer:
                     is_throwaway=options.throwaway,
                     relinked=self.files.relinked,
                     refusal=self.access.refusal,
+                    needs=lambda spec: self.jobs.board.needs.of(spec),
                     trusts=self.access.trusts,
                     wall_s=machine.wall_s,
                 )

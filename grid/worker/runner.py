@@ -83,6 +83,8 @@ class TaskRunner:
         """False if a task's attempt counts only its failures. Shell commands compare that number
         with their retries.
         """
+        self.stores_results: Callable[[], bool] = bool
+        """A function that returns the current value for `wire.Run.stores_results`."""
         self.checkpoints = CheckpointCourier(spool, nursery)
         self.spool = spool
         self.fetches = Fetches(nursery, fetch, self._fetched)
@@ -448,7 +450,8 @@ class TaskRunner:
         checks_late = stage.options.pure and not self.supervisor.was_tainted
         if not worker.bundles:
             worker.busy_since_s = trio.current_time()
-        worker.run(bundle, stage, held, self.spool, cpus, self.slots.threads * cpus, checks_late)
+        threads, stores = self.slots.threads * cpus, self.stores_results()
+        worker.run(bundle, stage, held, self.spool, cpus, threads, checks_late, stores)
         return 1
 
     def _fetched(self, works: list[TaskRange]) -> None:

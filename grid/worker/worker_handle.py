@@ -184,12 +184,13 @@ class WorkerHandle:
         cpus: int,
         threads: int,
         checks_late: bool,
+        stores_results: bool,
     ) -> None:
         """Send the worker a bundle, preceded by the stage's function if the worker lacks it.
 
         `held` is the segment (the pickled arguments of consecutive tasks) that contains the
         bundle's arguments. Each task takes `cpus` slots and may start `threads` threads.
-        `checks_late` is passed on in `wire.Run`, which explains it.
+        `checks_late` and `stores_results` are passed on in `wire.Run`, which explains them.
         """
         function, options = stage.function, stage.options
         if not self.bundles:
@@ -225,6 +226,7 @@ class WorkerHandle:
                 threads=threads,
                 probe=probe,
                 checks_late=checks_late,
+                stores_results=stores_results,
                 seed=options.seed,
             ),
             data,

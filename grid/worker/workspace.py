@@ -112,6 +112,8 @@ class Services:
     """
     refusal: Callable[[JobSpec], Refusal | None] = lambda spec: None
     """A function that returns the reason why this peer refuses a job, or None if it accepts it."""
+    needs: Callable[[JobSpec], tuple[str, ...]] = lambda spec: spec.needs
+    """A function that returns the protocol features that a job is known to need so far."""
     trusts: Callable[[JobSpec], bool] = lambda spec: False
     """A function that returns True if a job may read this peer's secrets."""
     members: Callable[[JobId, JobSpec], Members | None] = lambda job, spec: None
@@ -279,10 +281,11 @@ async def open_workspace(
             caller = None
         code = folder / "code"
         await trio.to_thread.run_sync(unpack, await data.path(spec.code.id, spec.code.size), code)
+        is_connected = os.path.basename(spec.script) == "session"
         # A job with a GPU tag has the GPUs in all of its processes, and so has a `grid.connect`
         # session.
         all_see_gpus = visible.asks_for_gpu(services.slots.tags) and (
-            os.path.basename(spec.script) == "session" or visible.asks_for_gpu(spec.options.tags)
+            is_connected or visible.asks_for_gpu(spec.options.tags)
         )
         if sandbox_spec is not None:
             sandbox_spec = replace(sandbox_spec, gpu=all_see_gpus)
@@ -357,6 +360,10 @@ async def open_workspace(
         )
         runner.tracer.open(data.lane)
         runner.counts_reruns = features.COMMANDS not in spec.needs
+        # The leader must compare verified results, and can't restart a connected process in order
+        # to compute a lost one again.
+        if not spec.options.verify and not is_connected:
+            runner.stores_results = lambda: features.FUTURES in services.needs(spec)
         runner.separates_gpu_tasks = not all_see_gpus
         processes.gpu_variables = lambda leased, asked: gpu_devices.variables(
             services.slots.gpus, leased, asked or all_see_gpus

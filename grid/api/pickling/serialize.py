@@ -421,6 +421,21 @@ class ResultWriter(SegmentWriter):
             )
         super().add(value)
 
+    def add_or_separate(self, value: Any, size_min: int) -> ResultWriter | None:
+        """Do the same as `add`, unless the value has at least `size_min` bytes. In that case,
+        return a new writer that holds only this value.
+        """
+        if isinstance(value, GENERATORS) or (type(value) in SCALARS and not is_large(value)):
+            self.add(value)
+            return None
+        item = pickle_value(value, self._table, is_large(value))
+        if (item.size if isinstance(item, Pickled) else len(item)) < size_min:
+            self.add_pickled(item)
+            return None
+        alone = ResultWriter(table=self._table)
+        alone.add_pickled(item)
+        return alone
+
 
 def dump_results(values: Iterable[Any]) -> list[Buffer]:
     """Return the parts of a segment that holds the results of consecutive tasks."""

@@ -7,38 +7,45 @@ docs/design/dependent-calls.md has the design.
 - A call waits for one dependency at a time, in the order of its arguments. It therefore fails with
   the error of the first failed argument, whichever failed first in time.
 - A failure or cancellation is passed on by the thread that has settled the dependency, before that
-  thread settles any other future. The order in which futures complete then depends only on the
-  order in which results arrive, which a replay repeats. A loop does this, and not recursion,
-  because chains can be long.
+  thread settles any other future, and in the order of the calls. A call that is submitted later is
+  ranked as if it had been there. The order in which futures complete then depends only on the order
+  in which results arrive, which a replay repeats. A loop does this, and not recursion, because
+  chains can be long.
 - Everything else happens in a thread of this module. Storing a large value means waiting for the
-  peer, which the thread that receives results must never do.
+  peer, which the thread that receives results must never do. That thread sends only a lone call
+  with small values, because a chain would otherwise pay for a switch of threads at each link.
 """
 
 from __future__ import annotations
 
 import contextlib
+import heapq
 import queue
 import threading
 import weakref
-from collections import deque
+from collections.abc import Iterator
 from typing import Any
 
 from grid.api.errors import GridError
 from grid.api.folders import folder
 from grid.api.pickling import placeholders
 from grid.api.pickling.class_table import ClassTable
-from grid.api.pickling.values import Pickled, pickle_value
+from grid.api.pickling.values import OUT_OF_BAND_BYTES, Pickled, pickle_value
 from grid.api.refs import Ref
 from grid.api.session.session import Session
 from grid.api.stages import inherited_files
 from grid.api.stages.futures import OrderedFuture
-from grid.api.stages.outcomes import CANCELLED, Outcome
+from grid.api.stages.outcomes import CANCELLED, Outcome, Unloaded
 from grid.ipc import wire
 
 FUTURES = "futures"
 """The name of the feature in `grid.protocol.features`."""
 BATCH_CALLS_MAX = 256
 """The most calls that are filled in before they are sent. It bounds the delay of the first."""
+HINTS_MAX = 64
+"""The most blobs that a call names to the scheduler, which places the call near them. A call may
+need thousands, and those would not fit into a message to a helper.
+"""
 _starting = threading.Lock()
 
 
@@ -63,20 +70,35 @@ class _Call:
         `grid.connect` is not sent with calls.
         """
 
-    def __call__(self) -> None:
-        self.owner.advance(self)
+    def is_light(self) -> bool:
+        """Return True if the call can be sent without running the user's code or waiting for the
+        peer.
+        """
+        if self.future.settled >= 0 or self.owner.session.judge is not None:
+            return False
+        size = self.item.size
+        for each in self.dependencies:
+            if type(each.kept) is not Unloaded or each.has_files or each.layers:
+                return False
+            size += each.kept.size
+        return size < OUT_OF_BAND_BYTES
+
+    def __lt__(self, other: _Call) -> bool:
+        return bool(self.future.call < other.future.call)
 
 
 class _Unvisited(threading.local):
-    calls: deque[_Call] | None = None
-    """The calls that this thread has yet to look at, while it is inside `Dependents.advance`."""
+    calls: list[_Call] | None = None
+    """A heap of the calls that this thread has yet to look at, inside `Dependents.advance`."""
+    decided: list[_Call] | None = None
+    """The calls that this thread has decided so far, inside `Dependents.hurrying`."""
 
 
 class Dependents:
     """The dependent calls of one session. Its queues have at most one entry for each future."""
 
     def __init__(self, session: Session) -> None:
-        self._session = session
+        self.session = session
         self._unvisited = _Unvisited()
         self._decided: queue.SimpleQueue[_Call | wire.Discard | None] = queue.SimpleQueue()
         """The calls that can be sent, or that have ended without being sent. Values are discarded
@@ -100,33 +122,56 @@ class Dependents:
 
     def add(self, future: Any, item: Pickled, dependencies: list[OrderedFuture]) -> None:
         """Take a call whose number is reserved. `item` holds its pickled arguments."""
-        self.advance(_Call(self, future, item, dependencies))
+        self.advance([_Call(self, future, item, dependencies)])
 
     def discard_later(self, value: Ref[Any]) -> None:
         """Have a stored value deleted once neither its future nor a dependent call needs it.
 
-        A submitted job keeps its values, because its log refers to the same blobs.
+        A submitted job keeps these values, because its log refers to the same blobs. It frees only
+        those of `stored_results.py`.
         """
-        if not self._session.worker and folder.current is None:
+        if not self.session.worker and folder.current is None:
             weakref.finalize(value, self._decided.put, wire.Discard((value.name,))).atexit = False
 
-    def advance(self, call: _Call) -> None:
-        """Look at a call that is new, or whose awaited dependency has been settled."""
+    def advance(self, calls: list[_Call]) -> None:
+        """Look at calls that are new, or whose awaited dependency has been settled."""
         unvisited = self._unvisited
         if unvisited.calls is not None:
-            unvisited.calls.append(call)
+            for call in calls:
+                heapq.heappush(unvisited.calls, call)
             return
-        calls = unvisited.calls = deque((call,))
+        heapq.heapify(calls)
+        unvisited.calls = calls
         decided: list[_Call] = []
         try:
             while calls:
-                if self._decide(call := calls.popleft()):
+                if self._decide(call := heapq.heappop(calls)):
                     decided.append(call)
         finally:
             unvisited.calls = None
             # If the other thread were woken sooner, it would cancel a long chain call by call.
-            for call in decided:
-                self._decided.put(call)
+            if unvisited.decided is not None:
+                unvisited.decided += decided
+            else:
+                for call in decided:
+                    self._decided.put(call)
+
+    @contextlib.contextmanager
+    def hurrying(self) -> Iterator[None]:
+        """If the block makes just one call ready, and it is light, send it in this thread."""
+        decided: list[_Call] = []
+        self._unvisited.decided = decided
+        try:
+            yield
+        finally:
+            self._unvisited.decided = None
+            if len(decided) == 1 and decided[0].is_light():
+                self._release(decided[0])
+                with contextlib.suppress(GridError):
+                    decided[0].future.stage.flush()
+            else:
+                for call in decided:
+                    self._decided.put(call)
 
     def _decide(self, call: _Call) -> bool:
         """Return True if the call is ready or has failed, and False if it waits or is cancelled."""
@@ -137,7 +182,9 @@ class Dependents:
                 return False
             outcome = dependency.kept
             if outcome is CANCELLED or outcome.failed:
-                future.follow(dependencies[: call.done + 1])
+                deciding = dependencies[: call.done + 1]
+                future.follow(deciding)
+                future.settled_with = max(each.rank()[0] for each in deciding)
                 self._end(call, outcome)
                 return True
             call.done += 1
@@ -148,7 +195,7 @@ class Dependents:
 
     def _end(self, call: _Call, outcome: Outcome) -> None:
         call.future.settle(outcome)
-        self._session.callbacks.complete([call.future], outcome)
+        self.session.callbacks.complete([call.future], outcome)
 
     def _serve(self) -> None:
         # These are the stages of the current batch, each with its calls that have ended unsent.
@@ -157,7 +204,7 @@ class Dependents:
         while (entry := self._decided.get()) is not None:
             if isinstance(entry, wire.Discard):
                 with contextlib.suppress(GridError):
-                    self._session.send(entry)
+                    self.session.send(entry)
             elif entry.future.settled >= 0:
                 ended.setdefault(entry.future.stage, []).append(entry.future.index)
             else:
@@ -195,12 +242,11 @@ def _fill(call: _Call) -> Pickled:
     if layers := inherited_files.inherit(call.unread, future.stage.seen_until):
         future.layers = layers
         segments[0] = placeholders.segment_of(inherited_files.WithLayers(layers, segments[0]))
-        refs += [layer.stored for layer in layers]
+        refs += [layer.stored for layer in layers[-HINTS_MAX:]]
     if not refs:
         return placeholders.filled(call.item, segments)
     # Pickling the Refs yields their names together with the hints for placing the call.
-    named = pickle_value(refs, ClassTable())
+    named = pickle_value(refs[:HINTS_MAX], ClassTable())
     assert isinstance(named, Pickled)
-    # This keeps the Refs, and so their blobs, until the call has ended.
-    future.notify_later(refs.clear)
+    future.inputs = refs
     return placeholders.filled(call.item, segments, named.refs)

@@ -68,6 +68,10 @@ class OrderedFuture(concurrent.futures.Future[Any]):
 
     settled = -1
     """The future's position in this process's order of completion, or -1 if it is not done."""
+    settled_with = -1
+    """For a call that has failed because of a dependency, the `settled` of the future whose end
+    has decided that, or would have if the call had been submitted by then. Otherwise -1.
+    """
     call = -1
     """The number of the future's call among all `map` and `submit` calls of this process."""
     index = -1
@@ -86,7 +90,9 @@ class OrderedFuture(concurrent.futures.Future[Any]):
     """True if the task has changed files, and `layers` doesn't include them yet."""
     layers: tuple[Any, ...] = ()
     """The files that a dependent call inherits from this one (see `inherited_files.py`)."""
-    _dependents: list[Callable[[], None]] | None = None
+    inputs: list[Any] | None = None
+    """The Refs that a dependent call needs. Their blobs are kept until the call has ended."""
+    _dependents: list[Any] | None = None
     _trail: task_output.Trail | None = None
 
     def __init__(self) -> None:
@@ -116,11 +122,13 @@ class OrderedFuture(concurrent.futures.Future[Any]):
         """Return whether the caller has asked this future for its outcome, and has got it."""
         return self.settled >= 0 and self._outcome is None
 
-    def notify_later(self, dependent: Callable[[], None]) -> bool:
-        """Have `dependent` called when this future is settled. Return False if it is already.
+    def rank(self) -> tuple[int, int]:
+        """Return a settled future's place in the order of completion, as a replay repeats it."""
+        return (self.settled, -1) if self.settled_with < 0 else (self.settled_with, self.call)
 
-        Unlike a callback, `dependent` runs in the thread that settles the future, and must not
-        block.
+    def notify_later(self, dependent: Any) -> bool:
+        """Have a dependent call advanced when this future is settled (see `dependents.py`). Return
+        False if it is settled already.
         """
         with self._condition:
             if self.settled >= 0:
@@ -155,6 +163,8 @@ class OrderedFuture(concurrent.futures.Future[Any]):
                 self._outcome, self._state = outcome, FINISHED
             self.kept = outcome.kept or outcome
             self.settled = next(_settled)
+            if self.inputs:
+                self.inputs = None
             for waiter in self._waiters:
                 if outcome is CANCELLED:
                     waiter.add_cancelled(self)
@@ -168,8 +178,7 @@ class OrderedFuture(concurrent.futures.Future[Any]):
             hook(self)
         if self._dependents is not None:
             dependents, self._dependents = self._dependents, None
-            for dependent in dependents:
-                dependent()
+            dependents[0].owner.advance(dependents)
 
     def run_callbacks(self) -> None:
         """Run each callback of a finished future once, and log the exceptions that they raise."""

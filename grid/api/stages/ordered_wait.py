@@ -41,11 +41,6 @@ def install() -> None:
     patches.replace("concurrent.futures.as_completed", lambda _: as_completed)
 
 
-def _settled(future: Any) -> int:
-    number: int = future.settled
-    return number
-
-
 def wait(
     fs: Iterable[Any],
     timeout: float | None = None,
@@ -64,7 +59,8 @@ def wait(
         and len(futures) <= WINDOW_MAX
         and all(isinstance(future, OrderedFuture) for future in futures)
     ):
-        first = min(result.done, key=_settled)
+        done: set[Any] = result.done
+        first = min(done, key=OrderedFuture.rank)
         return type(result)({first}, futures - {first})
     return result
 
@@ -85,7 +81,7 @@ def as_completed(fs: Iterable[Any], timeout: float | None = None) -> Iterator[An
     done = _Waiter()
     # Holding the locks of all futures keeps them from completing during this loop.
     with _base._AcquireFutures(futures):
-        for future in sorted(futures, key=_settled):
+        for future in sorted(futures, key=OrderedFuture.rank):
             if future.done():
                 done.put(future)
             else:

@@ -37,6 +37,13 @@ descriptor, and a process may be limited to 256 descriptors. Further result file
 memory instead.
 """
 _mapped: weakref.WeakSet[mmap.mmap] = weakref.WeakSet()
+LOADED_SEGMENTS_MAX = 32
+"""The number of segments that stay in memory beside their loaded values. Further ones are moved to
+files, so that a script that keeps many futures doesn't hold each result twice.
+"""
+MOVED_BYTES_MIN = 8 << 10
+"""A smaller segment always stays in memory, because a file would save little."""
+_loaded: weakref.WeakSet[Unloaded] = weakref.WeakSet()
 
 
 class Outcome:
@@ -115,19 +122,36 @@ class Unloaded(Outcome):
         self._body = body
         self._path = path
         self.size = os.stat(path).st_size if path else len(body)
+        self._is_from_peer = bool(path)
         if path:
-            weakref.finalize(self, session.flusher.soon, _Removal(session, path)).atexit = False
+            self._own(path)
+
+    def _own(self, path: str) -> None:
+        session = self._session
+        weakref.finalize(self, session.flusher.soon, _Removal(session, path)).atexit = False
+
+    def loaded(self) -> None:
+        """Note that the caller has the segment's values, so that the segment is rarely needed."""
+        if len(self._body) < MOVED_BYTES_MIN:
+            return
+        if len(_loaded) < LOADED_SEGMENTS_MAX:
+            _loaded.add(self)
+            return
+        with contextlib.suppress(GridError):
+            self._path = self._session.requests.spool([self._body])
+            self._own(self._path)
+            self._body, self._splitter = b"", None
 
     def open(self) -> wire.Buffer:
         """Return the segment, in memory that the caller may change. Raises OSError."""
         if self._path:
-            return _open_file(self._path)
+            return open_file(self._path)
         # Only large buffers are loaded without a copy, and so could change the original.
         return self._body if self.size < OUT_OF_BAND_BYTES else bytearray(self._body)
 
     def _view(self) -> wire.Buffer:
         try:
-            return serialize.map_file(self._path) if self._path else self._body
+            return self._body or serialize.map_file(self._path)
         except OSError as error:
             raise GridError(f"a future's result can't be read: {error}") from error
 
@@ -150,9 +174,9 @@ class Unloaded(Outcome):
 
     def _store(self) -> str:
         requests = self._session.requests
-        if self._path:
+        if self._is_from_peer:
             return requests.ask(lambda number: wire.Put(number, self._path, True)).text
-        return requests.put([self._body], self.size)
+        return requests.put([self._view()], self.size)
 
 
 class _RefFinder(pickle.Unpickler):
@@ -218,6 +242,8 @@ class Values(Outcome):
                 self._data = self.kept.open()
             except OSError as error:
                 return None, GridError(f"a future's result can't be read: {error}")
+            except GridError as error:
+                return None, error
         if self._values is None and not self._singly:
             try:
                 self._values = list(
@@ -226,6 +252,7 @@ class Values(Outcome):
                     )
                 )
                 self._data = b""
+                self.kept.loaded()
             # One of the values can't be unpickled. Load them one by one instead, so that only that
             # value's future fails.
             except Exception:
@@ -270,7 +297,7 @@ def open_results(requests: Requests, body: bytes | bytearray, path: str) -> wire
     """
     if not path:
         return body
-    data = _open_file(path)
+    data = open_file(path)
     requests.unlink(path)
     return data
 
@@ -280,7 +307,8 @@ def can_map() -> bool:
     return len(_mapped) < MAPPED_FILES_MAX
 
 
-def _open_file(path: str) -> wire.Buffer:
+def open_file(path: str) -> wire.Buffer:
+    """Return a file's bytes, in memory that the caller may change. Raises OSError."""
     data: wire.Buffer
     if can_map():
         data = serialize.map_file(path)

@@ -42,6 +42,7 @@ from grid.api.stages.futures import OrderedFuture, next_settled
 from grid.api.stages.inherited_files import is_file
 from grid.api.stages.outcomes import CANCELLED, Failure, Outcome, Unloaded, Values, can_map
 from grid.api.stages.stage import SEGMENT_BYTES, Stage
+from grid.api.stages.stored_results import StoredResult
 from grid.ipc import segment_format, wire
 from grid.ipc.ranges import RangeSet
 
@@ -228,13 +229,22 @@ class SubmitStage(Stage):
     def on_result(
         self, lo: int, hi: int, body: bytes | bytearray, path: str, skip: int = 0
     ) -> None:
-        kept = Unloaded(self.session, body, path, skip - lo)
+        data = serialize.map_file(path) if path else body
+        is_stored = data[len(segment_format.MAGIC)] == segment_format.IN_BLOB
+        kept = (StoredResult if is_stored else Unloaded)(self.session, body, path, skip - lo)
         self._give_credit(kept.size)
-        # The script of a pipeline reads few results, so it must not hold the others in memory.
-        is_lazy = path and self.session.dependents is not None and not can_map()
-        data = serialize.map_file(path) if is_lazy else kept.open()
         failure = self._arrive_files(lo, hi, data, skip)
-        self._complete(range(lo, hi), failure or Values(kept, None if is_lazy else data, lo, hi))
+        # An open file can be read even after the session has ended. But the script of a pipeline
+        # reads few results, so it must not hold the others in memory.
+        dependents = self.session.dependents
+        opens = path and not is_stored and (dependents is None or can_map())
+        outcome = failure or Values(kept, kept.open() if opens else None, lo, hi)
+        # If more results are at hand, the calls that they make ready had better share a page.
+        if dependents is None or hi - lo > 1 or self.session.channel.ready():
+            self._complete(range(lo, hi), outcome)
+        else:
+            with dependents.hurrying():
+                self._complete((lo,), outcome)
 
     def on_failure(self, failure: wire.Failure, body: bytes | bytearray) -> None:
         index = failure.index

@@ -36,6 +36,7 @@ from grid.api.pickling.values import OUT_OF_BAND_BYTES
 from grid.api.ref_cache import cache
 from grid.api.session.session import Session
 from grid.ipc import wire
+from grid.ipc.segment_format import IN_BLOB
 from grid.platform.processes import OwnUsage
 from grid.worker.child.prints import Prints
 from grid.worker.child.stopwatch import Stopwatch
@@ -62,6 +63,12 @@ its path is sent.
 All results pass through the daemon. Data that comes through the socket costs the daemon two extra
 copies. A segment that exceeds the socket's buffer would also wake both processes several times.
 """
+STORED_BYTES_MIN: Final = 4 << 20
+"""The size from which a result stays on this machine, if `Reporter.stores` is set. A smaller result
+reaches the leader in a few milliseconds, and the caller then needn't ask for it.
+"""
+COPY_BYTES_PER_NS: Final = 0.1
+"""The assumed speed of copying a result, which is that of a gigabit network."""
 TINY_MAX: Final = 1 << 14
 """The maximum number of scalar results in one segment. Each takes at most 9 bytes, except for huge
 integers.
@@ -83,6 +90,10 @@ class Reporter:
     """Reports the outcome of every task that this worker runs."""
 
     tiny_types: frozenset[object] = TINY
+    stores = False
+    """True if the bundle's large results are stored as blobs, and only their names are sent. See
+    `grid.api.stages.stored_results`.
+    """
 
     def __init__(
         self,
@@ -170,8 +181,12 @@ class Reporter:
                 self._gather()
             setup, stage = self._session.setup, self._run.stage
             set_namespace(f"{setup.job}/{stage}/{index}")
+            large = None
             try:
-                self._writer.add(value)
+                if self.stores:
+                    large = self._writer.add_or_separate(value, STORED_BYTES_MIN)
+                else:
+                    self._writer.add(value)
             except BaseException as error:
                 if isinstance(value, serialize.GENERATORS):
                     self.fail(index, error, None)
@@ -185,8 +200,25 @@ class Reporter:
                         index, "unpicklable", type(error).__name__, unpicklable(value, error), ""
                     )
                 return
-            if self._writer.size >= FLUSH_BYTES:
+            if large is not None:
+                self._store(large)
+            elif self._writer.size >= FLUSH_BYTES:
                 self.flush()
+
+    def _store(self, large: serialize.ResultWriter) -> None:
+        """Store the one result in `large`, and report its name in a segment of its own."""
+        took_ns = time.monotonic_ns() - self._since_ns
+        self.flush(printed=False)
+        parts, size = large.finish()
+        try:
+            name = self._session.requests.put(parts, size)
+        # The job may have used up its share of this machine's disk.
+        except GridError:
+            self._writer = large
+        else:
+            self._writer = serialize.ResultWriter(IN_BLOB)
+            self._writer.add((name, size, took_ns * COPY_BYTES_PER_NS < size))
+        self.flush()
 
     def take_files(self, index: int) -> bool:
         """Collect the files that have changed since this method last ran. Attach them to the result

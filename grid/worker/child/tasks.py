@@ -139,6 +139,7 @@ class TaskLoop:
             reporter.fail_all("raised", error, f"the arguments can't be loaded: {error}")
             return
         del body
+        reporter.stores = run.stores_results and kind == wire.CALLS
         self._is_probed = run.probe
         if run.probe:
             call = reporter.probing(call)
