@@ -12,7 +12,7 @@ source code and live objects to find the cases in which that matters.
 - `lost_updates.py` raises an error if a task changes its copy of some data, and the script later
   reads the original. It relies on `uses.py` and `liveness.py`.
 - `library_updates.py` does the same for the objects of libraries, which `visible_changes.py`
-  compares. `kinds.py` decides which check an object gets.
+  compares. `kinds.py` decides which check an object gets, and `frames.py` which columns count.
 - `uses.py` finds the variables that a function can reach.
 - `liveness.py` finds the variables that the script may still read after a call.
 - `loop_state.py` finds variables that a loop changes but leaves out of its checkpoints (the saved

@@ -44,7 +44,7 @@ EAGER_CHECKS_MAX: Final = 5
 """A loop may send the same code again and again, with other data. Only this many of its versions
 have their first task checked whatever that costs.
 """
-_OVERWRITING: Final = ("clear", "load", "reset", "set")
+_OVERWRITING: Final = ("clear", "fit", "load", "reset", "set")
 """By convention, a method whose name starts with one of these replaces its object's state."""
 
 
@@ -142,7 +142,7 @@ def _view(thing: Any, ways: list[str], members: dict[str, list[str]], named: set
     called = used(liveness.CALLED).intersection(object.__dir__(thing))
     commands = called & used(liveness.COMMAND)
     by_task = {name for name in named if callable(getattr(type(thing), name, None))}
-    if any(name.startswith(_OVERWRITING) for name in commands):
+    if any(name.startswith(_OVERWRITING) for name in called):
         return View()
     # The script repeats what the task does. That restores a fitted model or a lazy attribute, but
     # not the items that tasks have added.

@@ -50,8 +50,8 @@ _LOOPS: Final = (
 )
 
 VALUE: Final = "value"
-"""An ordinary read of a variable. Each constant from `VALUE` to `SENT` stands for one way in which
-a name can be read.
+"""An ordinary read of a variable. Each constant from `VALUE` to `STORED` stands for one way in
+which a name can be read.
 """
 ATTRIBUTE: Final = "attribute"
 """The name is read as an attribute, as in `x.name`."""
@@ -73,12 +73,18 @@ APPLIED: Final = "applied"
 """The variable is called or indexed, as in `x(1)` and `x[1]`."""
 SENT: Final = "sent"
 """The variable is passed to further tasks, as in `grid.submit(work, x)`."""
+METHOD: Final = "method"
+"""One of the variable's methods is called. This way is listed in addition to `MEMBER`."""
+STORED: Final = "stored"
+"""An item of the variable is assigned. This way is listed in addition to `APPLIED`."""
 COMMAND: Final = "command"
 """A method is called as a statement, and so for its effect. This way and the next are listed under
 `.name`, as are the ways in which the value of an attribute is read.
 """
 WITH_ARGUMENTS: Final = "with arguments"
 """A method is called with arguments."""
+KEY: Final = "key"
+"""The name is a string in a subscript, as in `x["name"]`. This way is listed under `[name`."""
 _READS_BY_FUNCTION: Final = {
     "len": LENGTH,
     **dict.fromkeys(("enumerate", "list", "set", "sorted", "tuple", "zip"), ITEMS),
@@ -283,7 +289,14 @@ class _Scope:
                     self.reads.append((f".{name}", COMMAND, _end(part)))
                 if part.args or part.keywords:
                     self.reads.append((f".{name}", WITH_ARGUMENTS, _end(part)))
+                if isinstance(value, ast.Name) and self._ways.get(value) == MEMBER:
+                    self.reads.append((value.id, METHOD, _end(value)))
                 return [value, *part.args, *part.keywords]
+            case ast.Subscript(ast.Name(name) as value, _, ast.Store()):
+                self.reads.append((name, STORED, _end(value)))
+            case ast.Subscript(_, index):
+                keys = (getattr(each, "value", None) for each in ast.walk(index))
+                self.reads += [(f"[{key}", KEY, _end(part)) for key in keys if type(key) is str]
             case ast.Name(name, ast.Store()):
                 self.assigned.add(name)
             case ast.Global(names) | ast.Nonlocal(names):

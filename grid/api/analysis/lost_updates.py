@@ -45,7 +45,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sized
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
-from grid.api.analysis import library_updates
+from grid.api.analysis import frames, library_updates
 from grid.api.analysis.kinds import (
     COMPARED_MODULES,
     is_compared_by_content,
@@ -117,6 +117,8 @@ def watched(function: Any, given: Iterable[Any] = ()) -> dict[str, Any]:
             file=sys.stderr,
         )
     library = library_updates.plan(uses, given, later)
+    if names and "pandas" in sys.modules:
+        library[frames.NAME] = frames.named_columns(later())
     return {NAME: (names, generators), **library} if names or generators or library else {}
 
 
@@ -160,6 +162,9 @@ def _read_later(uses: Uses, given: Iterable[Any], later: Callable[[], Later]) ->
     from grid.api.analysis import liveness
 
     read, values = later()
+    scratch = {id(value) for value, ways in values if frames.is_scratch(value, ways)}
+    names = {name for name in names if id(uses.variables[name]()) not in scratch}
+    items = [item for item in items if id(item) not in scratch]
     closed = {name for code in uses.codes for name in code.co_freevars}
     found = set()
     for name in names:
@@ -298,14 +303,15 @@ class _Variable:
     comparisons.
     """
 
-    def __init__(self, name: str, get: Callable[[], Any]) -> None:
+    def __init__(self, name: str, get: Callable[[], Any], columns: frames.Columns) -> None:
         self.name = name
+        self._columns = columns
         self._get = get
         self.iterator = value if _is_iterator(value := get()) else None
         self.due = 0
         """The time at which the next comparison is due, on the clock of `time.perf_counter_ns`."""
         start = time.perf_counter_ns()
-        self._before = _snapshot(value)
+        self._before = _snapshot(value, columns)
         self._cost = time.perf_counter_ns() - start
         """The duration of the fastest snapshot so far, in nanoseconds. We use the minimum because
         an interruption can inflate any single measurement.
@@ -322,7 +328,7 @@ class _Variable:
         if start < self.due and not (last and self._cost < CHEAP_NS):
             return False
         value = self._get()
-        now = _snapshot(value)
+        now = _snapshot(value, self._columns)
         end = time.perf_counter_ns()
         self._cost = min(self._cost, end - start)
         self.due = end + PAUSE_FACTOR * self._cost
@@ -347,7 +353,10 @@ class Guard:
             self._library = library_updates.Watcher(uses, self._name, plan, self._raise_error)
         self._compares_arguments = ARGUMENT in names
         self._private = PRIVATE in names
-        self._watched = [_Variable(name, variables[name]) for name in names if name in variables]
+        self._columns = partial(frames.Columns, states.get(frames.NAME))
+        self._watched = [
+            _Variable(name, variables[name], self._columns()) for name in names if name in variables
+        ]
         self._generators = [
             (variables[name], _state_hash(variables[name]()))
             for name in generators
@@ -409,13 +418,14 @@ class Guard:
 
         def compared(item: Any) -> Any:
             start = clock()
-            look = _snapshot if start >= self._argument_due else _parts
+            is_deep = start >= self._argument_due
+            look = partial(_snapshot, columns=self._columns()) if is_deep else _parts
             before = look(_contents(item, self._private))
             called = clock()
             value = call(item)
             returned = clock()
             after = look(_contents(item, self._private))
-            if look is _snapshot:
+            if is_deep:
                 end = clock()
                 self._argument_due = end + PAUSE_FACTOR * (called - start + end - returned)
                 changed = before != after
@@ -521,32 +531,27 @@ class _Pickler(pickle.Pickler):
     address. For a pandas object, it writes the object's arrays.
     """
 
+    columns: frames.Columns
+
     def reducer_override(self, obj: Any) -> Any:
         kind = type(obj)
         if not isinstance(obj, _DEFINED) and is_compared_by_content(kind):
             return NotImplemented
         if is_from_pandas(kind) and hasattr(obj, "to_numpy"):
-            parts = obj.items() if obj.ndim == 2 else [("", obj)]
-            return tuple, ([(name, _column_data(part)) for name, part in parts],)
+            return tuple, (self.columns.data(obj),)
         return id, (id(obj),)
 
 
-def _column_data(column: Any) -> Any:
-    """Return the values of a pandas column, without converting Arrow's strings to objects."""
-    if getattr(column.dtype, "storage", "") != "pyarrow":
-        return column.to_numpy()
-    chunks = column.array.__arrow_array__().chunks
-    return [pickle.PickleBuffer(data) for chunk in chunks for data in chunk.buffers() if data]
-
-
-def _snapshot(value: Any) -> Any:
+def _snapshot(value: Any, columns: frames.Columns | None = None) -> Any:
     """Return a snapshot of a value's contents, which can be compared with a later snapshot of the
     same value.
     """
     buffers: list[pickle.PickleBuffer] = []
     out = io.BytesIO()
+    pickler = _Pickler(out, 5, buffer_callback=buffers.append)
+    pickler.columns = columns or frames.Columns(None)
     try:
-        _Pickler(out, 5, buffer_callback=buffers.append).dump(value)
+        pickler.dump(value)
         return out.getvalue(), [zlib.crc32(buffer.raw()) for buffer in buffers]
     except Exception:
         # For a value that can't be pickled, we can only detect that it was replaced.

@@ -195,7 +195,8 @@ def _looks_different(versions: _Versions, view: View) -> bool:
             continue
         if _equal(old, twin) or _has_other_length(part):
             return True
-        if len(pending) < PARTS_MAX:
+        # Single characters of two random strings can agree by chance.
+        if len(pending) < PARTS_MAX and not isinstance(old, str | bytes):
             pending += _parts(part, view.additions)
     return False
 

@@ -193,6 +193,31 @@ def scratch_column():
     return [grid.submit(lambda table: table.insert(0, "b", 1), frame).result() for _ in "ab"]
 
 @case
+def column_that_is_read_by_name():
+    frame = pandas.DataFrame({"a": [1, 2]})
+    each(lambda x: frame.insert(1, f"c{x}", x))
+    return frame["c1"], frame["c2"]
+
+@case
+def column_that_is_never_read():
+    frame = pandas.DataFrame({"a": [1, 2]})
+    each(lambda x: frame.insert(1, f"c{x}", x))
+    return len(frame), frame.a.sum(), frame["a"].max()
+
+@case
+def column_that_the_script_assigns():
+    frame = pandas.DataFrame({"a": [1, 2]})
+    each(lambda x: frame.__setitem__("b", x))
+    frame["b"] = 3
+    return str(frame)
+
+@case
+def fitted_in_another_way():
+    model = Model()
+    each(lambda x: model.set_rate(x + 1) or model.fit(x))
+    return model.fit(3).weights
+
+@case
 def caches_flags_and_counters():
     model = Model().fit(1)
     each(lambda x: model.predict(x))
@@ -221,9 +246,10 @@ def only_described():
 @case
 def only_read():
     frame = pandas.DataFrame({"a": [1, 1], "b": ["x", "y"]}).set_index("b", drop=False)
+    frame["t"], frame["n"] = pandas.date_range("2020", periods=2, tz="UTC"), pandas.array([1, None])
     groups, log, path, word = frame.groupby("a"), logging.getLogger("x"), pathlib.Path("a"), re.compile("a")
     each(lambda x: (groups.size(), frame.loc["x"], log.info("x"), str(path), word.findall("a")))
-    return frame.sum(), groups.sum(), log.info("y"), path.name, word.pattern
+    return frame.count(), groups.count(), log.info("y"), path.name, word.pattern
 """
 
 TOLD_OF_OBJECTS = """fitted changes 'model'
@@ -232,6 +258,10 @@ collection changes 'found'
 new_column changes 'frame'
 new_text changes its argument
 scratch_column works
+column_that_is_read_by_name changes 'frame'
+column_that_is_never_read works
+column_that_the_script_assigns works
+fitted_in_another_way works
 caches_flags_and_counters works
 fitted_again works
 overwritten works
