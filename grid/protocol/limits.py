@@ -22,6 +22,11 @@ HEARTBEAT_S: Final = 0.5
 """The interval between a helper's heartbeats to the leader. A heartbeat lists the helper's
 tasks.
 """
+STARTS_PER_S: Final = 1.0
+STARTS_BURST: Final = 12
+"""The rate at which the start of a task may cause an early heartbeat, or an early write to the log.
+Further starts are reported with the next regular heartbeat, so short tasks are not slowed down.
+"""
 CLAIM_MISSED_MAX: Final = 2
 """A task is queued again if no helper's heartbeat has listed it for this many intervals. One
 interval would be too short, because the task may be on its way from one peer to another.

@@ -58,6 +58,8 @@ Ranges: TypeAlias = tuple[tuple[int, int], ...]
 
 Position: TypeAlias = Annotated[int, msgspec.Meta(ge=-1, le=1 << 62)]
 
+_Attempt: TypeAlias = Annotated[int, msgspec.Meta(ge=0, le=1 << 62)]
+
 # ---- gossip ----
 
 
@@ -311,6 +313,8 @@ class Claims(Message, tag=15, frozen=True):
     """The ranges (stage, lo, hi) that the helper has just given up. The leader queues them at once.
     A leader of an earlier release does so when it finds that no helper lists them.
     """
+    running: tuple[tuple[int, int, _Attempt], ...] = ()
+    """The tasks that have begun, each as (stage, task, attempt). Earlier releases list none."""
 
 
 class Beat(Message, tag=59, frozen=True):

@@ -205,7 +205,7 @@ class Recorder:
         result.
         """
 
-    def note(self, key: str, data: bytes) -> None:
+    def note(self, key: str, data: bytes, is_urgent: bool = False) -> None:
         """Record `data` for later leaders, in place of any earlier data under `key`."""
 
     def failed(self, stage: int, failure: wire.Failed, exception: bytes, peer: PeerId) -> None:
@@ -271,13 +271,15 @@ class EventRecorder(Recorder):
 
     # ---- recording ----
 
-    def _append(self, event: JobEvent | _Unstored | _Unhashed | _Uncopied) -> None:
+    def _append(
+        self, event: JobEvent | _Unstored | _Unhashed | _Uncopied, is_urgent: bool = False
+    ) -> None:
         """Propose the event to the log at once. If this event or an earlier one has to wait, queue
         the event instead.
         """
         self._appended += 1
         if not self._queue and not isinstance(event, _WAITING):
-            self._propose([event], patient=isinstance(event, PATIENT))
+            self._propose([event], patient=isinstance(event, PATIENT) and not is_urgent)
             return
         first = not self._queue
         self._queue.append(event)
@@ -441,8 +443,8 @@ class EventRecorder(Recorder):
             )
         return leaders
 
-    def note(self, key: str, data: bytes) -> None:
-        self._append(Noted(key, data))
+    def note(self, key: str, data: bytes, is_urgent: bool = False) -> None:
+        self._append(Noted(key, data), is_urgent)
 
     def again(self, event: JobEvent) -> None:
         """Record an event that the caller has built.

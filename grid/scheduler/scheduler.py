@@ -180,9 +180,9 @@ class Scheduler(Dispatcher):
         self.granted.forget(self.is_dropped)
 
     def is_dropped(self, stage: int) -> bool:
-        """Return True if a checkpoint has removed the stage, so that its tasks are not needed."""
+        """Return True if the stage is gone, and a replay will not open it again either."""
         recorded = self.replayer is not None and self.replayer.knows(stage)
-        return stage < self.ledger.next_stage and stage not in self.ledger and not recorded
+        return super().is_dropped(stage) and not recorded
 
     def _remove_retired(self) -> None:
         busy = {
@@ -209,6 +209,10 @@ class Scheduler(Dispatcher):
             self.sweep(trio.current_time())
 
     # ---- tasks on this peer ----
+
+    def began(self) -> None:
+        """Take note of the tasks that are running on this machine."""
+        self.reruns.running(self.runner.running())
 
     def result(self, stage: int, lo: int, hi: int, body: Payload, elapsed_us: int) -> None:
         """Take the results of tasks [lo, hi) from a worker on this machine."""

@@ -16,6 +16,8 @@ The invariants.
   only when the writer has stopped holding the task.
 - Checkpoints are counted across attempts, and only a higher count replaces a lower one. A twin that
   lags behind therefore can't undo progress, even after it has become the writer.
+- A task that runs again makes its calls anew, so they get new numbers. Such a call inherits the
+  checkpoint of the cancelled call with the same `Lineage`.
 
 An example. A saves checkpoint 40, and B starts a twin from it. B's checkpoint 41 is refused, while
 A goes on to 45 and dies. B becomes the writer, and its checkpoints count from 46 on.
@@ -77,6 +79,15 @@ class Key(NamedTuple):
     """The owner of the machines that share these checkpoints, or b"" if all machines do."""
 
 
+class Lineage(NamedTuple):
+    """The identity of a call that a task has made, which is the same when that task runs again."""
+
+    root: tuple[int, int]
+    """The stage and number of the script's own task from which the call descends."""
+    digest: bytes
+    """A digest of the call's path from that task, and of its key apart from the task's number."""
+
+
 class Saved(msgspec.Struct, array_like=True, frozen=True):
     """A checkpoint as the log records it."""
 
@@ -86,6 +97,7 @@ class Saved(msgspec.Struct, array_like=True, frozen=True):
     size: int
     peer: bytes
     """The machine that saved the checkpoint."""
+    lineage: Lineage | None = None
 
 
 @dataclass(slots=True)
@@ -177,7 +189,9 @@ class TaskCheckpoints:
             return
         self.require_feature()
         answer = TaskSaved(request.job, request.id, self._call(request))
-        entry = self._entry(peer, self._key(peer, request, answer.call))
+        key = self._key(peer, request, answer.call)
+        self._inherit(key)
+        entry = self._entry(peer, key)
         if entry is not None:
             entry.has_new_run = True
         if entry is not None and (saved := entry.saved) is not None:
@@ -191,13 +205,15 @@ class TaskCheckpoints:
 
     def _call(self, request: TaskResume) -> bytes:
         """Return a digest of the task's function and arguments, which a replay doesn't change."""
-        function = self._scheduler.ledger.stage(request.stage).function
-        known = self._scheduler.runner.store.stages[request.stage]
+        stage = self._scheduler.ledger.stage(request.stage)
+        function, known = stage.function, self._scheduler.runner.store.stages[request.stage]
         segment = known.segments.at(request.index)
         assert segment is not None, f"task {request.stage}:{request.index} has no segment"
         held = known.held[segment.first]
         assert held.body is not None, f"the leader lacks the arguments of {segment}"
-        if not held.digest and self._scheduler.recorder.keeps:
+        # Only a replay or the rerun of a parent can put other arguments into a task's place.
+        may_differ = self._scheduler.recorder.keeps or stage.parent is not None
+        if not held.digest and may_differ:
             held.digest = payloads.hash_of(held.body)
         arguments = segment_name(segment.first, held.digest)
         if held.digest and request.runs not in (b"", function + arguments):
@@ -209,8 +225,30 @@ class TaskCheckpoints:
             # A replay may group submitted calls into other segments.
             with contextlib.suppress(items.NotItemsError, IndexError):
                 arguments = items.split(payloads.read(held.body))[request.index - segment.first][0]
-        # Without a log, a task's number never stands for other arguments.
-        return blake3(function + arguments * self._scheduler.recorder.keeps).digest()
+        return blake3(function + arguments * may_differ).digest()
+
+    def _lineage(self, key: Key) -> Lineage | None:
+        """Return the lineage of a task, or None if the script has made the call itself."""
+        ledger, path, (index, task) = self._scheduler.ledger, [], key[:2]
+        while index in ledger and (stage := ledger.stage(index)).parent is not None:
+            path.append((stage.place, task))
+            index, task = stage.parent
+        digest = blake3(codec.encode((path, key.call, key.owner))).digest(DIGEST_BYTES)
+        return Lineage((index, task), digest) if path else None
+
+    def _inherit(self, key: Key) -> None:
+        """Give a nested call the checkpoint that an earlier run of its parent has left behind."""
+        if key in self._entries or (lineage := self._lineage(key)) is None:
+            return
+        for old, entry in self._entries.items():
+            if entry.saved is not None and entry.saved.lineage == lineage and self._is_orphan(old):
+                self._entries[key] = self._entries.pop(old)
+                return
+
+    def _is_orphan(self, key: Key) -> bool:
+        """Return True if the process that made the call is gone, or has cancelled it."""
+        ledger = self._scheduler.ledger
+        return key.stage not in ledger or ledger.stage(key.stage).cancelled
 
     def _key(self, peer: PeerId, request: TaskResume | TaskCheckpoint, call: bytes) -> Key:
         return Key(request.stage, request.index, call, self._scheduler.gate.owner_of(peer))
@@ -244,11 +282,12 @@ class TaskCheckpoints:
 
     def _offered(self, peer: PeerId, offer: TaskCheckpoint, post: Post) -> None:
         key = self._key(peer, offer, offer.call)
-        entry = None if self._is_over(key) else self._entry(peer, key)
+        is_over = self._scheduler.is_over(key.stage, key.task)
+        entry = None if is_over else self._entry(peer, key)
         refusal = TaskSaved(offer.job, offer.id)
         if entry is None:
             why = f"more than {TASKS_MAX:,} tasks have checkpoints at once"
-            post(msgspec.structs.replace(refusal, warning="" if self._is_over(key) else why))
+            post(msgspec.structs.replace(refusal, warning="" if is_over else why))
         elif entry.writer != peer:
             entry.twin = max(entry.twin, (offer.count, peer))
             post(refusal)
@@ -263,7 +302,7 @@ class TaskCheckpoints:
             post(refusal)
         else:
             entry.copying = offer.blob, trio.CancelScope()
-            saved = Saved(key, offer.count, offer.blob, offer.size, peer)
+            saved = Saved(key, offer.count, offer.blob, offer.size, peer, self._lineage(key))
             self._nursery.start_soon(self._save, entry, saved, offer, post)
 
     def _is_in_use(self, peer: PeerId, blob: bytes) -> bool:
@@ -325,11 +364,11 @@ class TaskCheckpoints:
 
     # ---- deleting ----
 
-    def _is_over(self, key: Key) -> bool:
-        ledger = self._scheduler.ledger
-        if key.stage in ledger:
-            return key.task in ledger.stage(key.stage).settled
-        return self._scheduler.is_dropped(key.stage)
+    def _is_obsolete(self, key: Key) -> bool:
+        saved, is_over = self._entries[key].saved, self._scheduler.is_over
+        if saved is not None and saved.lineage is not None and self._is_orphan(key):
+            return is_over(*saved.lineage.root)
+        return is_over(key.stage, key.task)
 
     async def run(self) -> None:
         """Drop the checkpoints of the tasks that are settled, until cancelled."""
@@ -340,7 +379,7 @@ class TaskCheckpoints:
 
     def _sweep(self) -> None:
         over = []
-        for key in [key for key in self._entries if self._is_over(key)]:
+        for key in [key for key in self._entries if self._is_obsolete(key)]:
             entry = self._entries.pop(key)
             if entry.copying is not None:
                 entry.copying[1].cancel()

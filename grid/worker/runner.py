@@ -29,6 +29,7 @@ from typing import TYPE_CHECKING
 
 import trio
 
+from dht.core.rates import Buckets
 from grid.ipc import wire
 from grid.ipc.ranges import RangeSet, TaskRange
 from grid.protocol import limits
@@ -93,6 +94,7 @@ class TaskRunner:
         self.workers = self.supervisor.workers
         self._nursery = nursery
         self._last_bundle = 0
+        self._starts = Buckets(limits.STARTS_PER_S, limits.STARTS_BURST)
 
     # ---- adding and removing tasks ----
 
@@ -185,6 +187,21 @@ class TaskRunner:
             if work.lo < work.hi:
                 table.setdefault(work.stage, RangeSet()).add(work.lo, work.hi)
         return table
+
+    def running(self) -> list[tuple[int, int, int]]:
+        """Return the stage, number and attempt of the task that each busy worker has begun."""
+        runs = []
+        for worker in self.workers if self.counts_reruns else ():
+            if (bundle := worker.running) is not None and bundle.at < bundle.hi:
+                stage, index = worker.child.running()
+                is_ahead = stage == bundle.stage and bundle.at < index < bundle.hi
+                runs.append((bundle.stage, index if is_ahead else bundle.at, bundle.attempt))
+        return runs
+
+    def task_begins(self) -> None:
+        """Tell the scheduler at once that a task has begun, unless that happens too often."""
+        if self.counts_reruns and self._starts.allows(None, trio.current_time()):
+            self.scheduler.began()
 
     @property
     def has_no_backlog(self) -> bool:

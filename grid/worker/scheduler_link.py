@@ -17,6 +17,9 @@ from grid.worker.worker_handle import WorkerHandle
 class SchedulerLink(Protocol):
     """A receiver of task results. Its methods never block, and it handles calls in order."""
 
+    def began(self) -> None:
+        """Report that a task has begun. `TaskRunner.running` lists it."""
+
     def result(self, stage: int, lo: int, hi: int, body: Payload, elapsed_us: int) -> None:
         """Report that the tasks [lo, hi) have finished. `body` holds their pickled results."""
 

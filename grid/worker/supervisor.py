@@ -71,6 +71,7 @@ class SupervisedRunner(Protocol):
     counts_reruns: bool
     separates_gpu_tasks: bool
 
+    def task_begins(self) -> None: ...
     def put_back(self, work: TaskRange) -> None: ...
     def rerun(self, work: TaskRange, worker: WorkerHandle | None) -> None: ...
     def give_up(self, error: WorkerStartError) -> None: ...
@@ -204,6 +205,8 @@ class WorkerSupervisor:
                 self._failed(worker, message, data)
             case wire.Slow():
                 self._runner.tracer.slow(worker, message)
+                if not message.has_ended:
+                    self._runner.task_begins()
             case wire.Waiting():
                 worker.keeps_memory = message.blocked and message.keeps_memory
                 worker.wait(message.blocked)
@@ -341,8 +344,7 @@ class WorkerSupervisor:
     def _count_rerun(self, bundle: Bundle | None, index: int) -> None:
         """Raise the attempt of a task that was stopped through no fault of its own."""
         if bundle is not None and bundle.at <= index < bundle.hi and not bundle.dropped:
-            attempts = self._runner.store.stages[bundle.stage].attempts
-            attempts[index] = attempts.get(index, 0) + 1
+            self._runner.store.stages[bundle.stage].attempts[index] = bundle.attempt + 1
 
     def _ended(self, worker: WorkerHandle) -> None:
         """Fail the task that a dead worker was running, if it is to blame, and queue the rest."""

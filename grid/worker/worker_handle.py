@@ -51,6 +51,8 @@ class Bundle(msgspec.Struct):
     """The time on the monotonic clock at which this machine learned of the tasks."""
     dropped: RangeSet | None = None
     """The tasks that finished elsewhere or were cancelled, and so must not be queued again."""
+    attempt: int = 0
+    """The number of earlier runs of each of the tasks."""
 
 
 class WorkerKind(NamedTuple):
@@ -206,7 +208,7 @@ class WorkerHandle:
             assert function.body is not None, f"stage {stage.index} has no function yet"
             self.post(wire.Function(function.number), payloads.read(function.body))
         path, data, shared = self._arguments(bundle, held, spool)
-        attempt, timed = stage.attempts.get(bundle.lo, 0), bool(options.task_timeout_s)
+        bundle.attempt, timed = stage.attempts.get(bundle.lo, 0), bool(options.task_timeout_s)
         place = (
             bundle.number,
             bundle.stage,
@@ -219,7 +221,7 @@ class WorkerHandle:
         self.post(
             wire.Run(
                 *place,
-                attempt,
+                bundle.attempt,
                 path,
                 timed,
                 shared,

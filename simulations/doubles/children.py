@@ -117,6 +117,8 @@ class _Worker:
             child.task = (run.stage, index, run.attempt)
             child.cell = (index, int(trio.current_time() * 1e9))
             began_s = trio.current_time()
+            if function.name == "long":
+                child.say(wire.Slow(run.bundle, index, "", 0, False))
             try:
                 value = await self._task(function, argument)
             except TaskFailedError as error:

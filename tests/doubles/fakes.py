@@ -83,6 +83,9 @@ class FakeChild:
     def progress(self) -> tuple[int, int]:
         return self.cell
 
+    def running(self) -> tuple[int, int]:
+        return -1, -1
+
     def kill(self, why: str = "killed") -> None:
         if not self.exited.is_set():
             self.why = self.why or why
@@ -181,6 +184,9 @@ class FakeScheduler:
 
     def relay(self, worker: WorkerHandle, message: wire.Message, body: Payload) -> None:
         self.relayed.append(message)
+
+    def began(self) -> None:
+        pass
 
     def relay_closed(self, worker: WorkerHandle) -> None:
         self.closed.append(worker)

@@ -146,35 +146,48 @@ def test_task_of_a_machine_that_leaves_resumes_elsewhere(play):
     play(plot)
 
 
-@pytest.mark.long
-def test_only_tasks_that_had_started_count_a_lost_run(play, monkeypatch):
-    async def plot(story, first, second, third):
-        monkeypatch.setattr(long_tasks, "STEPS", 4)
-        await story.detach()
-        lost = await story.reach(second, 2)
-        await second.kill()
-        await story.finishes(first, 200)
-        assert {step.task for step in story.steps if step.attempt} == {lost.task}
-
-    play(plot, tasks=15)
+async def plain(session, setup, function, argument):
+    """Run a task of one step, without checkpoints."""
+    _, index, attempt = session.child.task
+    await long_tasks.work(session, long_tasks.Step(here.get().name, index, attempt, 0, 0), 0)
 
 
 @pytest.mark.parametrize("victim", [0, 1], ids=["the leader", "a helper"])
-def test_task_without_checkpoints_counts_its_lost_run(play, monkeypatch, victim):
-    async def plain(session, setup, function, argument):
-        _, index, attempt = session.child.task
-        await long_tasks.work(session, long_tasks.Step(here.get().name, index, attempt, 0, 0), 0)
-
+def test_only_tasks_that_had_begun_count_a_lost_run(play, monkeypatch, victim):
     async def plot(story, *hosts):
-        story.pace = lambda step: 6.0
+        story.pace = lambda step: 2.0
         await story.detach()
-        lost = await story.reach(hosts[victim], 0)
-        await trio.sleep(1)
+        first = await story.reach(hosts[victim], 0)
+        assert await story.until(lambda: story.last(hosts[victim]) is not first, 90)
+        lost = story.last(hosts[victim])
+        await trio.sleep(0.05)
         await hosts[victim].kill()
         await story.finishes(hosts[2])
         assert [step.attempt for step in story.starts(lost.task)][:2] == [0, 1]
+        assert {story.starts(task)[0].attempt for task in range(15)} == {0}
 
     monkeypatch.setattr(long_tasks, "run", plain)
+    play(plot, tasks=15)
+
+
+@pytest.mark.long
+def test_run_that_outlives_its_leader_counts_once(play, monkeypatch):
+    async def fails_late(session, setup, function, argument):
+        await plain(session, setup, function, argument)
+        if not session.child.task[2]:
+            raise TaskFailedError("once")
+
+    async def plot(story, first, *others):
+        story.pace = lambda step: 1.0 if step.attempt else 15.0
+        await story.detach(retries=1)
+        for host in others:
+            await story.reach(host, 0)
+        await trio.sleep(1)
+        await first.kill()
+        await story.finishes(others[0])
+        assert {story.starts(task)[-1].attempt for task in range(3)} == {1}
+
+    monkeypatch.setattr(long_tasks, "run", fails_late)
     play(plot)
 
 

@@ -64,6 +64,7 @@ from grid.scheduler.helpers.referrals import Referrals
 from grid.scheduler.helpers.remote_calls import RemoteCalls
 from grid.scheduler.scheduler import Scheduler
 from grid.scheduler.tasks.dispatcher import HelperHooks, NeedHandler, allow_feature
+from grid.scheduler.tasks.reruns import NOTED_MAX
 from grid.scheduler.tasks.result_gate import GateContext, OpenGate, ResultGate
 from grid.scheduler.tasks.speculation import Speculator
 from grid.storage.job_blobs import JobData
@@ -208,7 +209,6 @@ class Helpers:
             need=policy.need,
         )
         context = GateContext(scheduler, self._speculator, self._placement.asked, self._poke_peer)
-        scheduler.reruns.width_of = self._width_of
         scheduler.connect(hooks, policy.open_gate(context))
 
     @property
@@ -271,7 +271,6 @@ class Helpers:
         if found is not None:
             give, works = found
             self.scheduler.granted.add(thief, works)
-            self.scheduler.reruns.granted(thief, works)
             self.scheduler.claims.grant(thief, works, trio.current_time())
             self._referrals.heard(thief)
             self._idle.remove(thief)
@@ -313,11 +312,6 @@ class Helpers:
         # A peer without slots for this job loses its queued tasks through referrals. Where there
         # are none, those tasks have to count as running, so that they become late and are copied.
         return slots if self.scheduler.gate.allows_referrals else max(1, slots)
-
-    def _width_of(self, peer: PeerId) -> int:
-        """Return how many tasks a helper runs at once, even before its first heartbeat."""
-        asked = self._placement.asked.get(peer)
-        return self._known[peer][0] if peer in self._known else asked.slots if asked else 1
 
     def _surplus(self, peer: PeerId) -> int:
         """Return how many more tasks the peer holds than it can run at once."""
@@ -419,8 +413,9 @@ class Helpers:
         self.installing.pop(peer, None)
         held, unproven = self.scheduler.granted.sift(peer, message.held)
         before = self.scheduler.claims.table(peer)
-        if message.returned:
-            self.scheduler.reruns.look(peer)
+        allows = partial(self.scheduler.granted.allows, peer)
+        running = message.running[:NOTED_MAX]
+        self.scheduler.reruns.running(run for run in running if allows(*run[:2], run[1] + 1))
         self.scheduler.claims.claim(peer, dict(held), trio.current_time())
         if message.returned:
             self._requeue(before, message.returned)
@@ -549,7 +544,6 @@ class Helpers:
 
         The peer's tasks run again, unless it reconnects and claims them.
         """
-        self.scheduler.reruns.look(peer)
         self.scheduler.claims.lose(peer)
         self.granter.lost(peer)
         self._referrals.heard(peer)

@@ -213,6 +213,16 @@ class Dispatcher:
         """
         return self.hooks.in_transit()
 
+    def is_dropped(self, stage: int) -> bool:
+        """Return True if a checkpoint has removed the stage, so that its tasks are not needed."""
+        return stage < self.ledger.next_stage and stage not in self.ledger
+
+    def is_over(self, stage: int, task: int) -> bool:
+        """Return True if a task is settled, or will never be needed again."""
+        if stage in self.ledger:
+            return task in self.ledger.stage(stage).settled
+        return self.is_dropped(stage)
+
     def changed(self) -> None:
         """Wake the coroutines that watch the job's progress."""
         # We test for waiters first, because this method runs several times per task and
@@ -504,7 +514,6 @@ class Dispatcher:
         stage = self.ledger.stage(index)
         self.tallies[peer].executed += 1
         again = self.ledger.fail(index, function, failure.index, failure.kind)
-        self.reruns.failed(peer, (index, failure.index))
         if again is None:
             return
         # A machine of an earlier release adds no note, and only a worker knows the arguments.

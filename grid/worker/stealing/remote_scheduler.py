@@ -254,6 +254,11 @@ class RemoteScheduler:
 
     # ---- reports from the runner ----
 
+    def began(self) -> None:
+        """Send a heartbeat early, unless the leader has asked for fewer of them."""
+        if self._interval_s == limits.HEARTBEAT_S:
+            self._claim()
+
     def result(self, stage: int, lo: int, hi: int, body: Payload, elapsed_us: int) -> None:
         """Queue the results of the tasks [lo, hi) for sending to the leader."""
         self.completions.result(
@@ -495,7 +500,17 @@ class RemoteScheduler:
         )
         runner = self.runner
         load = runner.width, runner.slots.busy
-        self._post(Claims(self.job, self.epoch, held, *load, tuple(have), returned=tuple(returned)))
+        self._post(
+            Claims(
+                self.job,
+                self.epoch,
+                held,
+                *load,
+                tuple(have),
+                returned=tuple(returned),
+                running=tuple(runner.running()),
+            )
+        )
 
     def _send_prints(self) -> None:
         """Send the tasks' printed output. Call this before sending their results, because the last

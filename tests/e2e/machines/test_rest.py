@@ -19,9 +19,9 @@ def task(number):
     child = subprocess.Popen(["sleep", "987654"])
     gate()
     child.kill()
-    return number, grid.context().attempt
+    return grid.context().attempt
 
-print(list(grid.options(pure=False).map(task, range(4))))
+print(sorted(grid.options(pure=False).map(task, range(4))))
 """
 )
 
@@ -53,7 +53,7 @@ def test_pause_ends_impure_tasks_and_their_programs_without_counting_a_failure(g
     until(lambda: "paused" in leader("explain", job).out, "explain names the pause")
     assert helper("resume").status == 0
     runs(leader("wait", job), "")
-    runs(leader("logs", job), "[(0, 0), (1, 0), (2, 0), (3, 0)]\n")
+    runs(leader("logs", job), "[0, 0, 1, 1]\n")
     runs(leader.job("import grid; print(grid.slots())"), "1\n")
 
 

@@ -148,7 +148,7 @@ def run(peer: Peer, folder: Path, text: str, mode: str = "embedded") -> str:
     done = subprocess.run(
         [sys.executable, "job.py"],
         cwd=folder,
-        env=peer.environment(GRID_SLOTS="2", GRID_IN_PROCESS=str(int(mode == "in process"))),
+        env=peer.environment(GRID_SLOTS="3", GRID_IN_PROCESS=str(int(mode == "in process"))),
         capture_output=True,
         text=True,
         timeout=PATIENCE_S,
@@ -188,6 +188,42 @@ def test_tasks_with_equal_arguments_have_their_own_checkpoints(
 def test_retry_after_a_timeout_resumes(one: Peer, tmp_path: Path) -> None:
     text = f"OPTIONS = dict(task_timeout=3)\n{SAME_ARGUMENTS.replace('HOW', 'time.sleep(1e6)')}"
     assert run(one, tmp_path, text) == "(2, True) (2, True)\n"
+
+
+NESTED = """
+import os, time
+import grid
+
+def child(argument, flag):
+    first = grid.resume(0)
+    for step in range(first, 2):
+        grid.checkpoint(step + 1)
+    # The parent dies only after this retry has shown that the leader has the checkpoint.
+    if not first and not grid.context().attempt and not os.path.exists(flag):
+        raise OSError
+    if not os.path.exists(flag):
+        open(f"{flag}.{argument}", "w").close()
+        time.sleep(1e6)
+    return first
+
+def parent(flag):
+    attempt = grid.context().attempt
+    futures = [grid.options(retries=1).submit(child, name, flag) for name in ("a", attempt)]
+    while not attempt:
+        if os.path.exists(f"{flag}.a") and os.path.exists(f"{flag}.0"):
+            open(flag, "w").close()
+            os._exit(1)
+        time.sleep(0.01)
+    return [future.result() for future in futures]
+
+print(grid.submit(parent, os.path.abspath("flag")).result())
+"""
+
+
+def test_calls_of_a_task_that_runs_again_resume_if_they_are_the_same(
+    one: Peer, tmp_path: Path
+) -> None:
+    assert run(one, tmp_path, NESTED) == "[2, 0]\n"
 
 
 def test_checkpoint_that_could_change_the_result_is_not_made(one: Peer) -> None:
