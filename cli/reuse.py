@@ -2,20 +2,29 @@
 
 from __future__ import annotations
 
+import json
 import os
 import shlex
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from cli.display.console import console
 from cli.display.text import short
 from cli.errors import UsageError
 from grid.ipc.control_client import Client, ControlError
+from grid.storage.disk import write_file
 
 if TYPE_CHECKING:
     from cli.command_jobs import Command
+    from grid.peer.home import Home
 
+OFFERS: Final = "offers.json"
+"""The file in the home with the command lines of the jobs that have failed or still may."""
+OFFERS_MAX: Final = 50
+"""Only this many command lines are kept, because the file is rewritten for each new one."""
+SHOWN_CHARS_MAX: Final = 7
+"""A longer value of `--env` may be a secret, so it is neither saved nor shown."""
 _OWN = ("--reuse", "--keep-results-of")
 
 
@@ -51,40 +60,81 @@ def _program(command: Command) -> str:
     return os.path.basename(command.program.words[0])
 
 
-def offer(
-    client: Client, job: str, typed: Sequence[str], arguments: int, command: Command | None
-) -> None:
-    """Print the command that runs a failed job again without its finished tasks, if it has any.
+class Offer(NamedTuple):
+    """The parts of the command that runs a job again. The option `--reuse` goes between them."""
 
-    `typed` are the words of the job's command line. The last `arguments` belong to its script.
+    folder: str
+    before: list[str]
+    after: list[str]
+    hidden: list[str]
+    """The variables whose values were typed with `--env`, and are left out as possible secrets."""
+    is_command: bool
+
+
+def remember(
+    home: Home, job: str, typed: Sequence[str], arguments: int, command: Command | None
+) -> None:
+    """Save a job's command line for `offer`. Errors of the disk are ignored.
+
+    `typed` are the words of the command line. The last `arguments` belong to the job's script.
     """
-    stages = []
-    with suppress(ControlError):
-        stages = client.call("show", job=job).get("stages", [])
-    if not any(stage["done"] for stage in stages) or (command and command.items is None):
+    if command and command.items is None:
         return
     first, end = typed.index("submit") + 1, len(typed) - arguments - 1
     kept = ["--keep-results-of", _program(command)] if command else []
-    words = ["grid", *typed[:first], "--reuse", short(job), *kept]
-    words += [*_other_options(typed[first:end]), *typed[end:]]
+    options, hidden = _other_options(typed[first:end])
+    offers = dict(list(_offers(home).items())[1 - OFFERS_MAX :])
+    with suppress(OSError):
+        after = [*kept, *options, *typed[end:]]
+        offers[job] = Offer(os.getcwd(), [*typed[:first]], after, hidden, bool(command))
+        write_file(home.path / OFFERS, json.dumps(offers).encode())
+
+
+def _offers(home: Home) -> dict[str, Offer]:
+    try:
+        saved = json.loads((home.path / OFFERS).read_bytes())
+        return {job: Offer(*fields) for job, fields in saved.items()}
+    except (OSError, ValueError, TypeError, AttributeError):
+        return {}
+
+
+def offer(home: Home, client: Client, job: str) -> None:
+    """Print the command that runs a failed job again without its finished tasks.
+
+    Nothing is printed if the job has no finished task, or was submitted on another machine.
+    """
+    saved, stages = _offers(home).get(job), []
+    with suppress(ControlError):
+        stages = client.call("show", job=job).get("stages", []) if saved else []
+    if saved is None or not any(stage["done"] for stage in stages):
+        return
     failed = [stage["name"] for stage in stages if stage["failed"] and stage["done"]]
-    if failed and not command:
+    if failed and not saved.is_command:
         console.say(
             f"If you change {failed[0]} and its finished results stay good, "
             f"add --keep-results-of {shlex.quote(failed[0])} after the job's id."
         )
-    console.say_line([(f"To run only what is missing: {shlex.join(words)}", "")])
+    if saved.hidden:
+        console.say(f"Export {', '.join(saved.hidden)} first. Long values of --env are not shown.")
+    line = shlex.join(["grid", *saved.before, "--reuse", short(job), *saved.after])
+    if os.path.realpath(".") != saved.folder:
+        line = f"cd {shlex.quote(saved.folder)} && {line}"
+    # The line is not wrapped, because it could then not be pasted.
+    console.raw_stderr(os.fsencode(f"To run only what is missing: {line}\n"))
 
 
-def _other_options(options: Sequence[str]) -> Iterator[str]:
-    """Yield the options except for this module's own. The values of `--env` may be secret."""
-    words = iter(options)
+def _other_options(options: Sequence[str]) -> tuple[list[str], list[str]]:
+    """Return the options except for this module's own, and `Offer.hidden`."""
+    words, others, hidden = iter(options), [], []
     for word in words:
         name, equals, value = word.partition("=")
-        if name in (*_OWN, "--env"):
-            value = value if equals else next(words, "")
-            if name == "--env":
-                variable, assigns, _ = value.partition("=")
-                yield from (name, variable + "=..." * bool(assigns))
-        else:
-            yield word
+        if name not in (*_OWN, "--env"):
+            others.append(word)
+            continue
+        value = value if equals else next(words, "")
+        if name == "--env":
+            variable, _, text = value.partition("=")
+            is_secret = len(text) > SHOWN_CHARS_MAX
+            others += name, variable if is_secret else value
+            hidden += [variable] * is_secret
+    return others, hidden

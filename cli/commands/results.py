@@ -20,6 +20,7 @@ from cli.display.text import Line, files_line, format_duration, plural, short
 from cli.display.verify import checks_of
 from cli.errors import DETACHED, TIMED_OUT, Failure, status_of_outcome
 from cli.options import Debug, Json, LastJob, Overwrite, open_client, parse_task, resolve_job
+from cli.reuse import offer
 from grid.ipc.control_client import Client, ControlError, Stream
 from grid.peer.home import parse_duration
 
@@ -48,6 +49,8 @@ def logs(
         ).get("outcome")
         if outcome and not json and (follow or outcome["state"] == "failed"):
             report_end(client, full, outcome)
+            if status_of_outcome(outcome):
+                offer(home, client, full)
 
 
 def _watch(stream: Stream, job: str, text: bytearray | None = None) -> dict[str, Any]:
@@ -113,6 +116,8 @@ def wait(
             console.record({"job": full, **outcome})
         else:
             report_end(client, full, outcome, output=True)
+            if status_of_outcome(outcome):
+                offer(home, client, full)
     raise typer.Exit(status_of_outcome(outcome))
 
 
@@ -163,6 +168,8 @@ def result(
             fetch(client, full, files, output)
             if not files:
                 console.say("The job left no files.", "dim")
+        if status and not json:
+            offer(home, client, full)
     raise typer.Exit(status)
 
 

@@ -388,6 +388,10 @@ class Job:
     typed: Sequence[str] = ()
     """The words of the command line, after `grid`."""
 
+    def remember(self, home: Home, id_: str) -> None:
+        """Save the command line, so that it can be offered again if the job fails."""
+        reusing.remember(home, id_, self.typed, len(self.arguments), self.command)
+
     @property
     def called(self) -> str:
         """The job's name as it appears in messages."""
@@ -497,6 +501,7 @@ def _detached(job: Job, home: Home, stream: Stream) -> int:
                 console.busy(f"Copying {job.called} to other machines")
                 submitted = str(data["job"])
                 home.remember_job(submitted)
+                job.remember(home, submitted)
             elif name == "copying":
                 samples = [*samples[:1], (time.monotonic(), int(data["missing"]))]
                 console.busy(f"Copying {job.called} to other machines: {_remaining(samples)}")
@@ -614,9 +619,12 @@ def _follow(
         report_end(follower.client, follower.job, outcome)
         output = job.output or submission["options"].get("output")
         _download_files(follower, job, Path(output) if output else None, status)
-        if status and not throwaway:
-            reusing.offer(follower.client, follower.job, job.typed, len(job.arguments), job.command)
+        if status and home is not None:
+            job.remember(home, follower.job)
+            reusing.offer(home, follower.client, follower.job)
     except Detached:
+        if home is not None:
+            job.remember(home, follower.job)
         return DETACHED
     finally:
         follower.client.close()

@@ -190,7 +190,7 @@ class LayerBuilder:
         }
         arrived = self._copy.arrivals.made
         # A change is this process's own unless the file is exactly as a task's result left it.
-        own = [name for name, state in changed.items() if arrived.get(name, ()) != state]
+        own = {name: None for name, state in changed.items() if arrived.get(name, ()) != state}
         if not changed:
             return []
         if not self._owns_states:
@@ -219,16 +219,16 @@ class LayerBuilder:
         ]
         by_name = {change.name: change for change in layer}
         for name in fresh:
-            self._count(by_name.get(name) or Change(name, changes.REMOVED))
+            self._count(by_name.get(name) or Change(name, changes.REMOVED), name in own)
         for name in own:
             new = self._all[name] if name in by_name else 0
             self._written ^= self._own.get(name, 0) ^ new
             self._own[name] = new
         return layer
 
-    def _count(self, change: Change) -> None:
+    def _count(self, change: Change, is_own: bool) -> None:
         """Replace a name's fingerprint in `_all`, and in the XOR of its kind."""
-        name, new = change.name, _fingerprint(change)
+        name, new = change.name, _fingerprint(change, is_own)
         if name in self._folder_names:
             self._folders ^= self._all[name]
             self._folder_names.remove(name)
@@ -315,11 +315,13 @@ def _store(layer: Sequence[Change]) -> tuple[str, int]:
     return requests.current().put(parts, size), size
 
 
-def _fingerprint(change: Change) -> int:
-    """Return a 128-bit hash of a change's name, permissions and data."""
-    data = change.data
-    digest = hashlib.blake2b(
-        repr((change.name, stat.S_IMODE(change.mode))).encode(), digest_size=16
-    )
+def _fingerprint(change: Change, is_own: bool = True) -> int:
+    """Return a 128-bit hash of a change's name, permissions and data.
+
+    SHA-256 is twice as fast on today's processors. But the hashes of a process's own files are part
+    of its functions' identities, which all releases must compute alike.
+    """
+    data, head = change.data, repr((change.name, stat.S_IMODE(change.mode))).encode()
+    digest = hashlib.blake2b(head, digest_size=16) if is_own else hashlib.sha256(head)
     digest.update(data.encode(errors="surrogatepass") if isinstance(data, str) else data)
-    return int.from_bytes(digest.digest(), "big")
+    return int.from_bytes(digest.digest()[:16], "big")

@@ -26,7 +26,7 @@ from grid.api.errors import GridError
 from grid.api.folders.private import Private
 from grid.api.pickling import serialize
 from grid.api.reuse.keys import Described, Key
-from grid.api.reuse.outline import Outline, digest
+from grid.api.reuse.outline import Outline
 from grid.api.reuse.reach import Reach, Sources, names_of
 from grid.ipc import wire
 from grid.ipc.reuse import book
@@ -241,7 +241,7 @@ class Pairing:
             if count:
                 yield from ((kind, pickle.dumps(each, 5)) for each in pickle.loads(chunk))
             else:
-                yield kind, digest(Outline(chunk, buffers, classes).text)
+                yield kind, Outline(chunk, buffers, classes).digest
 
 
 def _may_call_actor(reach: Reach) -> bool:

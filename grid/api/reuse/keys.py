@@ -9,9 +9,11 @@ pay for it.
 from __future__ import annotations
 
 import functools
+import math
 import os
 import pickle
 import sys
+import time
 from typing import Final, NamedTuple
 
 import grid
@@ -20,9 +22,17 @@ from grid.api.pickling.functions import States, unwrap
 from grid.api.pickling.main_module import Rest
 from grid.api.reuse.outline import DIGEST_BYTES, Outline, digest
 from grid.api.session.setups import Step
+from grid.ipc.wire import Buffer
 
 CACHED_BYTES_MAX: Final = 64 << 10
 """The outlines of pickles up to this size are cached, because loops send them again and again."""
+LAST_BYTES_MAX: Final = 32 << 20
+"""The latest function is cached up to this size, because outlining costs as much as pickling."""
+LARGE_S: Final = 2.0
+LARGE_SHARE: Final = 0.02
+"""The outlines of large functions may take `LARGE_S`, plus this share of the script's run time.
+Only a loop of short stages that capture megabytes reaches that limit.
+"""
 _OUTLINED: Final = ("setups", "modules", "process", "main", "folder")
 _RELEASE: Final = repr((sys.version_info, grid.__version__)).encode()
 
@@ -54,38 +64,58 @@ class Described(NamedTuple):
     """The outlines of the process's settings, which are not among `outlines`."""
 
 
-_last: tuple[bytes, Described] | None = None
+class Describer:
+    """Describes the functions of one script, and limits the time that large ones may take."""
 
+    def __init__(self, is_reusing: bool = False) -> None:
+        self._last: tuple[bytes, Described] | None = None
+        self._began_s = time.monotonic()
+        self._allowed_s = math.inf if is_reusing else LARGE_S
 
-def describe(data: bytes, states: States) -> Described:
-    """Describe a function. `data` is its pickle, wrapped with the process's `states`."""
-    global _last
-    if (last := _last) is not None and last[0] == data:
-        return last[1]
-    found = _describe(data, states)
-    _last = (data, found) if len(data) <= CACHED_BYTES_MAX else None
-    return found
+    def describe(self, data: bytes, states: States) -> Described | None:
+        """Describe a function. `data` is its pickle, wrapped with the process's `states`.
+
+        Return None if there is no time for it. Its stage then can't be reused.
+        """
+        if (last := self._last) is not None and last[0] == data:
+            return last[1]
+        if len(unwrap(data)[1]) <= CACHED_BYTES_MAX:
+            found = _describe(data, states)
+        elif self._allowed_s + LARGE_SHARE * (time.monotonic() - self._began_s) > 0:
+            before_s = time.thread_time()
+            found = _describe(data, states)
+            self._allowed_s -= time.thread_time() - before_s
+        else:
+            return None
+        self._last = (data, found) if len(data) <= LAST_BYTES_MAX else None
+        return found
 
 
 def _describe(data: bytes, states: States) -> Described:
     steps = [Step(*fields) for fields in states.get("setups", ())]
-    pickles, packed = [bytes(unwrap(data)[1]), states.get("modules")], [states.get("process")]
+    outlines = [_outline(unwrap(data)[1]), _outline(states.get("modules"))]
+    packed = [states.get("process")]
     for step in steps:
-        around, function = unwrap(step.data)
-        # A set-up that runs during an import is sent as the name of its module.
-        named = f"c{step.module}\n__name__\n.".encode()
-        pickles += [bytes(function) or named, pickle.loads(around).get("modules")]
+        outlines += _set_up(step.data, step.module)
         packed.append(step.settings)
-    outlines = [_outline(each) for each in pickles]
     settings = [_outline(part) for each in packed for part in _parts(each, steps)]
     plain = (
         [(step.module, step.variables, step.may_fail) for step in steps],
         {name: state for name, state in states.items() if name not in _OUTLINED},
     )
-    texts = (each.text for each in (*outlines, *settings))
-    function_key = digest(_RELEASE, pickle.dumps(plain, 5), *texts)
+    digests = b"".join([each.digest for each in (*outlines, *settings)])
+    function_key = digest(_RELEASE, pickle.dumps(plain, 5), digests)
     key = Key(function_key, _script(states["main"].rest), *_folder(states.get("folder")))
     return Described(key, outlines, settings)
+
+
+@functools.lru_cache(64)
+def _set_up(data: bytes, module: str) -> tuple[Outline, Outline]:
+    """Return the outlines of a set-up. It is sent with every stage, and may be large."""
+    around, function = unwrap(data)
+    # A set-up that runs during an import is sent as the name of its module.
+    named = f"c{module}\n__name__\n.".encode()
+    return Outline(function or named), _outline(pickle.loads(around).get("modules"))
 
 
 def _parts(settings: bytes | None, steps: list[Step]) -> tuple[bytes | None, ...]:
@@ -102,9 +132,9 @@ def _parts(settings: bytes | None, steps: list[Step]) -> tuple[bytes | None, ...
     return tuple(pickle.loads(settings))
 
 
-def _outline(data: bytes | None) -> Outline:
+def _outline(data: Buffer | None) -> Outline:
     data = data or b"N."  # This is the pickle of None.
-    return _cached(data) if len(data) <= CACHED_BYTES_MAX else Outline(data)
+    return _cached(bytes(data)) if len(data) <= CACHED_BYTES_MAX else Outline(data)
 
 
 _cached = functools.lru_cache(64)(Outline)
@@ -119,7 +149,7 @@ def _script(pickled: bytes) -> bytes:
 
 @functools.lru_cache(1)
 def _definitions(pickled: bytes) -> bytes:
-    return digest(Outline(pickled).text)
+    return Outline(pickled).digest
 
 
 def _folder(layers: object) -> list[bytes]:

@@ -67,6 +67,11 @@ class Outline:
         finally:
             _loading.outline, self._steps = outer, []
 
+    @functools.cached_property
+    def digest(self) -> bytes:
+        """The hash of the outline. Equal digests mean equal pickles, apart from positions."""
+        return digest(self.text)
+
     def record(self, *step: Any) -> int:
         """Add a step, and return its number. Raises OverflowError beyond `STEPS_MAX`."""
         if len(self._steps) >= STEPS_MAX:
@@ -107,6 +112,8 @@ class Outline:
             used = arguments[1][1]["__globals__"]
             if "__file__" in used:
                 used["__file__"] = digest(repr(used["__file__"]).encode()).hex()
+        elif name == "_make_function" and type(arguments[1]) is dict:
+            arguments[1].pop("__file__", None)
         elif name == "_globals":
             # A function that uses `__file__` has it among its own globals, too.
             arguments[0].pop("__file__", None)

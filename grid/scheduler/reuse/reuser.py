@@ -181,7 +181,8 @@ class Reuser:
         if is_vouched:
             return found.doubt
         if not (stage.options.pure and source.stage.pure):
-            return book.IMPURE
+            # Once a job has an actor, all of its further stages count as impure.
+            return book.ACTOR if self._book.earlier.has_actors else book.IMPURE
         if resources_of(stage.options) != source.stage.resources:
             return found.doubt or book.FUNCTION
         moved = found.is_seeded and stage.index != source.stage.index

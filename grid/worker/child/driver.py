@@ -91,7 +91,7 @@ def _attach(channel: Channel, setup: wire.Setup) -> Session:
 
     session = current.attach(channel, setup, take)
     if setup.logs_keys:
-        session.functions.describe = keys.describe
+        session.functions.describe = keys.Describer(bool(setup.reuse)).describe
     if setup.reuse:
         from grid.api.reuse.judge import Judge
 

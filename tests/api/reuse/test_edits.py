@@ -6,6 +6,9 @@ tests/e2e/reuse repeats a few of the examples on a real peer.
 
 from __future__ import annotations
 
+import functools
+import math
+import pickle
 import sys
 import types
 from pathlib import Path
@@ -19,6 +22,7 @@ from grid.api.pickling import classes, paths
 from grid.api.pickling.class_table import ClassTable
 from grid.api.pickling.definitions import Definitions
 from grid.api.pickling.functions import dump_function
+from grid.api.pickling.main_module import Script
 from grid.api.pickling.pickler import cloud_dumps
 from grid.api.pickling.serialize import SegmentWriter
 from grid.api.reuse import keys
@@ -39,7 +43,8 @@ def maps_of(folder: Path) -> list[Map]:
     def run_map(function: Any, items: list[Any]) -> list[Any]:
         script = Definitions().capture()
         states = {"main": script, "modules": cloud_dumps(sys.modules["early"].ASSIGNED)}
-        described = keys.describe(dump_function(function, states), states)
+        described = keys.Describer().describe(dump_function(function, states), states)
+        assert described is not None
         written = Path("written.txt").read_bytes() if maps else b""
         described = described._replace(key=described.key._replace(folder=digest(written)))
         writer = SegmentWriter(table=ClassTable(script))
@@ -173,8 +178,57 @@ def test_values_that_differ_subtly_have_different_outlines(one: str, other: str)
         ("def f(x):\n import socket\n return socket.gethostname()", False),
         ("def f(x): return eval(x)", False),
         ("from pathlib import Path\ndef f(x): return Path(x).read_text()", False),
+        ("import logging\nLOG = logging.getLogger('a')\ndef f(x): LOG.info(x)", True),
+        ("import argparse\nARGS = argparse.Namespace(n=1)\ndef f(x): return vars(ARGS)", True),
+        ("import numpy as np\ndef f(x): return getattr(np, x)('a.npy')", False),
+        ("import os\nENTRY = list(os.scandir('/'))[0]\ndef f(x): return ENTRY.is_dir()", False),
+        ("import builtins\ndef f(x): return getattr(builtins, x)('a')", False),
         ("def f(x, read=open): return [read(each) for each in x]", False),
     ],
 )
 def test_only_code_that_can_read_nothing_is_confined(body: str, is_confined: bool) -> None:
     assert Reach([function_of(body)]).is_confined(set()) is is_confined
+
+
+TRY = "def f(x):\n try: return open(x)\n"
+
+
+@pytest.mark.parametrize(
+    ("body", "findings"),
+    [
+        (TRY + " except (KeyError, ValueError): pass\n finally: pass", ""),
+        (TRY + " except (KeyError, OSError): pass", "looks_for_files"),
+        (TRY + " except Exception: pass", "looks_for_files"),
+        (TRY + " except: pass", "looks_for_files"),
+        (TRY + " except KeyError: pass\n except: pass", "looks_for_files"),
+        ("import pathlib\nLIST = pathlib.Path().iterdir\ndef f(x): LIST()", "looks_for_files"),
+        ("import pickle\ndef f(x): return pickle.dumps(x)", ""),
+        ("from pickle import loads\ndef f(x): return loads(x)", "is_dynamic"),
+        ("import cloudpickle\ndef f(x): return cloudpickle.loads(x)", "is_dynamic"),
+        ("import numpy\ndef f(x): return numpy.load(x, allow_pickle=True)", "is_dynamic"),
+        ("def f(x): return x.system, x.modules(), x.eval()", ""),
+        ("import os\ndef f(x): os.system(x)", "is_dynamic reads_source"),
+        ("__file__ = '/a.py'\ndef f(x): return x(__file__).parent", "reads_argv"),
+        ("__file__ = '/a.py'\ndef f(x): return open(__file__)", "reads_argv reads_source"),
+        ("def f(x): return x('matplotlib.pyplot')", ""),
+        ("def f(x): return open('a.py')", "reads_source"),
+    ],
+)
+def test_code_depends_on_no_more_and_no_less_than_it_may_reach(body: str, findings: str) -> None:
+    reach = Reach([function_of(body)])
+    names = "is_dynamic", "looks_for_files", "reads_argv", "reads_source"
+    assert " ".join(name for name in names if getattr(reach, name)) == findings
+
+
+def test_large_functions_get_no_key_once_their_time_is_used_up(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(keys, "LARGE_S", -math.inf)
+    states = {"main": Script({}, (), pickle.dumps(({}, (), {}, b"N.", {})), b"")}
+    small, large = (
+        dump_function(functools.partial(len, bytes(size)), states)
+        for size in (1, keys.CACHED_BYTES_MAX)
+    )
+    assert keys.Describer().describe(small, states) is not None
+    assert keys.Describer().describe(large, states) is None
+    assert keys.Describer(is_reusing=True).describe(large, states) is not None

@@ -25,7 +25,7 @@ def unshared(grid: Grid, *words: str) -> Peer:
 def closed(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Peer]:
     """A grid of one peer that shares no folder."""
     with Grid(tmp_path_factory.mktemp("closed")) as grid:
-        yield unshared(grid)
+        yield unshared(grid, "--allow-network")
 
 
 @pytest.fixture

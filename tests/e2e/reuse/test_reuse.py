@@ -18,31 +18,42 @@ long = pytest.mark.long
 AGAIN = "--reuse", "last"
 
 TYPO = """
-import os, random, grid
-def work(x):
-    print("task", x)
-    os.makedirs("out", exist_ok=True)
-    with open(f"out/{x}.txt", "w") as file:
-        file.write(os.urandom(8).hex())
-    return x, random.random()
+import argparse, dataclasses, logging, os, pathlib, random, grid
+logging.basicConfig(level="INFO")
+@dataclasses.dataclass
+class Item:
+    x: int
+    def path(self):
+        return pathlib.Path(__file__).parent / f"out/{self.x}.txt"
+def work(item):
+    print("task", vars(item))
+    try:
+        item.path().write_text(os.urandom(8).hex())
+    except ValueError:
+        logging.exception("failed")
+    return item, random.random()
 def size(x):
     return len(open(f"out/{x}.txt").read())
 def main():
-    values = list(grid.map(work, range(20)))
-    print(values, sum(grid.map(size, range(20))), open("out/7.txt").read(), flush=True)
+    os.makedirs("out", exist_ok=True)
+    values = list(grid.map(work, map(Item, range(20))))
+    print(values, sum(grid.map(size, range(20))), open("out/7.txt").read())
+    print(len(list(grid.map(str, range(5000)))), flush=True)
     prnt("done")
 main()
 """
 
 
 def test_after_a_typo_the_offered_command_runs_no_task_again(peer: Peer) -> None:
-    failed = peer.job(TYPO, "--retries", "1")
-    offered = failed.err.splitlines()[-1].partition(": ")[2]
-    assert offered == f"grid submit --reuse {job_of(failed)[:8]} --retries 1 job.py"
-    peer.script("# A remark.\n\n" + TYPO.replace("prnt", "print"))
-    done = peer(*shlex.split(offered)[1:])
+    job = peer.detached(TYPO, "--env", "MODE=fast")
+    offers = {peer(*words, job).err.splitlines()[-1] for words in (["wait"], ["logs", "-f"])}
+    failed = peer("result", job, "-o", ".")
+    typed = f"grid submit --reuse {job[:8]} -d --env MODE=fast job.py"
+    assert offers == {failed.err.splitlines()[-1]} == {f"To run only what is missing: {typed}"}
+    peer.script("import csv\nNEW = 1\ndef new(): pass\n" + TYPO.replace("prnt", "print"))
+    done = peer("logs", "-f", peer(*shlex.split(typed)[1:]).out.strip())
     runs(done, failed.out + "done\n")
-    assert summary(done) == "40 of 40"
+    assert summary(done) == "5,040 of 5,040"
 
 
 RAISES = """
@@ -58,8 +69,11 @@ futures[5].result()
 
 
 def test_the_finished_results_of_a_fixed_function_are_kept_on_request(peer: Peer) -> None:
-    failed = peer.job(RAISES)
+    secret = "--env", "TOKEN=a-long-secret"
+    failed = peer.job(RAISES, *secret)
     assert "add --keep-results-of work" in failed.err
+    assert failed.err.endswith(f"--reuse {job_of(failed)[:8]} --env TOKEN job.py\n")
+    assert "secret" not in failed.err + (peer.home / "offers.json").read_text()
     earlier, fixed = ("--reuse", job_of(failed)), RAISES.replace("x == 5", "x == 50")
     done = peer.job(fixed, *earlier, "--keep-results-of", "work")
     runs(done, failed.out)
@@ -173,6 +187,40 @@ def test_calls_that_could_have_seen_the_outside_run_again(peer: Peer, one: Peer)
         assert summary(done) == f"2 of 3; not reused: 1 could have seen {seen}"
 
 
+READS = """
+import grid, os
+print(grid.submit(abs, -1).result(), grid.submit(os.path.getsize, "/dev/null").result())
+"""
+
+
+@long
+def test_only_calls_that_compute_are_reused_with_the_network_or_without_a_sandbox(
+    peer: Peer, grid: Grid, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    peer.job(READS)
+    # The first job gains the network, and the second one loses it again.
+    for options in (["--network"], []):
+        done = peer.job(READS, *AGAIN, *options)
+        assert summary(done) == "1 of 2; not reused: 1 could have seen the network"
+    monkeypatch.setenv("GRID_SANDBOX", "off")
+    (bare := grid.found()).job(READS)
+    assert summary(bare.job(READS, *AGAIN)) == "1 of 2; not reused: 1 ran without a sandbox"
+
+
+@long
+def test_a_cancelled_job_can_be_reused(peer: Peer, tmp_path: Path) -> None:
+    script = f"{GATE}print(grid.submit(abs, -1).result(), flush=True)\ngate()\n"
+    gate = Gate(tmp_path / "gate")
+    options = gate.options
+    job = peer.detached("import grid\n" + script, *options)
+    until(lambda: peer("logs", job).out, "the call has ended")
+    assert peer("cancel", job).status == 0
+    assert f"--reuse {job[:8]}" in peer("wait", job).err
+    done = peer.job("import grid\n" + script.removesuffix("gate()\n"), "--reuse", job, *options)
+    runs(done, "1\n")
+    assert summary(done) == "1 of 1"
+
+
 ACTOR = """
 import uuid, grid
 class Counter:
@@ -180,11 +228,11 @@ class Counter:
     def add(self):
         self.count += 1
         return self.count
+print(grid.submit(str.upper, grid.submit(lambda: uuid.uuid4().hex)).result())
 counter = grid.actor(Counter)
 def add(x):
     return counter.add().result()
 print(sorted(grid.map(add, range(4))), counter.add().result())
-print(grid.submit(str.upper, grid.submit(lambda: uuid.uuid4().hex)).result())
 """
 
 
@@ -196,25 +244,41 @@ def test_callers_of_actors_run_again_and_dependent_calls_do_not(peer: Peer) -> N
     assert summary(done) == "2 of 6; not reused: 4 could have called an actor"
 
 
-def until_copied(peer: Peer, job: str) -> None:
-    """Wait until the first map's results, which are too large for the log, have a second copy."""
-    until(lambda: peer("logs", job).out, "the first map has ended")
-    until(lambda: not peer.show(job).get("uncopied_bytes"), "its results are copied")
+NESTED = """
+import random, grid
+def outer(x):
+    return sum(grid.map(abs, [x]))
+print(list(grid.map(outer, range(COUNT))), grid.submit(random.random).result())
+"""
+
+
+@long
+def test_reused_nested_calls_leave_later_calls_their_seeds(peer: Peer) -> None:
+    two, three = (NESTED.replace("COUNT", count) for count in "23")
+    fresh = peer.job(three, "--seed", "7")
+    peer.job(two, "--seed", "7")
+    for reused in ("2 of 4; not reused: 1 new calls, 1 changed seed", "4 of 4"):
+        done = peer.job(three, *AGAIN)
+        runs(done, fresh.out)
+        assert summary(done) == reused
 
 
 TAKEOVER = (
     GATE
     + """
 import time, uuid, zlib, grid
-def work(x):
-    time.sleep(0.02)
-    return uuid.uuid4().hex * (200 if x < 8 else 1)
-print(zlib.crc32(repr(list(grid.map(work, range(8)))).encode()), flush=True)
-gate()
-print(zlib.crc32(repr(list(grid.map(work, range(8, 16)))).encode()), flush=True)
-raise SystemExit(3)
+def large():
+    time.sleep(0.5)
+    return uuid.uuid4().hex * 200
+def small():
+    return uuid.uuid4().hex
+def show(function):
+    print(zlib.crc32(grid.submit(function).result().encode()), flush=True)
 """
 )
+"""The large result is a blob with two copies, so it survives the loss of only one machine. The
+earlier job makes it last, and the new job takes it before the second machine is lost.
+"""
 
 
 @long
@@ -228,19 +292,24 @@ def test_reuse_survives_the_loss_of_the_earlier_leader_and_of_its_own(
     ]
     stranger = grid.join(first)
     until(lambda: len(first.status()["peers"]) == 4, "all machines have met")
+    checked = "import grid\nprint(grid.submit(abs, -1).result())", "--verify", "quorum:2"
+    first.job(*checked)
+    assert summary(first.job(*checked, *AGAIN)) == "1 of 1"
     gate = Gate(tmp_path / "gate")
-    earlier = first.detached(TAKEOVER, *gate.options)
-    assert "is still running" in first.job(TAKEOVER, "--reuse", earlier).error
-    until_copied(first, earlier)
+    script = TAKEOVER + "show(small); gate(); show(large); raise SystemExit(3)"
+    earlier = first.detached(script, *gate.options)
+    assert "is still running" in first.job(script, "--reuse", earlier).error
     gate.open()
     failed = first("result", earlier)
-    assert "another owner" in stranger.job(TAKEOVER, "--reuse", earlier).error
     first.kill()
+    assert "another owner" in stranger.job(script, "--reuse", earlier).error
     gate = Gate(tmp_path / "gate")
-    job = own[0].detached(TAKEOVER, "--reuse", earlier, *gate.options)
-    until_copied(own[0], job)
+    script = TAKEOVER + "show(large); gate(); show(small)"
+    job = own[0].detached(script, "--reuse", earlier, *gate.options)
+    until(lambda: own[0]("logs", job).out, "the large result is reused")
+    until(lambda: not own[0].show(job).get("uncopied_bytes"), "it has a second copy again")
     own[0].stop()
     gate.open()
     done = own[1]("logs", "-f", job)
-    assert (done.out, summary(done)) == (failed.out, "16 of 16")
+    assert (done.out.split(), summary(done)) == (failed.out.split()[::-1], "2 of 2")
     assert own[1].show(job)["epoch"] > 1
