@@ -95,7 +95,7 @@ def plan(uses: Uses, given: Iterable[Any], read_later: Callable[[], Later]) -> d
     passed = objects_in(tuple(given))
     if not held and not passed:
         return {}
-    from grid.api.analysis.liveness import ATTRIBUTE, CALLED, LENGTH, MEMBER, SENT
+    from grid.api.analysis.liveness import ATTRIBUTE, CALLED, LENGTH, MEMBER, METHOD, SENT
 
     read, values = read_later()
 
@@ -104,7 +104,7 @@ def plan(uses: Uses, given: Iterable[Any], read_later: Callable[[], Later]) -> d
         kind: Any = type(value)
         if is_from_library(kind):
             return ways - {SENT}
-        return {MEMBER} if ways - {SENT, LENGTH} else set()
+        return {MEMBER, METHOD} if ways - {SENT, LENGTH} else set()
 
     by_object: dict[int, set[str]] = {}
     for value, ways in values:
@@ -137,7 +137,8 @@ def _view(thing: Any, ways: list[str], members: dict[str, list[str]], named: set
     from grid.api.analysis.visible_changes import View
 
     def used(way: str) -> set[str]:
-        return {name for name in members if way in members[name] and liveness.MEMBER in ways}
+        needed = liveness.MEMBER if way == liveness.ATTRIBUTE else liveness.METHOD
+        return {name for name in members if way in members[name] and needed in ways}
 
     called = used(liveness.CALLED).intersection(object.__dir__(thing))
     commands = called & used(liveness.COMMAND)

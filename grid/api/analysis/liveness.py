@@ -30,7 +30,6 @@ import linecache
 import sys
 import threading
 import types
-from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from typing import Any, Final, NamedTuple, TypeAlias
 
@@ -141,16 +140,35 @@ def read_later(tasks: set[tuple[str, int, str]]) -> Later:
                 if code.co_flags & OPTIMIZED:
                     namespaces[id(frame)] = _locals_of(frame)
             frame = frame.f_back
-    read: defaultdict[str, set[str]] = defaultdict(set)
-    bound: set[str] = set()
-    bodies: dict[str, list[_Scope]] = {}
     # The script may call other functions from the files that define the tasks, so those files are
     # parsed even if none of their code is on the stack.
     for file, *_ in tasks:
         places.setdefault(file, {})
+    files = tuple(
+        (file, _scopes(file, "".join(linecache.getlines(file))), tuple(active.items()))
+        for file, active in places.items()
+    )
+    read, bound = _names_read(files, frozenset(tasks))
+    return Later(read, list(_values(read, bound, list(namespaces.values()))))
+
+
+@functools.lru_cache(64)
+def _names_read(
+    files: tuple[tuple[str, tuple[_Scope, ...], tuple[Any, ...]], ...],
+    tasks: frozenset[tuple[str, int, str]],
+) -> tuple[dict[str, set[str]], set[str]]:
+    """Return `Later.names`, and the variables that the current statements assign.
+
+    Each file comes with its scopes, and with the positions in those that are active. A loop asks
+    the same question for each of its maps, so the result is shared and must not be changed.
+    """
+    read: dict[str, set[str]] = {}
+    bound: set[str] = set()
+    bodies: dict[str, list[_Scope]] = {}
     pending: list[tuple[str, str]] = []
-    for file, active in places.items():
-        for scope in _scopes(file, "".join(linecache.getlines(file))):
+    for file, scopes, positions in files:
+        active = dict(positions)
+        for scope in scopes:
             if (file, scope.line, scope.name) in tasks:
                 continue
             if (scope.line, scope.name) in active:
@@ -160,11 +178,11 @@ def read_later(tasks: set[tuple[str, int, str]]) -> Later:
                 bodies.setdefault(scope.name, []).append(scope)
     while pending:
         name, way = pending.pop()
-        read[name].add(way)
+        read.setdefault(name, set()).add(way)
         for called in (name, "__repr__", "__str__") if way == TEXT else (name,):
             for scope in bodies.pop(called, ()):
                 pending += [(name, way) for name, way, _ in scope.reads]
-    return Later(read, list(_values(read, bound, list(namespaces.values()))))
+    return read, bound
 
 
 def _values(
@@ -179,7 +197,7 @@ def _values(
             if is_user_code(type(value).__module__):
                 for attribute, part in list(getattr(value, "__dict__", {}).items()):
                     if ATTRIBUTE in read.get(attribute, ()):
-                        yield part, read[f".{attribute}"]
+                        yield part, read.get(f".{attribute}", set())
 
 
 def _locals_of(frame: types.FrameType) -> dict[str, Any]:
@@ -291,6 +309,8 @@ class _Scope:
                     self.reads.append((f".{name}", WITH_ARGUMENTS, _end(part)))
                 if isinstance(value, ast.Name) and self._ways.get(value) == MEMBER:
                     self.reads.append((value.id, METHOD, _end(value)))
+                elif isinstance(value, ast.Attribute):
+                    self.reads.append((f".{value.attr}", METHOD, _end(value)))
                 return [value, *part.args, *part.keywords]
             case ast.Subscript(ast.Name(name) as value, _, ast.Store()):
                 self.reads.append((name, STORED, _end(value)))

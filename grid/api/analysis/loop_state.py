@@ -242,4 +242,6 @@ def _summary(value: Any, depth: int = 2) -> object:
         return value.shape, hash(value.flat[:: 1 + value.size // ITEMS_MAX**depth].tobytes())
     if generators is not None and isinstance(value, generators.Generator):
         return repr(value.bit_generator.state)
+    if generators is not None and isinstance(value, generators.RandomState):
+        return repr(value.get_state(legacy=False))
     return value is None

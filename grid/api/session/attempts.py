@@ -21,6 +21,8 @@ from grid.api.session.seeds import GENERATORS
 
 LOOPS_MAX: Final = 256
 """The number of loops of one task that can save. A checkpoint holds those of earlier loops too."""
+TASK_GENERATORS: Final = {**GENERATORS, "torch": ("get_rng_state", "set_rng_state")}
+"""The global generators in a task's checkpoint. A script's has those that all releases know."""
 
 
 class LoopCheckpoint(NamedTuple):
@@ -73,7 +75,8 @@ class Attempt:
     def save(self, state: object) -> None:
         """Save the state of the current loop. Raises what pickling the state raises."""
         counts = self.caller.stages, self.caller.calls
-        parts, refs = serialize.dump_segment([(state, generator_states(), self._effects(), counts)])
+        generators = generator_states(TASK_GENERATORS)
+        parts, refs = serialize.dump_segment([(state, generators, self._effects(), counts)])
         # An earlier attempt may have reached a later loop, whose state rests on this loop's.
         if self._number >= max(self.saved, default=0):
             self.saved[self._number] = LoopCheckpoint(self._place, b"".join(parts), tuple(refs))
@@ -89,11 +92,11 @@ class Attempt:
         """Make `saved` available to the next attempt."""
 
 
-def generator_states() -> dict[str, Any]:
+def generator_states(generators: dict[str, tuple[str, str]] = GENERATORS) -> dict[str, Any]:
     """Return the state of each global random generator that is imported, by its module."""
     return {
         name: getattr(sys.modules[name], get)()
-        for name, (get, _) in GENERATORS.items()
+        for name, (get, _) in generators.items()
         if hasattr(sys.modules.get(name), get)
     }
 
@@ -101,4 +104,4 @@ def generator_states() -> dict[str, Any]:
 def restore_generators(states: dict[str, Any]) -> None:
     """Set the global random generators to a result of `generator_states`."""
     for name, state in states.items():
-        getattr(importlib.import_module(name), GENERATORS[name][1])(state)
+        getattr(importlib.import_module(name), TASK_GENERATORS[name][1])(state)

@@ -17,13 +17,14 @@ import contextlib
 import io
 import os
 import pickle
+import types
 from typing import IO, Any, NamedTuple
 
 from grid.api.errors import warn
 from grid.api.folders import changes, folder, opens, outside_writes, watcher
 from grid.api.folders.changes import APPENDED, FOLDER, LINK, REMOVED, WHOLE, Change, State
 from grid.api.folders.local_copy import open_inodes
-from grid.api.pickling import paths
+from grid.api.pickling import paths, serialize
 from grid.api.session.attempts import Attempt, LoopCheckpoint
 from grid.api.session.session import Session
 from grid.ipc import wire
@@ -51,7 +52,7 @@ class WorkerAttempt(Attempt):
             self._is_kept = reply.text == wire.SAVES
             _warn(reply.warning)
             if reply.path:
-                loops = pickle.loads(changes.read(reply.path))[1]
+                loops = pickle.loads(serialize.map_file(reply.path, private=False))[1]
                 self.saved = {number: LoopCheckpoint(*loop) for number, loop in loops}
                 session.requests.unlink(reply.path)
 
@@ -79,10 +80,12 @@ class WorkerAttempt(Attempt):
             return
         # The peer deletes a checkpoint by its hash, so no two checkpoints may have equal bytes.
         loops = [(number, tuple(loop)) for number, loop in self.saved.items()]
-        data = pickle.dumps((os.urandom(16), loops), 5)
+        # A pickler passes large bytes to its file without copying them.
+        parts: list[bytes] = []
+        pickle.dump((os.urandom(16), loops), types.SimpleNamespace(write=parts.append), 5)
         refs = tuple({bytes.fromhex(ref): 0 for loop in self.saved.values() for ref in loop.refs})
-        path = self._requests.spool([data]) if len(data) > wire.INLINE_BYTES_MAX else ""
-        body = () if path else (data,)
+        path = self._requests.spool(parts) if sum(map(len, parts)) > wire.INLINE_BYTES_MAX else ""
+        body = () if path else (b"".join(parts),)
         _warn(self._requests.ask(lambda id_: wire.SaveTask(id_, path, refs), *body).warning)
 
 

@@ -82,7 +82,7 @@ def in_a_partial():
 def only_its_name_is_read():
     study = optuna.create_study()
     grid.submit(search, study).result()
-    return study.study_name
+    return study.study_name, optuna.create_study().get_trials()
 
 @case
 def only_sent_again():

@@ -226,6 +226,29 @@ def test_calls_of_a_task_that_runs_again_resume_if_they_are_the_same(
     assert run(one, tmp_path, NESTED) == "[2, 0]\n"
 
 
+TORCH = """
+import sys, types
+import grid
+
+def task():
+    torch = sys.modules["torch"] = types.ModuleType("torch")
+    drawn = []
+    torch.get_rng_state, torch.set_rng_state = drawn.copy, drawn.extend
+    for step in range(grid.resume(0), 2):
+        assert step == 0 or grid.context().attempt
+        torch.set_rng_state([step])
+        grid.checkpoint(step + 1)
+    return drawn
+
+print(grid.options(retries=1).submit(task).result())
+"""
+
+
+def test_checkpoint_holds_the_global_generator_of_pytorch(one: Peer) -> None:
+    done = one.job(TORCH)
+    assert done.out == "[0, 1]\n", done.err
+
+
 def test_checkpoint_that_could_change_the_result_is_not_made(one: Peer) -> None:
     done = one.job(MISUSE)
     assert done.status == 0, done.err
