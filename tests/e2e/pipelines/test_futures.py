@@ -71,6 +71,34 @@ print(repr(failing.exception()), repr(both.exception()))
     runs(run(script), "True False False\nKeyError('late') KeyError('late')\n")
 
 
+def test_calls_that_fail_with_a_dependency_have_one_order_whenever_they_are_submitted(
+    one: Peer,
+) -> None:
+    script = """
+import concurrent.futures, os, time
+import grid
+def fail(path):
+    while not os.path.exists(path):
+        time.sleep(0.01)
+    raise KeyError
+for is_late in (False, True):
+    path = os.path.join(os.environ["FOLDER"], str(is_late))
+    def end():
+        open(path, "w").close()
+        root.exception()
+        other = grid.submit(abs, 1)
+        other.result()
+        return other
+    root = grid.submit(fail, path)
+    child = grid.submit(abs, root)
+    other = is_late and end()
+    grandchild, second = grid.submit(abs, child), grid.submit(abs, root)
+    calls = [root, child, grandchild, second, other or end()]
+    print([calls.index(each) for each in concurrent.futures.as_completed(calls)])
+"""
+    runs(one.job(script, "--env", f"FOLDER={one.folder}"), "[0, 1, 2, 3, 4]\n" * 2)
+
+
 def test_prints_come_in_order_and_the_script_waits_for_its_last_calls(run: Run) -> None:
     script = """
 import grid

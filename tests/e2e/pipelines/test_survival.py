@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import contextlib
+import math
+
 import pytest
 
-from tests.e2e.grids import Grid, runs, until
+from tests.e2e.grids import Grid, Peer, runs, until
 from tests.e2e.survival.jobs import NOTE, grow, see_each_other, submit
 
 pytestmark = [pytest.mark.real, pytest.mark.long]
@@ -45,6 +48,7 @@ def test_no_finished_call_runs_again_after_the_leader_is_killed(grid: Grid) -> N
     until(lambda: job.stdout().count("\n") == 12, "the first four links of each chain are shown")
     shown, leader = job.stdout(), job.leader()
     assert "6 tasks are waiting for the results of other tasks" in leader("explain", job.id).out
+    until(lambda: not leader.show(job.id).get("uncopied_bytes"), "the results are copied")
     job.kill(leader)
     job.gate.open()
     done = job.witnesses[0]("result", job.id)
@@ -88,3 +92,58 @@ def test_a_call_runs_on_the_machine_that_made_its_large_argument(grid: Grid) -> 
     until(lambda: job.gate.seen(*(peer.id for peer in helpers)), "both helpers take part")
     job.gate.open()
     runs(leader("result", job.id), "{(True, 5000000)}\n" * 2 + "5000000\n")
+
+
+LARGE = (
+    NOTE
+    + """
+from grid.api.stages import stored_results
+stored_results.SPENT_BYTES_MAX = 0
+
+def step(link, before):
+    if link == 6:
+        gate()
+    note("+", link)
+    print(link)
+    time.sleep(0.06)
+    note("-", link)
+    return (before or bytes(5_000_000))[1:] + bytes([link])
+
+last = None
+for link in range(8):
+    last = grid.submit(step, link, last)
+    if link == 1:
+        read = last
+print(list(read.result()[-2:]), flush=True)
+del read
+print(grid.submit(lambda data: data[-1], last).result(), flush=True)
+print(list(last.result()[-8:]))
+"""
+)
+
+
+def large_blobs(peers: list[Peer]) -> set[str]:
+    """Return the names of the values of `LARGE` that any of the peers stores."""
+    found = set()
+    for peer in peers:
+        for path in (peer.home / "blobs").rglob("*"):
+            with contextlib.suppress(FileNotFoundError):
+                if 5_000_000 < path.stat().st_size < 5_001_000:
+                    found.add(path.name)
+    return found
+
+
+def test_a_chain_frees_its_large_values_and_survives_its_leader(grid: Grid) -> None:
+    peers = grow(grid, 3)
+    job = submit(peers[0], peers, LARGE)
+    until(lambda: "5" in job.diary.finished(math.inf), "six links have ended")
+    # Besides the last value and its predecessor, the first two may stay: link 0 began before any
+    # future was an argument, and the script has read link 1.
+    until(lambda: 0 < len(large_blobs(peers)) <= 4, "the spent values are deleted")
+    leader = job.leader()
+    until(lambda: not leader.show(job.id).get("uncopied_bytes"), "the others are copied")
+    job.kill(leader)
+    job.gate.open()
+    shown = f"0\n1\n[0, 1]\n2\n3\n4\n5\n6\n7\n7\n{list(range(8))}\n"
+    runs(job.witnesses[0]("result", job.id), shown)
+    job.spares_finished_work()

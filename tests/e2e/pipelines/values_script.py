@@ -56,6 +56,12 @@ def copies():
     assert both.result() == ["a", "b", 1]
     assert grid.submit(lambda items: items.pop(), first).result() == "b"
     assert grid.submit(same, first).result() == ["a", "b"]
+    # The pickles of so many read results are moved to files.
+    pages = []
+    for number in range(40):
+        pages.append(grid.submit(bytearray, bytes([number]) * 10_000))
+        pages[-1].result().clear()
+    assert grid.submit(lambda items: [each[-1] for each in items], pages).result() == [*range(40)]
 
 
 def double_in_place(array):
@@ -64,14 +70,14 @@ def double_in_place(array):
 
 
 def arrays():
-    for size in (10, 10_000, 500_000):
+    for size in (10, 10_000, 600_000):
         ones = grid.submit(numpy.ones, size)
         sums = [grid.submit(double_in_place, ones) for _ in range(3)]
         ones.result()[:] = 0
         sums.append(grid.submit(double_in_place, ones))
         assert [each.result() for each in sums] == [2 * size] * 4
     assert grid.submit(len, grid.submit(bytes, 3_000_000)).result() == 3_000_000
-    assert grid.submit(numpy.dot, numpy.ones(500_000), ones).result() == 500_000
+    assert grid.submit(numpy.dot, numpy.ones(600_000), ones).result() == 600_000
 
 
 def graphs():
@@ -119,6 +125,17 @@ def executors():
             assert grid.submit(same, last).result() == 5
 
 
+def flaky(value):
+    return value / grid.context().attempt
+
+
+def retries_and_actors():
+    retried = grid.options(retries=1).submit(flaky, grid.submit(same, 3))
+    items = grid.actor(list, [1])
+    items.append(retried)
+    assert grid.submit(sum, items.copy()).result() == 4
+
+
 def maps():
     numbers = [grid.submit(same, n) for n in (1, 0, 2)]
     assert list(grid.map(pow, numbers, [2] * 3)) == [1, 0, 4]
@@ -137,5 +154,6 @@ def inner():
 if __name__ == "__main__":
     for check in (shapes, copies, arrays, graphs, failures, misplaced, executors, maps):
         check()
+    retries_and_actors()
     assert [each.result() for each in [grid.submit(inner) for _ in range(3)]] == [2_000_000] * 3
     print("done")
