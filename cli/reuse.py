@@ -7,7 +7,7 @@ import os
 import shlex
 from collections.abc import Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from cli.display.console import console
 from cli.display.text import short
@@ -103,7 +103,8 @@ def offer(home: Home, client: Client, job: str) -> None:
 
     Nothing is printed if the job has no finished task, or was submitted on another machine.
     """
-    saved, stages = _offers(home).get(job), []
+    saved = _offers(home).get(job)
+    stages: list[dict[str, Any]] = []
     with suppress(ControlError):
         stages = client.call("show", job=job).get("stages", []) if saved else []
     if saved is None or not any(stage["done"] for stage in stages):

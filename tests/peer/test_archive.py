@@ -166,7 +166,19 @@ async def test_results_for_reuse_count_and_go_before_any_output_does(machine):
     assert [machine.store.has(blob) for blob in blobs] == [False, True]
     assert [machine.archive.entries[job].is_reusable for job in jobs] == [False, True]
     machine.retention.share_bytes = 3 * MIB // 2
-    assert [machine.after(0), machine.after(0)] == [jobs, jobs[1:]]
+    assert machine.after(0) == jobs[1:]
+    assert not machine.store.has(blobs[1])
+
+
+async def test_results_for_reuse_that_exceed_the_share_leave_even_the_newest_job(machine):
+    job = await machine.ends(content=b"output")
+    blob = await machine.store.put(os.urandom(2 * MIB), durable=True)
+    (machine.folder(job) / folders.REUSABLE).write_bytes(b"")
+    (machine.folder(job) / folders.REUSABLE_BLOBS).write_bytes(codec.encode([(blob, 2 * MIB)]))
+    machine.start()
+    machine.retention.share_bytes = MIB
+    assert machine.after(0) == [job]
+    assert not machine.store.has(blob)
 
 
 async def test_disk_that_something_else_has_filled_costs_no_small_results(machine):

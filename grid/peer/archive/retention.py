@@ -86,12 +86,16 @@ class Retention:
 
     def sweep(self) -> None:
         """Remove the expired jobs, and then evict jobs until the rest fit into the share."""
-        now_s, archive = time.time(), self._archive
+        now_s, archive, share = time.time(), self._archive, self.share_bytes
         expired = (
             job for job, entry in archive.entries.items() if entry.since_s + archive.keep_s <= now_s
         )
         if due := list(islice((job for job in expired if not self._is_open(job)), REMOVALS_MAX)):
             archive.remove(due, EXPIRED)
+        # Results that can never fit go at once, even if their job is safe from eviction.
+        for entry in [each for each in archive.entries.values() if each.blob_bytes > share]:
+            if entry.is_reusable and stored_bytes(self._store, entry.blobs) > share:
+                archive.drop_reusable(JobId(entry.job), self._store.trim)
         if len(due) < REMOVALS_MAX and (victims := self._victims(now_s)):
             if spare := self._reusable(victims):
                 for job in spare:

@@ -9,11 +9,11 @@ from __future__ import annotations
 
 import contextlib
 import tarfile
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from posixpath import basename
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 import trio
 from msgspec.structs import replace
@@ -38,6 +38,7 @@ if TYPE_CHECKING:
     from grid.storage.blobs.store import BlobStore
 
 WITHOUT = "submit the job without --reuse"
+T = TypeVar("T")
 
 
 class _Answer(NamedTuple):
@@ -173,22 +174,22 @@ class ReuseRequests:
         """Return the book with the differences between the two jobs' files and arguments."""
         holders = [PeerId(peer) for peer in known.holders]
 
-        async def paths(*refs: BlobRef | None) -> list[Path | None]:
-            return [ref and await self._path(ref, holders, pins) for ref in refs]
+        async def compare(how: Callable[[Path | None, Path | None], T], *refs: BlobRef | None) -> T:
+            one, other = [await self._path(ref, holders, pins) if ref else None for ref in refs]
+            return await trio.to_thread.run_sync(how, one, other)
 
         before, after = [await self._path(each.code, holders, pins) for each in (old, new)]
         differs, sources, has_more = await trio.to_thread.run_sync(
             differences.in_archives, before, old, after, new
         )
         if old.inputs != new.inputs:
-            manifests = await paths(old.inputs, new.inputs)
-            edits, adds = await trio.to_thread.run_sync(differences.in_manifests, *manifests)
+            edits, adds = await compare(differences.in_manifests, old.inputs, new.inputs)
             differs, has_more = differs or edits, has_more or adds
         inputs = ""
         if old.lock != new.lock:
             # A package that was only added can't affect a call that merely computes.
-            inputs, locks = book.PACKAGES, await paths(old.lock, new.lock)
-            if await trio.to_thread.run_sync(differences.in_locks, *locks):
+            inputs = book.PACKAGES
+            if await compare(differences.in_locks, old.lock, new.lock):
                 return replace(known, changed=book.PACKAGES)
         elif differs:
             inputs = book.FILES
