@@ -91,7 +91,10 @@ async def serve_driver(
         post(wire.Released(path, reusable))
 
     checkpoints = checkpoints or Checkpoints(scheduler, place)
-    scheduler.actors.record.begin(nursery, checkpoints.free, place.data.store.quota_bytes)
+    quota_bytes = place.data.store.quota_bytes
+    if place.data.quota is not None and place.data.quota.size:
+        quota_bytes = min(quota_bytes, place.data.quota.size)
+    scheduler.actors.record.begin(nursery, checkpoints.free, quota_bytes)
     producer = Producer(
         scheduler,
         partial(post_body, place.spool, post),

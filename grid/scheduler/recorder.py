@@ -26,7 +26,7 @@ import logging
 import math
 import os
 from collections import deque
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Container, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, NamedTuple, get_args
 
@@ -213,6 +213,9 @@ class Recorder:
 
     def cancelled(self, stage: int, lo: int, hi: int) -> None:
         """Record the cancellation of tasks [lo, hi), or of the rest of the stage if `hi` is -1."""
+
+    def handed_over(self, task: tuple[int, int], blobs: Container[bytes]) -> None:
+        """Note that blobs which a task has stored belong to an actor, and not to its result."""
 
     def actor(self, event: ActorEvent, blobs: dict[bytes, int]) -> None:
         """Record an event about an actor, once the replicas have `blobs`, which it refers to."""
@@ -430,6 +433,12 @@ class EventRecorder(Recorder):
             self._blobs.setdefault(task[0], {}).setdefault(task[1], []).append(
                 Stored(blob, size, 0, size, (peer,))
             )
+
+    def handed_over(self, task: tuple[int, int], blobs: Container[bytes]) -> None:
+        if stored := self._blobs.get(task[0], {}).pop(task[1], None):
+            if rest := [each for each in stored if each.blob not in blobs]:
+                self._blobs[task[0]][task[1]] = rest
+            self._blob_count -= len(stored) - len(rest)
 
     def succeed(self, first: PeerId, epoch: int) -> list[Leadership]:
         """Record that this peer leads the job in `epoch` (a numbered term of leadership).

@@ -131,11 +131,15 @@ class Caller(msgspec.Struct, array_like=True, gc=False):
     def compress(self) -> int:
         """Move the first calls into runs, if enough are answered. Return the bytes saved."""
         saved = 0
-        while len(self.calls) >= RUN_CALLS and all(
-            made.answer is not None for made in itertools.islice(self.calls.values(), RUN_CALLS)
+        # Calls are mostly answered in order, so one look usually shows that there is nothing to do.
+        while len(self.calls) >= RUN_CALLS and (
+            next(itertools.islice(self.calls.values(), RUN_CALLS - 1, None)).answer is not None
         ):
             items = iter(self.calls.items())
-            first, self.calls = dict(itertools.islice(items, RUN_CALLS)), dict(items)
+            head = list(itertools.islice(items, RUN_CALLS))
+            if any(made.answer is None for _, made in head):
+                break
+            first, self.calls = dict(head), dict(items)
             self.runs += (Run.of(first),)
             saved += sum(RECORD_BYTES + size_of(made.answer) for made in first.values())
             saved -= _run_bytes(self.runs[-1])

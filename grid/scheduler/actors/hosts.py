@@ -35,8 +35,10 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-AHEAD_MAX: Final = 512
-"""The number of calls that an actor's worker gets before it has answered the first of them."""
+AHEAD_MAX: Final = 2048
+"""The number of calls that an actor's worker gets before it has answered the first of them. It
+gets more once half are answered, so that the messages stay large.
+"""
 FAILURE_CHARS_MAX: Final = 4 << 10
 """The limit on each part of an actor's final failure, which is repeated in every later answer."""
 
@@ -146,7 +148,7 @@ class Hosts:
     def _feed(self, host: _Host) -> None:
         """Send the worker its next calls, each with its recorded answer if it has one."""
         actor, link = self._record.table.actors[host.actor], host.link
-        if link is None or self._record.is_backlogged:
+        if link is None or self._record.is_backlogged or host.sent - host.done > AHEAD_MAX / 2:
             return
         end = min(actor.end, host.done + AHEAD_MAX)
         calls = actor.calls[host.sent - actor.base : end - actor.base]
@@ -171,6 +173,7 @@ class Hosts:
             self._done(host, message.answers)
         else:
             actor = self._record.table.actors[host.actor]
+            self._record.adopt((host.stage.index, 0), [message.snapshot])
             if message.snapshot is None:
                 self._record.unpicklable[host.actor] = None
             elif host.done > actor.base:
@@ -189,6 +192,7 @@ class Hosts:
             raise RefusedError(f"an actor has answered {len(answers)} calls that it did not get")
         new = answers[actor.answered - host.done :]
         check_size(new)
+        self._record.adopt((host.stage.index, 0), new)
         host.done += len(answers)
         if not new:
             self._feed(host)

@@ -6,8 +6,8 @@ millions of calls, or move terabytes through them. Most callers never run again.
 The approach. The table has a budget for its own bytes, and one for the blobs of large arguments and
 answers. Whenever it has grown by a step, the leader drops what is least likely to be needed:
 
-1. The answers of tasks whose results are in the log, oldest first, beyond `FINISHED_SHARE`. Such a
-   task runs again only if all copies of its result are lost.
+1. The answers of tasks whose results are in the log, oldest first. Such a task runs again only if
+   all copies of its result are lost, or if a replay can't match its arguments with the log's.
 2. Only if a budget is still exceeded: the answers of finished nested tasks, and then the older
    answers of the heaviest running callers, or the calls of an actor that can't be pickled.
 
@@ -43,9 +43,10 @@ TABLE_BYTES_MAX: Final = 28 << 20
 """The job fails if the table can't be trimmed to this size."""
 STORED_BYTES: Final = 4 << 30
 STORE_SHARE: Final = 0.25
-"""The budget for blobs is `STORED_BYTES`, or this share of the leader's store if that is less."""
-FINISHED_SHARE: Final = 0.25
-"""The share of each budget that is kept for finished tasks."""
+"""The budget for blobs is `STORED_BYTES`, or this share of the job's room if that is less."""
+CROWDED_SHARE: Final = 0.75
+FINISHED_SHARE: Final = 0.5
+"""Once the record takes `CROWDED_SHARE` of a budget, finished tasks keep only this share."""
 STEP_SHARE: Final = 0.125
 """The share of a budget by which the record grows between two trims, and by which the log may lag.
 """
@@ -122,6 +123,14 @@ class Record:
             self._nursery.start_soon(self._flush)
         return answered
 
+    def adopt(self, task: tuple[int, int], parcels: Iterable[Parcel | None]) -> None:
+        """Take over the blobs of these parcels from the task that has stored them.
+
+        A replay would otherwise run the finished task again, once the blobs have been deleted.
+        """
+        if blobs := own_blobs(parcels):
+            self._scheduler.recorder.handed_over(task, dict(blobs))
+
     def free(self, parcels: Iterable[Parcel | None]) -> None:
         """Have the blobs deleted that hold these parcels, which the table has dropped."""
         self._free([blob for blob, _ in own_blobs(parcels)])
@@ -154,9 +163,10 @@ class Record:
         self._size = min(self._size, self.table.size)
         if self._steps < 1 and self.table.size - self._size < STEP_SHARE * self._budgets[0]:
             return True
-        self._drop_tasks(are_nested=False)
-        if any(map(self._is_over, (0, 1))):
-            self._drop_tasks(are_nested=True)
+        self._free_unused()
+        for share, are_nested in (CROWDED_SHARE, False), (1, True):
+            if self._is_over(0, share) or self._is_over(1, share):
+                self._drop_tasks(are_nested)
         for kind in 0, 1:
             spare = {name: links[0].spare for name, links in self._links.items() if len(links) == 1}
             while self._is_over(kind) and self._drop_heaviest(kind, spare):
@@ -164,9 +174,10 @@ class Record:
         self._steps, self._size = 0.0, self.table.size
         return self.table.size <= TABLE_BYTES_MAX
 
-    def _is_over(self, kind: int) -> bool:
-        """Return whether the table (`kind` 0) or its blobs (1) exceed their budget."""
-        return (sum(self._blobs.values()) if kind else self.table.size) > self._budgets[kind]
+    def _is_over(self, kind: int, share: float = 1) -> bool:
+        """Return whether the table (`kind` 0) or its blobs (1) exceed `share` of their budget."""
+        used = sum(self._blobs.values()) if kind else self.table.size
+        return used > share * self._budgets[kind]
 
     def _free_unused(self) -> None:
         used = dict(self.table.blobs()) if self._blobs else {}
@@ -180,7 +191,9 @@ class Record:
             index, task = caller.origin.stage, int.from_bytes(identity[-TASK_BYTES:])
             while not are_nested and index in ledger and (parent := ledger.stage(index).parent):
                 index, task = parent
-            if index in ledger and task in ledger.stage(index).settled:
+            stage = ledger.stage(index) if index in ledger else None
+            # A stage is also cancelled when the script dies, and its replay then needs the answers.
+            if stage is not None and task in stage.settled and (are_nested or not stage.cancelled):
                 size, stored = caller.weigh(0, caller.end)
                 room, stored_room = room - size - 2 * RECORD_BYTES, stored_room - stored
                 is_old = room < 0 or (stored > 0 and stored_room < 0)

@@ -141,6 +141,9 @@ class Actors:
         repeated = self._repeated(link, message, actor.created.name)
         if repeated is None:
             return
+        parcels = [arguments for _, arguments in message.calls]
+        self.record.adopt(message.caller[:2], parcels)
+        self.record.free(parcels[: len(repeated)])
         link.spare = message.spare
         link.wanted.update(range(message.first, end))
         self._release(link, [at for at, made in enumerate(repeated, message.first) if made])
@@ -150,7 +153,7 @@ class Actors:
             if origin.owner and refusal is None and actor.failure is None:
                 check_size(event)
                 self.waits.add(origin.owner, message.actor, len(calls))
-            self.publish(event, [arguments for _, arguments in calls])
+            self.publish(event, parcels[len(repeated) :])
         self._reach(origin.identity, link.peer, message.caller[0], end)
 
     def _repeated(self, link: Link, message: wire.ActorCalls, name: str) -> list[bool] | None:

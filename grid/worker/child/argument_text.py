@@ -102,6 +102,8 @@ class ArgumentText:
         if name == "grid.api.executor._each":
             chunk = args[1]
             return self._call(args[0], chunk[0] if len(chunk) == 1 else (chunk,), {})
+        if name == "grid.api.actors.serving.serve":
+            return "(...)"  # The constructor's arguments are still pickled.
         if name == "grid.api.commands.task.run":
             program, *words = json.loads(args[1])[1]
             command = shlex.join(map(self._ends, [program or "python", *words[:CHARS_MAX]]))

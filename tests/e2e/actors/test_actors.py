@@ -121,6 +121,25 @@ print(grid.options(retries=1).submit(work, grid.actor(Counter)).result())
     assert f"task 0 of work ran again, and ended after {calls} of the 2 calls" in done.said
 
 
+@pytest.mark.long
+def test_replayed_script_must_repeat_all_its_calls(one: Peer, tmp_path: Path) -> None:
+    script = """
+is_replay = os.path.exists("{path}")
+counter = grid.actor(Counter)
+futures = [counter.add() for _ in range({calls} if is_replay else 2500)]
+assert [future.result() for future in futures] == list(range(1, len(futures) + 1))
+if not is_replay:
+    open("{path}", "w").close()
+    os.kill(os.getpid(), 9)
+print(len(futures))
+"""
+    done = one.job(COUNTER + script.format(path=tmp_path / "more", calls=2600))
+    assert (done.status, done.out) == (0, "2600\n"), done.err
+    done = one.job(COUNTER + script.format(path=tmp_path / "fewer", calls=0))
+    assert done.status != 0
+    assert "the script ran again, and ended after 1 of the 2501 calls" in done.said
+
+
 def test_nested_tasks_keep_their_seeds_when_their_parent_runs_again(one: Peer) -> None:
     script = """
 def draw(counter):
@@ -172,19 +191,38 @@ talker.say("unread")
 
 
 @pytest.mark.long
-def test_snapshots_free_the_arguments_and_snapshots_before_them(grid: Grid) -> None:
+def test_large_calls_fit_a_small_disk_and_a_rerun_never_repeats_a_dropped_one(grid: Grid) -> None:
     peer = grid.home().start("--scratch", "60M")
     script = """
-import grid
+import os, grid
 class Weights:
-    def set(self, data):
-        self.data = data
-weights = grid.actor(Weights)
-for step in range(40):
-    weights.set(bytes([step]) * 3_000_000).result()
-    print(end=".", flush=True)
+    def __init__(self, is_picklable=True):
+        self.lazy = None if is_picklable else (each for each in ())
+    def swap(self, data):
+        return data
+    def crash(self):
+        os._exit(1)
+def swap(weights, count):
+    for step in range(count):
+        weights.swap(bytes([step]) * 2_000_000).result()
 """
-    runs(peer.job(script), "." * 40)
+    uses = """
+weights = grid.actor(Weights)
+unread = weights.swap(bytes(2_000_000))
+swap(weights, 12)
+print(len(unread.result()))
+swap(weights, 20)
+list(grid.map(swap, [weights] * 24, [1] * 24))
+def retried():
+    swap(weights, 12)
+    raise OSError
+grid.options(retries=1).submit(retried).result()
+"""
+    done = peer.job(script + uses)
+    assert done.out == "2000000\n", done.err
+    assert "the answer to its call number 1 to an actor (Weights) was dropped" in done.said
+    done = peer.job(script + "w = grid.actor(Weights, False); swap(w, 10); w.crash().result()")
+    assert "the actor Weights has lost its worker, and can't be rebuilt" in done.said
 
 
 @pytest.mark.long

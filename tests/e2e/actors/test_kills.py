@@ -13,7 +13,7 @@ from tests.e2e.survival.jobs import grow
 pytestmark = [pytest.mark.real, pytest.mark.long]
 
 SCRIPT = """
-import os, grid
+import os, sqlite3, grid
 
 class Total:
     def __init__(self):
@@ -26,21 +26,31 @@ class Total:
     def read(self):
         return self.total
 
+class Table:  # It can't be pickled, so it is rebuilt from all its calls.
+    def __init__(self):
+        self.db = sqlite3.connect(":memory:")
+        self.db.execute("create table seen(amount)")
+    def add(self, amount):
+        return self.db.execute("insert into seen values (?)", (amount,)).lastrowid
+
 def work(amount):
     if amount >= 500:
         gate(2)
     elif amount >= 300:
         gate(1)
+    if amount % 10 == 0:
+        table.add(amount)
     return total.add(amount).result()
 
 total = grid.options(tags=["host"]).actor(Total)
+table = grid.actor(Table)
 tickets, summed = grid.resume(([], 0))
 for first in range(len(tickets), 600, 100):
     tickets += grid.map(work, range(first, first + 100))
     summed = total.read().result()
     if first < 200:
         grid.checkpoint((tickets, summed))
-print(summed, sorted(tickets) == list(range(1, 601)))
+print(summed, sorted(tickets) == list(range(1, 601)), table.add(0).result())
 """
 
 
@@ -69,5 +79,5 @@ def test_total_is_exact_when_the_actors_machine_and_the_leader_die(
         others = [peer for peer in others if peer is not victim]
         gate.open(number)
     assert others[0]("wait", job).status == 0
-    assert others[0]("logs", job).out == f"{sum(range(600))} True\n"
+    assert others[0]("logs", job).out == f"{sum(range(600))} True 61\n"
     assert others[0].show(job)["epoch"] > 1
