@@ -296,6 +296,7 @@ def test_a_study_that_tasks_optimise_is_an_error_unless_nothing_is_lost(run: Run
 
 
 @with_local_packages
+@pytest.mark.long
 def test_changes_of_library_objects_are_told_from_their_caches(run: Run, three: list[Peer]) -> None:
     installed = three[0].folder / "site-packages"
     installed.mkdir(exist_ok=True)

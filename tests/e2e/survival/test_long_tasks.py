@@ -169,6 +169,7 @@ def test_retry_has_the_result_files_and_output_of_one_run(one: Peer) -> None:
     assert "saves nothing" not in done.err
 
 
+@pytest.mark.long
 def test_retry_resumes_under_plain_python(one: Peer, tmp_path: Path) -> None:
     names = ["raises", "dies"]
     calm = run(one, tmp_path / "calm", script(CALM, names, False))
@@ -220,6 +221,7 @@ print(grid.submit(parent, os.path.abspath("flag")).result())
 """
 
 
+@pytest.mark.long
 def test_calls_of_a_task_that_runs_again_resume_if_they_are_the_same(
     one: Peer, tmp_path: Path
 ) -> None:
