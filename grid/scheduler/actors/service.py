@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from grid.ipc import wire
+from grid.ipc.ranges import RangeSet
 from grid.protocol.errors import RefusedError
 from grid.replication.state.actors import SCRIPT, TASK_BYTES, ActorTable, Caller, size_of
 from grid.replication.state.events import ActorCalled, ActorCreated, ActorEvent, ActorsTrimmed
@@ -307,8 +308,8 @@ class Actors:
         if link is not self.script or replayer is None or not replayer.keeps_order:
             self._send(link, positions)
             return
-        for position in positions:
-            for offer in replayer.in_order(wire.ACTOR_CALLS, position, position + 1, Item()):
+        for lo, hi in RangeSet((position, position + 1) for position in positions):
+            for offer in replayer.in_order(wire.ACTOR_CALLS, lo, hi, Item()):
                 self._scheduler.deliver(*offer)
 
     def deliver(self, lo: int, hi: int) -> None:
