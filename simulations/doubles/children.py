@@ -9,6 +9,7 @@ import json
 import pickle
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Iterable
+from contextlib import aclosing
 from pathlib import Path
 from typing import Any, NoReturn
 
@@ -315,12 +316,15 @@ class _Driver:
         self._nursery.start_soon(
             self._feed, stage, function, [*range(desk * 1000, desk * 1000 + count)]
         )
-        async for _, drawn in stage.values():
-            if isinstance(drawn, TaskFailedError):
-                self._child.broken(AssertionError(f"a task of {function.name} has failed: {drawn}"))
-                return
-            for ticket in (*drawn, await self._drawing.draw(desk, drawn[0])):
-                yield ticket
+        async with aclosing(stage.values()) as values:
+            async for _, drawn in values:
+                if isinstance(drawn, TaskFailedError):
+                    self._child.broken(
+                        AssertionError(f"a task of {function.name} has failed: {drawn}")
+                    )
+                    return
+                for ticket in (*drawn, await self._drawing.draw(desk, drawn[0])):
+                    yield ticket
 
     def graph(self, nodes: list[Node]) -> AsyncIterator[tuple[int, int | None]]:
         return dependents.graph(self.session, self._nursery, nodes)

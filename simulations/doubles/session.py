@@ -11,7 +11,7 @@ in the same way in every run.
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncGenerator, Callable, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -109,7 +109,7 @@ class SimStage:
         self.settled += 1
         self.wake()
 
-    async def values(self) -> AsyncIterator[Any]:
+    async def values(self) -> AsyncGenerator[Any, None]:
         """Yield (index, value) for each task. A failed task's value is a TaskFailedError.
 
         An ordered stage yields by index, and any other stage yields in the order of arrival.
