@@ -302,6 +302,8 @@ def test_reuse_survives_the_loss_of_the_earlier_leader_and_of_its_own(
     gate.open()
     failed = first("result", earlier)
     first.kill()
+    # The other replicas may learn of the end only from the next leader.
+    assert own[0]("wait", earlier).status == 3
     assert "another owner" in stranger.job(script, "--reuse", earlier).error
     gate = Gate(tmp_path / "gate")
     script = TAKEOVER + "show(large); gate(); show(small)"
