@@ -19,7 +19,7 @@ from grid.replication.raft.raft import Raft
 from grid.replication.raft_loop import RaftLoop
 from grid.replication.replica import Replica
 from grid.replication.state.events import Output
-from grid.scheduler.ledger import StageState
+from grid.scheduler.replay.matching import RecordMatcher
 from grid.scheduler.tasks.claims import ClaimTable
 from grid.worker.sharing.gpus import Gpus
 from grid.worker.stealing.remote_scheduler import RemoteScheduler
@@ -146,9 +146,9 @@ def keeps_answers() -> AbstractContextManager[None]:
     return _replaced(RemoteScheduler, "forget_answers", lambda self: None)
 
 
-def loses_reserved() -> AbstractContextManager[None]:
-    """A leader regards a dependent call as lost while it waits for its arguments, and queues it."""
-    return _replaced(StageState, "runnable", lambda self, lo, hi: self.settled.gaps(lo, hi))
+def matches_whole_segments() -> AbstractContextManager[None]:
+    """A replay recognizes dependent calls only if they are batched as in the earlier run."""
+    return _replaced(RecordMatcher, "_is_call", lambda self, stage, count, data: False)
 
 
 def _home(kind: type, name: str) -> type:
@@ -166,7 +166,7 @@ BUGS: dict[str, Callable[[], AbstractContextManager[None]]] = {
     "requeues a claimed range": requeues_claimed,
     "frees the GPU of an idle worker": frees_idle_gpus,
     "keeps results that rest on an actor's lost answers": keeps_answers,
-    "queues a dependent call that has no arguments": loses_reserved,
+    "forgets dependent calls that are batched differently": matches_whole_segments,
 }
 WHERE: dict[str, str] = {
     "drops an fsync": "blackout",
@@ -178,5 +178,5 @@ WHERE: dict[str, str] = {
     "requeues a claimed range": "quiet",
     "frees the GPU of an idle worker": "gpus",
     "keeps results that rest on an actor's lost answers": "actors",
-    "queues a dependent call that has no arguments": "pipeline",
+    "forgets dependent calls that are batched differently": "pipeline",
 }

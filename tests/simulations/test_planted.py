@@ -13,7 +13,7 @@ from simulations import scenario, world
 from simulations.experiments.planted import BUGS, WHERE
 
 SEEDS = 200
-LIKELY_SEED = {"ignores an epoch": 2}
+LIKELY_SEED = {"ignores an epoch": 2, "forgets dependent calls that are batched differently": 2}
 """The seed to try first for a bug, if it is not 1. Any change to the peers' messages changes the
 worlds, so the other seeds are still tried if this one misses the bug.
 """
