@@ -16,6 +16,7 @@ raised into the code under test.
 
 from __future__ import annotations
 
+import bisect
 import contextlib
 import copy
 from collections.abc import Sequence
@@ -40,6 +41,8 @@ class Group:
     def __init__(self) -> None:
         self.checker = Checker()
         self.events: list[JobEvent] = []
+        # This has the index of the log's entry that holds each event.
+        self.indexes: list[int] = []
         self.leaders: dict[int, str] = {}
         self.output: dict[int, int] = {1: 0, 2: 0}
         self.outcome: bytes | None = None
@@ -172,6 +175,7 @@ class Groups:
                 )
         else:
             group.events.append(event)
+            group.indexes.append(replica.applied_index + 1)
             self._new(group, host, event)
         self._at[id(replica)] = replica, at + 1
 
@@ -191,7 +195,7 @@ class Groups:
             group.outcome = event.outcome
 
     def restored(self, replica: Replica, host: str) -> None:
-        """Check that a snapshot which a member loaded matches some prefix of the group's events."""
+        """Check that a snapshot which a member loaded is the result of the events before it."""
         group = self.group(replica)
         wanted = encode_state(replica.job_state)
         if replica.branch.name and group.base is None:
@@ -199,13 +203,12 @@ class Groups:
             group.output = dict(replica.job_state.output_length)
             group.outcome = replica.job_state.outcome
         state = decode_state(group.base) if group.base is not None else JobState()
-        for at in range(len(group.events) + 1):
-            if encode_state(state) == wanted:
-                self._at[id(replica)] = replica, at
-                return
-            if at < len(group.events):
-                state.apply(group.events[at])
-        self._bad(f"{host} loaded a snapshot that matches no prefix of the events")
+        at = bisect.bisect_right(group.indexes, replica.applied_index)
+        for event in group.events[:at]:
+            state.apply(event)
+        self._at[id(replica)] = replica, at
+        if encode_state(state) != wanted:
+            self._bad(f"{host} loaded a snapshot that is not the result of the first {at} events")
 
     def took_over(self, replica: Replica, host: str, term: int) -> None:
         """Check a member that has just become the leader."""
