@@ -14,8 +14,9 @@ peer's copy of one history). The module adds these safeguards to the ranking:
 - If a replica still hears from its leader, its group evidently has a majority. Such a replica
   refuses to join another branch. It also does not yield (stop and make way) to a branch that was
   forked from its history.
-- A branch forked from a replica's history may lack entries that the replica has committed. The
-  replica does not yield to such a branch, because a user may have seen those entries' output.
+- A branch forked from a replica's history may lack entries that may have been committed (see
+  `Replica.final_end`). The replica does not yield to such a branch, because a user may have seen
+  those entries' output.
 - An announcement can outlive its sender. Before a replica yields, it therefore asks the leader of
   the winning history whether that history still exists.
 
@@ -141,7 +142,7 @@ class BranchChoice:
                 "only a member may open a branch, and only when the job has lost its leader"
             )
         elif branch.lacks(replica.branch.name, *replica.final_end):
-            raise RefusedError("the branch lacks entries that this peer has committed")
+            raise RefusedError("the branch lacks entries that may have been committed")
         elif (
             replica.branch.name not in branch.ancestors
             and self._clock() - replica.loop.heard_s < RECOVERY_S
@@ -174,7 +175,7 @@ class BranchChoice:
             # announcements of the group's leader, and will yield.
             return False
         if branch.lacks(replica.branch.name, *replica.final_end) and not final:
-            # The branch lacks committed entries, and a user may have seen the output in them.
+            # A user may have seen the output in the entries that the branch lacks.
             return False
         return wins(announced, standing(replica, self._knowledge))
 

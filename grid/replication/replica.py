@@ -281,8 +281,17 @@ class Replica:
 
     @property
     def final_end(self) -> tuple[int, int]:
-        """The term and index of the last entry that this replica knows to be committed."""
-        return self.raft.log.term_at(self.raft.commit) or 0, self.raft.commit
+        """The term and index of the last entry that a provisional branch must have.
+
+        Any entry may have been committed, and its output shown, without this replica knowing: the
+        news may not have arrived, and a restart forgets it. Two voters are the exception. They
+        commit nothing without each other, so the one that opened the branch has those entries too.
+        """
+        raft_log = self.raft.log
+        index = raft_log.last_index
+        if len(raft_log.config.voters) == 2:
+            index = max(self.raft.commit, raft_log.config_index)
+        return raft_log.term_at(index) or 0, index
 
     def leads(self) -> bool:
         """Return whether this member may act as the leader at this moment.

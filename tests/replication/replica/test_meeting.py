@@ -19,6 +19,7 @@ from grid.protocol.branches import Standing, wins
 from grid.protocol.errors import NotLeadingError
 from grid.protocol.job import JobId
 from grid.replication.state.snapshot import encode_state
+from tests.replication.replica.conftest import Peers
 from tests.replication.replica.world import Host, World, output, world_of
 
 FORGET_S = 20.0
@@ -123,3 +124,30 @@ async def test_after_any_upheaval_one_branch_is_left(
         folder = tmp_path / str(seed)
         folder.mkdir()
         await upheaval(folder, seed)
+
+
+async def test_shown_output_outlives_a_branch_even_if_its_replica_has_restarted(
+    peers: Peers, autojump_clock: object
+) -> None:
+    async with peers(3) as world, trio.open_nursery() as nursery:
+        job = await world.found()
+        nursery.start_soon(Gossip(world, job).run)
+        _, replica = await world.led(job)
+        await world.say(replica, 0, b"a")
+        world.isolate(3)
+        await world.say(replica, 1, b"shown")
+        await world.kill(1, 2, power=True)
+        await world.until(lambda: bool(world[3].replica(job).branch.name))
+        world.cut.clear()
+        await world.start(2)
+
+        def confirmed() -> list[int]:
+            held = [host.replica(job) for host in (world[2], world[3])]
+            states = [
+                each.job_state for each in held if each and each.branch.name and not each.empty
+            ]
+            return [state.output_length[1] for state in states if state.provisional is None]
+
+        await world.until(lambda: len(confirmed()) == 2, 100)
+        assert confirmed() == [6, 6]
+        nursery.cancel_scope.cancel()
