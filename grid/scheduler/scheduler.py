@@ -277,7 +277,7 @@ class Scheduler(Dispatcher):
                 producer.link.peer = key[0]
         producer.handle(message, body)
         if producer.link.serves and isinstance(message, wire.Page):
-            self.actors.sweep()
+            self.actors.stall()
 
     def close_child(self, key: WorkerHandle | tuple[PeerId, int]) -> None:
         """Cancel the calls of a task whose process is gone."""

@@ -40,6 +40,8 @@ class Link:
     origin: Origin = SCRIPT
     wanted: set[int] = field(default_factory=set)
     """The positions of the caller's calls that have no answer yet."""
+    held: list[int] = field(default_factory=list)
+    """The positions of the answers that are held back until the next sweep."""
     spare: tuple[int, int] = (0, 0)
     """The latest `wire.ActorCalls.spare`."""
     is_superseded: bool = False

@@ -239,6 +239,15 @@ class Hosts:
             bool(self._hosts) and any(map(self._works_for_actor, self._scheduler.ledger.live))
         )
 
+    def queued(self) -> dict[int, int]:
+        """Return the number of queued tasks of each stage that runs an actor or works for one."""
+        queue, ledger = self._scheduler.runner.queue, self._scheduler.ledger
+        return {
+            index: queue.count(index)
+            for index in (queue.stages() if self._hosts else ())
+            if index in self.stages or self._works_for_actor(ledger.stage(index))
+        }
+
     def _works_for_actor(self, stage: StageState) -> bool:
         if not stage.unsettled:
             return False

@@ -52,6 +52,9 @@ class Actors:
         self._links: dict[bytes, list[Link]] = {}
         """The processes in which each caller runs."""
         self._has_failed = False
+        self._queued: dict[int, int] = {}
+        self._is_starved = False
+        """True if an actor's queued tasks have got no slot between the last two sweeps."""
         self.waits = Waits()
         self.record = Record(scheduler, self._links)
         self.hosts = Hosts(scheduler, self)
@@ -305,6 +308,10 @@ class Actors:
     def _release(self, link: Link, positions: list[int]) -> None:
         """Send answers. A replayed script gets them in their recorded order among its results."""
         replayer = self.replayer
+        if self._is_starved and link is not self.script:
+            link.held += positions
+            link.post(wire.ActorStalled(), b"")
+            return
         if link is not self.script or replayer is None or not replayer.keeps_order:
             self._send(link, positions)
             return
@@ -329,6 +336,19 @@ class Actors:
     # ---- processes ----
 
     def sweep(self) -> None:
+        """Free slots for the actors if they need any. Call this periodically.
+
+        Tasks that poll an actor hardly ever wait, so they could keep another actor from starting
+        forever. While that seems to be so, their answers are held back until the next sweep.
+        """
+        before, self._queued = self._queued, self.hosts.queued()
+        self._is_starved = bool(before) and before == self._queued
+        for link in [link for links in self._links.values() for link in links if link.held]:
+            held, link.held = link.held, []
+            self._send(link, held)
+        self.stall()
+
+    def stall(self) -> None:
         """Have waiting callers give up their slots if an actor may need one to answer them.
 
         A caller otherwise keeps its slot. If it didn't, each call would start another worker.
@@ -345,6 +365,7 @@ class Actors:
             if not links:
                 del self._links[link.origin.identity]
         link.wanted.clear()
+        link.held.clear()
 
     def dismiss(self, link: Link) -> None:
         """End a worker whose attempt has been replaced."""

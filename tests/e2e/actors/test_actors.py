@@ -63,6 +63,29 @@ def test_ordinary_uses_from_a_connected_process(one: Peer) -> None:
     runs(python(one, CALLS.replace("\nlog = ", "\ngrid.connect()\nlog = ")), "ok\n")
 
 
+@pytest.mark.long
+def test_tasks_that_poll_an_actor_leave_room_for_another_and_for_its_tasks(one: Peer) -> None:
+    script = """
+class Mapper:
+    def run(self):
+        return sum(grid.map(abs, range(-2, 0)))
+
+def poll(inbox):
+    inbox.append(0)
+    while (last := inbox.copy().result()[-1]) == 0:
+        time.sleep(0.05)
+    return last
+
+inbox = grid.actor(list)
+polling = grid.submit(poll, inbox)
+while not inbox.copy().result():
+    time.sleep(0.05)
+inbox.append(grid.actor(Mapper).run())
+print(polling.result())
+"""
+    runs(python(one, COUNTER + script), "3\n")
+
+
 def test_crashed_actor_is_rebuilt_with_or_without_snapshots(one: Peer, tmp_path: Path) -> None:
     script = f"""
 for is_picklable in (True, False):
