@@ -115,6 +115,10 @@ def offer(home: Home, client: Client, job: str) -> None:
             f"If you change {failed[0]} and its finished results stay good, "
             f"add --keep-results-of {shlex.quote(failed[0])} after the job's id."
         )
+    if saved.is_command:
+        console.say(
+            "The next command keeps the items that succeeded, even if you edit their files."
+        )
     if saved.hidden:
         console.say(f"Export {', '.join(saved.hidden)} first. Long values of --env are not shown.")
     line = shlex.join(["grid", *saved.before, "--reuse", short(job), *saved.after])

@@ -152,6 +152,20 @@ class Private:
                     enter(path)
                     left += filter(self._is_own, (f"{path}/{name}" for name in os.listdir(path)))
 
+    def has_files(self) -> bool:
+        """Return True if the job has a file in a private folder, in `TMPDIR` or in /dev/shm.
+
+        The files in ~/.cache count only if the job's own code has named that folder.
+        """
+        others = [os.environ.get("TMPDIR", ""), "/dev/shm"]
+        if os.access(self._marker(".cache"), os.F_OK):
+            others.append(os.path.expanduser("~/.cache"))
+        paths = [*self.roots]
+        for folder in others:
+            with contextlib.suppress(OSError):
+                paths += [f"{folder}/{name}" for name in os.listdir(folder)]
+        return any(any(self.files(path)) for path in paths)
+
     def _is_own(self, path: str) -> bool:
         """Return False for a mount, a known cache, or a hidden folder that the job's own code has
         never named (see `claim`).

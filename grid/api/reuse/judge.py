@@ -23,7 +23,6 @@ import msgspec
 
 from grid.api.channel.requests import Requests
 from grid.api.errors import GridError
-from grid.api.folders.private import Private
 from grid.api.pickling import serialize
 from grid.api.reuse.keys import Described, Key
 from grid.api.reuse.outline import Outline
@@ -43,8 +42,6 @@ class Judge:
         self.book = known
         self.sources = sources
         self.fetch = fetch
-        self.has_private_files: Callable[[], bool] = bool
-        """A function that returns True if the job has written to its sandbox's /tmp or home."""
         self.commands: tuple[Callable[[Any], Hashable], Callable[[Any], bool]] | None = None
         """In a job of shell commands, two functions. The first returns the item of a task's
         argument, and the second returns True if a task's result describes a failure.
@@ -74,11 +71,7 @@ class Judge:
             os.path.join(setup.base_snapshot, os.path.relpath(path, setup.code))
             for path in (setup.workdir, setup.script)
         )
-        judge = cls(known, Sources(setup.base_snapshot, workdir, script, known.sources), fetch)
-        if setup.sandbox is not None:
-            private = Private(setup, setup.sandbox)
-            judge.has_private_files = lambda: any(any(private.files(one)) for one in private.roots)
-        return judge
+        return cls(known, Sources(setup.base_snapshot, workdir, script, known.sources), fetch)
 
     def pair(self, name: str, described: Described) -> Pairing:
         """Pair a new stage with an earlier one. No earlier stage is paired twice."""
@@ -116,7 +109,6 @@ class Pairing:
         for outline in described.settings:
             if outline.codes or not outline.is_whole or judge.sources.follow(Reach([outline])):
                 self._reach.add_outline(outline)
-        self._has_private_files = judge.has_private_files()
         self._before = {
             piece.first: data
             for piece in (source.arguments if source else ())
@@ -200,7 +192,6 @@ class Pairing:
         has_more = known.has_more_files or before.subfolders != self._key.subfolders
         if (
             before.folder != self._key.folder
-            or self._has_private_files
             or sources.has_changed_data
             or (has_more and (is_opaque or reach.looks_for_files))
             or (reach.reads_source and sources.is_edited)

@@ -14,6 +14,7 @@ import os
 import pickle
 import sys
 import time
+from collections.abc import Callable
 from typing import Final, NamedTuple
 
 import grid
@@ -33,6 +34,9 @@ LARGE_SHARE: Final = 0.02
 """The outlines of large functions may take `LARGE_S`, plus this share of the script's run time.
 Only a loop of short stages that capture megabytes reaches that limit.
 """
+LOOKING_S: Final = 0.05
+LOOKING_SHARE: Final = 0.01
+"""Looking for temporary files may take `LOOKING_S`, plus this share of the script's run time."""
 _OUTLINED: Final = ("setups", "modules", "process", "main", "folder")
 _RELEASE: Final = repr((sys.version_info, grid.__version__)).encode()
 
@@ -45,7 +49,10 @@ class Key(NamedTuple):
     script: bytes
     """All of the script's definitions. They matter if a task looks a name up at run time."""
     folder: bytes
-    """The files that the script and earlier tasks have written. They matter if a task can read."""
+    """The files that the script and earlier tasks have written. They matter if a task can read.
+
+    Temporary files are not compared, so this is random while the job may have any.
+    """
     subfolders: bytes
     """The folders that they have created. They matter if a task can look for files."""
 
@@ -67,7 +74,11 @@ class Described(NamedTuple):
 class Describer:
     """Describes the functions of one script, and limits the time that large ones may take."""
 
-    def __init__(self, is_reusing: bool = False) -> None:
+    def __init__(
+        self, is_reusing: bool = False, has_temporary_files: Callable[[], bool] = bool
+    ) -> None:
+        self._has_temporary_files = has_temporary_files
+        self._looking_s = math.inf if is_reusing else LOOKING_S
         self._last: tuple[bytes, Described] | None = None
         self._began_s = time.monotonic()
         self._allowed_s = math.inf if is_reusing else LARGE_S
@@ -77,6 +88,20 @@ class Describer:
 
         Return None if there is no time for it. Its stage then can't be reused.
         """
+        found = self._outlined(data, states)
+        if found is not None and self._may_have_temporary_files():
+            return found._replace(key=found.key._replace(folder=os.urandom(DIGEST_BYTES)))
+        return found
+
+    def _may_have_temporary_files(self) -> bool:
+        if self._looking_s + LOOKING_SHARE * (time.monotonic() - self._began_s) <= 0:
+            return True
+        before_s = time.thread_time()
+        found = self._has_temporary_files()
+        self._looking_s -= time.thread_time() - before_s
+        return found
+
+    def _outlined(self, data: bytes, states: States) -> Described | None:
         if (last := self._last) is not None and last[0] == data:
             return last[1]
         if len(unwrap(data)[1]) <= CACHED_BYTES_MAX:

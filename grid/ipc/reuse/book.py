@@ -26,6 +26,7 @@ ARGV: Final = "changed command line"
 PACKAGES: Final = "changed packages or Python"
 ENVIRONMENT: Final = "changed environment variables"
 SEED: Final = "changed seed"
+MOVED: Final = "changed position and so their seed"
 IMPURE: Final = "marked impure"
 ACTOR: Final = "could have called an actor"
 UNFINISHED: Final = "failed or never ran"
@@ -111,6 +112,8 @@ class Earlier(_Row, frozen=True):
     """
     stages: tuple[Stage, ...]
     has_actors: bool
+    reused: bytes = b""
+    """The id of the job that this one has reused, if any."""
 
 
 class Book(_Row, frozen=True):

@@ -97,6 +97,12 @@ class ReuseRequests:
         job, kept = JobId(bytes.fromhex(submission["reuse"])), tuple(submission.get("kept") or ())
         holders = await self._holders(job, spec)
         old, earlier, (digest, key) = await self._ask(job, holders, pins)
+        if earlier.reused and not any(stage.results for stage in earlier.stages):
+            # That job ended before its first result, as after a second typo.
+            with contextlib.suppress(ControlError):
+                keepers = await self._holders(JobId(earlier.reused), spec)
+                found = await self._ask(JobId(earlier.reused), keepers, pins)
+                job, holders, (old, earlier, (digest, key)) = JobId(earlier.reused), keepers, found
         _check_verified(job, old, spec)
         _check_kept(job, old, spec, earlier, kept)
         if (submission.get("options") or {}).get("seed") is None:
@@ -202,7 +208,8 @@ class ReuseRequests:
 
 def _foreign(job: JobId) -> ControlError:
     text = f"job {job.hex()[:8]} belongs to another owner, and only your own jobs can be reused"
-    return ControlError("not-owner", text, WITHOUT)
+    hint = "use the machine that submitted it, or one that joined with its --same-owner invite"
+    return ControlError("not-owner", text, hint)
 
 
 def _check_verified(job: JobId, old: JobSpec, new: JobSpec) -> None:

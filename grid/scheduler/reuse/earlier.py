@@ -20,6 +20,8 @@ from grid.replication.state.records import StageRecord
 
 NAMESPACE = "class namespace"
 """The key of the note that holds `Earlier.namespace`, in a job that has reused another."""
+REUSED = "reused job"
+"""The key of the note that holds `Earlier.reused`."""
 
 
 def extract(job: bytes, state: JobState, epochs: Iterable[int]) -> book.Earlier:
@@ -47,6 +49,7 @@ def extract(job: bytes, state: JobState, epochs: Iterable[int]) -> book.Earlier:
         state.notes.get(NAMESPACE, job.hex().encode()).decode(errors="replace"),
         tuple(reversed(stages)),
         features.ACTORS in state.needs,
+        state.notes.get(REUSED, b""),
     )
 
 

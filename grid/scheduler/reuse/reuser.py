@@ -186,7 +186,7 @@ class Reuser:
         if resources_of(stage.options) != source.stage.resources:
             return found.doubt or book.FUNCTION
         moved = found.is_seeded and stage.index != source.stage.index
-        return found.doubt or (book.SEED if moved else "")
+        return found.doubt or (book.MOVED if moved else "")
 
     def _matches(
         self, source: _Source, lo: int, hi: int, equal: list[tuple[int, int, int]], is_safe: bool

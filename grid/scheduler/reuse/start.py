@@ -11,7 +11,7 @@ from grid.ipc import segment_hints
 from grid.ipc.reuse.book import Book
 from grid.protocol import codec
 from grid.replication.state.events import Noted
-from grid.scheduler.reuse.earlier import NAMESPACE
+from grid.scheduler.reuse.earlier import NAMESPACE, REUSED
 from grid.scheduler.reuse.reuser import Reuser
 
 if TYPE_CHECKING:
@@ -40,6 +40,7 @@ async def start(
     path = await place.data.path(spec.reuse.id, spec.reuse.size)
     known = await trio.to_thread.run_sync(lambda: codec.decode(path.read_bytes(), Book))
     recorder.again(Noted(NAMESPACE, known.earlier.namespace.encode()))
+    recorder.again(Noted(REUSED, bytes.fromhex(known.job)))
     scheduler.reuser = Reuser(known, scheduler, recorder.again, copies, place.data.counts, nursery)
     place.setup = replace(place.setup, reuse=str(await place.data.lend(path)))
     if not place.setup.replay:

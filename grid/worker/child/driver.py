@@ -23,6 +23,7 @@ import types
 from typing import Any
 
 from grid.api.folders import folder, unsent_messages
+from grid.api.folders.private import Private
 from grid.api.pickling.classes import set_namespace
 from grid.api.reuse import keys
 from grid.api.session import current
@@ -91,7 +92,8 @@ def _attach(channel: Channel, setup: wire.Setup) -> Session:
 
     session = current.attach(channel, setup, take)
     if setup.logs_keys:
-        session.functions.describe = keys.Describer(bool(setup.reuse)).describe
+        has_files = Private(setup, setup.sandbox).has_files if setup.sandbox else bool
+        session.functions.describe = keys.Describer(bool(setup.reuse), has_files).describe
     if setup.reuse:
         from grid.api.reuse.judge import Judge
 

@@ -56,6 +56,29 @@ def test_after_a_typo_the_offered_command_runs_no_task_again(peer: Peer) -> None
     assert summary(done) == "5,040 of 5,040"
 
 
+@long
+@pytest.mark.parametrize(
+    "folder", ["tempfile.gettempdir()", "'/dev/shm'", "os.path.expanduser('~/.cache')", "'/tmp'"]
+)
+def test_calls_that_could_have_read_a_temporary_file_run_again(peer: Peer, folder: str) -> None:
+    script = (
+        f"import grid, os, tempfile\npath = os.path.join({folder}, 'k')\n"
+        "os.makedirs(os.path.dirname(path), exist_ok=True)\n"
+        "WRITE\nprint(grid.submit(os.path.exists, path).result())"
+    )
+    runs(peer.job(script.replace("WRITE", "open(path, 'w').close()")), "True\n")
+    runs(peer.job(script.replace("WRITE", ""), *AGAIN), "False\n")
+    assert summary(peer.job(script.replace("WRITE", ""), *AGAIN)) == "1 of 1"
+
+
+@long
+def test_a_typo_before_the_first_call_loses_no_results(peer: Peer) -> None:
+    script = "import grid, uuid\nprint(grid.submit(uuid.uuid4).result())"
+    first = peer.job(script)
+    assert peer.job("prnt()\n" + script, *AGAIN).status == 1
+    runs(peer.job(script, *AGAIN), first.out)
+
+
 RAISES = """
 import grid, uuid
 def work(x):
@@ -257,7 +280,10 @@ def test_reused_nested_calls_leave_later_calls_their_seeds(peer: Peer) -> None:
     two, three = (NESTED.replace("COUNT", count) for count in "23")
     fresh = peer.job(three, "--seed", "7")
     peer.job(two, "--seed", "7")
-    for reused in ("2 of 4; not reused: 1 new calls, 1 changed seed", "4 of 4"):
+    for reused in (
+        "2 of 4; not reused: 1 new calls, 1 changed position and so their seed",
+        "4 of 4",
+    ):
         done = peer.job(three, *AGAIN)
         runs(done, fresh.out)
         assert summary(done) == reused
