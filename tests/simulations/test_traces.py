@@ -13,6 +13,7 @@ from grid.ipc.control_client import ControlError
 from grid.peer.members.profile import Profile
 from grid.protocol import features
 from grid.protocol.reports import trace
+from grid.scheduler.tasks import speculation
 from simulations.doubles.sources import here
 from tests.simulations.test_takeover import JOB, play
 
@@ -79,7 +80,10 @@ def test_the_trace_outlives_the_leader_and_then_every_process():
     play(plot, 3)
 
 
-def test_any_machine_shows_running_tasks_and_then_all_tasks_in_spite_of_wrong_clocks():
+def test_any_machine_shows_running_tasks_and_then_all_tasks_in_spite_of_wrong_clocks(monkeypatch):
+    # A late task's twin may finish too. The trace would rightly show both, but only one counts.
+    monkeypatch.setattr(speculation, "SLOWNESS", 1e6)
+
     async def plot(story, laptop, desk, spot):
         desk.wall_offset_s, spot.wall_offset_s = 200.0, -100.0
         await story.detach(replicas=1)
