@@ -78,7 +78,7 @@ def remember(
 
     `typed` are the words of the command line. The last `arguments` belong to the job's script.
     """
-    if command and command.items is None:
+    if "submit" not in typed or (command and command.items is None):
         return
     first, end = typed.index("submit") + 1, len(typed) - arguments - 1
     kept = ["--keep-results-of", _program(command)] if command else []

@@ -26,6 +26,8 @@ COPY_BYTES: Final = 1 << 20
 """The size of one read when the kernel can't copy between the files directly."""
 SCANNED_DESCRIPTORS_MAX: Final = 8192
 """The number of descriptors to try if the system has no folder that lists the open ones."""
+SHARED_MEMORY: Final = "/dev/shm"
+"""The folder of named shared memory. Other systems than Linux lack it."""
 _DESCRIPTORS: Final = "/proc/self/fd" if HAS_PROC else "/dev/fd"
 _CANT_COPY_HERE: Final = frozenset(
     {errno.EXDEV, errno.ENOSYS, errno.EINVAL, errno.EOPNOTSUPP, errno.EPERM}

@@ -52,6 +52,7 @@ from grid.api.folders import changes
 from grid.api.folders.changes import LEFTOVER, Change
 from grid.api.folders.watcher import Watch
 from grid.ipc import wire
+from grid.platform.files import SHARED_MEMORY
 
 SENT_BYTES_MAX: Final = 512 << 20
 """The total number of new bytes that one sandbox may send.
@@ -153,11 +154,11 @@ class Private:
                     left += filter(self._is_own, (f"{path}/{name}" for name in os.listdir(path)))
 
     def has_files(self) -> bool:
-        """Return True if the job has a file in a private folder, in `TMPDIR` or in /dev/shm.
+        """Return True if the job has a file in a private folder, in `TMPDIR` or in shared memory.
 
         The files in ~/.cache count only if the job's own code has named that folder.
         """
-        others = [os.environ.get("TMPDIR", ""), "/dev/shm"]
+        others = [os.environ.get("TMPDIR", ""), SHARED_MEMORY]
         if os.access(self._marker(".cache"), os.F_OK):
             others.append(os.path.expanduser("~/.cache"))
         paths = [*self.roots]
