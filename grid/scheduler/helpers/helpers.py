@@ -355,6 +355,8 @@ class Helpers:
         match message:
             case GrantChain(chain=chain):
                 granted.show(peer, chain)
+                if self.scheduler.replayer is not None:
+                    self.scheduler.replayer.expect_claim()
             case GrantTaken(number=number, declined=True):
                 for stage, lo, hi in self.granter.declined(peer, number):
                     self.scheduler.claims.held(peer, stage).remove(lo, hi)

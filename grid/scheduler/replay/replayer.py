@@ -50,6 +50,10 @@ if TYPE_CHECKING:
 
 GRACE_S: Final = 0.4
 """Helpers need about this long to learn of the new leader and to claim the tasks that they hold."""
+CLAIM_DELAY_S: Final = 0.1
+"""A helper's claim follows the proofs of its grants within about this time."""
+GRACE_MAX_S: Final = 1.0
+"""The grace period ends after this time, even if proofs of grants are still arriving."""
 RECALLS_MAX: Final = 8
 """The maximum number of recorded results or arguments that are fetched from other peers at once."""
 COMPARE_S: Final = 5.0
@@ -143,6 +147,8 @@ class Replayer:
         self._compared = 0
         self._later: list[TaskRange] | None = []
         """The tasks that wait for the end of the grace period, or None once it has ended."""
+        self._began_s = trio.current_time()
+        self._grace_s = GRACE_S
         self._totals = recorded.totals
         self._bare = recorded.bare
         self._quiet_sweeps = 0
@@ -471,9 +477,19 @@ class Replayer:
         """Return the unsettled tasks that the replay delays, which must not be treated as lost."""
         return [*self._busy(), *(self._later or ())]
 
+    def expect_claim(self) -> None:
+        """Extend the grace period, if necessary, because a helper has begun to report its tasks.
+
+        A helper sends a proof of each of its grants before it claims their tasks. If the grace
+        period ended in between, all of the helper's tasks would run a second time.
+        """
+        needed_s = trio.current_time() - self._began_s + CLAIM_DELAY_S
+        self._grace_s = min(max(self._grace_s, needed_s), GRACE_MAX_S)
+
     async def _end_grace(self) -> None:
         """Wait for the grace period, and then queue the tasks that no helper has claimed."""
-        await trio.sleep(GRACE_S)
+        while trio.current_time() < self._began_s + self._grace_s:
+            await trio.sleep_until(self._began_s + self._grace_s)
         works, self._later = self._later or [], None
         for work in works:
             for part in self._unclaimed(self._scheduler.ledger.stage(work.stage), work):

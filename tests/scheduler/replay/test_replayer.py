@@ -28,7 +28,15 @@ from grid.replication.state.job_state import JobState
 from grid.replication.state.snapshot import decode_state, encode_state
 from grid.scheduler.producer import Producer
 from grid.scheduler.recorder import CHEAP_BYTES_MAX, EventRecorder
-from grid.scheduler.replay.replayer import COMPARE_S, GRACE_S, QUIET_SWEEPS_MAX, Recorded, Replayer
+from grid.scheduler.replay.replayer import (
+    CLAIM_DELAY_S,
+    COMPARE_S,
+    GRACE_MAX_S,
+    GRACE_S,
+    QUIET_SWEEPS_MAX,
+    Recorded,
+    Replayer,
+)
 from grid.scheduler.tasks.claims import ClaimTable
 from grid.storage import payload as payloads
 from tests.doubles.fakes import FUNCTION, result_bytes, segment_bytes
@@ -267,6 +275,23 @@ async def test_what_helpers_hold_does_not_run_here_too(job: Job, autojump_clock:
         (0, 3),
         (8, 10),
     ]
+
+
+async def test_grace_waits_a_limited_time_for_a_helper_that_has_begun_to_report(
+    job: Job, autojump_clock: Any
+) -> None:
+    first = job.lead()
+    first.open()
+    first.page(10, final=True)
+    second = job.next(first)
+    second.open()
+    second.page(10, final=True)
+    began_s = trio.current_time()
+    while not second.queued and trio.current_time() < began_s + 2 * GRACE_MAX_S:
+        second.scheduler.replayer.expect_claim()
+        await trio.sleep(CLAIM_DELAY_S / 2)
+    assert second.queued == 10
+    assert GRACE_MAX_S <= trio.current_time() - began_s < GRACE_MAX_S + CLAIM_DELAY_S
 
 
 async def test_sweeps_in_the_grace_do_not_requeue(job: Job, autojump_clock: Any) -> None:
