@@ -147,8 +147,8 @@ class Replayer:
         self._compared = 0
         self._later: list[TaskRange] | None = []
         """The tasks that wait for the end of the grace period, or None once it has ended."""
-        self._began_s = trio.current_time()
-        self._grace_s = GRACE_S
+        self._grace = trio.CancelScope(deadline=trio.current_time() + GRACE_S)
+        self._grace_limit_s = trio.current_time() + GRACE_MAX_S
         self._totals = recorded.totals
         self._bare = recorded.bare
         self._quiet_sweeps = 0
@@ -483,13 +483,13 @@ class Replayer:
         A helper sends a proof of each of its grants before it claims their tasks. If the grace
         period ended in between, all of the helper's tasks would run a second time.
         """
-        needed_s = trio.current_time() - self._began_s + CLAIM_DELAY_S
-        self._grace_s = min(max(self._grace_s, needed_s), GRACE_MAX_S)
+        needed_s = min(trio.current_time() + CLAIM_DELAY_S, self._grace_limit_s)
+        self._grace.deadline = max(self._grace.deadline, needed_s)
 
     async def _end_grace(self) -> None:
         """Wait for the grace period, and then queue the tasks that no helper has claimed."""
-        while trio.current_time() < self._began_s + self._grace_s:
-            await trio.sleep_until(self._began_s + self._grace_s)
+        with self._grace:
+            await trio.sleep_forever()
         works, self._later = self._later or [], None
         for work in works:
             for part in self._unclaimed(self._scheduler.ledger.stage(work.stage), work):
