@@ -11,6 +11,8 @@ because it may already have taken effect.
 from __future__ import annotations
 
 import contextlib
+import itertools
+import sys
 import threading
 import time
 import weakref
@@ -33,6 +35,9 @@ STORED_DIVISOR: Final = 64
 """Arguments in blobs count against that limit with their size divided by this."""
 BATCH_CALLS_MAX: Final = 128
 """The most calls in one message. A larger batch would leave the actor idle while it fills."""
+UNREAD_ERRORS_MAX: Final = 3
+"""Each process reports only this many errors that nobody has read, because a loop may make many."""
+_unread_errors = itertools.count()
 
 
 class ActorCalls(open_stages.Stage):
@@ -130,13 +135,17 @@ class ActorCalls(open_stages.Stage):
             return
         self._is_stalled = False
         for position, answer in message.answers:
-            if answer.printed and (future := self._futures.get(position)) is not None:
-                task_output.arrive([_text_of(answer)], (future.call, 0))
-            outcome = _Answer(answer)
-            if answer.blobs:
-                self._unread[position] = outcome
-            self._complete(position, outcome)
+            if position in self._futures:
+                self._answer(position, answer)
         self._notify()
+
+    def _answer(self, position: int, answer: wire.Parcel) -> None:
+        if answer.printed and (future := self._futures.get(position)) is not None:
+            task_output.arrive([_text_of(answer)], (future.call, 0))
+        outcome = _Error(answer) if answer.error else _Answer(answer)
+        if answer.blobs:
+            self._unread[position] = outcome
+        self._complete(position, outcome)
 
     def _complete(self, position: int, outcome: Outcome) -> None:
         if (future := self._futures.get(position)) is not None:
@@ -194,6 +203,22 @@ class _Answer(Outcome):
             return None, error
         finally:
             self.was_read = True
+
+
+class _Error(_Answer):
+    """The answer of a call that has failed. It is reported if it is dropped unread.
+
+    Callers often ignore the future of a method that only changes the actor. Without the report,
+    they would never learn that the change is missing.
+    """
+
+    def __del__(self) -> None:
+        if not self.was_read and next(_unread_errors) < UNREAD_ERRORS_MAX:
+            _, kind, message, traceback = self._parcel.error
+            text = traceback.rstrip() or f"{kind}: {message}".removeprefix(": ")
+            sys.stderr.write(
+                f"grid: a call to an actor failed and nobody read its error:\n{text}\n"
+            )
 
 
 def _text_of(answer: wire.Parcel) -> changes.Change:

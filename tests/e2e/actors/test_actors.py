@@ -54,6 +54,27 @@ def test_ordinary_uses(run) -> None:
     runs(run(CALLS), "ok\n")
 
 
+def test_errors_that_nobody_reads_are_reported(one: Peer) -> None:
+    script = """
+import grid
+
+def drop(items):
+    items.pop("dropped by a task")
+
+items = grid.actor(dict)
+items.pop("read").exception()
+grid.submit(abs, items.pop("read through a dependent call")).exception()
+grid.submit(drop, items).result()
+for _ in range(10):
+    items.pop("dropped by the script")
+"""
+    done = python(one, script)
+    assert done.status == 0
+    assert done.err.count("a call to an actor failed and nobody read its error") == 4
+    assert done.err.count("KeyError: 'dropped by a task'") == 1
+    assert done.err.count("KeyError: 'dropped by the script'") == 3
+
+
 def test_ordinary_uses_in_process(one: Peer) -> None:
     runs(python(one, CALLS, GRID_IN_PROCESS="1"), "ok\n")
 
