@@ -10,7 +10,7 @@ import functools
 import inspect
 from collections.abc import Callable
 from concurrent.futures import Future
-from typing import Any
+from typing import Any, NoReturn
 
 from grid.api.actors import local, parcels, serving
 from grid.api.actors.calls import ActorFuture, calls_of
@@ -42,7 +42,7 @@ class Actor:
                 f"the actor {self._name} has no public method {method!r}: a handle only calls "
                 "methods, so add one that returns what you need"
             )
-        return functools.partial(_call, self._identity, method)
+        return Method(self, method)
 
     def __call__(self, /, *args: Any, **kwargs: Any) -> Future[Any]:
         """Call the object itself."""
@@ -62,6 +62,30 @@ class Actor:
 
     def __reduce__(self) -> tuple[Any, ...]:
         return Actor, (self._identity, self._name, self._methods)
+
+
+class Method:
+    """One method of an actor, as `handle.method` returns it."""
+
+    def __init__(self, actor: Actor, name: str) -> None:
+        self._actor = actor
+        self.__name__, self.__qualname__ = name, f"{actor._name}.{name}"
+
+    def __call__(self, /, *args: Any, **kwargs: Any) -> Future[Any]:
+        """Call the method, and return the future of its answer."""
+        return _call(self._actor._identity, self.__name__, *args, **kwargs)
+
+    def __getattr__(self, name: str) -> NoReturn:
+        raise AttributeError(
+            f"the method {self.__name__} of an actor has no attribute {name!r}: write "
+            f"handle.{self.__name__}(...) to call it, and .result() to wait for the answer"
+        )
+
+    def __repr__(self) -> str:
+        return f"<method {self.__name__} of {self._actor!r}>"
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return getattr, (self._actor, self.__name__)
 
 
 def create(

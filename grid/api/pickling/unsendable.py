@@ -37,7 +37,7 @@ SHARING_ADVICE = (
 )
 FUTURE_ADVICE = (
     "pass a future of the grid as an argument of submit, as in grid.submit(function, future), "
-    "and use future.result() anywhere else"
+    "or give map a list that holds only futures, and use future.result() anywhere else"
 )
 
 

@@ -230,7 +230,8 @@ class Actors:
     def _differs(self, caller: wire.Caller, position: int, name: str) -> None:
         self.fail(
             f"{self._name(caller)} ran again, and its call number {position + 1} to an actor "
-            f"({name}) differs from the one that has already taken effect. {SAME_CALLS}"
+            f"({name}) differs from the one that has already taken effect, in its method or its "
+            f"arguments. {SAME_CALLS}"
         )
 
     def _reach(self, identity: bytes, peer: bytes, index: int, end: int) -> None:

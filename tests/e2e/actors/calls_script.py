@@ -67,6 +67,12 @@ assert repr(log.fail().exception()) == "KeyError('missing')"
 assert isinstance(log.lazy().exception(), grid.UnpicklableResult)
 assert "asyncio.run" in str(log.later().exception())
 assert not hasattr(log, "items")
+assert grid.submit(lambda twice: twice(2).result(), log.twice).result() == 4
+try:
+    log.twice.remote(2)
+except AttributeError as error:
+    advice = str(error)
+assert "write handle.twice(...) to call it" in advice
 assert isinstance(grid.actor(int, "x").bit_length().exception(), ValueError)
 
 large = bytes(range(256)) * 8000
