@@ -15,7 +15,7 @@ import pickle
 import sys
 import time
 from collections.abc import Callable
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, TypeVar
 
 import grid
 from grid.api.folders import folder
@@ -24,6 +24,8 @@ from grid.api.pickling.main_module import Rest
 from grid.api.reuse.outline import DIGEST_BYTES, Outline, digest
 from grid.api.session.setups import Step
 from grid.ipc.wire import Buffer
+
+T = TypeVar("T")
 
 CACHED_BYTES_MAX: Final = 64 << 10
 """The outlines of pickles up to this size are cached, because loops send them again and again."""
@@ -71,17 +73,33 @@ class Described(NamedTuple):
     """The outlines of the process's settings, which are not among `outlines`."""
 
 
+class _Budget:
+    """Limits one kind of work to `seconds` of processor time, plus `share` of the run time."""
+
+    def __init__(self, seconds: float, share: float) -> None:
+        self._left_s, self._share = seconds, share
+        self._began_s = time.monotonic()
+
+    def spend(self, work: Callable[[], T], otherwise: T) -> T:
+        """Return the result of `work`, or `otherwise` if the budget is used up."""
+        if self._left_s + self._share * (time.monotonic() - self._began_s) <= 0:
+            return otherwise
+        before_s = time.thread_time()
+        result = work()
+        self._left_s -= time.thread_time() - before_s
+        return result
+
+
 class Describer:
-    """Describes the functions of one script, and limits the time that large ones may take."""
+    """Describes the functions of one script, and limits the time that this may take."""
 
     def __init__(
         self, is_reusing: bool = False, has_temporary_files: Callable[[], bool] = bool
     ) -> None:
         self._has_temporary_files = has_temporary_files
-        self._looking_s = math.inf if is_reusing else LOOKING_S
+        self._looking = _Budget(math.inf if is_reusing else LOOKING_S, LOOKING_SHARE)
+        self._large = _Budget(math.inf if is_reusing else LARGE_S, LARGE_SHARE)
         self._last: tuple[bytes, Described] | None = None
-        self._began_s = time.monotonic()
-        self._allowed_s = math.inf if is_reusing else LARGE_S
 
     def describe(self, data: bytes, states: States) -> Described | None:
         """Describe a function. `data` is its pickle, wrapped with the process's `states`.
@@ -89,30 +107,20 @@ class Describer:
         Return None if there is no time for it. Its stage then can't be reused.
         """
         found = self._outlined(data, states)
-        if found is not None and self._may_have_temporary_files():
+        if found is not None and self._looking.spend(self._has_temporary_files, otherwise=True):
             return found._replace(key=found.key._replace(folder=os.urandom(DIGEST_BYTES)))
-        return found
-
-    def _may_have_temporary_files(self) -> bool:
-        if self._looking_s + LOOKING_SHARE * (time.monotonic() - self._began_s) <= 0:
-            return True
-        before_s = time.thread_time()
-        found = self._has_temporary_files()
-        self._looking_s -= time.thread_time() - before_s
         return found
 
     def _outlined(self, data: bytes, states: States) -> Described | None:
         if (last := self._last) is not None and last[0] == data:
             return last[1]
+        found: Described | None
         if len(unwrap(data)[1]) <= CACHED_BYTES_MAX:
             found = _describe(data, states)
-        elif self._allowed_s + LARGE_SHARE * (time.monotonic() - self._began_s) > 0:
-            before_s = time.thread_time()
-            found = _describe(data, states)
-            self._allowed_s -= time.thread_time() - before_s
         else:
-            return None
-        self._last = (data, found) if len(data) <= LAST_BYTES_MAX else None
+            found = self._large.spend(lambda: _describe(data, states), otherwise=None)
+        if found is not None:
+            self._last = (data, found) if len(data) <= LAST_BYTES_MAX else None
         return found
 
 
