@@ -135,12 +135,16 @@ class ActorCalls(open_stages.Stage):
             return
         self._is_stalled = False
         for position, answer in message.answers:
-            if position in self._futures:
-                self._answer(position, answer)
+            self._answer(position, answer)
         self._notify()
 
     def _answer(self, position: int, answer: wire.Parcel) -> None:
-        if answer.printed and (future := self._futures.get(position)) is not None:
+        """Complete one call. A dropped `_Error` is reported when this method returns, and thus
+        before `on_actor` wakes the caller.
+        """
+        if (future := self._futures.get(position)) is None:
+            return
+        if answer.printed:
             task_output.arrive([_text_of(answer)], (future.call, 0))
         outcome = _Error(answer) if answer.error else _Answer(answer)
         if answer.blobs:
