@@ -261,13 +261,19 @@ async def test_recorded_order_that_the_driver_does_not_follow_is_given_up(
     assert second.driver.results() == [(0, 2)]
 
 
-async def test_what_helpers_hold_does_not_run_here_too(job: Job, autojump_clock: Any) -> None:
+def replay_without_results(job: Job) -> Led:
+    """Return the second leader of a job whose ten tasks are all unfinished."""
     first = job.lead()
     first.open()
     first.page(10, final=True)
     second = job.next(first)
     second.open()
     second.page(10, final=True)
+    return second
+
+
+async def test_what_helpers_hold_does_not_run_here_too(job: Job, autojump_clock: Any) -> None:
+    second = replay_without_results(job)
     assert second.queued == 0
     second.scheduler.claims.claim(THIEF, {0: [(3, 8)]}, trio.current_time())
     await trio.sleep(GRACE_S * 1.5)
@@ -280,12 +286,7 @@ async def test_what_helpers_hold_does_not_run_here_too(job: Job, autojump_clock:
 async def test_grace_waits_a_limited_time_for_a_helper_that_has_begun_to_report(
     job: Job, autojump_clock: Any
 ) -> None:
-    first = job.lead()
-    first.open()
-    first.page(10, final=True)
-    second = job.next(first)
-    second.open()
-    second.page(10, final=True)
+    second = replay_without_results(job)
     began_s = trio.current_time()
     while not second.queued and trio.current_time() < began_s + 2 * GRACE_MAX_S:
         second.scheduler.replayer.expect_claim()
@@ -295,12 +296,7 @@ async def test_grace_waits_a_limited_time_for_a_helper_that_has_begun_to_report(
 
 
 async def test_sweeps_in_the_grace_do_not_requeue(job: Job, autojump_clock: Any) -> None:
-    first = job.lead()
-    first.open()
-    first.page(10, final=True)
-    second = job.next(first)
-    second.open()
-    second.page(10, final=True)
+    second = replay_without_results(job)
     assert isinstance(second.scheduler.claims, ClaimTable)
     for _ in range(4):
         assert second.scheduler.sweep(trio.current_time()) == []
