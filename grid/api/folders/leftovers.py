@@ -136,7 +136,12 @@ class Leftovers:
         self._warned = False
         # Several threads may read results. The lock is reentrant because a finalizer may remove a
         # file while the lock is held.
-        self._lock = threading.RLock()
+        self._lock = lock = threading.RLock()
+        # A fork needs the lock when it removes a file, so it must not inherit the lock while
+        # another thread holds it.
+        os.register_at_fork(
+            before=lock.acquire, after_in_parent=lock.release, after_in_child=lock.release
+        )
         self._store = ""
 
     def arrive(self, change: Change, own_sandbox: str, call: int = 0) -> None:

@@ -8,6 +8,11 @@ Separately, the job's log and the users who watch the job get a live copy of bot
 `wire.Print` messages to the daemon. That copy is limited to `TASK_PRINT_BYTES_MAX` per task. Output
 that C code and subprocesses write to stderr bypasses this module, through a pipe that the daemon
 reads.
+
+A process that a task forks inherits this module's streams and hooks, but must never take its lock.
+The worker's background thread may have held the lock at the moment of the fork, and that thread
+doesn't exist in the new process. Nor may a fork empty the file, because it can't send what it would
+remove. A fork therefore writes straight to descriptors 1 and 2, as any other subprocess does.
 """
 
 from __future__ import annotations
@@ -22,6 +27,7 @@ from collections.abc import Callable
 from typing import Final
 
 from grid.api import patches
+from grid.api.session import current
 from grid.ipc import wire
 from grid.platform import processes
 
@@ -97,7 +103,7 @@ class Prints:
         os.dup2(self._file, 1)
         # If the C library buffered stdout, one task's output could appear during a later task.
         processes.unbuffer_c_stdout()
-        os.register_at_fork(before=self._starting, after_in_child=_restore)
+        os.register_at_fork(before=self._starting)
         for name in ("os.system", "subprocess.Popen._execute_child"):
             patches.observe(name, before=lambda _: self._starting())
 
@@ -130,9 +136,7 @@ class Prints:
         OSError.
         """
         self._note()
-        written = os.write(1, data)
-        while written < len(data):
-            written += os.write(1, memoryview(data)[written:])
+        _write_all(1, data)
 
     def _note(self) -> None:
         if not self.noted:
@@ -144,6 +148,8 @@ class Prints:
 
         The subprocess might open /dev/stdout for writing, which would truncate the file.
         """
+        if current.is_forked():
+            return
         self._note()
         with self._lock:
             self._held = self._cut(self.size)
@@ -243,6 +249,9 @@ class Prints:
 
     def write_err(self, data: bytes) -> None:
         """Buffer output that a task wrote to `sys.stderr`."""
+        if current.is_forked():
+            _write_all(2, data)
+            return
         with self._lock:
             self._switch_task()
             self._copy_pending()
@@ -324,12 +333,7 @@ def errors_of(fd: int) -> str:
     )
 
 
-def _restore() -> None:
-    """Replace the capturing streams with plain ones that write to descriptors 1 and 2. This runs in
-    each process that a task forks.
-    """
-    for name, fd in (("stdout", 1), ("stderr", 2)):
-        raw = io.FileIO(fd, "w", closefd=False)
-        stream = io.TextIOWrapper(raw, "utf-8", errors_of(fd), write_through=True)
-        setattr(sys, name, stream)
-        setattr(sys, f"__{name}__", stream)
+def _write_all(fd: int, data: bytes) -> None:
+    written = os.write(fd, data)
+    while written < len(data):
+        written += os.write(fd, memoryview(data)[written:])

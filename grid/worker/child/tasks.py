@@ -20,7 +20,7 @@ import time
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from itertools import islice
-from typing import Any, Final
+from typing import Any, Final, NoReturn
 
 from grid.api.folders import folder, outside_writes
 from grid.api.pickling import main_module
@@ -74,6 +74,7 @@ class TaskLoop:
         """Labels for whatever the current task has changed, such as the process's settings. If the
         list is not empty, `_after` must run when the task ends.
         """
+        os.register_at_fork(after_in_child=lambda: self._cleanup_reasons.append("a fork"))
         self._must_exit = False
         """True if a task has changed this process in a way that can't be undone."""
         self._seeder = Seeder(setup.seed)
@@ -245,7 +246,7 @@ class TaskLoop:
             try:
                 value = call(item)
                 if cleanup_reasons:
-                    self._after(False)
+                    self._after(None)
             except BaseException as error:
                 if isinstance(error, ChannelClosed):
                     raise
@@ -288,7 +289,7 @@ class TaskLoop:
 
     def _failed(self, index: int, error: BaseException) -> None:
         with contextlib.suppress(Exception):
-            self._after(True)
+            self._after(error)
         self._open.flush()
         if self._files is not None and self._files.touched():
             self.reporter.take_files(index)
@@ -300,12 +301,17 @@ class TaskLoop:
             self._end()
         self._seeder.seed(self._seeder.of(self.session.seed_stage, index))
 
-    def _after(self, failed: bool) -> None:
-        """Clean up after a task. Raises any error from waiting for the task's own grid calls."""
+    def _after(self, error: BaseException | None) -> None:
+        """Clean up after a task, which has raised `error` unless that is None.
+
+        Raises any error from waiting for the task's own grid calls.
+        """
+        if current.is_forked():
+            self._end_fork(error)
         try:
             tidy.finish(self._files is not None)
             if self.session.nested:
-                self.session.finish_task(failed)
+                self.session.finish_task(failed=error is not None)
         finally:
             self._attempt = None
             self.reporter.take_prints(self.session.task[1])
@@ -330,6 +336,23 @@ class TaskLoop:
             self.reporter.take_files(0)
         self.reporter.flush()
         os._exit(0)
+
+    def _end_fork(self, error: BaseException | None) -> NoReturn:
+        """End a process that a task has forked, and that has now left the task's function.
+
+        The process exits as a program would. It must not report the task or begin the next one.
+        """
+        status = 1
+        try:
+            if error is None:
+                status = 0
+            elif isinstance(error, SystemExit) and isinstance(error.code, int | None):
+                status = error.code or 0
+            else:
+                sys.excepthook(type(error), error, error.__traceback__)
+            self._open.flush()
+        finally:
+            os._exit(status)
 
 
 class _TaskSession(Session):

@@ -47,8 +47,9 @@ def main(sock: socket.socket, progress_fd: int) -> NoReturn:
     the daemon can read it.
     """
     channel = Channel(sock, wire.to_child_decoder)
-    # A process that a task forks is not a worker, and must not keep the socket open.
-    os.register_at_fork(after_in_child=lambda: os.close(channel.fileno()))
+    # A process that a task forks is not a worker, and must not keep the socket open. If it
+    # forks in turn, this runs again, and must not close a file that has got the same descriptor.
+    os.register_at_fork(after_in_child=sock.close)
     try:
         setup = start_child(channel)
         faulthandler.enable(2)

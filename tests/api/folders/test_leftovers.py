@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import os
 import shutil
+import subprocess
+import sys
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 
@@ -15,6 +17,7 @@ from grid.api.folders.changes import Change
 from grid.api.folders.leftovers import Leftovers
 from grid.api.folders.watcher import Watch
 from grid.ipc import wire
+from tests import PATIENCE_S
 
 LINE = b"x" * 5000 + b"\n"
 
@@ -175,3 +178,28 @@ def test_removal_spares_what_is_written_later(
         assert leftovers.is_scratch("home/work/a", str(path)) == bool(delay_ns)
     assert leftovers.names() == ["home/work/a"]
     leftovers.deliver({}, str(path.parent))
+
+
+FORKS = """
+import os, threading
+from grid.api.folders.leftovers import Leftovers
+
+leftovers, holds, forks = Leftovers(), threading.Event(), threading.Event()
+
+def read_results():
+    with leftovers._lock:
+        holds.set()
+        forks.wait()
+
+threading.Thread(target=read_results).start()
+holds.wait()
+os.register_at_fork(before=forks.set)
+if not os.fork():
+    os._exit(not leftovers._lock.acquire(blocking=False))
+print(os.wait()[1])
+"""
+
+
+def test_script_that_forks_while_a_file_arrives_leaves_the_fork_no_held_lock() -> None:
+    out = subprocess.check_output([sys.executable, "-c", FORKS], timeout=PATIENCE_S)
+    assert out == b"0\n"
