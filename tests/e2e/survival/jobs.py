@@ -152,10 +152,13 @@ def ask(peer: Peer, method: str, **params: Any) -> Any:
     return None
 
 
-def grow(grid: Grid, count: int, *words: str, slots: int = 1) -> list[Peer]:
+def grow(
+    grid: Grid, count: int, *words: str, slots: int = 1, same_owner: bool = False
+) -> list[Peer]:
     """Start a grid of `count` peers, and wait until they all see each other."""
     first = grid.found(slots=slots)
-    invite = str(first("invite", "--json", "--uses", str(count)).json["invite"])
+    options = ["--uses", str(count), *["--same-owner"] * same_owner]
+    invite = str(first("invite", "--json", *options).json["invite"])
     peers = [first, *(grid.home() for _ in range(count - 1))]
     start([peer for peer in peers if peer is not first], *words, invite, slots=slots)
     see_each_other(peers)

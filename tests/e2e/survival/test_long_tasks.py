@@ -269,7 +269,9 @@ def has_logged(peer: Peer, job: str, count: int) -> bool:
 @pytest.mark.long
 def test_task_resumes_after_a_kill_a_pause_and_a_power_cut(tmp_path: Path) -> None:
     with Grid(tmp_path) as grid:
-        peers = grow(grid, 3)
+        # A paused leader passes on only other owners' scripts. That would end one more run of the
+        # task, or not, depending on whether the task had moved first.
+        peers = grow(grid, 3, same_owner=True)
         text = NOTE + script(WAITS, ["nests"])
         calm = submit(peers[0], peers, text, "--seed", "7")
         calm.gate.open()
