@@ -98,4 +98,4 @@ def test_errors_read_as_in_plain_python(
     expected = plain(tmp_path, script.replace("MODULE", "builtins"))
     done = run(script.replace("MODULE", "grid"))
     assert (done.status, done.out) == (expected.status, expected.out), done.err
-    assert lines(done.err, three[0].folder) == lines(expected.err, tmp_path)
+    assert lines(done.said, three[0].folder) == lines(expected.err, tmp_path)

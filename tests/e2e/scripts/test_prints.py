@@ -129,7 +129,7 @@ def test_what_is_told_of_tasks_that_failed_or_printed_nothing(grid: Grid) -> Non
     job = first.detached(FAILS)
     assert second("wait", job).status == 0
     failed = second("logs", job, "--task", "0:2")
-    assert (failed.out, failed.err.splitlines()[-2]) == ("before it fails\n", "ValueError: 2")
+    assert (failed.out, failed.said.splitlines()[-2]) == ("before it fails\n", "ValueError: 2")
     assert second("logs", job, "--task", "0:3").err.endswith(
         "ValueError: 3\ngrid: in task 0:3, work(3)\n"
     )
