@@ -282,7 +282,7 @@ class TaskLoop:
 
     def _take_prints(self) -> bytes:
         self.prints.flush()
-        return self.prints.take() if self.prints.noted else b""
+        return self.prints.take()
 
     def _seed_of(self, number: int) -> int:
         return task_seed(stage_seed(number, self.session.seed_stage), self._cell[0])

@@ -234,6 +234,22 @@ talker.say("unread")
     runs(one.job(script), f"first\nsecond\n{'x' * 5000}\nunread\n")
 
 
+def test_text_of_a_pool_that_an_actor_keeps_is_shown_with_each_answer(one: Peer) -> None:
+    script = """
+import multiprocessing, grid
+class Keeper:
+    def __init__(self):
+        self.pool = multiprocessing.get_context("fork").Pool(1)
+    def say(self, text):
+        self.pool.apply(print, [text])
+keeper = grid.actor(Keeper)
+for number in range(3):
+    keeper.say(number).result()
+    print("answered")
+"""
+    runs(one.job(script), "0\nanswered\n1\nanswered\n2\nanswered\n")
+
+
 @pytest.mark.long
 def test_large_calls_fit_a_small_disk_and_a_rerun_never_repeats_a_dropped_one(grid: Grid) -> None:
     peer = grid.home().start("--scratch", "60M")
