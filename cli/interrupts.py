@@ -27,10 +27,18 @@ def handled(handler: Any, numbers: Sequence[signal.Signals] = INTERRUPTS) -> Ite
 
 @contextlib.contextmanager
 def termination_raises() -> Iterator[None]:
-    """Make SIGTERM and SIGHUP raise Terminated during the block, so that cleanup code runs."""
+    """Make SIGTERM and SIGHUP raise Terminated during the block, so that cleanup code runs.
+
+    Only the first signal does so. The program `timeout` sends its signal twice, and the second one
+    would interrupt the cleanup.
+    """
+    is_leaving = False
 
     def leave(number: int, frame: object) -> None:
-        raise Terminated
+        nonlocal is_leaving
+        if not is_leaving:
+            is_leaving = True
+            raise Terminated
 
     with handled(leave, INTERRUPTS[1:]):
         yield

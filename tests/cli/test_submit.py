@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 
+from cli.interrupts import Terminated, termination_raises
 from cli.peer_process import local
 from tests import PATIENCE_S
 from tests.cli.conftest import FINISHED, Grid, error_line
@@ -339,6 +340,17 @@ def test_local_grid_is_put_away_on_errors(grid: Grid) -> None:
     assert done.returncode == 125
     assert "the port is taken" in error_line(done)
     assert nothing_is_left(grid)
+
+
+def test_repeated_sigterm_does_not_interrupt_the_cleanup() -> None:
+    interrupted = []
+    with termination_raises():
+        for turn in ("first", "second"):
+            try:
+                signal.raise_signal(signal.SIGTERM)
+            except Terminated:
+                interrupted.append(turn)
+    assert interrupted == ["first"]
 
 
 @pytest.mark.long
