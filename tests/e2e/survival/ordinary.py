@@ -41,6 +41,8 @@ class Script:
     again: set[str] = field(default_factory=set)
     stderr: str = ""
     files: dict[str, str] = field(default_factory=dict)
+    # True if tasks make calls. The calls of a slow task's twin are cancelled, and never finish.
+    nests: bool = False
 
 
 ORDINARY = {
@@ -197,6 +199,7 @@ half()
 print(first, list(grid.map(branch, ["e", "f"], [5, 6])))
 """,
         "[0, 1, 5, 14] [30, 55]\n",
+        nests=True,
     ),
     "argparse": Script(
         """

@@ -104,7 +104,7 @@ def run(names: Sequence[str], root: Path) -> dict[str, Ended]:
         # A script that doesn't get halfway fails only its own test.
         with contextlib.suppress(AssertionError):
             until(
-                lambda: all(at_half(each, others[0]) for each in jobs.values()),
+                lambda: all(at_half(name, each, others[0]) for name, each in jobs.items()),
                 "all scripts are at half time",
             )
         jobs[names[0]].job.kill(submitter)
@@ -134,13 +134,12 @@ def run(names: Sequence[str], root: Path) -> dict[str, Ended]:
         return jobs
 
 
-def at_half(each: Ended, witness: Peer) -> bool:
+def at_half(name: str, each: Ended, witness: Peer) -> bool:
     """Return whether the script has printed "half" and all its tasks so far have ended."""
     each.released = each.job.stdout(witness)
     stages = (ask(witness, "show", job=each.job.id) or {"stages": []})["stages"]
-    return each.released.endswith("half\n") and all(
-        stage["done"] + stage["failed"] == stage["total"] for stage in stages
-    )
+    have_ended = all(stage["done"] + stage["failed"] == stage["total"] for stage in stages)
+    return each.released.endswith("half\n") and (have_ended or ALL[name].nests)
 
 
 @pytest.mark.parametrize("name", ALL)
