@@ -21,15 +21,15 @@ def step(chain, link, before):
     if link == 4:
         gate()
     note("+", f"{chain}.{link}")
-    # Every other result is too large for the log, and is kept only if it took longer to compute
-    # than to copy. All are so small that the grid assumes the speed of copying and never measures it.
+    # A result that is too large for the log is kept only if it took longer to compute than to copy.
+    # Those before the gate are so small that the grid assumes that speed, and doesn't measure it.
     time.sleep(0.05)
     if link == 1:
         with open(f"chain-{chain}", "w") as file:
             file.write(str(chain))
     total = before[0] + link + (int(open(f"chain-{chain}").read()) if link > 0 else 0)
     note("-", f"{chain}.{link}")
-    return total, random.randbytes(5_000 if link % 2 else 8)
+    return total, random.randbytes({1: 5_000, 3: 5_000, 5: 200_000}.get(link, 8))
 
 calls = {}
 for chain in range(3):

@@ -269,8 +269,8 @@ def has_logged(peer: Peer, job: str, count: int) -> bool:
 @pytest.mark.long
 def test_task_resumes_after_a_kill_a_pause_and_a_power_cut(tmp_path: Path) -> None:
     with Grid(tmp_path) as grid:
-        # A paused leader passes on only other owners' scripts. That would end one more run of the
-        # task, or not, depending on whether the task had moved first.
+        # A paused leader hands the job over unless the job is its owner's. A handover restarts the
+        # task, so the number of attempts would depend on timing. So all peers have one owner.
         peers = grow(grid, 3, same_owner=True)
         text = NOTE + script(WAITS, ["nests"])
         calm = submit(peers[0], peers, text, "--seed", "7")

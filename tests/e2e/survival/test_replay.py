@@ -135,7 +135,10 @@ def run(names: Sequence[str], root: Path) -> dict[str, Ended]:
 
 
 def at_half(name: str, each: Ended, witness: Peer) -> bool:
-    """Return whether the script has printed "half" and all its tasks so far have ended."""
+    """Return whether the script has printed "half" and its tasks so far have ended.
+
+    If the tasks make calls, the printed line alone counts. See `Script.nests`.
+    """
     each.released = each.job.stdout(witness)
     stages = (ask(witness, "show", job=each.job.id) or {"stages": []})["stages"]
     have_ended = all(stage["done"] + stage["failed"] == stage["total"] for stage in stages)
