@@ -21,8 +21,10 @@ signal.signal(signal.SIGINT, signal.default_int_handler)
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 sys.dont_write_bytecode = False
 
-# An example's duration depends on the machine's load, so Hypothesis must not enforce a deadline.
-hypothesis.settings.register_profile("grid", deadline=None)
+# An example's duration depends on the machine's load, so Hypothesis must not limit it.
+hypothesis.settings.register_profile(
+    "grid", deadline=None, suppress_health_check=[hypothesis.HealthCheck.too_slow]
+)
 hypothesis.settings.load_profile("grid")
 
 

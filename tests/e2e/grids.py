@@ -27,8 +27,12 @@ NO_PACKAGES = "import sys, cloudpickle, msgspec; sys.path[:] = [p for p in sys.p
 """The first line for a script that connects to several peers. It hides this environment's packages,
 because the peers would otherwise install all of them.
 """
-PROGRESS = re.compile(r"^\w+( \(stage \d+\))? +(\d+ tasks? +in |[█░]).*\n", re.MULTILINE)
-"""Matches the lines that `grid submit` prints only if a stage (such as one `grid.map`) is slow."""
+PROGRESS = re.compile(
+    r"^(.*  [█░]+  .*|.*  [\d,]+ tasks?  in \d.*|.* … \d[\ddhms ]+)\n", re.MULTILINE
+)
+"""Matches the three kinds of lines that `cli.display.progress` prints only when time has passed: a
+running stage's bar, a slow stage's summary, and the reason why a job waits.
+"""
 
 
 @dataclass(frozen=True)

@@ -18,8 +18,8 @@ pytestmark = pytest.mark.real
 
 COUNT = 120
 OUT = printed(COUNT)
-USUAL = re.compile(r"job [0-9a-f]{64}|No machine runs the job at the moment: .*")
-"""Matches the line that `grid submit` prints for every job, and the one for a slow election."""
+USUAL = re.compile(r"job [0-9a-f]{64}")
+"""Matches the line that `grid submit` prints for every job."""
 LINES_MAX = 3
 """The most extra lines on stderr. They say where the job moved, that it ended, and how to get its
 output.
