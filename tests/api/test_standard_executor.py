@@ -9,8 +9,10 @@ from __future__ import annotations
 import importlib
 import os
 import sys
+import tempfile
+import time
 import types
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from importlib import util
 from pathlib import Path
 from typing import Any
@@ -34,6 +36,15 @@ EXPECTED = {
 SPEED_DEPENDENT = "test_cancel_futures"
 """This test must submit 50 calls before 30 of them have slept for 0.1 s, and a busy machine is too
 slow for that. `test_calls.py` checks the same rule with tasks that wait for the test.
+"""
+OUTLASTED = (
+    *("test_map_timeout", "test_timeout", "test_zero_timeout"),
+    *("test_first_completed", "test_first_completed_some_already_completed"),
+    *("test_first_exception", "test_first_exception_one_already_failed"),
+    "test_first_exception_some_already_complete",
+)
+"""These tests expect a call of `time.sleep` to be unfinished when they look, with a margin of only
+one or two seconds. Their sleeps therefore last until the test has ended.
 """
 
 
@@ -112,6 +123,29 @@ class OnTheGrid(_named("ExecutorMixin")):  # type: ignore[misc]
     executor_type = grid.Executor
 
 
+def _with_held_sleeps(test: Callable[[Any], None]) -> Callable[[Any], None]:
+    """Return a variant of `test` whose executor finishes no nonzero sleep before the test ends."""
+
+    def run(case: Any) -> None:
+        with tempfile.NamedTemporaryFile() as file, pytest.MonkeyPatch.context() as patch:
+            path = file.name
+
+            def sleep(seconds: float) -> None:
+                while seconds and os.path.exists(path):
+                    time.sleep(0.01)
+
+            def holding(method: Callable[..., Any]) -> Callable[..., Any]:
+                return lambda function, *args, **options: method(
+                    sleep if function is time.sleep else function, *args, **options
+                )
+
+            for name in ("submit", "map"):
+                patch.setattr(case.executor, name, holding(getattr(case.executor, name)))
+            test(case)
+
+    return run
+
+
 for mixin in MIXINS:
     own = () if mixin.endswith("Mixin") else (OnTheGrid,)
     case = type(
@@ -122,6 +156,9 @@ for mixin in MIXINS:
     for name, reason in EXPECTED.items():
         if hasattr(case, name):
             setattr(case, name, pytest.mark.xfail(reason=reason, strict=True)(getattr(case, name)))
+    for name in OUTLASTED:
+        if hasattr(case, name):
+            setattr(case, name, _with_held_sleeps(getattr(case, name)))
     setattr(case, SPEED_DEPENDENT, None)
     globals()[case.__name__] = case
 del case

@@ -13,6 +13,7 @@ from typing import Any
 
 import pytest
 import trio
+import trio.testing
 
 from grid.ipc import frames
 from grid.ipc.control_client import (
@@ -100,8 +101,11 @@ class Server:
             raise
 
     async def torn(self, call: Call) -> None:
-        with trio.move_on_after(0.05):
-            await self.flood(call)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self.flood, call)
+            # The client reads nothing, so the flood blocks in the middle of an event.
+            await trio.testing.wait_all_tasks_blocked()
+            nursery.cancel_scope.cancel()
         self.finished.set()
         await trio.sleep_forever()
 

@@ -240,10 +240,10 @@ def test_sigterm_detaches_at_once(peer: Grid) -> None:
 
 def test_reader_of_stdout_goes_away(peer: Grid) -> None:
     read, write = os.pipe()
+    os.close(read)
     with peer.start(
         "submit", peer.script(["stdout", "x" * 100], ["stdout", "y" * 100], FINISHED), stdout=write
     ) as process:
-        os.close(read)
         os.close(write)
         _, words = process.communicate(timeout=PATIENCE_S)
         assert process.returncode == 130

@@ -31,6 +31,7 @@ from grid.transport.hello import PEER, Hello
 from grid.transport.limits import DEAD_S, QUEUE_BYTES_MAX
 from grid.transport.link import Link
 from grid.transport.mesh import Mesh
+from tests import PATIENCE_S
 from tests.transport.support import Grid, Peer, Recorder, World, identity
 from tests.transport.test_mesh import peers
 
@@ -42,7 +43,7 @@ async def process(number: int) -> AsyncIterator[tuple[trio.Process, Address]]:
     assert child.stdout is not None
     try:
         line = b""
-        with trio.fail_after(20):
+        with trio.fail_after(PATIENCE_S):
             while not line.endswith(b"\n"):
                 line += await child.stdout.receive_some(100)
         yield child, ("127.0.0.1", int(line))

@@ -339,10 +339,13 @@ async def test_slow_handler_holds_back_its_peer_only(clock: Any, world: World, g
         sent = 0
         message = bytes(4096)
         await fast.mesh.connect(slow.id)
-        with trio.move_on_after(1):
-            while True:
-                await fast.mesh.send(slow.id, b"%06d" % sent + message)
-                sent += 1
+        # A slow machine needs more than one second to fill the queues.
+        while fast.mesh.post(slow.id, b"%06d" % sent + message):
+            sent += 1
+            with trio.move_on_after(1):
+                while True:
+                    await fast.mesh.send(slow.id, b"%06d" % sent + message)
+                    sent += 1
         assert sent < 20_000  # bounded by queues and kernel buffers
         assert not fast.mesh.post(slow.id, b"x")
         await other.mesh.send(slow.id, b"other")

@@ -56,14 +56,14 @@ async def test_task_exits_the_process(tasks: Tasks, tmp_path: Path) -> None:
         return x
 
     await tasks.define(task)
-    await tasks.reach(2, await tasks.start(items, stage=5), items, stage=5)
+    bundle = await tasks.reach(2, await tasks.start(items, stage=5), items, stage=5)
     if 1 not in tasks.results:
         await tasks.until(lambda *_: 1 in tasks.results)
     await trio.Path(gate).touch()
     frames = tasks.frames + await ended(tasks)
     done = [message for message in frames if isinstance(message, wire.Done)]
     assert (done[0].lo, done[-1].hi) == (0, 2)
-    assert not done[-1].final
+    assert not any(message.final for message in done if message.bundle == bundle)
     assert (tasks.child.status, tasks.child.why) == (7, "")
     assert tasks.child.progress()[0] == 2
     assert tasks.child.running() == (5, 2)

@@ -21,6 +21,7 @@ from grid.worker.processes.pool import WorkerPool
 from grid.worker.processes.tools import MESSAGE_LINES_MAX, extract_error
 from tests import PATIENCE_S
 from tests.worker.conftest import Tasks, poll
+from tests.worker.test_death import alive
 
 pytestmark = pytest.mark.real
 
@@ -192,12 +193,7 @@ async def test_cancelled_build_leaves_nothing(
                 await trio.sleep(0.01)
             nursery.cancel_scope.cancel()
     assert not list(cache.glob("*.tmp"))
-    for pid in pids.read_text().split():
-        with trio.fail_after(PATIENCE_S):
-            while (
-                os.path.exists(f"/proc/{pid}") and "Z" not in Path(f"/proc/{pid}/stat").read_text()
-            ):
-                await trio.sleep(0.01)
+    await poll(lambda: not any(alive(int(pid)) for pid in pids.read_text().split()))
     monkeypatch.undo()
     with trio.fail_after(PATIENCE_S):
         await ensure(lock, python_minor(), cache)

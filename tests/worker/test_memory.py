@@ -153,6 +153,8 @@ async def test_largest_worker_goes_when_the_machine_runs_out(
         job = await pool.open_job(setup=setup)
         small, large = Tasks(await job.start_worker()), Tasks(await job.start_worker())
         await large.run(lambda x: globals().setdefault("kept", b"x" * x) and None, [80 << 20])
+        # The pause between two kills must outlast the first worker's exit, however slow that is.
+        monkeypatch.setattr("grid.worker.processes.pool.RELIEF_S", PATIENCE_S)
         monkeypatch.setattr(resources, "machine_bytes", lambda: (100, 3))
         await large.child.exited.wait()
         monkeypatch.undo()

@@ -66,8 +66,9 @@ async def test_nested_map_while_more_work_waits(tasks: Tasks) -> None:
 
     leader = Leader(tasks)
     await tasks.define(outer)
-    await tasks.start([10, 20], stage=3)
-    bundle = await tasks.start([30], first=2, stage=3)
+    # Each task has its own bundle, because a worker gives back the rest of a bundle that is slow.
+    for index, x in enumerate([10, 20, 30]):
+        bundle = await tasks.start([x], first=index, stage=3)
     await leader.finish(bundle)
     assert tasks.results == {0: 285 + 10, 1: 2470 + 20, 2: 8555 + 30}
     assert leader.parents == [(3, 0), (3, 0), (3, 1), (3, 1), (3, 2), (3, 2)]

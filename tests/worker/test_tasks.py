@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import itertools
 import pickle
 import shutil
 import threading
@@ -56,8 +57,8 @@ async def test_part_of_a_segment(tasks: Tasks) -> None:
     """
     await tasks.define(lambda x: x.append(1) or len(x))
     items = [[0] * n for n in range(20)]
-    for lo, hi, attempt in ((5, 9, 0), (0, 5, 0), (9, 20, 0)):
-        await tasks.finish(await tasks.start(items, first=0, lo=lo, hi=hi, attempt=attempt))
+    for lo, hi in ((5, 9), (0, 5), (9, 20)):
+        await tasks.complete(await tasks.start(items, lo=lo, hi=hi), items, hi=hi)
     assert tasks.results == {n: n + 1 for n in range(20)}
     tasks.results.clear()
     await tasks.finish(await tasks.start(items, first=0, lo=5, hi=6, attempt=1))
@@ -186,7 +187,12 @@ async def test_prints_carry_their_task(tasks: Tasks) -> None:
 
     await tasks.run(chat, [0, 1, 2], stage=4)
     for x in range(3):
-        mine = [(fd, text) for stage, index, fd, text in tasks.prints if (stage, index) == (4, x)]
+        pieces = [(fd, text) for stage, index, fd, text in tasks.prints if (stage, index) == (4, x)]
+        # The worker's clock thread may send a part of a line while the task is still printing it.
+        mine = [
+            (fd, b"".join(text for _, text in adjacent))
+            for fd, adjacent in itertools.groupby(pieces, lambda piece: piece[0])
+        ]
         last = b"no newlinefrom C\n" if x == 2 else b"no newline"
         assert mine == [(1, b"line %d\n" % x), (2, b"error %d\n" % x), (1, last)]
 
@@ -217,8 +223,9 @@ async def test_finished_results_do_not_wait_for_a_long_task(tasks: Tasks, tmp_pa
         return x
 
     await tasks.define(task)
-    bundle = await tasks.start([0, 1])
-    await tasks.until(lambda *_: 0 in tasks.results and bool(tasks.prints))
+    bundle = await tasks.reach(1, await tasks.start([0, 1]), [0, 1])
+    while not (0 in tasks.results and tasks.prints):
+        await tasks.until(lambda *_: True)
     assert 1 not in tasks.results
     assert tasks.child.progress()[0] == 1
     (tmp_path / "gate").touch()
@@ -299,7 +306,7 @@ async def test_what_is_not_begun_of_a_long_run_comes_back(tasks: Tasks, tmp_path
     (tmp_path / "gate").touch()
     await tasks.finish(bundle)
     assert tasks.results == {0: 0}
-    await tasks.finish(await tasks.start(range(10), lo=1))
+    await tasks.complete(await tasks.start(range(10), lo=1), range(10))
     assert tasks.results == {index: index for index in range(10)}
     assert not tasks.failures
 
@@ -316,12 +323,14 @@ async def test_last_task_of_a_run_given_back_fails(tasks: Tasks, tmp_path: Path)
         return 1 // (not x)
 
     await tasks.define(task)
-    bundle = await tasks.start(range(10))
-    returned = await tasks.until(lambda message, _: isinstance(message, wire.Returned))
+    bundle = await tasks.reach(1, await tasks.start(range(10)), range(10))
+    while bundle not in tasks._returned:
+        await tasks.until(lambda *_: True)
     (tmp_path / "gate").touch()
     await tasks.finish(bundle)
-    assert returned.lo < 10
-    assert (tasks.results, list(tasks.failures)) == ({0: 1}, list(range(1, returned.lo)))
+    returned_lo = tasks._returned[bundle]
+    assert 1 < returned_lo < 10
+    assert (tasks.results, list(tasks.failures)) == ({0: 1}, list(range(1, returned_lo)))
 
 
 async def test_revoked_while_another_task_runs(tasks: Tasks, tmp_path: Path) -> None:
@@ -365,7 +374,7 @@ async def test_seeds_depend_on_the_task_alone(job: JobProcesses) -> None:
     whole = dict(await one.run(draw, range(6)))
     await other.define(draw)
     for lo, hi in ((4, 6), (0, 1), (1, 4)):
-        await other.finish(await other.start(range(6), first=0, lo=lo, hi=hi))
+        await other.complete(await other.start(range(6), lo=lo, hi=hi), range(6), hi=hi)
     assert other.results == whole
     assert len(set(whole.values())) == 6
     one.results.clear()

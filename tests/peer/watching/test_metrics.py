@@ -140,8 +140,9 @@ def test_taken_port_fails_when_typed_but_not_when_remembered(grid: Grid, peer: P
     second.stop()
 
     with socket.create_server(address):
-        status = second.start().status()
-        assert len(status["peers"]) == 2
+        second.start()
+        until(lambda: len(second.status()["peers"]) == 2, "the peers see each other again")
+        status = second.status()
         assert status["metrics"]["problem"].startswith(f"can't serve metrics at {text}")
         assert status["metrics"]["problem"] in second.ready["note"]
         second.stop()
