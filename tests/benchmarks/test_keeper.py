@@ -25,8 +25,10 @@ DAEMON = """
 import os, sys, time
 if os.fork() == 0:
     os.setsid()
-    if os.fork() == 0:
-        print(os.getpid(), flush=True)
+    if daemon := os.fork():
+        # The command waits for this process. The daemon might be ended before it could print.
+        print(daemon, flush=True)
+    else:
         time.sleep(600)
     os._exit(0)
 os.wait()
