@@ -101,7 +101,8 @@ def test_prints_of_calls_come_when_they_are_asked_for_or_at_the_end(run: Run) ->
 
 @pytest.mark.long
 def test_detached_job_has_the_prints_of_its_tasks(three: list[Peer]) -> None:
-    job = three[0].detached(SUBMITS)
+    # A second copy of a late task would add its prints to the task's log.
+    job = three[0].detached(SUBMITS.replace("grid.submit", "grid.options(pure=False).submit"))
     assert three[1]("wait", job).status == 0
     assert three[2]("result", job).out.endswith(
         "last line\ntask 0\ntask 2\ntask 4\ntask 10\ntask 11\n"
@@ -118,7 +119,8 @@ def work(x):
     if x > 1:
         raise ValueError(x)
 
-print(list(grid.map(work, range(4), return_exceptions=True)))
+# A second copy of a late task would add its prints to the task's log.
+print(list(grid.options(pure=False).map(work, range(4), return_exceptions=True)))
 """
 
 

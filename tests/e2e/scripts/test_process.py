@@ -213,7 +213,8 @@ def task(i):
     logging.debug("not told")
     warnings.warn(f"warned by {i}")
 
-list(grid.map(task, range(2)))
+# A second copy of a late task would log its lines again.
+list(grid.options(pure=False).map(task, range(2)))
 """
 
 
