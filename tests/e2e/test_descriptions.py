@@ -14,7 +14,8 @@ pytestmark = pytest.mark.real
 
 EVERYWHERE = """
 import grid
-list(grid.map(gate, [1, 1, 1]))
+# A twin of a pure task could finish first, and leave a machine without a result.
+list(grid.options(pure=False).map(gate, [1, 1, 1]))
 """
 
 RAISES_ON_PEER2 = """

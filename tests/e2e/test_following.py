@@ -95,7 +95,8 @@ def test_detached_job_is_followed_from_another_machine(three: list[Peer]) -> Non
     logs = second("logs", job)
     assert logs.out == "begun\n780\n"
     assert logs.err.startswith("careful\nnightly failed with exit status 3")
-    assert third("logs", job, "--task", "0:7").out == "task 7\n"
+    # If the task was slow, its twin has printed the line too.
+    assert set(third("logs", job, "--task", "0:7").out.splitlines()) == {"task 7"}
     assert "no stage 9" in third("logs", job, "--task", "9:0").error
     lines = [json.loads(line) for line in second("logs", "--json", job).out.splitlines()]
     assert "".join(line["text"] for line in lines if line["stream"] == "stdout") == "begun\n780\n"

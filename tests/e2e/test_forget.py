@@ -9,6 +9,7 @@ import pytest
 
 from grid.peer.archive.folders import FETCHED
 from grid.peer.job_registry import RECENT_JOBS
+from tests.e2e.gates import GATE, Gate
 from tests.e2e.grids import Grid, Peer, runs
 from tests.peer.test_archive import stored_job
 
@@ -44,8 +45,13 @@ def test_owner_forgets_a_job_on_every_machine(grid: Grid) -> None:
     running = laptop.detached("import time\ntime.sleep(600)\n")
     assert "still running" in laptop("forget", running).err
     assert laptop("cancel", running).status == 0
-    runs(laptop.job(JOB), "done\n")
-    job = laptop.show("last")["id"]
+    # A job starts without a replica that is slow to join, and must not end without it here.
+    gate = Gate(grid.root / "gate")
+    submit = laptop.begin("submit", *gate.options, laptop.script(f"{GATE}gate()\n{JOB}"))
+    job = submit.lines_until("stderr", "job ").split()[1]
+    until(lambda: len(laptop.show(job)["replicas"]) == 3)
+    gate.open()
+    runs(submit.finish(), "done\n")
     folders = [peer.home / "jobs" / job for peer in (laptop, desk, away)]
     until(lambda: all((each / FETCHED).exists() and (each / "kept").exists() for each in folders))
     assert "kept until" in laptop("show").out
@@ -131,7 +137,12 @@ def test_old_jobs_of_a_long_list_are_listed_and_found_from_any_machine(grid: Gri
     desk.stop()
     jobs = [stored_job(desk.home / "jobs", number).hex() for number in range(3 * RECENT_JOBS)]
     laptop = grid.join(desk.start())
-    for peer in (desk, laptop):
-        assert [row["id"] for row in json.loads(peer("jobs", "--json").out)["jobs"]] == jobs[::-1]
+
+    def listed(peer: Peer) -> list[str]:
+        return [row["id"] for row in json.loads(peer("jobs", "--json").out)["jobs"]]
+
+    assert listed(desk) == jobs[::-1]
+    # `grid jobs` waits only two seconds for another machine's list.
+    until(lambda: listed(laptop) == jobs[::-1])
     runs(desk("result", "job0.py"), "out")
     assert desk.status()["jobs_known"] == len(jobs)

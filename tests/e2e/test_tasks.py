@@ -144,7 +144,8 @@ def work(i):
     if grid.context().attempt < 2:
         raise RuntimeError("not yet")
     return grid.context().attempt
-print(list(grid.map(work, range(6))))
+# The failure of a slow task's twin would use up a retry, and only pure tasks get twins.
+print(list(grid.options(pure=False).map(work, range(6))))
 """
     runs(peer.job(script, "--retries", "2"), "[2, 2, 2, 2, 2, 2]\n")
     failed = peer.job(script, "--retries", "1")
@@ -265,7 +266,14 @@ print(found)
 
 
 def test_prints_of_tasks_are_prefixed_and_kept(peer: Peer) -> None:
-    script = "import grid\ndef work(i):\n    print('working on', i)\n    return i\nprint(sum(grid.map(work, range(5))))"
+    script = """
+import grid
+def work(i):
+    print("working on", i)
+    return i
+# A slow task's twin would print its line again, and only pure tasks get twins.
+print(sum(grid.options(pure=False).map(work, range(5))))
+"""
     done = peer.job(script)
     runs(done, "".join(f"working on {i}\n" for i in range(5)) + "10\n")
     for i in range(5):

@@ -97,7 +97,7 @@ def test_liar_is_quarantined_and_the_script_sees_none_of_its_results(grid: Grid)
     until(lambda: "peer2 returned a wrong result" in first("logs", job).err, "the user is told")
     assert first.show(job)["state"] == "running"
     assert "peer2 quarantined" in second("show", job).out
-    assert "quarantined" in second("status").out
+    until(lambda: "quarantined" in second("status").out, "status marks the liar")
     # Other jobs of the same owner also avoid the quarantined peer.
     runs(first.job(LIES.replace("while True", "for _ in range(5)")), "")
 

@@ -19,7 +19,7 @@ from msgspec.structs import replace
 from dht.core.invite import Invite
 from tests.e2e.grids import Grid, Peer
 from tests.e2e.machines.test_service import SYSTEMCTL
-from tests.program import PATIENCE_S, PROGRAM
+from tests.program import PATIENCE_S, PROGRAM, until
 
 pytestmark = [pytest.mark.real]
 
@@ -65,7 +65,7 @@ def test_detached_join_returns_when_admitted_and_connected(grid: Grid) -> None:
         done = joining.finish()
         assert done.status == 0, done.err
         assert "keeps trying" not in done.err
-        assert len(new.status()["peers"]) == 2
+        until(lambda: len(new.status()["peers"]) == 2, "the inviter is listed")
 
 
 @pytest.mark.long
@@ -86,7 +86,7 @@ def test_service_is_installed_once_admitted(grid: Grid, tmp_path: Path) -> None:
         assert not (tmp_path / "config").exists()
         assert inviter("admit", "--json", address).json["name"] == "laptop"
         assert joining.finish().json["address"] == address
-        assert len(new.status()["peers"]) == 2
+        until(lambda: len(new.status()["peers"]) == 2, "the inviter is listed")
 
 
 def test_terminal_waits_by_itself_until_ctrl_c(grid: Grid) -> None:

@@ -14,6 +14,7 @@ import socket
 import subprocess
 import time
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -24,7 +25,10 @@ pytestmark = pytest.mark.real
 
 
 def alive(peer: Peer) -> set[str]:
-    """Return the ids of the peers that `peer` lists as alive."""
+    """Return the ids of the peers that `peer` lists as alive.
+
+    A peer that takes a second to answer may be left out, so wait for the expected set.
+    """
     return {row["id"] for row in peer.status()["peers"] if row["state"] == "alive"}
 
 
@@ -43,9 +47,14 @@ def test_three_peers_all_listed_alive_on_each(grid: Grid) -> None:
     second = grid.home().start(first.ready["invite"])
     third = grid.join(first)
     everybody = {first.id, second.id, third.id}
-    for peer in (first, second, third):
-        until(lambda peer=peer: alive(peer) == everybody, f"{peer.home.name} sees all")  # type: ignore[misc]
+
+    def complete_status(peer: Peer) -> Any:
         status = peer("status", "--json").json
+        listed = {row["id"] for row in status["peers"] if row["state"] == "alive"}
+        return listed == everybody and status
+
+    for peer in (first, second, third):
+        status = until(lambda peer=peer: complete_status(peer), f"{peer.home.name} sees all")  # type: ignore[misc]
         assert status["schema"] == 1
         assert status["self"] == peer.id
         assert status["grid"] == first.ready["grid"]
@@ -214,7 +223,7 @@ def test_port_taken(grid: Grid, kind: int) -> None:
 def test_peer_already_runs_in_this_home(three: list[Peer]) -> None:
     line = fails(three[0], "join", "--listen", "127.0.0.1:0", status=1)
     assert "already" in line
-    assert len(alive(three[0])) == 3
+    until(lambda: len(alive(three[0])) == 3, "the running peer still sees all")
 
 
 def test_commands_without_a_peer(grid: Grid) -> None:
@@ -253,8 +262,7 @@ def test_garbage_and_half_open_connections_at_both_ports(three: list[Peer]) -> N
             datagrams.setblocking(False)
             with pytest.raises(BlockingIOError):
                 datagrams.recv(1 << 16)  # no reply to strangers
-        assert len(alive(three[1])) == 3
-        assert len(alive(three[0])) == 3
+        until(lambda: len(alive(three[1])) == len(alive(three[0])) == 3, "both still see all")
         assert three[1].job("import grid\nprint(sum(grid.map(abs, range(50))))").out == "1225\n"
     finally:
         for stream in idle:

@@ -54,7 +54,7 @@ def test_without_a_sandbox_only_trusted_jobs_run_also_after_a_takeover(
     assert "only its own jobs" in bare.start(desk.invite).ready["warning"]
     jobs.see_each_other([desk, bare])
     assert "no sandbox" in bare("doctor").out
-    assert "no sandbox: runs only its own jobs" in desk("status").out
+    until(lambda: "no sandbox: runs only its own jobs" in desk("status").out, "status says so")
     runs(bare.job("print('mine')"), "mine\n")
 
     done = desk("submit", "-d", *gate.options, desk.script(WAITS))

@@ -54,8 +54,11 @@ def test_an_older_machine_is_named_on_both_machines(grid: Grid):
     assert text.startswith("lap should be updated: it runs peergrid 0.1.0 and can't prepare")
     assert text in desk("explain", job).out
     assert [each["id"] for each in desk("explain", "--json", job).json["updates"]] == [lap.id]
-    assert "update it: it runs peergrid 0.1.0 and can't" in desk("status").out
-    assert [each["name"] for each in lap.status()["updates"]] == ["lap"]
+    # `grid status` leaves out a machine that is slow to answer.
+    advice = "update it: it runs peergrid 0.1.0 and can't"
+    until(lambda: advice in desk("status").out, "the newer machine's status names it")
+    updates = until(lambda: lap.status()["updates"], "its own status names it")
+    assert [each["name"] for each in updates] == ["lap"]
     assert any(text.startswith("lap (this machine) should be updated") for text in notes(lap))
 
 

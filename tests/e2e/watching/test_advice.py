@@ -68,8 +68,10 @@ def test_one_slow_task(peers: list[Peer]) -> None:
 @pytest.mark.long
 def test_serial_script(peers: list[Peer]) -> None:
     advice_after_a_kill(peers, "serial_script", "pass", "list(grid.map(work, range(20))); gate()")
-    assert "advice: the script itself ran alone for " in peers[2]("show").out
-    assert "advice: the script itself ran alone for " in peers[2]("explain").out
+    # The third peer's copy of the trace may be older than the one that has just shown the cause.
+    text = "advice: the script itself ran alone for "
+    until(lambda: text in peers[2]("show").out, "show gives the advice")
+    until(lambda: text in peers[2]("explain").out, "explain gives the advice")
 
 
 @pytest.mark.long
@@ -131,5 +133,8 @@ def test_time_of_a_notebook_is_not_charged_to_the_script(one: Peer) -> None:
     command = [sys.executable, one.script(text, "notebook.py")]
     subprocess.run(command, cwd=one.folder, env=one.environment(), timeout=PATIENCE_S, check=True)
     with Client.open(one.home) as client:
-        found = TraceReader(client.call("jobs")[0]["id"]).read(client)
+        job = client.call("jobs")[0]["id"]
+        # The peer may not have ended the job yet, and a running job's trace may lack its last task.
+        assert one("wait", job).status == 0
+        found = TraceReader(job).read(client)
     assert {span.kind for _, span in found.spans(trace.TASKS, trace.SCRIPT)} == {trace.TASKS}
