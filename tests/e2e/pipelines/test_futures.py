@@ -170,8 +170,12 @@ import grid
 def grow(before):
     return before + b"x"
 def large_files():
-    found = pathlib.Path(sys.argv[1]).rglob("*")
-    return [path for path in found if path.is_file() and 3_000_000 < path.stat().st_size < 3_001_000]
+    while True:
+        found = pathlib.Path(sys.argv[1]).rglob("*")
+        try:
+            return [path for path in found if path.is_file() and 3_000_000 < path.stat().st_size < 3_001_000]
+        except FileNotFoundError:
+            pass  # The peer has deleted a file during the search.
 grid.connect()
 written = grid.submit(lambda: pathlib.Path("note.txt").write_text("hello"))
 written.result()
@@ -181,12 +185,8 @@ for _ in range(5):
     last = grid.submit(grow, last)
 print(grid.submit(len, last).result(), bool(large_files()))
 del last
-while True:
-    try:
-        if not large_files():
-            break
-    except FileNotFoundError:
-        time.sleep(0.05)
+while large_files():
+    time.sleep(0.05)
 """
     command = one._command([sys.executable, one.script(NO_PACKAGES + script), str(one.home)])
     runs(command.finish(), "hello\n3000005 True\n")

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import contextlib
 import math
+import sys
 
 import pytest
 
 from tests.e2e.grids import Grid, Peer, runs, until
 from tests.e2e.survival.jobs import NOTE, grow, see_each_other, submit
+from tests.program import PROGRAM
 
 pytestmark = [pytest.mark.real, pytest.mark.long]
 
@@ -77,19 +79,30 @@ def inner(i):
     return grid.submit(use, grid.submit(make, i, tuple)).result()[1]
 
 list(grid.map(lambda i: gate(), range(2)))
+once = grid.options(pure=False)  # The twin of a late call would run on the other machine.
 for wrap in (tuple, grid.put):
-    print({grid.submit(use, grid.submit(make, i, wrap)).result() for i in range(4)})
+    print({once.submit(use, grid.submit(make, i, wrap)).result() for i in range(4)})
 print(grid.submit(inner, grid.submit(abs, 9)).result())
 """
 )
 
 
 def test_a_call_runs_on_the_machine_that_made_its_large_argument(grid: Grid) -> None:
-    leader = grid.found()
+    # An idle helper gets a call once it has waited as long as moving the argument would take. On
+    # loopback that is about 50 ms, so this leader is made to believe that the network is slow.
+    lines = (
+        "import sys, cli.main, grid.storage.job_blobs as blobs",
+        "blobs.JobData.bytes_per_s = 100_000",
+        f"sys.exit(cli.main.main(sys.argv[{1 + len(PROGRAM)}:]))",
+    )
+    leader = grid.home()
+    leader.wrapper = [sys.executable, "-P", "-c", "\n".join(lines)]
+    leader.start()
     helpers = [grid.join(leader), grid.join(leader)]
     see_each_other([leader, *helpers])
     assert leader("set", "--slots", "0").status == 0
-    job = submit(leader, [leader, *helpers], NEAR)
+    # With more replicas, the other helper could have the argument too before the call is placed.
+    job = submit(leader, [leader, *helpers], NEAR, "--replicas", "1")
     until(lambda: job.gate.seen(*(peer.id for peer in helpers)), "both helpers take part")
     job.gate.open()
     runs(leader("result", job.id), "{(True, 5000000)}\n" * 2 + "5000000\n")

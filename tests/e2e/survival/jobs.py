@@ -193,6 +193,17 @@ def can_come_back(peers: Sequence[Peer]) -> None:
         until(lambda peer=peer: (peer.home / "contacts").exists(), "whom it knows is on disk")  # type: ignore[misc]
 
 
+def become_idle(peers: Sequence[Peer]) -> None:
+    """Wait until none of these peers has a task in one of its slots.
+
+    A task whose worker stalls gets a twin on another peer. If the twin finishes first, the stalled
+    worker may still begin the task after a loss, and the diary then shows it as run again.
+    """
+    for peer in peers:
+        # A peer lists itself first.
+        until(lambda peer=peer: not peer.status()["peers"][0]["slots"]["busy"], "no task runs")  # type: ignore[misc]
+
+
 def revive(peers: Sequence[Peer], slots: int = 1) -> None:
     """Restart those of the peers that are not running."""
     start([peer for peer in peers if not peer.running], slots=slots)

@@ -17,7 +17,7 @@ import pytest
 from tests import PATIENCE_S
 from tests.e2e.gates import GATE
 from tests.e2e.grids import Grid, Peer, until
-from tests.e2e.survival.jobs import NOTE, Watched, can_come_back, grow, revive, submit
+from tests.e2e.survival.jobs import NOTE, Watched, become_idle, can_come_back, grow, revive, submit
 
 pytestmark = pytest.mark.real
 
@@ -111,7 +111,8 @@ if fs.glob("out"):
     fs.remove("out", recursive=True)
 total = 0
 for step in range(grid.resume(0), 3):
-    grid.submit(fs.write_bytes, "draft", b"x").result()
+    # A twin of this task could write the draft again after it has been renamed.
+    grid.options(pure=False).submit(fs.write_bytes, "draft", b"x").result()
     fs.rename("draft", f"out/{step}")
     fs.write_bytes("log", fs.read_bytes("log") + b"%d" % step)
     total += step
@@ -174,6 +175,7 @@ def test_script_resumes_after_deaths_and_a_power_cut(mortal: list[Peer]) -> None
     for step in (1, 4, 7):
         job.gate.open(step - 1)
         reaches(job, f"step {step}")
+        become_idle(mortal)
         job.kill(*(mortal if step == 4 else [job.leader()]))
         revive(mortal)
     job.ends(wanted.out, sum(stage["done"] for stage in mortal[0].show(calm.id)["stages"]))

@@ -15,6 +15,7 @@ from tests.e2e.grids import Grid, Peer, until
 from tests.e2e.survival.jobs import (
     Watched,
     ask,
+    become_idle,
     grow,
     printed,
     same,
@@ -51,6 +52,7 @@ def test_leader_stops_and_wakes(grid: Grid) -> None:
     long, short = (submit(peers[0], peers, steady(COUNT)) for _ in range(2))
     for job in (long, short):
         job.goes_on()
+    become_idle(peers)
     short.lose()
     with long.frozen(peers[0]):
         short.mute.append(peers[0])

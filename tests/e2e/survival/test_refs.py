@@ -91,6 +91,7 @@ def test_what_a_task_stored_outlives_its_peer(grid: Grid, leads: bool) -> None:
     job, blobs = stored(peers)
     until(lambda: all(len(files(peers, blob)) > 1 for blob in blobs), "all has a second copy")
     leader = job.leader()
+    until(lambda: not leader.show(job.id).get("uncopied_bytes"), "the outer objects have one too")
     job.kill(leader if leads else next(peer for peer in peers if peer is not leader))
     job.gate.open()
     done = job.witnesses[0]("result", job.id)

@@ -23,7 +23,7 @@ import pytest
 from grid.ipc.control_client import ControlError
 from tests.e2e.gates import Gate
 from tests.e2e.grids import Done, Grid, Peer, until
-from tests.e2e.survival.jobs import Watched, ask, see_each_other, start, submit
+from tests.e2e.survival.jobs import Watched, ask, become_idle, see_each_other, start, submit
 from tests.e2e.survival.ordinary import DIVERGENT, HALF, ORDINARY
 
 pytestmark = [pytest.mark.real, pytest.mark.long]
@@ -107,6 +107,7 @@ def run(names: Sequence[str], root: Path) -> dict[str, Ended]:
                 lambda: all(at_half(name, each, others[0]) for name, each in jobs.items()),
                 "all scripts are at half time",
             )
+            become_idle(others)
         jobs[names[0]].job.kill(submitter)
         loss = jobs[names[0]].job.losses[0]
         gate.open()

@@ -10,7 +10,17 @@ from __future__ import annotations
 import pytest
 
 from tests.e2e.grids import Grid, Peer, until
-from tests.e2e.survival.jobs import Watched, ask, can_come_back, grow, printed, same, steady, submit
+from tests.e2e.survival.jobs import (
+    Watched,
+    ask,
+    become_idle,
+    can_come_back,
+    grow,
+    printed,
+    same,
+    steady,
+    submit,
+)
 
 pytestmark = [pytest.mark.real, pytest.mark.long]
 
@@ -24,6 +34,7 @@ def under_way(peers: list[Peer], *options: str) -> list[Watched]:
     jobs = [submit(peer, peers, steady(COUNT), *options) for peer in peers]
     for job in jobs:
         job.goes_on()
+    become_idle(peers)
     return jobs
 
 
