@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 import contextlib
+import math
 import signal
+import time
 from collections.abc import Iterator, Sequence
 from typing import Any
 
 INTERRUPTS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
-
-
-class Terminated(KeyboardInterrupt):
-    """The process received SIGTERM or SIGHUP. Commands handle this in the same way as Ctrl-C."""
+REPEAT_S = 5.0
+"""For this long after an interrupt, further ones count as the same request. Later ones act again,
+so that the user can still end a command whose cleanup hangs.
+"""
 
 
 @contextlib.contextmanager
@@ -27,20 +29,22 @@ def handled(handler: Any, numbers: Sequence[signal.Signals] = INTERRUPTS) -> Ite
 
 @contextlib.contextmanager
 def termination_raises() -> Iterator[None]:
-    """Make SIGTERM and SIGHUP raise Terminated during the block, so that cleanup code runs.
+    """Make SIGTERM and SIGHUP act like Ctrl-C during the block, so that cleanup code runs.
 
-    Only the first signal does so. The program `timeout` sends its signal twice, and the second one
-    would interrupt the cleanup.
+    People press Ctrl-C twice, and the program `timeout` sends its signal twice. The second signal
+    would interrupt the cleanup, so all three signals are ignored for `REPEAT_S` after one of them.
     """
-    is_leaving = False
+    next_s = -math.inf
 
     def leave(number: int, frame: object) -> None:
-        nonlocal is_leaving
-        if not is_leaving:
-            is_leaving = True
-            raise Terminated
+        nonlocal next_s
+        if (now_s := time.monotonic()) >= next_s:
+            next_s = now_s + REPEAT_S
+            raise KeyboardInterrupt
 
-    with handled(leave, INTERRUPTS[1:]):
+    # A script's background commands start with SIGINT ignored, and must go on ignoring it.
+    is_in_background = signal.getsignal(signal.SIGINT) == signal.SIG_IGN
+    with handled(leave, INTERRUPTS[1:] if is_in_background else INTERRUPTS):
         yield
 
 

@@ -9,10 +9,11 @@ import subprocess
 import time
 from collections.abc import Callable
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
-from cli.interrupts import Terminated, termination_raises
+from cli.interrupts import handled, termination_raises
 from cli.peer_process import local
 from tests import PATIENCE_S
 from tests.cli.conftest import FINISHED, Grid, error_line
@@ -342,15 +343,27 @@ def test_local_grid_is_put_away_on_errors(grid: Grid) -> None:
     assert nothing_is_left(grid)
 
 
-def test_repeated_sigterm_does_not_interrupt_the_cleanup() -> None:
-    interrupted = []
+def interrupts(number: signal.Signals) -> bool:
+    """Send this process a signal, and return True if that raises KeyboardInterrupt."""
+    try:
+        signal.raise_signal(number)
+    except KeyboardInterrupt:
+        return True
+    return False
+
+
+@pytest.mark.parametrize("first", [signal.SIGINT, signal.SIGTERM])
+@pytest.mark.parametrize("second", [signal.SIGINT, signal.SIGTERM])
+def test_repeated_signal_interrupts_only_a_cleanup_that_hangs(monkeypatch, first, second):
+    clock = SimpleNamespace(monotonic=iter([100, 101, 160]).__next__)
+    monkeypatch.setattr("cli.interrupts.time", clock)
     with termination_raises():
-        for turn in ("first", "second"):
-            try:
-                signal.raise_signal(signal.SIGTERM)
-            except Terminated:
-                interrupted.append(turn)
-    assert interrupted == ["first"]
+        assert [interrupts(number) for number in (first, second, second)] == [True, False, True]
+
+
+def test_background_command_of_a_script_ignores_ctrl_c():
+    with handled(signal.SIG_IGN, [signal.SIGINT]), termination_raises():
+        assert not interrupts(signal.SIGINT)
 
 
 @pytest.mark.long
