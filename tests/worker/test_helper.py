@@ -334,6 +334,27 @@ async def test_new_leader_is_asked_though_the_old_one_has_not_answered(
     assert world.asked[before:].count(OTHER.id) >= 5
 
 
+async def test_leader_that_is_elected_again_during_a_request_is_asked_again(autojump_clock, world):
+    """A leader that stalls loses its term, and may win the next election when it wakes."""
+    awake = trio.Event()
+
+    async def request(peer, message, timeout_s):
+        world.asked.append(decode(message).epoch)
+        await awake.wait()
+        return encode(Nothing())
+
+    world.request = request
+    world.slots.total = 1
+    world.nursery.start_soon(world.helper.run)
+    world.hear()
+    await trio.sleep(1.0)
+    assert world.asked == [1]
+    world.hear(epoch=2)
+    awake.set()
+    await trio.sleep(3.0)
+    assert world.asked.count(2) >= 2
+
+
 async def test_each_leader_is_told_once_that_the_job_can_not_run_here(
     autojump_clock: Clock, world: World
 ) -> None:

@@ -23,7 +23,7 @@ LEADER, A, B, C = (PeerId(name * 20) for name in (b"l", b"a", b"b", b"c"))
 def thief(*jobs: JobId) -> StealPolicy:
     made = StealPolicy(random.Random(1))
     for job in jobs:
-        made.job_known(job, LEADER, True, 0.0)
+        made.job_known(job, LEADER, 1, True, 0.0)
     return made
 
 
@@ -174,9 +174,9 @@ def test_news_of_work_ends_the_backoff_and_other_news_do_not() -> None:
     made = thief(J)
     victim(made, 0.0)
     made.refused(J, (), 0.0)
-    made.job_known(J, LEADER, False, 0.001)
+    made.job_known(J, LEADER, 1, False, 0.001)
     assert victim(made, 0.001) is None
-    made.job_known(J, LEADER, True, 0.001)
+    made.job_known(J, LEADER, 1, True, 0.001)
     assert victim(made, 0.001) == LEADER
 
 
@@ -245,7 +245,7 @@ def test_new_leader_is_asked() -> None:
     made = thief(J)
     victim(made, 0.0)
     made.refused(J, (A,), 0.0)
-    made.job_known(J, C, False, 0.0)
+    made.job_known(J, C, 1, False, 0.0)
     assert victim(made, 0.0) == C
 
 
@@ -335,7 +335,7 @@ class AnyOrder(RuleBasedStateMachine):
 
     @rule(job=jobs, work=st.booleans())
     def news(self, job: JobId, work: bool) -> None:
-        self.real.job_known(job, LEADER, work, self.now_s)
+        self.real.job_known(job, LEADER, 1, work, self.now_s)
         self.known.add(job)
 
     @rule(job=jobs)

@@ -214,8 +214,8 @@ class Helper:
         # A machine that is only busy for the moment must therefore make itself known.
         slots = self._services.slots
         greet = bool(entry.spec.options.verify and slots.total and not slots.draining)
-        work = entry.announcement.work
-        self._policy.job_known(job, entry.leader, work, trio.current_time(), greet)
+        epoch, work = entry.announcement.epoch, entry.announcement.work
+        self._policy.job_known(job, entry.leader, epoch, work, trio.current_time(), greet)
         if job not in self._bids:
             bid = Bid(Party.of(job, entry.spec), lambda: self._would_ask(job))
             self._bids[job] = slots.bids[bid.party] = bid
@@ -395,8 +395,8 @@ class Helper:
             now_s = trio.current_time()
             entry = self._board.get(ask.job)
             if leadership != (entry and (entry.leader, entry.announcement.epoch)):
-                # The leader changed during the request. The old leader's answer, or its silence, is
-                # no reason to back off from the new leader.
+                # A leader was elected during the request, and the policy has started afresh. The
+                # old leader's answer, or its silence, is no reason to back off from the new one.
                 pass
             elif answer.granted:
                 self._policy.granted(ask.job, now_s)

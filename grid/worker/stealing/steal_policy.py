@@ -3,7 +3,7 @@
 `Helper`, the part of the daemon that runs other machines' tasks, reports events to a `StealPolicy`.
 It calls `next` to learn which request to send. The policy follows these rules:
 
-- Each job has at most one request in flight.
+- Each job has at most one request in flight for its current leader.
 - Requests go to the job's leader, the peer that runs its script. A leader with no tasks left may
   answer with hints, which name other peers that may have some. Those peers are asked before the
   leader is asked again.
@@ -30,6 +30,7 @@ class _Source:
     """The state of the search for one job's tasks."""
 
     leader: PeerId
+    epoch: int
     hints: list[PeerId] = field(default_factory=list)
     not_before_s: float = 0.0
     backoff_s: float = limits.STEAL_BACKOFF_S
@@ -76,15 +77,19 @@ class StealPolicy:
         return list(self._sources)
 
     def job_known(
-        self, job: JobId, leader: PeerId, work: bool, now_s: float, greet: bool = False
+        self, job: JobId, leader: PeerId, epoch: int, work: bool, now_s: float, greet: bool = False
     ) -> None:
         """Record a running job's announcement. `work` means that its leader has tasks to give.
 
         With `greet`, each leader of the job gets at least one request, if need be for no slots.
+
+        The search starts afresh in each epoch (a leader's term of office), even if the same peer
+        was elected again. The outcome of a request from an earlier epoch is never reported, so
+        waiting for it would end the search for good.
         """
         source = self._sources.get(job)
-        if source is None or source.leader != leader:
-            self._sources[job] = _Source(leader, not_before_s=now_s, must_greet=greet)
+        if source is None or (source.leader, source.epoch) != (leader, epoch):
+            self._sources[job] = _Source(leader, epoch, not_before_s=now_s, must_greet=greet)
         elif work:
             self._reset_backoff(source, now_s)
 
