@@ -1,6 +1,8 @@
 """Fixtures that provide real grids for the end-to-end tests.
 
-The grids `one` and `three` are shared, so a test must leave them as it found them.
+The grids `one` and `three` are shared, so a test must leave them as it found them. Each test module
+gets empty working folders on them. Chance decides which modules share a test process, and a file
+that one module has left could shadow an import in another module's script.
 """
 
 from __future__ import annotations
@@ -42,10 +44,7 @@ def cables() -> Iterator[Cables]:
 
 
 @pytest.fixture(scope="session")
-def one(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Peer]:
-    """A shared grid of one peer with one slot, for behaviour that doesn't depend on where a task
-    runs. It costs half as much as `three`.
-    """
+def _one(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Peer]:
     with Grid(tmp_path_factory.mktemp("one")) as grid:
         peer = grid.found()
         yield peer
@@ -55,11 +54,7 @@ def one(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Peer]:
 
 
 @pytest.fixture(scope="session")
-def three(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[Peer]]:
-    """A shared grid of three peers that all see each other, with one slot each.
-
-    The first peer founded the grid, and the other two joined by invite.
-    """
+def _three(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[Peer]]:
     with Grid(tmp_path_factory.mktemp("three")) as grid:
         first = grid.found()
         peers = [first, grid.join(first), grid.join(first)]
@@ -72,6 +67,30 @@ def three(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[Peer]]:
         assert not any("Traceback" in peer.log.read_text() for peer in peers), "\n".join(
             p.log.read_text() for p in peers
         )
+
+
+def _with_module_folder(peer: Peer, request: pytest.FixtureRequest) -> Peer:
+    """Make the peer's commands run in a folder that belongs to the requesting test module."""
+    peer.folder = peer.home.with_name(f"{peer.home.name}-{request.module.__name__}")
+    peer.folder.mkdir(exist_ok=True)
+    return peer
+
+
+@pytest.fixture(scope="module")
+def one(_one: Peer, request: pytest.FixtureRequest) -> Peer:
+    """A shared grid of one peer with one slot, for behaviour that doesn't depend on where a task
+    runs. It costs half as much as `three`.
+    """
+    return _with_module_folder(_one, request)
+
+
+@pytest.fixture(scope="module")
+def three(_three: list[Peer], request: pytest.FixtureRequest) -> list[Peer]:
+    """A shared grid of three peers that all see each other, with one slot each.
+
+    The first peer founded the grid, and the other two joined by invite.
+    """
+    return [_with_module_folder(peer, request) for peer in _three]
 
 
 @pytest.fixture(params=["python", "submit"])
