@@ -32,7 +32,7 @@ def test_copy_of_a_machine_leaves_its_jobs_alone_and_becomes_another(
     copy = grid.home("copy")
     # The running peer writes each file as ".NAME-RANDOM", and may rename it during the copy.
     ignored = shutil.ignore_patterns("*.sock", "control*", ".*-*")
-    shutil.copytree(original.home, copy.home, ignore=ignored)
+    shutil.copytree(original.home, copy.home, symlinks=True, ignore=ignored)
     command = copy.begin("join", "--listen", "127.0.0.1:0", "--slots", "1", "--name", "copy")
     assert command.wait(PATIENCE_S) == 3
     assert "grid join --new-identity" in command.read("stderr")

@@ -39,7 +39,8 @@ def test_copies_of_one_machine_find_each_other(cables: Cables, tmp_path: Path) -
     with Grid(tmp_path) as grid:
         original, copy = cables.plug(grid.home(), 0, listen=ANYWHERE), grid.home()
         original.stop()
-        shutil.copytree(original.home, copy.home, ignore=shutil.ignore_patterns("control*"))
+        ignored = shutil.ignore_patterns("control*")
+        shutil.copytree(original.home, copy.home, symlinks=True, ignore=ignored)
         for i, peer in enumerate((original, copy)):
             cables.plug(peer, i, listen=ANYWHERE)
         until(lambda: not copy.running, "the younger one stops")
