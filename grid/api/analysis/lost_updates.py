@@ -76,6 +76,10 @@ CHEAP_NS: Final = 100_000
 """The duration below which a comparison counts as cheap. A cheap comparison always runs after the
 last task of a bundle (the tasks that a worker receives at once).
 """
+CHEAP_BYTES: Final = 1024
+"""A comparison of a snapshot up to this size counts as cheap whatever its measured duration,
+because a busy machine can inflate every measurement.
+"""
 _DEFINED: Final = (type, types.ModuleType, types.FunctionType, types.MethodType)
 _CONSTANT: Final[tuple[type, ...]] = (
     *SCALARS,
@@ -316,16 +320,17 @@ class _Variable:
         """The duration of the fastest snapshot so far, in nanoseconds. We use the minimum because
         an interruption can inflate any single measurement.
         """
+        self._is_small = _is_small(self._before)
 
     def changed(self, last: bool) -> bool:
         """Return True if the variable has changed. Return False without comparing if no comparison
         is due.
 
         `last` is true after the last task of a bundle. In that case a cheap comparison (see
-        `CHEAP_NS`) runs even if it is not due.
+        `CHEAP_NS` and `CHEAP_BYTES`) runs even if it is not due.
         """
         start = time.perf_counter_ns()
-        if start < self.due and not (last and self._cost < CHEAP_NS):
+        if start < self.due and not (last and (self._is_small or self._cost < CHEAP_NS)):
             return False
         value = self._get()
         now = _snapshot(value, self._columns)
@@ -556,3 +561,11 @@ def _snapshot(value: Any, columns: frames.Columns | None = None) -> Any:
     except Exception:
         # For a value that can't be pickled, we can only detect that it was replaced.
         return id(value)
+
+
+def _is_small(snapshot: Any) -> bool:
+    """Return True if a snapshot is a short pickle. A checksum may hide a large array."""
+    if not isinstance(snapshot, tuple):
+        return False
+    pickled, checksums = snapshot
+    return len(pickled) <= CHEAP_BYTES and not checksums
