@@ -11,4 +11,5 @@ It knows nothing about jobs. Start with `node.py`.
 - `network.py` wraps sockets, `interfaces.py` lists this machine's addresses, and `address.py`
   formats and parses addresses.
 - `supervision.py` keeps an exception in one background task from ending the others.
+- `atomic.py` replaces a file atomically.
 """

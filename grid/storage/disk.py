@@ -6,34 +6,24 @@ this module. Code that needs such tests uses `grid.storage.blobs.disk` instead.
 
 from __future__ import annotations
 
-import contextlib
 import errno
 import os
-import tempfile
 from pathlib import Path
 
+from dht.atomic import replacing
 from grid.platform.files import sync
 
 
 def write_file(path: Path, data: bytes, mode: int = 0o600) -> None:
-    """Create or replace a file, so that a reader sees either all of the old content or all of the
-    new.
+    """Create or replace a file, so that a reader sees all of the old content or all of the new.
 
     The content is flushed to the disk before the file is renamed into place. To make sure that the
     rename also survives a power cut, call `sync_folder` afterwards. Raises OSError.
     """
-    descriptor, temporary = tempfile.mkstemp(prefix=f".{path.name}-", dir=path.parent)
-    try:
-        with os.fdopen(descriptor, "wb") as file:
-            os.fchmod(file.fileno(), mode)
-            file.write(data)
-            file.flush()
-            sync(file.fileno())
-        os.replace(temporary, path)
-    except BaseException:
-        with contextlib.suppress(OSError):
-            os.unlink(temporary)
-        raise
+    with replacing(path, mode) as file:
+        file.write(data)
+        file.flush()
+        sync(file.fileno())
 
 
 def sync_folder(folder: Path) -> None:
