@@ -27,7 +27,7 @@ Formats:
 Other shared code:
 
 - `errors.py` has the base class of errors that are reported to users.
-- `phrases.py` words lists, numbers and progress for a message, as in "a, b and c".
+- `phrases.py` formats lists, counts, sizes, durations and progress for a message.
 - `secrets.py` lists the secrets that are stored on this machine.
 - `temporary.py` creates temporary folders, and `umask.py` carries a user's umask into a job.
 """

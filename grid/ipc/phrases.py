@@ -1,4 +1,8 @@
-"""Words lists, numbers and progress for the user, alike on a terminal and in a notebook."""
+"""Formats lists, counts, sizes, durations and progress for the user.
+
+Every message takes these phrases from here, so that they read alike on a terminal, in a notebook
+and in the peer's log. `units.py` parses the amounts that users write.
+"""
 
 from __future__ import annotations
 
@@ -32,9 +36,23 @@ def bar(part: float, whole: float, width: int) -> str:
     return FULL * filled + EMPTY * (width - filled)
 
 
-def plural(count: int, word: str) -> str:
-    """Format a count with its noun, as in "1 task" or "4,000 tasks"."""
-    return f"{count:,} {word}{'s' * (count != 1)}"
+def plural(count: float, word: str) -> str:
+    """Format a count with its noun, as in "1 task", "4,000 tasks" or "0.5 GPUs"."""
+    return f"{count:{',' if isinstance(count, int) else 'g'}} {word}{'s' * (count != 1)}"
+
+
+def format_size(size: float) -> str:
+    """Format a number of bytes, as in "512 B", "4.0 KiB" or "1.5 GiB"."""
+    for unit in ("B", "KiB", "MiB", "GiB"):
+        if size < 1024:
+            return f"{size:.0f} {unit}" if unit == "B" else f"{size:.1f} {unit}"
+        size /= 1024
+    return f"{size:.1f} TiB"
+
+
+def format_limit(size: float) -> str:
+    """Format a size that was chosen and not measured, as in "128 MiB" or "1.5 GiB"."""
+    return format_size(size).replace(".0 ", " ")
 
 
 def format_duration(duration_s: float) -> str:
