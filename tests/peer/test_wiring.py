@@ -1,0 +1,47 @@
+"""The tables in which a peer's parts declare their handlers and tasks."""
+
+import pytest
+import trio
+
+from dht.supervision import AGAIN_S, Overseer
+from grid.peer.wiring import Wiring
+from grid.protocol import messages
+
+
+async def first(*arguments):
+    pass
+
+
+async def second(*arguments):
+    pass
+
+
+@pytest.mark.parametrize(
+    ("method", "table", "key"),
+    [
+        ("message", "messages", messages.Poke),
+        ("request", "requests", messages.Steal),
+        ("command", "commands", "status"),
+    ],
+)
+def test_a_second_handler_is_refused_and_the_error_names_both(method, table, key):
+    wiring = Wiring()
+    getattr(wiring, method)(key, first)
+    with pytest.raises(ValueError, match=r"declared twice: by .*first.* and by .*second"):
+        getattr(wiring, method)(key, second)
+    assert getattr(wiring, table) == {key: first}
+
+
+async def test_a_failed_task_starts_again_unless_it_is_declared_to_run_once(autojump_clock):
+    wiring, runs = Wiring(), []
+
+    async def fail(name):
+        runs.append(name)
+        raise RuntimeError(name)
+
+    wiring.task(fail, "kept")
+    wiring.task(fail, "once", restart=False)
+    with trio.move_on_after(1.5 * AGAIN_S):
+        async with trio.open_nursery() as nursery:
+            wiring.start(Overseer(nursery))
+    assert sorted(runs) == ["kept", "kept", "once"]
