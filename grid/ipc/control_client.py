@@ -1,8 +1,8 @@
 """The client with which commands and `grid.connect()` send requests to this machine's peer.
 
-The peer is the grid's daemon. It keeps its state in a folder called its home, and listens there on
-a Unix socket, the control socket. This module also defines the socket's messages and errors, which
-the peer imports.
+The peer keeps its state in a folder called its home, and listens there on a Unix socket, the
+control socket. This module also defines the socket's messages and errors, which the peer imports.
+The types of the results are in `answers/`.
 
 A client sends one `Request` at a time. The peer answers with any number of `Event` messages,
 followed by one `Reply`. Each message is the header of a frame (see `frames.py`). Closing the
@@ -19,7 +19,7 @@ import contextlib
 import os
 import socket
 from pathlib import Path
-from typing import Any, TypeAlias
+from typing import Any, TypeAlias, TypeVar
 
 import msgspec
 
@@ -29,6 +29,8 @@ from grid.ipc.channel import Channel, ChannelClosed
 from grid.ipc.errors import CodedError
 from grid.platform.host import machine_id
 from grid.platform.sockets import short_address
+
+T = TypeVar("T")
 
 SOCKET_NAME = "control.sock"
 POINTER_NAME = "control.path"
@@ -145,6 +147,23 @@ from_peer_decoder: msgpack.Decoder[FromPeer] = msgpack.Decoder(FromPeer)
 request_decoder: msgpack.Decoder[Request] = msgpack.Decoder(Request)
 
 
+def typed(kind: type[T], value: object) -> T:
+    """Convert a result or an event's data to `kind`, which is built from `grid.ipc.answers`.
+
+    Unknown keys are ignored. Raises ControlError if the value has another shape.
+    """
+    try:
+        return msgspec.convert(value, kind)
+    except (msgspec.ValidationError, ValueError) as error:
+        message = f"this machine's peer gave an answer that can't be read: {error}"
+        raise ControlError("protocol", message, release.RESTART_HINT) from None
+
+
+def plain(answer: object) -> Any:
+    """Return an answer as the dicts and lists that are sent, stored and printed as JSON."""
+    return msgspec.to_builtins(answer, builtin_types=(bytes,))
+
+
 def socket_address(home: str | os.PathLike[str]) -> contextlib.AbstractContextManager[str]:
     """Return a context manager that provides the control socket's address. Raises OSError."""
     return short_address(home, SOCKET_NAME)
@@ -212,6 +231,10 @@ class Client:
         self._wait_for_answer()
         return stream.finish()
 
+    def ask(self, kind: type[T], method: str, /, **params: Any) -> T:
+        """Like `call`, but return the result as a `kind`, as in `ask(Status, "status")`."""
+        return typed(kind, self.call(method, **params))
+
     def stream(self, method: str, /, **params: Any) -> Stream:
         """Send a request, and return an iterator over its events.
 
@@ -238,9 +261,7 @@ class Client:
         return self._version
 
     def _probe(self, method: str) -> Reply | None:
-        """Call a method that sends no events. Return the reply, or None if the peer lacks the
-        method.
-        """
+        """Call a method without events. Return the reply, or None if the peer lacks the method."""
         self._last_id += 1
         self._send(Request(self._last_id, method))
         self._wait_for_answer()
@@ -375,9 +396,7 @@ class Stream:
 
 
 def home_folder(path: str | os.PathLike[str] | None = None) -> Path:
-    """Return the peer's home folder: `path` if given, else $GRID_HOME, else this machine's
-    default.
-    """
+    """Return the peer's home: `path` if given, else $GRID_HOME, else this machine's default."""
     chosen = os.fspath(path) if path else os.environ.get("GRID_HOME", "")
     if chosen:
         return Path(os.path.abspath(os.path.expanduser(chosen)))

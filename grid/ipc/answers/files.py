@@ -1,0 +1,60 @@
+"""The report of `grid fsck` on the shared file system grid://."""
+
+from msgspec import Struct
+
+from grid.ipc.answers.values import Named
+
+
+class Store(Named):
+    """One machine's part of the file system."""
+
+    keeps_names: bool
+    """True if it has a replica of the catalogue."""
+    used_bytes: int
+    """The size of its copies."""
+    quota_bytes: int
+    """Its quota (`grid join --storage`)."""
+    damaged: int
+    """How many of its copies are damaged and not repaired yet."""
+    cache_bytes: int | None = None
+    """The size of its [read cache](../use/filesystem.md#the-read-cache). It is null for a release
+    before 0.6.
+    """
+    cache_limit_bytes: int | None = None
+    """The limit of that cache."""
+
+
+class CutOff(Named):
+    """A machine that is running but can't be reached."""
+
+    why: str
+    """The reason, for people to read."""
+
+
+class FileReport(Struct):
+    """The answer to `file_requests.Check`."""
+
+    files: int
+    """How many files `grid://` has."""
+    bytes: int
+    """Their total size, without copies."""
+    wanted: int
+    """How many copies each file should have: 3, or fewer if fewer machines store files."""
+    under_replicated: int
+    """How many files are readable but have fewer reachable copies than that."""
+    unavailable: int
+    """How many files have no reachable copy."""
+    examples: tuple[str, ...]
+    """The paths of up to 10 unavailable files."""
+    only_here: int
+    """How many files have a reachable copy only on this machine."""
+    stale: bool
+    """True if the answer may be out of date, because most replicas of the catalogue are
+    unreachable.
+    """
+    peers: list[Store]
+    """The machines that answered."""
+    absent: list[str] = []
+    """The names of the known members that did not answer."""
+    unreachable: list[CutOff] = []
+    """The machines that are running but can't be reached from here."""

@@ -1,0 +1,138 @@
+"""The events and answers of the requests that submit a job, follow it, and fetch its results."""
+
+from typing import Annotated
+
+from msgspec import UNSET, Meta, Struct, UnsetType
+
+from grid.ipc.answers.jobs import Stage
+from grid.ipc.answers.values import Count, Hash, Later
+
+
+class PackageIndex(Struct):
+    """The answer to "index", which identifies the peer's default package index."""
+
+    fingerprint: str
+
+
+class Accepted(Struct):
+    """The events "submitted" and "accepted". Only "accepted" of a detached job has all keys."""
+
+    job: str
+    """The job's id."""
+    copies: list[str] | UnsetType = UNSET
+    """The names of the other machines that have the job."""
+    notes: list[str] | UnsetType = UNSET
+    can_close: bool | UnsetType = UNSET
+    """True if this machine may be switched off. A peer of release 871222d doesn't tell."""
+    failure: str | UnsetType = UNSET
+    """The job's error if it has already failed, or ""."""
+
+
+class Copying(Struct):
+    """The event "copying", with the number of bytes that no other machine has yet."""
+
+    missing: int
+
+
+class Note(Struct):
+    """The event "note", with a remark for the user. Many requests send it."""
+
+    text: str
+
+
+class Piece(Struct):
+    """The events "stdout", "stderr" and "data", whose body is the part from `offset` on."""
+
+    offset: int
+
+
+class Printed(Struct):
+    """The event "print", whose body is text that a task wrote to the descriptor `fd`."""
+
+    stage: int
+    index: int
+    fd: int
+    peer: str
+    next: int = 0
+    """The position from which a later request should ask for prints."""
+    by: str = ""
+    """The leader and epoch for which that position is valid."""
+
+
+class Progress(Struct):
+    """The event "progress", with the latest stages and the number of machines that ran tasks."""
+
+    stages: list[Stage]
+    peers: int = 0
+
+
+class Waiting(Struct):
+    """The event "waiting". An empty `text` means that the job has stopped waiting."""
+
+    text: str
+    code: str
+    """The code of the first reason, as in `grid explain`."""
+    for_s: float
+    """The time for which the job has had no output and no progress."""
+
+
+class Problem(Struct):
+    """An error of a job or of a command."""
+
+    code: str
+    """The kind of error, for programs."""
+    message: str
+    """What went wrong, for people."""
+    hint: str
+    """What to do about it, or `""`."""
+
+
+class Ending(Struct):
+    """The event "final", and the answer to "wait", which has a live state after a timeout."""
+
+    state: str
+    """`finished`, `failed` or `cancelled`."""
+    exit_code: int | None
+    """The script's exit status, or 124 after a timeout. It is null if the job was cancelled, or if
+    the grid failed it before the script ended.
+    """
+    signal: Annotated[int, Meta(ge=0, le=127)] | None
+    """The signal that ended the script."""
+    error: Problem | None
+    """Why the grid failed the job. The code is `timeout`, `killed`, `disk`, `verify`,
+    `leader-stopped` or `failed`.
+    """
+    recovered: bool | Later = UNSET
+    """True if the job continued on a branch, after most of its replicas were lost."""
+
+
+class Logs(Struct):
+    """The answer to "logs". `outcome` is null while the job runs, and absent for a task's log."""
+
+    outcome: Ending | UnsetType | None = UNSET
+
+
+class File(Struct, kw_only=True):
+    """An output file of a job. The answer to "output_files" is a list of these.
+
+    Several output files may be packed into one blob, whose hash is `blob` and whose size is
+    `whole`. This output file begins at byte `start` of that blob.
+    """
+
+    name: str
+    size: Count
+    mode: Count | UnsetType = UNSET
+    time_ns: int | UnsetType = UNSET
+    blob: Hash
+    start: Count = 0
+    whole: Count = 0
+
+    def __post_init__(self) -> None:
+        # Release 19180a6 stores each file in a blob of its own, and sends neither number.
+        self.whole = self.whole or self.size
+
+
+class Result(Ending):
+    """The answer to "result"."""
+
+    files: list[File] = []

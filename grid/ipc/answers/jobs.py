@@ -1,0 +1,289 @@
+"""The answers that describe a job, list jobs, and say why a job's tasks wait.
+
+Descriptions and rows are also stored on disk and sent to other peers, of earlier releases too.
+"""
+
+from typing import Annotated
+
+from msgspec import UNSET, Meta, Struct, UnsetType
+
+from grid.ipc.answers.machines import Update
+from grid.ipc.answers.values import Count, Hash, Hex, Later, Name, Named, Time
+
+
+class Stage(Struct, kw_only=True):
+    """The progress of one stage."""
+
+    index: Count
+    """The stage's number, as in `grid logs --task STAGE:INDEX`."""
+    name: str
+    """The name of the stage's function."""
+    total: Count
+    """How many tasks the stage has so far."""
+    open: bool = False
+    """True if the script may still add tasks."""
+    done: Count
+    """How many of its tasks have a result."""
+    failed: Count
+    """How many of its tasks have failed after all retries."""
+
+
+class Tally(Struct):
+    """The work that one machine did for a job."""
+
+    done: Count
+    """How many tasks got their result from that machine."""
+    executed: Count = 0
+    """How many runs it reported, including failed and duplicate ones."""
+    stolen: Count = 0
+    """How many tasks it took from the leader. For the leader, this counts the tasks that it took
+    back.
+    """
+
+
+class Failing(Struct):
+    """A machine on which tasks failed that succeeded on other machines."""
+
+    peer: Hex
+    """The machine's id."""
+    tasks: Count
+    """The number of those tasks."""
+    error: Name
+    """The first error, in one line of at most 200 bytes."""
+
+
+class Verification(Struct):
+    """The statistics of a job that runs with `--verify`."""
+
+    mode: Annotated[str, Meta(max_length=32)] = ""
+    """The value of `--verify`."""
+    checked: Count | UnsetType = UNSET
+    """The results on which a quorum agreed."""
+    trusted: Count | UnsetType = UNSET
+    """The results that were used without a check."""
+    own: Count | UnsetType = UNSET
+    """The results that could not be compared, and were computed on the leader or on the owner's
+    machines.
+    """
+    varying: Count | UnsetType = UNSET
+    """The results that differed between runs, with no quorum for any."""
+    outvoted: Count | UnsetType = UNSET
+    """The checked results for which some machine reported a different one."""
+    runs: Count | UnsetType = UNSET
+    """How often tasks have run in all."""
+    quarantined: list[Hex] | UnsetType = UNSET
+    """The ids of the machines that were quarantined."""
+    failing: list[Failing] | UnsetType = UNSET
+    """The machines on which tasks failed that succeeded elsewhere: at most 8, with the most
+    failures first.
+    """
+
+
+class Conflict(Struct):
+    """The outcome of one branch of a job that ended on several."""
+
+    branch: Name = ""
+    """The id of the branch."""
+    state: Name = ""
+    """How the job ended there."""
+    leader: Name = ""
+    """The id of the branch's leader."""
+
+
+class Description(Struct):
+    """The answer to "show", and the final description that an ended job stores.
+
+    Every field has a default, so that a stored description opens whichever keys it lacks.
+    """
+
+    id: Hex = ""
+    """The job's id."""
+    name: str = ""
+    """The job's name."""
+    owner: str = ""
+    """The id of the job's owner."""
+    owner_name: str = ""
+    """The submitter, as `user@host`."""
+    state: str = ""
+    """`pending`, `running`, `finished`, `failed` or `cancelled`."""
+    epoch: Count = 1
+    """The number of the job's current term of leadership, from 1."""
+    leader: Hex = ""
+    """The id of the machine that runs or ran the script, or `""` while there is none."""
+    replicas: list[Hex] = []
+    """The ids of the machines that keep the job's log."""
+    recovered: bool = False
+    """True if the job continued on a branch, after most of its replicas were lost."""
+    needs: list[Name] = []
+    """The features that a machine must have to work on the job."""
+    stages: list[Stage] = []
+    """The job's stages. One entry named `(checkpointed)` sums up those that checkpoints have
+    dropped.
+    """
+    peers: dict[Hex, Tally] = {}
+    """The work of each machine, by its id."""
+    exit_code: int | None = None
+    """The script's exit status."""
+    error: str = ""
+    """Why the grid failed the job, or `""`. An exception of the script is in the job's stderr
+    instead.
+    """
+    submitted_s: Time = 0.0
+    """When the job was submitted."""
+    ended_s: Time | None = None
+    """When the job ended."""
+    files: Count = 0
+    """How many output files the job left."""
+    verify: Verification | UnsetType = UNSET
+    """It is present if the job was submitted with `--verify`."""
+    priority: int | UnsetType = UNSET
+    """The job's `--priority`, unless it is 0."""
+    gpus: float | UnsetType = UNSET
+    """The job's `--gpus`, unless it is 0."""
+    branch: Hex | UnsetType = UNSET
+    """The id of the branch on which a recovered job continued."""
+    uncopied_bytes: Count | UnsetType = UNSET
+    """The bytes of a running job that have no second copy yet."""
+    kept_until_s: Time | UnsetType = UNSET
+    """Until when an ended job is kept, if there is room. This is the date of this machine if it
+    keeps the job, and otherwise of one that does.
+    """
+    conflicts: list[Conflict] | UnsetType = UNSET
+    """The outcomes of a job that ended on more than one branch."""
+    errors: dict[str, str] | UnsetType = UNSET
+    """The tracebacks of up to 100 failed tasks of an ended job, by `STAGE:INDEX`."""
+    names: dict[Hex, Name] | Later = UNSET
+    """The names of the job's machines, by their ids."""
+
+
+class JobRow(Struct, kw_only=True):
+    """A job in a list. The answer to "jobs" is a list of these."""
+
+    id: Hash
+    """The job's id."""
+    name: Name
+    """The job's name."""
+    owner: str = ""
+    """The id of the job's owner."""
+    owner_name: Name = ""
+    """The submitter, as `user@host`."""
+    state: Name
+    """`pending`, `running`, `finished`, `failed`, `cancelled` or `removed`."""
+    leader: Hex
+    """The id of the machine that runs or ran the script, or `""` while there is none."""
+    epoch: Count = 1
+    """The number of the job's current term of leadership, from 1."""
+    submitted_s: Time
+    """When the job was submitted."""
+    ended_s: Time | None = None
+    """When the job ended."""
+    files: Count = 0
+    """How many output files the job left."""
+    replicas: Count = 0
+    """How many machines keep the job's log."""
+    conflict: bool | Later = UNSET
+    """True if the job ended on more than one branch."""
+    total: Count = 0
+    """How many tasks the job has so far."""
+    done: Count = 0
+    """How many of them have a result."""
+    failed: Count = 0
+    """How many of them have failed after all retries."""
+    open: bool = False
+    """True if a stage may still get more tasks."""
+    peers: dict[Hex, Count] = {}
+    """The finished tasks of the eight machines that did most, by the machines' ids."""
+    machines: list[str] | Later = UNSET
+    """The names of the leader and of those machines, without those that are gone."""
+    reachable: bool = True
+    """False if the leader of a running job has not been heard from for 20 seconds."""
+    verify: Verification | UnsetType = UNSET
+    """It is present if the job was submitted with `--verify`."""
+    priority: int | UnsetType = UNSET
+    """The job's `--priority`, unless it is 0."""
+    gpus: float | UnsetType = UNSET
+    """The job's `--gpus`, unless it is 0."""
+    kept_until_s: Time | UnsetType = UNSET
+    """Until when an ended job is kept, if there is room."""
+    removed_s: Time | UnsetType = UNSET
+    """When a removed job was removed."""
+    ended_as: str | UnsetType = UNSET
+    """The state of a removed job before its removal."""
+
+
+class JobBatch(Struct):
+    """The event "jobs", with rows that don't fit into the answer to "jobs"."""
+
+    jobs: list[JobRow]
+
+
+class Resolved(Struct):
+    """The answer to "resolve": the full id of the job that a name or a prefix stands for."""
+
+    id: str
+
+
+class Cancelled(Struct):
+    """The answer to "cancel"."""
+
+    state: str
+    """The job's state afterwards. A job that had already ended keeps its state."""
+
+
+class Keeper(Named):
+    """A machine that has not deleted its copy of a job."""
+
+    reason: str
+    """Why it still has the copy."""
+
+
+class Forgotten(Struct):
+    """The answer to "forget"."""
+
+    job: str
+    """The job's id."""
+    removed_from: list[Named]
+    """The machines that deleted their copy."""
+    kept_on: list[Keeper]
+    """The machines that still have a copy."""
+
+
+class Holding(Struct):
+    """The resources that one job holds."""
+
+    job: str
+    """The id of that job."""
+    owner: str
+    """The id of its owner."""
+    slots: int
+    """The slots of its running tasks."""
+    gpus: float
+    """Their GPUs."""
+    memory_bytes: int
+    """Their declared memory."""
+    since_s: float
+    """Since when the longest-held of these slots has been busy."""
+
+
+class Reason(Struct):
+    """One reason why a job or some of its tasks wait."""
+
+    code: str = ""
+    """The kind of reason, from the table below."""
+    text: str = ""
+    """The reason, for people."""
+    tasks: int = 0
+    """How many tasks it applies to. It is 0 for reasons that concern the job or a machine."""
+    holder: Holding | UnsetType = UNSET
+    """With the code `busy`: what one other job holds on the machines that could run the waiting
+    tasks.
+    """
+
+
+class Explanation(Struct):
+    """The answer to "explain"."""
+
+    reasons: list[Reason]
+    """Why the job or its tasks wait. It is empty for a job that has ended."""
+    updates: list[Update] | Later = UNSET
+    """The machines that should be updated."""

@@ -1,0 +1,203 @@
+"""The answers about the grid's machines, and about this machine's settings and health."""
+
+from msgspec import UNSET, Struct, UnsetType, field
+
+from grid.ipc.answers.values import Named
+
+
+class SlotUse(Struct):
+    """A machine's capacity."""
+
+    total: int = 0
+    """How many slots it has."""
+    busy: int = 0
+    """How many of them are in use."""
+
+
+class Gpu(Struct):
+    """A GPU that a machine offers."""
+
+    id: str
+    """The device, as `CUDA_VISIBLE_DEVICES` names it."""
+    name: str
+    """Its model, or `""` if that is unknown."""
+    memory_bytes: int
+    """Its memory, or 0 if that is unknown."""
+
+
+class Quarantined(Struct):
+    """One quarantine of a machine."""
+
+    owner: str
+    """The id of the owner whose jobs avoid the machine."""
+    job: str
+    """The id of the job in which it was caught."""
+    until_s: float
+    """When the quarantine ends."""
+
+
+class Machine(Named):
+    """A machine's row of `grid status`. The defaults are those of one that has not answered."""
+
+    address: str = ""
+    """Its `HOST:PORT`."""
+    owner: str = ""
+    """The id of its owner."""
+    owner_name: str = ""
+    """The user who runs its peer, as `user@host`."""
+    role: str = ""
+    """`admin`, `member`, `worker` or `submitter`."""
+    state: str = ""
+    """`alive`, `leaving`, `silent` (it did not answer within two seconds), `gone`, or
+    `incompatible` (it has another version of the protocol).
+    """
+    link: str | None = None
+    """How this machine reaches it: `direct`, `relayed`, or `unreachable` (it is running, but no
+    connection can be made). It is null for this machine, for one that is gone, and for one to which
+    no connection is needed at the moment. An unreachable machine is `alive` if it answers by UDP,
+    and otherwise `silent`.
+    """
+    relay: str = ""
+    """The id of the member that relays the link, or `""`."""
+    relay_name: str = ""
+    """That member's name, or `""`."""
+    unreachable_because: str = ""
+    """Why it is unreachable, for people, or `""`."""
+    gone_s: float | UnsetType = UNSET
+    """For how many seconds the machine has been gone. It is listed for an hour."""
+    left: bool | UnsetType = UNSET
+    """True if a machine that is gone announced that it was leaving."""
+    slots: SlotUse = field(default_factory=SlotUse)
+    """Its capacity."""
+    idle_because: str = ""
+    """Why it can't take a job's tasks, or `""`."""
+    tags: list[str] | None = None
+    """Its tags, without the automatic `peer:` and `machine:` ones. This key and the following ones
+    about memory and GPUs are null if the machine has not told them, as an older release can't.
+    """
+    memory_bytes: int | None = None
+    """The memory that it offers to tasks."""
+    gpus: list[Gpu] | None = None
+    """The GPUs that it offers."""
+    gpus_busy: float | None = None
+    """How many of them running tasks use. It may be a fraction."""
+    until_s: float | None = None
+    """The time by which it leaves, if it is [borrowed](../start/borrowed.md) and has told that."""
+    leads: list[str] = []
+    """The ids of up to eight running jobs that it leads."""
+    sandbox: bool | None = None
+    """True if it has a sandbox."""
+    allows_network: bool | None = None
+    """True if it runs jobs that ask for the network."""
+    runs: str | None = None
+    """Whose jobs it runs: `all`, `trusted` (its own and those of machines that it trusts) or
+    `own`.
+    """
+    version: str = ""
+    """Its version of peergrid."""
+    protocol: int | None = None
+    """Its version of the protocol, if that is known."""
+    features: list[str] | None = None
+    """Its features, if they are known."""
+    update: str = ""
+    """Why it should be updated, or `""`."""
+    copy: str | UnsetType = UNSET
+    """The address of a second machine with the same identity, which was turned away within the last
+    hour.
+    """
+    quarantined: list[Quarantined] | UnsetType = UNSET
+    """The machine's quarantines for wrong results."""
+
+
+class Update(Struct):
+    """A machine that should be updated."""
+
+    id: str
+    """The id of the machine that should be updated."""
+    name: str
+    """The machine's name."""
+    version: str
+    """Its version of peergrid, or `""` if that is unknown."""
+    missing: list[str]
+    """The features that other machines have and it lacks."""
+    can_talk: bool
+    """False if its version of the protocol is too old to connect to newer machines."""
+    reason: str
+    """Why it should be updated."""
+    text: str
+    """The name and the reason as one sentence."""
+    hint: str
+    """How to update it."""
+
+
+class Check(Struct):
+    """One finding of `grid doctor`."""
+
+    name: str
+    """What was checked, such as `python`, `sandbox`, `ports` or
+    [a check of the network](troubleshooting.md#what-grid-doctor-says-about-the-network). A name may
+    occur several times.
+    """
+    ok: bool | None
+    """True if the check passed, false if it failed, and null for a note."""
+    text: str
+    """What was found, for people."""
+    hint: str = ""
+    """What to do about it, or `""`."""
+
+
+class Checks(Struct):
+    """The answer to "doctor"."""
+
+    checks: list[Check]
+    """The findings."""
+
+
+class Trusted(Struct):
+    """A machine or a group that this machine trusts."""
+
+    id: str
+    """The machine's id, or the group `all` or `owner`."""
+    name: str
+    """The machine's name."""
+
+
+class Trust(Struct):
+    """The answer to "trust"."""
+
+    sandbox: bool
+    """True if this machine has a sandbox."""
+    trusted: list[Trusted]
+    """The machines that this machine trusts."""
+    warning: str
+    """Why this machine has no sandbox and whose jobs it runs, or `""` if it has one."""
+
+
+class Rest(Struct):
+    """The answer to "pause" and to "resume"."""
+
+    paused: bool
+    """True if this machine is paused."""
+    until_s: float | None
+    """The Unix time at which the pause ends, if it has an end."""
+    rests_because: str
+    """Why the machine runs no tasks, for people to read, or `""` if it works."""
+    busy: int
+    """The slots in which tasks are still running."""
+
+
+class Offer(Struct):
+    """The answer to "set"."""
+
+    slots: int
+    """The machine's slots, which is 0 if it runs no tasks."""
+    memory_bytes: int | None
+    """The limit on the memory of all tasks, or null if there is none."""
+    gpus: list[str]
+    """The GPUs that it offers, by number or UUID."""
+    tags: list[str]
+    """The tags that you gave it."""
+    running: bool = False
+    """True if a peer runs, so that the values are in force."""
+    busy: int = 0
+    """The slots in use. After a reduction, this can exceed `slots`."""

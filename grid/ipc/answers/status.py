@@ -1,0 +1,62 @@
+"""The answer for `grid status`, which combines the grid's machines and its jobs."""
+
+from msgspec import Struct, field
+
+from grid.ipc.answers.jobs import JobRow
+from grid.ipc.answers.machines import Machine, Update
+
+
+class News(Struct):
+    """A recent event in the grid."""
+
+    at_s: float
+    """When the event happened."""
+    text: str
+    """What happened, for people."""
+
+
+class Metrics(Struct):
+    """The state of the endpoint of `grid join --metrics`."""
+
+    address: str = ""
+    """The `HOST:PORT` at which it listens, or `""`."""
+    problem: str = ""
+    """Why its port can't be opened, or `""`."""
+
+
+class Refused(Struct):
+    """The counts of the traffic that a peer has refused."""
+
+    datagrams: dict[str, int] = {}
+    """Refused UDP datagrams, by reason."""
+    connections: dict[str, int] = {}
+    """Refused TCP connections, by reason."""
+    messages: dict[str, int] = {}
+    """Refused messages of members, by reason."""
+
+
+class Status(Struct):
+    """The answer to "status"."""
+
+    grid: str
+    """The grid's id."""
+    me: str = field(name="self")
+    """This machine's id."""
+    peers: list[Machine] = []
+    """This machine, and then the others by name."""
+    jobs: list[JobRow] = []
+    """Up to 100 jobs: those that run, and then the newest."""
+    jobs_known: int = 0
+    """How many jobs this machine knows, including those that aren't listed."""
+    alone: str = ""
+    """Why this machine reaches no other member, or `""` if it reaches one or knows of none."""
+    updates: list[Update] = []
+    """The machines that should be updated."""
+    news: list[News] = []
+    """Recent events in the grid, such as machines that joined or left."""
+    metrics: Metrics = field(default_factory=Metrics)
+    """This machine's endpoint for Prometheus. Without `grid join --metrics`, both values are
+    `""`.
+    """
+    refused: Refused = field(default_factory=Refused)
+    """Counts of what this peer has refused since it started. Small numbers are normal."""

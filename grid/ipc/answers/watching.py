@@ -1,0 +1,76 @@
+"""The answers with which `grid ui`, `grid stack` and `grid tasks` look into the running grid."""
+
+from msgspec import Struct
+
+from grid.ipc.answers.jobs import Description, JobRow
+from grid.ipc.answers.machines import SlotUse
+
+
+class MachineLoad(Struct):
+    """The use of a machine's cores and memory by all its programs, and its peer's traffic."""
+
+    cpu: float
+    memory_used: int
+    memory_total: int
+    sent_bytes_per_s: int
+    received_bytes_per_s: int
+
+
+class MachineChange(Struct):
+    """The keys of a machine's row of `grid status` that change quickly."""
+
+    slots: SlotUse
+
+
+class Pulse(Struct):
+    """The answer to "pulse". `loads` and `peers` are keyed by the machines' ids."""
+
+    loads: dict[str, MachineLoad]
+    peers: dict[str, MachineChange]
+    jobs: list[JobRow]
+    """The rows that may have changed. They lack `conflict`, which only the full list tells."""
+    paused: bool
+
+
+class Tail(Struct):
+    """The answer to "tail": the end of a job's stdout or stderr, which begins at `offset`."""
+
+    offset: int
+    data: bytes
+
+
+class Place(Struct):
+    """The event "stacks", whose body has the stacks on this machine."""
+
+    peer: str
+    """The machine's id."""
+    machine: str
+    """The machine's name."""
+
+
+class Unstacked(Place):
+    """A machine of a job that sent no stacks."""
+
+    reason: str
+    """`silent` if it did not answer, or `outdated` if its release is too old."""
+    leads: bool
+    """True if it runs the script."""
+
+
+class Stacked(Struct):
+    """The answer to "stack"."""
+
+    name: str
+    """The job's name."""
+    state: str
+    """The job's state."""
+    missing: list[Unstacked]
+    """The job's machines that sent no stacks."""
+
+
+class Traced(Struct):
+    """The answer to "trace", which follows the events with the trace's lanes."""
+
+    job: Description
+    outdated: list[str]
+    """The ids of the job's machines whose release records no trace."""
