@@ -6,7 +6,7 @@ can appear in any file name, argument or error message, but msgpack allows only 
 therefore encodes such a string as a msgpack extension, and does the same for a map with such a
 key. Every other value is encoded by msgspec directly, at its full speed.
 
-The daemon uses this module through `grid.protocol.codec`. The processes that run users' code use it
+The peer uses this module through `grid.protocol.codec`. The processes that run users' code use it
 directly. They must not import the `dht` package, whose dependencies could conflict with the user's
 own packages.
 """

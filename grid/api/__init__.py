@@ -1,8 +1,11 @@
 """The public API, and most of the code that runs in users' scripts and tasks.
 
-The peer is the grid's daemon on this machine. This package talks to it with the messages in
-`grid.ipc.wire`. The package runs in users' environments, so it imports only the standard library,
-msgspec, cloudpickle and platformdirs. Start with `calls.py`.
+The peer is the grid's daemon on this machine, and this package talks to it with the messages in
+`grid.ipc.wire`. Calls are sent in stages. A stage holds the tasks of one `map`, or of the submitted
+calls of one function. Large data travels in blobs, which are immutable files named by the hash of
+their content. A job's leader is the peer that runs its script and hands out its tasks. The package
+runs in users' environments, so it imports only the standard library, msgspec, cloudpickle and
+platformdirs. Start with `calls.py`.
 
 The modules behind the public names:
 

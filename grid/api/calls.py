@@ -1,8 +1,8 @@
 """`grid.map`, `grid.submit`, `grid.options`, `grid.put` and `grid.slots`.
 
 These functions run in the user's script, or in a task that makes calls of its own. Calls are sent
-to the grid in stages (`grid.api.stages`). A stage is a group of tasks that share one function, so
-the function is pickled and sent only once. This module decides which stage a call belongs to:
+to the grid in stages (`grid.api.stages`). The tasks of a stage share their function, so it is
+pickled and sent only once. This module decides which stage a call belongs to:
 
 - Each `map` is a stage of its own.
 - Submitted calls share a stage if they have the same function and options. A new stage begins when

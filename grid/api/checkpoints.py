@@ -24,16 +24,16 @@ Three rules follow:
 
 - Besides the user's state, a checkpoint holds everything else that a replay would have rebuilt. It
   holds the files in the working folder and the state of the global random generators. It also holds
-  the number of stages (groups of calls) so far, because the seeds of tasks depend on that number.
+  the number of stages so far, because the seeds of tasks depend on that number.
 - Later calls must be grouped into the same stages, whether the script saved the checkpoint or
   resumed from it. `checkpoint` and `resume` therefore both wait for all submitted calls and close
   the stages of those calls.
 - If we can see that a resumed script would behave differently, we warn and save nothing. An example
   is a loop that changes a variable which is not part of the state.
 
-A checkpoint also lets the grid delete old blobs, which are the stored files behind `Ref` and `File`
-objects. The script therefore sends two lists with each checkpoint. One names the blobs that the
-checkpoint needs. The other names the blobs that the running script can still reach.
+A checkpoint also lets the grid delete the blobs of old `Ref` and `File` objects. The script
+therefore sends two lists with each checkpoint. One names the blobs that the checkpoint needs. The
+other names the blobs that the running script can still reach.
 
 A task may call the same two functions, under the same rules (see `session/attempts.py`).
 """

@@ -1,4 +1,4 @@
-"""Re-exports the client with which programs send commands to this machine's grid daemon.
+"""Re-exports the client with which programs send commands to this machine's peer.
 
 The client is defined in `grid.ipc.control_client`. Programs written for an earlier release (commit
 871222d) import it from this module, so these names must stay.

@@ -1,8 +1,8 @@
 """`grid.connect`, which lets a notebook or the REPL use all machines of the grid.
 
-Normally the grid's daemon, the peer, starts a submitted script itself. Here the process already
-exists. It asks this machine's peer to start a job for it, and gets a socket over which it makes
-calls like any submitted script. The job ends when the process exits or closes the connection.
+Normally the peer starts a submitted script itself. Here the process already exists. It asks this
+machine's peer to start a job for it, and gets a socket over which it makes calls like any submitted
+script. The job ends when the process exits or closes the connection.
 """
 
 from __future__ import annotations
@@ -89,8 +89,7 @@ def connect(
         grid.connect(name="exploration")
         squares = list(grid.map(lambda x: x * x, range(100)))
 
-    - `home` is the folder of the peer (the grid's daemon) to connect to. The default is this
-      machine's usual peer.
+    - `home` is the folder of the peer to connect to. The default is this machine's usual peer.
     - `name` is the name under which the job is listed.
     - `network=True` lets tasks use the network. They then run only on machines that joined with
       `--allow-network`.

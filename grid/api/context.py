@@ -23,8 +23,8 @@ class Context:
     job_name: str
     """The name under which the job is listed."""
     stage: int | None
-    """The number of the task's stage. A stage is one `map`, or one group of submitted calls. The
-    number is None in the script.
+    """The number of the task's stage. Each `map` has its own, and so has each group of submitted
+    calls. The number is None in the script.
     """
     task: int | None
     """The task's index in its stage. None in the script."""
@@ -33,7 +33,7 @@ class Context:
     runs that failed and those that were lost with their machine.
     """
     peer: str
-    """The id of this machine's peer (the grid's daemon) in hexadecimal."""
+    """The id of this machine's peer in hexadecimal."""
     peer_name: str
     """The name of this machine in the grid."""
     seed: int

@@ -1,8 +1,7 @@
 """`grid.files` and `grid.File`, which let tasks open a job's files on any machine.
 
 A `File` is a `pathlib.Path` that stays valid when it is passed to a task on another machine. Its
-content may be in a blob. A blob is a file that the grid stores under the hash of its content and
-fetches on demand. There are two classes:
+content may be in a blob, and is then fetched on demand. There are two classes:
 
 - `File` is one of the job's input files. Small inputs are copied to every machine with the script.
   The other inputs are blobs, and are fetched only for the tasks that use them. The job's manifest

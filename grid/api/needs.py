@@ -1,9 +1,8 @@
 """Lets a function of the API declare that the running job needs a protocol feature.
 
 The machines of one grid may run different releases, and an older release may lack a feature. An API
-function that depends on one calls `need` first. The request goes to the job's leader, the machine
-that runs the script and hands out its tasks. From then on, the leader uses only machines that have
-the feature.
+function that depends on one calls `need` first. The request goes to the job's leader. From then on,
+the leader uses only machines that have the feature.
 """
 
 from __future__ import annotations

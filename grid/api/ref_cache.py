@@ -1,8 +1,8 @@
 """Caches the objects that `grid.Ref`s stand for, and hides one task's changes to them from other
 tasks.
 
-`grid.put` stores an object's pickle as a blob, which is a file named by the hash of its content.
-`Ref.get` loads the object through this cache, in scripts and in workers.
+`grid.put` stores an object's pickle as a blob. `Ref.get` loads the object through this cache, in
+scripts and in workers.
 
 Every task must get a stored object unmodified. Most objects are therefore simply unpickled again
 for each task. Unpickling takes microseconds for a small object. It is as fast for large arrays and

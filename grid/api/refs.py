@@ -1,8 +1,8 @@
 """`grid.Ref`, the handle of an object that `grid.put` has stored on the grid.
 
-The object's pickle is stored as a blob, which is a file named by the hash of its content. A Ref
-holds only that hash and the size, so it is cheap to send. Before a task starts, the worker uses
-`bind` to replace the Refs among its arguments with their objects.
+The object's pickle is stored as a blob. A Ref holds only the blob's hash and size, so it is cheap
+to send. Before a task starts, the worker uses `bind` to replace the Refs among its arguments with
+their objects.
 
 A task may change the object that it gets, and no other task sees the change (see `ref_cache.py`).
 Large arrays in the object are read-only memory maps of the blob's file.

@@ -1,8 +1,7 @@
 """`grid.store` and `grid.discard`, with which the tasks of a job pass files to each other.
 
-`store` hands a file to the peer, the grid's daemon on this machine. The peer keeps it as a blob,
-which is a file named by the hash of its content, and other machines fetch it on demand. Blobs are
-kept until the job ends, unless the script frees them earlier with `discard`.
+`store` hands a file to the peer. The peer keeps it as a blob, and other machines fetch it on
+demand. Blobs are kept until the job ends, unless the script frees them earlier with `discard`.
 """
 
 from __future__ import annotations

@@ -2,7 +2,8 @@
 
 All of this code runs in users' processes (scripts and workers), on top of the API that scripts use.
 Each integration imports its library only when it is used, so a job needs only the packages of the
-integrations that it uses.
+integrations that it uses. The peer is the grid's daemon on this machine, and a blob is an
+immutable file that the grid stores under the hash of its content.
 
 - `sql/` runs SQL queries with DataFusion (`grid.sql`).
 - `streams/` aggregates event streams in time windows (`grid.windows`).

@@ -1,6 +1,8 @@
 """The messages and formats that the peer shares with users' processes and the command line.
 
-The peer is the daemon on each machine. Users' processes import this package, so it must load
+The peer is the daemon on each machine, and a job's leader is the peer that runs its script. A stage
+holds the tasks of one `map`, or of the submitted calls of one function. A blob is an immutable file
+that is named by the hash of its content. Users' processes import this package, so it must load
 quickly and use no third-party package that could conflict with the users' own packages.
 
 Communication:

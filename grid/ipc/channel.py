@@ -1,4 +1,4 @@
-"""Exchanges whole messages with the peer (this machine's daemon) over a blocking socket.
+"""Exchanges whole messages with the peer over a blocking socket.
 
 Scripts, workers and commands use it. Each message is sent as a frame, which consists of an encoded
 header and a body of raw bytes (see `frames.py`).

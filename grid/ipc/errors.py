@@ -1,4 +1,4 @@
-"""Exceptions shared by the peer (each machine's daemon), the command line and users' programs.
+"""Exceptions shared by the peer, the command line and users' programs.
 
 `CodedError` is the base of three families of errors that are reported to users:
 

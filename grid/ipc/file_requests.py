@@ -1,7 +1,7 @@
-"""Defines the requests that a process sends to its machine's peer (daemon) to use grid://.
+"""Defines the requests that a process sends to its machine's peer to use grid://.
 
 grid:// is the file system that all machines of a grid share. Its catalogue maps each path to a
-blob, which is a stored file named by its hash. `grid.filesystem.service` answers the requests.
+blob. `grid.filesystem.service` answers the requests.
 
 File contents are not sent in requests. They are exchanged as staged files, in a folder that both
 the process and the peer can access.

@@ -1,7 +1,7 @@
 """Divides a byte stream into frames, each of which carries one message.
 
-The peer (each machine's daemon) uses this format on its Unix sockets, both with its child processes
-and with commands such as `grid submit`. A frame has three parts:
+The peer uses this format on its Unix sockets, both with its child processes and with commands such
+as `grid submit`. A frame has three parts:
 
 1. The lengths of the header and the body, as two little-endian 32-bit integers.
 2. The header, which is a message encoded with msgpack.

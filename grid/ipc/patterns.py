@@ -2,9 +2,9 @@
 
 The command line uses this module when it packs a job, and the job's processes use it to look up
 inputs. A job's inputs are listed in its manifest, a JSON list of [name, size, blob, offset, ...].
-`blob` is the hash of the stored file that holds the input's content. Names in the manifest must be
-relative and free of "..", so `manifest_name` encodes paths that are absolute or contain "..". The
-path before encoding is called the plain name.
+`blob` is the hash under which the input's content is stored. Names in the manifest must be relative
+and free of "..", so `manifest_name` encodes paths that are absolute or contain "..". The path
+before encoding is called the plain name.
 """
 
 from __future__ import annotations
@@ -29,8 +29,8 @@ pattern.
 MODELS = "@/.models/"
 """The beginning of the names of models' files in a manifest (see `grid.worker.model_cache`)."""
 PEER_HOME = frozenset({"identity", "machine.json"})
-"""The file names by which the daemon's own folder is recognised (see `grid.peer.home`). That folder
-holds a secret key, so it is never sent as an input.
+"""The file names by which a peer's home is recognised (see `grid.peer.home`). That folder holds a
+secret key, so it is never sent as an input.
 """
 RECOVERY_KEY = "gridkey1"
 """The first line of a key file from `grid keys export`. Such a file is never sent as an input."""

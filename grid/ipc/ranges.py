@@ -24,9 +24,7 @@ INDEX_MAX = 1 << 62
 
 
 class TaskRange(NamedTuple):
-    """The tasks numbered [lo, hi) in one stage, which is a group of tasks such as one
-    `grid.map`.
-    """
+    """The tasks numbered [lo, hi) in one stage."""
 
     stage: int
     lo: int

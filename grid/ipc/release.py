@@ -1,5 +1,4 @@
-"""Compares the version of a command or script with that of the running peer (this machine's
-daemon).
+"""Compares the version of a command or script with that of the running peer.
 
 Upgrading the package does not restart the peer, so for a while new commands talk to an old peer.
 Before its first request, a client therefore asks for the peer's version with the method `release`.

@@ -1,9 +1,8 @@
 """Lists this machine's secrets, and the tags by which tasks can select this machine.
 
-A secret, such as a database password, is a file in the peer's home. The peer is this machine's
-daemon, and its home is its data folder. The peer never sends a secret's value to other machines.
-Instead, it advertises the tag "secret:NAME". A task that needs the secret requires that tag, and so
-runs only on a machine that has the secret.
+A secret, such as a database password, is a file in the peer's home, its data folder. The peer never
+sends a secret's value to other machines. Instead, it advertises the tag "secret:NAME". A task that
+needs the secret requires that tag, and so runs only on a machine that has the secret.
 
 A job without a sandbox can read the secrets like any other file. A sandboxed job sees them only if
 the job may use the network and this machine trusts the machine that submitted the job.

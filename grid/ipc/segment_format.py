@@ -1,7 +1,7 @@
 """Defines the byte layout of a segment, which holds the arguments or results of consecutive tasks.
 
-Users' processes write segments (see `grid.api.pickling.serialize`). The peer, which is the daemon,
-never unpickles anything, but it uses this layout to split and compare segments.
+Users' processes write segments (see `grid.api.pickling.serialize`). The peer never unpickles
+anything, but it uses this layout to split and compare segments.
 
 The values are pickled in chunks. A chunk holds either one value or a sequence of scalars. Large
 buffers, such as the data of NumPy arrays, are stored outside the pickles. All integers are

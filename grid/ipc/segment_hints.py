@@ -1,9 +1,9 @@
 """Records how a script divided its tasks into segments, so that a rerun can divide them the same
 way.
 
-A segment holds the pickled arguments of consecutive tasks. When another peer (daemon) takes over a
-job, it reruns the script and reuses the recorded results of tasks whose arguments match. Matching
-is cheapest when the segments have identical bytes, which requires identical boundaries.
+A segment holds the pickled arguments of consecutive tasks. When another peer takes over a job, it
+reruns the script and reuses the recorded results of tasks whose arguments match. Matching is
+cheapest when the segments have identical bytes, which requires identical boundaries.
 
 Before the rerun, the peer saves the earlier boundaries to a file with `write`. It sends the file's
 path to the script's process (in `wire.Setup.replay`). That process reads the file with `Record`.
@@ -28,7 +28,7 @@ from grid import msgpack
 
 
 class StageCuts(msgspec.Struct, array_like=True, frozen=True):
-    """The number of tasks in each segment of one `grid.map` (a stage) of the script, in order."""
+    """The number of tasks in each segment of one `grid.map` of the script, in order."""
 
     name: str
     ordered: bool

@@ -1,9 +1,9 @@
 """Passes large arguments from a script to the other processes on its machine through shared memory.
 
-The script's process sends the pickled arguments of its tasks to the peer (this machine's daemon) in
-batches called pages. A page that is too large for the socket is copied once into a block of shared
-memory, where the peer and the worker processes read it. Blocks are reused where possible, because
-getting fresh memory from the kernel costs more than the copy.
+The script's process sends the pickled arguments of its tasks to the peer in batches called pages. A
+page that is too large for the socket is copied once into a block of shared memory, where the peer
+and the worker processes read it. Blocks are reused where possible, because getting fresh memory
+from the kernel costs more than the copy.
 
 A block has no name in any file system, so a crash leaves nothing behind. Other processes open it
 through its file descriptor in /proc.

@@ -1,4 +1,4 @@
-"""Creates temporary folders for the grid's data when no daemon's folder is available to hold it.
+"""Creates temporary folders for the grid's data when no peer's home is available to hold it.
 
 This is the case under plain `python job.py`, for example. Arguments, results and stored objects
 pass through such a folder, so it may need many gigabytes. TMPDIR is often a small file system in

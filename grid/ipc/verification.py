@@ -1,10 +1,10 @@
 """Defines the modes, limits and flags of `--verify`, which commands, peers and workers share.
 
 With `--verify`, tasks run on the machines of several owners, and the results are compared. A peer
-(a machine's daemon) whose results keep agreeing becomes trusted, and after that only a sample of
-its results is checked. There are two modes. In "quorum" (`--verify quorum:N`), N owners must agree
-on a checked result. In "spot" (`--verify spot:P%`), two must agree, and the user chooses the size
-of the sample. See docs/use/verification.md and `grid.scheduler.verify`.
+whose results keep agreeing becomes trusted, and after that only a sample of its results is checked.
+There are two modes. In "quorum" (`--verify quorum:N`), N owners must agree on a checked result. In
+"spot" (`--verify spot:P%`), two must agree, and the user chooses the size of the sample. See
+docs/use/verification.md and `grid.scheduler.verify`.
 
 Results are sent in segments, each of which holds the pickled results of consecutive tasks.
 """

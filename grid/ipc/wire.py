@@ -1,13 +1,12 @@
-"""Defines the messages between a peer (each machine's daemon) and its child processes.
+"""Defines the messages between a peer and its child processes.
 
 A child is either the *driver*, which runs a job's script, or a *worker*, which runs tasks. Each
-child talks to the peer over its own Unix socket. The messages use these terms:
+child talks to the peer over its own Unix socket. Tasks are numbered from 0 within their stage, and
+a range [lo, hi) includes lo but not hi. A blob's hash is written in hex. The messages use these
+terms:
 
-- A *stage* is a group of tasks, such as those of one `grid.map`. Tasks are numbered from 0 within
-  their stage, and a range [lo, hi) includes lo but not hi.
 - A *segment* holds the pickled arguments, or the pickled results, of consecutive tasks.
 - A *bundle* is the range of tasks that a worker receives in one `Run` message.
-- A *blob* is a stored file that is named by its BLAKE3 hash, which is written in hex here.
 - The *spool* is a folder through which the peer and its children exchange large data.
 
 A task may itself call `grid.map`, which creates a *nested* stage. Its worker then sends and

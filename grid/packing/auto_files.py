@@ -9,9 +9,9 @@ CSV files are sent.
 Two rules apply:
 
 - To protect the user's other files, a file is sent only if it lies below the script's folder, the
-  working folder, a project whose code is sent, or a path in the script's arguments. The target of
-  a symbolic link must lie there too. Dotfiles are never sent. Nor is a peer's home, the folder in
-  which the grid's daemon keeps its secret key.
+  working folder, a project whose code is sent, or a path in the script's arguments. The target of a
+  symbolic link must lie there too. Dotfiles are never sent. Nor is a peer's home, which holds the
+  peer's secret key.
 - A path or pattern may match several files. Either all of them are sent, or none. A script that saw
   only half of them would silently give a wrong result.
 

@@ -2,11 +2,11 @@
 
 The header is a block of comments in the script that holds the job's settings.
 
-The files' contents are streamed into packs in a staging folder. The peer (this machine's daemon)
-takes the packs from there. A pack is the unit that machines download. It holds either one large
-file of any size, or several small files that total at most `PACK_BYTES`. Small files are packed in
-the order of their names, because neighbouring files tend to be read together. The manifest is a
-JSON list that gives each file's name, size, pack, offset, mode and modification time.
+The files' contents are streamed into packs in a staging folder. The peer takes the packs from
+there. A pack is the unit that machines download. It holds either one large file of any size, or
+several small files that total at most `PACK_BYTES`. Small files are packed in the order of their
+names, because neighbouring files tend to be read together. The manifest is a JSON list that gives
+each file's name, size, pack, offset, mode and modification time.
 
 The size in the manifest is the number of bytes that were actually read, so it matches the pack even
 if the file changes meanwhile. Symbolic links are followed and dotfiles are never included. Anything

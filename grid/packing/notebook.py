@@ -1,7 +1,7 @@
 """Packs the packages and modules of a process that has called `grid.connect()`, such as a notebook.
 
 Such a process has no script that could be analysed, so everything on its `sys.path` is packed. The
-peer (this machine's daemon) calls `pack` when the process connects.
+peer calls `pack` when the process connects.
 
 Workers on the same machine import directly from the process's `sys.path`. Other machines get the
 code in two ways:

@@ -1,8 +1,7 @@
 """Packs a script into a submission, which holds everything that its job needs on other machines.
 
 `grid submit` calls `pack` in the command's own process. The archive and the input files are written
-to a staging folder. The peer (this machine's daemon) takes the files from there when it accepts the
-job.
+to a staging folder. The peer takes the files from there when it accepts the job.
 
 This module guarantees three things:
 

@@ -93,9 +93,7 @@ def _is_plain(entry: os.DirEntry[str]) -> bool:
 
 
 def _is_private(folder: str) -> bool:
-    """Return whether the folder is a virtual environment or a peer's home (the data folder of the
-    grid's daemon). Neither is ever sent.
-    """
+    """Return whether the folder is a virtual environment or a peer's home. Neither is ever sent."""
     return os.path.exists(f"{folder}/pyvenv.cfg") or all(
         os.path.exists(f"{folder}/{name}") for name in PEER_HOME
     )

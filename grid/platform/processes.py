@@ -123,8 +123,8 @@ def limit_allocations(
     """Ask the kernel to limit this process's data memory to `size` bytes. A size of 0 removes the
     limit.
 
-    Not every kernel enforces the limit for mapped memory, so the grid's daemon also monitors the
-    memory of its workers.
+    Not every kernel enforces the limit for mapped memory, so the peer also monitors the memory of
+    its workers.
 
     The grid patches `setrlimit` in a job's processes. The parameter `set_limit` exists so that its
     default value holds on to the unpatched function.

@@ -1,9 +1,9 @@
 """Measures the machine's memory and processor time, and the memory of individual processes.
 
-The grid's daemon checks the memory of every worker process several times a second. This module
-reads /proc directly where it can, because psutil has two drawbacks. It finds the children of a
-process by reading the state of every process on the machine, and it does not distinguish shared
-memory from mapped files. On systems without /proc, psutil is used anyway.
+The peer checks the memory of every worker process several times a second. This module reads /proc
+directly where it can, because psutil has two drawbacks. It finds the children of a process by
+reading the state of every process on the machine, and it does not distinguish shared memory from
+mapped files. On systems without /proc, psutil is used anyway.
 
 A process that has ended counts as using no memory.
 """
@@ -21,9 +21,7 @@ import psutil
 from grid.platform.features import HAS_PROC, read_kernel_file
 
 PROCESSES_MAX: Final = 256
-"""The maximum number of processes that are counted in one tree, so that a fork bomb can't stall the
-daemon.
-"""
+"""The most processes that are counted in one tree, so that a fork bomb can't stall the peer."""
 _NUMBER: Final = re.compile(rb"^(\w+):\s+(\d+)", re.MULTILINE)
 
 

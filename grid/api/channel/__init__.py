@@ -1,8 +1,8 @@
 """The script's or worker's end of the channel to its peer.
 
-The peer is the grid's daemon on this machine, and the channel is the socket between the two
-processes. A `Session` (`grid.api.session.session`) is put together from the parts in this package.
-Start with `reading.py`, which explains which thread does what.
+The channel is the socket between the two processes. A `Session` (`grid.api.session.session`) is put
+together from the parts in this package. Start with `reading.py`, which explains which thread does
+what.
 
 - `reading.py` reads the channel, and lets other threads wait for messages.
 - `callbacks.py` runs the callbacks of futures in a thread of their own.

@@ -1,10 +1,10 @@
 """The thread that runs the callbacks of a session's futures.
 
-A session is this process's connection to the peer, the grid's daemon on this machine. The reader is
-the thread that receives results from the peer (see `reading.py`). Callbacks are the user's code, so
-they may be slow, or submit tasks and wait for the results. The reader therefore can't run them, and
-passes finished futures to `Callbacks.complete` instead. To settle a future means to mark it as done
-and to wake the threads that wait for it.
+A session is this process's connection to the peer. The reader is the thread that receives results
+from the peer (see `reading.py`). Callbacks are the user's code, so they may be slow, or submit
+tasks and wait for the results. The reader therefore can't run them, and passes finished futures to
+`Callbacks.complete` instead. To settle a future means to mark it as done and to wake the threads
+that wait for it.
 
 Scripts are written for the standard process pool. There, one thread settles a future and runs its
 callbacks before it settles the next future. A script that has seen its last result may therefore

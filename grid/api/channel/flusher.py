@@ -1,10 +1,9 @@
-"""The background thread that sends a script's buffered calls to the peer (the grid's daemon).
+"""The background thread that sends a script's buffered calls to the peer.
 
-A stage holds the calls of one `map`, or the submitted calls of one function. It buffers calls for a
-moment, so that many calls can share one message. If the script makes no further call, nothing would
-send the buffered calls. The stage therefore registers with the `Flusher` of its session (the
-process's connection to the peer). The flusher calls the stage's `flush` method about `FLUSH_S`
-later.
+A stage buffers calls for a moment, so that many calls can share one message. If the script makes no
+further call, nothing would send the buffered calls. The stage therefore registers with the
+`Flusher` of its session (the process's connection to the peer). The flusher calls the stage's
+`flush` method about `FLUSH_S` later.
 """
 
 from __future__ import annotations

@@ -1,7 +1,6 @@
 """The table of a session's unfinished stages, and the interface that each stage implements.
 
-A session is this process's connection to the peer, the grid's daemon on this machine. A stage holds
-the calls of one `map`, or the submitted calls of one function. The stages' implementations are in
+A session is this process's connection to the peer. The stages' implementations are in
 `grid.api.stages`. The session uses the table to pass each message from the peer to the right stage,
 and to wait for all stages when the script or a task ends.
 

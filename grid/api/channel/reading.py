@@ -1,9 +1,8 @@
 """Reads the messages from the peer, and defines the threading model of scripts and workers.
 
-A process that runs a job's script (a driver) or its tasks (a worker) has one socket to the peer,
-which is the grid's daemon on this machine. We call that socket the channel. The results of all
-calls and the replies to all requests arrive on it. The process's `Session` owns the channel and one
-`Reading`.
+A process that runs a job's script (a driver) or its tasks (a worker) has one socket to the peer. We
+call that socket the channel. The results of all calls and the replies to all requests arrive on it.
+The process's `Session` owns the channel and one `Reading`.
 
 The problem. Any of the user's threads may make calls and wait for their results. A call submits a
 task to the grid. The user's code also runs in unexpected places: in the callbacks of futures, and
@@ -13,9 +12,8 @@ read. Unpickling has the same problem, because it may fetch a stored object from
 
 The approach. There are three roles for threads:
 
-- The reader takes messages from the channel and stores each one with its request or stage. A stage
-  is a group of calls, such as one `grid.map`. Results are stored as bytes. Only one thread at a
-  time is the reader.
+- The reader takes messages from the channel and stores each one with its request or stage. Results
+  are stored as bytes. Only one thread at a time is the reader.
 - The callback thread runs the callbacks of futures, one after the other (`callbacks.py`).
 - Client threads pickle and send their own calls, sleep until the reader has stored the answer, and
   then unpickle it. The user's own threads are clients. The callback thread also acts as a client

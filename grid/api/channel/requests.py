@@ -1,10 +1,9 @@
 """Sends requests from a script or a worker to its peer, and waits for the replies.
 
-The peer is the grid's daemon on this machine. For example, a process may ask the peer to open an
-input file or to count how many tasks the grid can run at once. It may also ask the peer to store or
-fetch a blob (a file named by the hash of its content). Large data is not sent over the socket. It
-is written to a file in the spool folder, and the request names that file. Both processes can access
-this folder.
+For example, a process may ask the peer to open an input file or to count how many tasks the grid
+can run at once. It may also ask the peer to store or fetch a blob. Large data is not sent over the
+socket. It is written to a file in the spool folder, and the request names that file. Both processes
+can access this folder.
 
 A session is a process's connection to its peer, and each session has one `Requests` object. Some
 modules can't import the session, because that would create an import cycle. They get the `Requests`

@@ -1,9 +1,9 @@
 """Frees a worker's slot while its task waits for nested calls, which the task itself has made.
 
-A peer (the grid's daemon) runs as many tasks at a time as it has slots. A task may call `grid.map`
-or `grid.submit` and wait for the results. If all running tasks did that and kept their slots, the
-nested calls could never start. The worker therefore reports that its task is waiting, and the peer
-gives the slot to another task until the wait ends.
+A peer runs as many tasks at a time as it has slots. A task may call `grid.map` or `grid.submit` and
+wait for the results. If all running tasks did that and kept their slots, the nested calls could
+never start. The worker therefore reports that its task is waiting, and the peer gives the slot to
+another task until the wait ends.
 
 The grid's own blocking functions, such as `Future.result`, report their waits exactly, through
 `TaskSlot.free`. But a task may also wait by polling, or on an event, a thread or asyncio. To detect

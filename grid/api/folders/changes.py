@@ -45,8 +45,7 @@ WHOLE, APPENDED, EDIT, FOLDER, LINK, REMOVED, DEFERRED = range(7)
 - `FOLDER`: a folder was created, or its mode was changed.
 - `LINK`: a symbolic link was created.
 - `REMOVED`: a file, link or folder was removed.
-- `DEFERRED`: a file's contents are in a blob (a file that the grid stores under its hash). The blob
-  is downloaded only if a task needs the file.
+- `DEFERRED`: a file's contents are in a blob. The blob is downloaded only if a task needs the file.
 """
 PRINTED: Final = -1
 """The kind of a nameless change that carries a task's standard output.

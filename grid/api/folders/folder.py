@@ -10,8 +10,8 @@ the job starts with its own copy of that snapshot. Changes to files then follow 
 results:
 
 1. When a process makes a call, it stores its recent changes as a layer. A layer is a list of
-   changes (`layers.py`). It is stored as a blob, which is a file named by its hash. The call lists
-   all layers that the caller has made so far.
+   changes (`layers.py`). It is stored as a blob. The call lists all layers that the caller has made
+   so far.
 2. Before a worker runs the call's tasks, it applies these layers to its copy (`Folder.enter`).
 3. After a task, the worker collects the task's changes and undoes them (`Folder.take`). The changes
    are sent with the task's result, so they are discarded if the result is.

@@ -3,8 +3,8 @@
 Every process of a job starts with a copy of the submitted files, called the base snapshot. A call
 is a request to run tasks, such as `grid.map` or `grid.submit`. The caller is the script or task
 that makes the request. Before each call, the caller stores its changes since the previous call as a
-layer. A layer is a blob, which is an immutable file that other machines can fetch by its hash. The
-call lists all layers so far, and a worker applies them in order (`folder.py`).
+layer. A layer is a blob, so other machines can fetch it. The call lists all layers so far, and a
+worker applies them in order (`folder.py`).
 
 The grid records the script's calls and their results. After a failure, the script is run again, and
 its calls are matched with the recorded ones in order to reuse the results. The match also compares

@@ -35,8 +35,8 @@ from grid.api.folders.local_copy import open_inodes, removals
 
 CHUNK_BYTES: Final = 1 << 20
 INLINE_BYTES_MAX: Final = 4 << 10
-"""The size up to which a chunk is stored in the checkpoint itself. A larger chunk becomes a blob, a
-separate file named by its hash. Each blob costs two fsyncs on each machine that keeps a copy.
+"""The size up to which a chunk is stored in the checkpoint itself. A larger chunk becomes a blob.
+Each blob costs two fsyncs on each machine that keeps a copy.
 """
 
 Chunk: TypeAlias = bytes | tuple[str, int]

@@ -36,7 +36,7 @@ def error(path: str, setup: wire.Setup) -> GridError:
 def is_session(setup: wire.Setup) -> bool:
     """Return True if the job was started by `grid.connect`, and so has no script.
 
-    The peer (the grid's daemon) gives such a job the placeholder script name "session".
+    The peer gives such a job the placeholder script name "session".
     """
     return os.path.basename(setup.script) == "session"
 

@@ -7,7 +7,7 @@ twice, and a future can be at any depth of an argument.
 
 The buffer is a segment with one item (see `serialize.py`). It is cut from the bytes in which the
 result arrived, so the caller never unpickles a value in order to pass it on. For a large result,
-the item only names the blob (a stored file) from which the worker loads the value.
+the item only names the blob from which the worker loads the value.
 
 Pickles name the functions `load_value` and `load_stored`, which must not be renamed or moved.
 """

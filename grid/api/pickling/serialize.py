@@ -59,8 +59,8 @@ EXCEPTION_BYTES_MAX = 1 << 20
 can't be reduced to this size, the caller receives only its text.
 """
 READ_BYTES_MIN = 64 << 10
-"""The smallest read of a blob (a stored file) that is reported to the scheduler. The scheduler uses
-these reports to run a task on a machine that already has the blob.
+"""The smallest read of a blob that is reported to the scheduler. The scheduler uses these reports
+to run a task on a machine that already has the blob.
 """
 
 GENERATORS = (types.GeneratorType, types.AsyncGeneratorType, types.CoroutineType)
@@ -93,8 +93,8 @@ class SegmentWriter:
         pickled together are counted only after `flush`.
         """
         self.reads: list[Read] = []
-        """The large reads from blobs (stored files) that the segment's tasks will make. Each has at
-        least `READ_BYTES_MIN` bytes. Each entry starts with the position of the task's item in the
+        """The large reads from blobs that the segment's tasks will make. Each has at least
+        `READ_BYTES_MIN` bytes. Each entry starts with the position of the task's item in the
         segment.
         """
         self._table = ClassTable() if table is None else table

@@ -8,9 +8,8 @@ called segments.
   pickle to avoid copies. A writable buffer is still writable after loading, provided that it is
   loaded from writable memory.
 
-A value may refer to blobs, which are stored files that are named by the hash of their content. This
-module collects those names during pickling, so that the blobs can be fetched before the task
-starts.
+A value may refer to blobs. This module collects their hashes during pickling, so that the blobs can
+be fetched before the task starts.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Reads and writes files whose contents are held by the peer, the grid's daemon.
+"""Reads and writes files whose contents are held by the peer.
 
 - `fs.py` has the operations on `grid://`, the grid's shared filesystem.
 - `fs_link.py` sends the requests of those operations to the peer.

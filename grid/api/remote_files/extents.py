@@ -1,9 +1,8 @@
 """Reads the content of a `grid.File`, which may be stored on other machines.
 
-The content is a sequence of extents. An extent is a byte range of a blob or of an input file. A
-blob is a file that the grid stores under the hash of its content. An input file is a file that was
-submitted with the job. Scripts and tasks get the bytes from the peer, the grid's daemon on this
-machine, in one of two ways:
+The content is a sequence of extents. An extent is a byte range of a blob or of an input file. An
+input file is a file that was submitted with the job. Scripts and tasks get the bytes from the peer
+in one of two ways:
 
 - `ExtentReader` reads them as a stream. A blob that is on this machine is read in place. For any
   other blob, the peer fetches only the requested ranges and doesn't keep them.

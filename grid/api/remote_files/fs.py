@@ -1,8 +1,8 @@
 """The operations on `grid://`, the filesystem that all machines of a grid share.
 
 Commands, scripts and tasks use these functions, and `grid.data.filesystem` wraps them for fsspec.
-Each operation is a request to the peer, the grid's daemon on this machine (see `fs_link.py`). A
-replicated catalogue maps each path to a blob, which is the file's content stored under its hash.
+Each operation is a request to the peer (see `fs_link.py`). A replicated catalogue maps each path to
+the blob with the file's content.
 
 - Paths may be given with or without "grid://".
 - A folder exists for as long as it contains a file.

@@ -1,7 +1,6 @@
 """Sends requests about `grid://`, the grid's shared filesystem, to the peer on this machine.
 
-The peer is the grid's daemon. `fs.py` builds the requests, and this module sends them by one of two
-routes:
+`fs.py` builds the requests, and this module sends them by one of two routes:
 
 - If the peer runs the script or task, that process already has a socket to the peer and uses it.
 - Any other process, such as a `grid` command or a plain `python job.py`, connects to the peer's
@@ -67,7 +66,7 @@ def staging_path() -> str:
 
 def _job() -> Session | None:
     """Return this process's session (its connection to the grid), or None if the process has no
-    session that is connected to a daemon.
+    session that is connected to a peer.
 
     The session's module is taken from `sys.modules` instead of being imported, so that `grid`
     commands don't have to load it.

@@ -1,9 +1,8 @@
 """Compares the script's calls with those of an earlier job, in a job with `--reuse`.
 
-A stage is one `map`, or the submitted calls of one function. Each new stage is paired with one
-stage of the earlier job: the next one that has the same function, or else the same name. Before a
-page of calls is sent, `Pairing` tells the job's leader which of them are unchanged. The leader then
-looks for their results (see `grid.scheduler.reuse`).
+Each new stage is paired with one stage of the earlier job: the next one that has the same function,
+or else the same name. Before a page of calls is sent, `Pairing` tells the job's leader which of
+them are unchanged. The leader then looks for their results (see `grid.scheduler.reuse`).
 
 The arguments are compared by their outlines (see `outline.py`). The earlier job's arguments are
 fetched when the stage opens, because pages are sent under a lock, where no request may wait.

@@ -1,9 +1,8 @@
 """Computes the key of a stage, by which a later job recognises the stage as unchanged.
 
-A stage is one `map`, or the submitted calls of one function. Its key covers all that is sent to
-workers with the function (see `grid.api.session.process_state`). The files and packages that were
-submitted are not covered. They are compared when a job asks for `--reuse`, so that other jobs don't
-pay for it.
+The key covers all that is sent to workers with the function (see `grid.api.session.process_state`).
+The files and packages that were submitted are not covered. They are compared when a job asks for
+`--reuse`, so that other jobs don't pay for it.
 """
 
 from __future__ import annotations

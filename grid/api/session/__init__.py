@@ -3,7 +3,7 @@
 That state is a `Session`. The process may be a driver, which runs a job's script, or a worker,
 which runs the job's tasks. Start with `session.py`.
 
-- `session.py` connects the process's calls to its peer, which is the grid's daemon.
+- `session.py` connects the process's calls to its peer.
 - `current.py` holds the process's one session, and starts it on first use.
 - `launch.py` starts a private one-machine grid for a plain `python job.py`.
 - `in_process.py` is a session that runs tasks in the script's own process, for debugging.

@@ -1,12 +1,10 @@
 """Shows the output of tasks in the notebook cell from which the tasks were called.
 
-After `grid.connect`, the peer (the grid's daemon) forwards each line that a task prints to the
-connected process. That process writes the line to `sys.stderr`. In a notebook, `sys.stderr` uses a
-context variable to choose the cell that gets the text.
-
-A stage is a group of calls: those of one `map`, or the submitted calls of one function. For each
-stage, we save the `contextvars` context in which its latest call was made. We write the stage's
-output within that context, so that the output reaches the right cell.
+After `grid.connect`, the peer forwards each line that a task prints to the connected process. That
+process writes the line to `sys.stderr`. In a notebook, `sys.stderr` uses a context variable to
+choose the cell that gets the text. For each stage, we save the `contextvars` context in which its
+latest call was made. We write the stage's output within that context, so that the output reaches
+the right cell.
 """
 
 from __future__ import annotations

@@ -1,12 +1,11 @@
-"""Sends the functions of `map` and `submit` to the peer, which is the grid's daemon.
+"""Sends the functions of `map` and `submit` to the peer.
 
 In a worker, a function needs some state of the calling process (see `process_state.py`). That state
 is pickled with the function. Each function is sent once and gets a number. Later messages use that
 number.
 
-A pickled function may be too large for one message. It is then stored as a blob, which is a file
-named by the hash of its content. The message holds only the blob's hash and size. The worker calls
-`fetched` to get the real bytes.
+A pickled function may be too large for one message. It is then stored as a blob. The message holds
+only the blob's hash and size. The worker calls `fetched` to get the real bytes.
 """
 
 from __future__ import annotations

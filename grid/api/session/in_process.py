@@ -49,9 +49,7 @@ _MAIN: Task = (-1, -1, 0)
 
 
 class _LocalRequests(Requests):
-    """Answers the requests that would normally go to the peer (the grid's daemon). Stored data is
-    kept in `folder`.
-    """
+    """Answers the requests that would normally go to the peer. Stored data is kept in `folder`."""
 
     def __init__(self, setup: wire.Setup, folder: Path) -> None:
         # `Requests` takes one function that sends a request and one that waits for the reply.
@@ -130,9 +128,7 @@ class InProcess(Session):
         self._retries: int = options.get("retries", 0)
         self._numbers = itertools.count()
         self._submitted: defaultdict[Any, list[int]] = defaultdict(lambda: [next(self._numbers), 0])
-        """Maps (function name, submitting task) to [stage number, number of calls so far]. A stage
-        is a numbered group of calls: one map, or the submitted calls of one function.
-        """
+        """Maps (function name, submitting task) to [stage number, number of calls so far]."""
         self._maps: dict[InProcessMap, None] = {}
 
     @property

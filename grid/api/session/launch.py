@@ -5,8 +5,8 @@ The embedded grid is a private grid on this machine alone. It is a child process
 so that Ctrl-C reaches only the script.
 
 - On stdin, the child receives one JSON object that describes the script (see `origin`).
-- On the socket `--fd`, it speaks the same protocol (`grid.ipc.wire`) as a real peer, which is the
-  daemon of a shared grid. The script sends `Ready`, and the child answers with `Setup`.
+- On the socket `--fd`, it speaks the same protocol (`grid.ipc.wire`) as the peer of a shared grid.
+  The script sends `Ready`, and the child answers with `Setup`.
 - It shares the script's stderr, so text that tasks write to stderr appears there.
 - It exits when the script closes the socket.
 

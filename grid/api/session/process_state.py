@@ -107,7 +107,7 @@ def identify(data: bytes, states: States) -> bytes:
     """Return a 32-byte hash that identifies a function in every run of the script.
 
     `data` is the function's pickle, wrapped with `states`. If there are no states, this returns
-    b"", which tells the grid's daemon to hash `data` itself.
+    b"", which tells the peer to hash `data` itself.
 
     The states include the script's globals, which may hold values that differ between runs, such as
     a start time. The hash therefore covers the code of the script's functions and classes, but

@@ -2,8 +2,7 @@
 
 A worker seeds the global random generators before each task. The seed depends only on the job's
 seed, the number of the task's stage, and the task's index in that stage. Results therefore don't
-depend on which machine runs a task, or on which tasks ran there before. A stage is one `map`, or
-one group of submitted calls.
+depend on which machine runs a task, or on which tasks ran there before.
 """
 
 from __future__ import annotations

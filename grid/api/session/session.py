@@ -1,10 +1,9 @@
 """`Session`, the object through which one process makes calls on the grid.
 
 A driver (the process that runs a job's script) has one session. So does each worker, because tasks
-may make calls too. The grid's daemon on this machine is called the peer, and the socket to it is
-called the channel. The session passes each incoming message to the request or stage that it
-belongs to. A stage holds the calls of one `map`, or the submitted calls of one function.
-`grid.api.channel.reading` explains which thread does what.
+may make calls too. The socket to the peer is called the channel. The session passes each incoming
+message to the request or stage that it belongs to. `grid.api.channel.reading` explains which thread
+does what.
 
 If the channel is lost, or one of the session's threads has an internal error, the session fails.
 All pending and later calls then raise the same GridError, so that the script ends with a message

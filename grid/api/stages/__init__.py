@@ -1,4 +1,4 @@
-"""Sends a script's calls to the peer (the grid's daemon), and returns their results.
+"""Sends a script's calls to the peer, and returns their results.
 
 A stage holds the calls of one `map`, or the submitted calls of one function. `grid.api.calls`
 creates the stages. Start with `stage.py`.

@@ -1,8 +1,8 @@
 """Takes the items of a `grid.map` from its iterables and adds them to the map's `MapStage`.
 
-The stage pickles the items into segments and sends them to the peer (the grid's daemon). A segment
-holds the arguments of consecutive tasks. The input may be endless or may block, so it is read
-gradually and with bounded memory:
+The stage pickles the items into segments and sends them to the peer. A segment holds the arguments
+of consecutive tasks. The input may be endless or may block, so it is read gradually and with
+bounded memory:
 
 - Built-in collections and NumPy arrays can't block. The calling thread feeds them for up to
   `CALLER_S`, and a background thread feeds the rest. Any other iterable is fed by a background

@@ -75,9 +75,7 @@ class OrderedFuture(concurrent.futures.Future[Any]):
     call = -1
     """The number of the future's call among all `map` and `submit` calls of this process."""
     index = -1
-    """The index of the future's task in its stage. A stage is a group of submitted calls of one
-    function.
-    """
+    """The index of the future's task in its stage."""
     on_settled: Callable[[Any], None] | None = None
     """An internal hook that is called when the future is settled. It must not block, because the
     thread that reads all results may call it.

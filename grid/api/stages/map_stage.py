@@ -1,9 +1,8 @@
 """`MapStage`, which sends the items of one `grid.map` to the peer and yields the results.
 
-The peer is the grid's daemon on this machine, and a stage is the set of tasks of one `map`. Three
-threads may use a stage at once. The feeder thread (`feed.py`) adds items. The thread that reads the
-peer's messages stores results as they arrive. The caller iterates over `results()`, which unpickles
-them.
+Three threads may use a stage at once. The feeder thread (`feed.py`) adds items. The thread that
+reads the peer's messages stores results as they arrive. The caller iterates over `results()`, which
+unpickles them.
 
 Items are pickled into segments. A segment holds the arguments of consecutive tasks. Segments are
 sent in messages called pages. After a failure, the script may be run again, which is called a

@@ -7,8 +7,8 @@ only if the process has already imported it.
 
 A map does nothing for its bar. A background thread looks at the maps a few times a second, and runs
 only while some of them are unfinished. An ordered map receives its results in order, so one slow
-task would stall a bar that counts them. The thread therefore asks the peer (the grid's daemon) how
-many tasks have ended.
+task would stall a bar that counts them. The thread therefore asks the peer how many tasks have
+ended.
 
 A program that executes a notebook stops listening when the last cell ends. The displays are
 therefore also brought up to date at the end of each cell, in the kernel's own thread.

@@ -1,9 +1,8 @@
 """The base class of stages. It batches the arguments of calls and sends them to the peer.
 
-A stage holds the calls of one `map` (`map_stage.py`), or the submitted calls of one function
-(`submit_stage.py`). It lives in the calling process, and the peer is the grid's daemon on this
-machine. The pickled arguments of consecutive tasks are collected in a segment. To cut a segment
-means to end it and begin the next. One or more segments are sent in one message, called a page.
+A stage (`map_stage.py` or `submit_stage.py`) lives in the calling process. The pickled arguments of
+consecutive tasks are collected in a segment. To cut a segment means to end it and begin the next.
+One or more segments are sent in one message, called a page.
 
 - Pages must arrive in the order of their tasks, so they are sent under the stage's lock.
 - A segment is normally cut once it reaches `SEGMENT_BYTES`. A task's arguments are never split.

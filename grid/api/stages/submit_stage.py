@@ -1,9 +1,8 @@
 """The stage that sends the calls of `grid.submit` to the peer, and the futures of those calls.
 
-A stage is a numbered group of calls. A `SubmitStage` holds the submitted calls of one function, and
-`grid.api.calls` chooses the stage for each call. The peer is the grid's daemon on this machine. The
-reader is the thread that receives the peer's messages. The session is the object through which this
-process makes calls on the grid. To settle a future means to mark it as done.
+A `SubmitStage` holds the submitted calls of one function, and `grid.api.calls` chooses the stage
+for each call. The reader is the thread that receives the peer's messages. The session is the object
+through which this process makes calls on the grid. To settle a future means to mark it as done.
 
 - Calls that follow each other in quick succession are buffered and sent together, in a message
   called a page. An isolated call is sent at once, by the thread that makes it.

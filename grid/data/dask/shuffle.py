@@ -6,7 +6,7 @@ temporary folder. On several machines, each reader would silently miss the rows 
 elsewhere. A task that ran twice would also add its rows twice.
 
 `nodes.py` therefore replaces the shuffle's three steps with the functions in this file. They keep
-the rows in blobs (immutable values stored on the grid):
+the rows in blobs:
 
 1. A writer splits one input partition into a share for each output partition. It stores the shares
    in blobs and returns their names.

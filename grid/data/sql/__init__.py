@@ -1,8 +1,9 @@
 """Distributed SQL queries (`grid.sql`).
 
 DataFusion, a query engine, plans each query and computes its rows. The grid schedules the work,
-moves the data and recovers from failures. `query.py` drives a query through these steps, so read it
-first:
+moves the data and recovers from failures. In this package, a stage is a part of a query's plan
+whose tasks can run independently of each other. `query.py` drives a query through these steps, so
+read it first:
 
 1. Every table is turned into Parquet files. `sources/` handles databases, lake tables and views,
    and `tables.py` handles files (`files/`) and data frames. `convert.py` and `reading/` convert

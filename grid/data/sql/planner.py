@@ -1,7 +1,5 @@
-"""The task that plans a SQL query and divides the plan into stages.
-
-A stage is a part of the plan whose tasks can run independently of each other. A plan depends on the
-clock (`now()`), on the grid's size and on the machine's memory, so planning twice could give two
+"""The task that plans a SQL query and divides the plan into stages. A plan depends on the clock
+(`now()`), on the grid's size and on the machine's memory, so planning twice could give two
 different plans. Planning is therefore itself a task, whose result is recorded in the job's log. A
 script that is restarted after a failure gets the recorded plan, submits the same tasks and reuses
 their results.

@@ -1,7 +1,7 @@
 """`grid.sql`, which takes a query from its text to its result. This code runs in the user's script.
 
 It turns the tables into Parquet files, submits one task that plans the query, and then runs the
-plan's stages. A stage is a part of the plan whose tasks are independent of each other.
+plan's stages.
 
 A script may be restarted after a failure. It can then reuse an earlier result only if it makes an
 identical call. The tasks submitted here must therefore depend only on the query, its files and the

@@ -1,6 +1,6 @@
 """Adds runtime filters to a query's stages, so that fewer rows are shuffled between machines.
 
-A stage is a part of a query's plan. Its tasks write their rows to files, which later stages read.
+A stage's tasks write their rows to files, which later stages read.
 
 Suppose that a query joins all sales with the shops of one city. Most sales have no match, but they
 would all be shuffled before the join drops them. A runtime filter drops them earlier. It is a semi

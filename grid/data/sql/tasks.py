@@ -1,7 +1,7 @@
 """The tasks that compute a SQL query's rows with DataFusion. They run in worker processes.
 
-`StageTask` computes some partitions of one stage, which is a part of the query's plan.
-`whole_query` runs an entire query that is small or can't be divided into stages.
+`StageTask` computes some partitions of one stage of the query's plan. `whole_query` runs an entire
+query that is small or can't be divided into stages.
 """
 
 from __future__ import annotations

@@ -5,9 +5,8 @@ process reads it to decide which calls are unchanged (`grid.api.reuse`), and sen
 a `Verdict` before each page of calls. The leader reads it to find the results
 (`grid.scheduler.reuse`).
 
-A stage is one `map`, or the submitted calls of one function. A segment holds the pickled arguments
-or results of consecutive tasks. Ended jobs store `Earlier` on disk, so fields may only be added at
-the end, with a default.
+A segment holds the pickled arguments or results of consecutive tasks. Ended jobs store `Earlier` on
+disk, so fields may only be added at the end, with a default.
 """
 
 from __future__ import annotations
@@ -48,7 +47,7 @@ class _Row(msgspec.Struct, array_like=True, frozen=True):
 
 
 class Part(_Row, frozen=True):
-    """A range of `size` bytes at `offset` in a blob, which is a file named by its hash."""
+    """A range of `size` bytes at `offset` in a blob."""
 
     blob: bytes
     blob_size: int

@@ -2,8 +2,8 @@
 
 A task's memory limit reaches the worker process as its RLIMIT_DATA. That limit counts address
 space, and DataFusion's allocator and threads reserve far more address space than they use. The
-constant `RESERVED_BYTES` is therefore added to the rlimit. The grid's daemon separately checks how
-much memory the worker really uses, so the task's limit still holds.
+constant `RESERVED_BYTES` is therefore added to the rlimit. The peer separately checks how much
+memory the worker really uses, so the task's limit still holds.
 """
 
 from __future__ import annotations

@@ -80,8 +80,8 @@ def _read_signed(name: str) -> bytes:
 class Views:
     """The collection of views that this machine can use.
 
-    On a grid, the methods raise NoPeer if this machine's peer (the grid's daemon) is not running.
-    They may also raise OSError.
+    On a grid, the methods raise NoPeer if this machine's peer is not running. They may also raise
+    OSError.
     """
 
     def __init__(self, home: str = "") -> None:
