@@ -9,6 +9,8 @@ daemon that `grid join` runs on each machine, and they print the answer.
 - `peer_process/` starts peers and prepares their data folders.
 - `trace/` reads the traces of jobs, and `ui/` is the page of `grid ui` with its server.
 - `options.py` declares shared options, and `option_types.py` makes parsing them fast.
+- `submit_options.py` declares the options of `grid submit`, and `command_jobs.py` has its parts
+  for programs and shell scripts.
 - `errors.py` maps errors to exit statuses, and `interrupts.py` handles signals.
 - `reuse.py` checks `--reuse`, and offers it after a failed job.
 - `follow.py` shows a submitted job until it ends.

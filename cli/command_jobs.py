@@ -1,7 +1,7 @@
 """The part of `grid submit` that deals with commands: programs and shell scripts.
 
-It declares the options that list items, decides whether a command line is a command or a Python
-script, and shows a command's output while it runs. `grid.packing.commands` packs the job.
+It decides whether a command line is a command or a Python script, lists a command's items, and
+shows a command's output while it runs. `grid.packing.commands` packs the job.
 """
 
 from __future__ import annotations
@@ -14,9 +14,7 @@ import stat
 import sys
 from collections.abc import Callable, Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any, NamedTuple
-
-import typer
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from cli.display.console import console, is_terminal
 from cli.errors import UsageError
@@ -27,38 +25,12 @@ from grid.ipc.errors import PackError
 if TYPE_CHECKING:
     from grid.packing.commands.programs import Program
 
-ITEMS = "Run a command for each item (in it: {} {.} {/} {//} {/.} {#})"
 NAME_CHARS_MAX = 60
 """A job is named after its command, cut to this length."""
 STDIN_SILENT_S = 3.0
 """A pipe that stays silent for this long is not taken as a command's input. ssh and many other
 programs give their children a pipe that they never write to or close.
 """
-
-Each = Annotated[
-    list[str] | None,
-    typer.Option(
-        metavar="PATTERN",
-        help="Each file that matches this quoted pattern is an item. Repeatable.",
-        rich_help_panel=ITEMS,
-    ),
-]
-EachLine = Annotated[
-    str | None,
-    typer.Option(
-        metavar="FILE|-",
-        help="Each line of this file is an item (- for this command's stdin).",
-        rich_help_panel=ITEMS,
-    ),
-]
-Array = Annotated[
-    str | None,
-    typer.Option(
-        metavar="NUMBERS",
-        help="Each of these numbers is an item, e.g. 1-200 or 1,3,10-90:10.",
-        rich_help_panel=ITEMS,
-    ),
-]
 
 
 class Command(NamedTuple):

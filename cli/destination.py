@@ -41,8 +41,8 @@ STARTUP_NAMES = re.compile(
 count too, if they lie directly in the user's home folder.
 """
 STARTUP_MARKS = "pyvenv.cfg", "conda-meta", "control.sock"
-"""Entries that identify a folder as a Python environment or as the data folder of the grid's
-daemon. Everything in such a folder counts as a startup file.
+"""Entries that identify a folder as a Python environment or as a peer's data folder. Everything in
+such a folder counts as a startup file.
 """
 LINK_BYTES_MAX = 4096
 FOLDERS_CACHED: Final = 1024

@@ -1,8 +1,7 @@
 """Downloads the files that a job has written, for `grid submit` and `grid result -o`.
 
 `fetch_in_place` puts each file where `python job.py` would have written it, replacing files from
-earlier runs. `fetch` puts all files into one folder. Both get the data from the peer, which is the
-grid's daemon on this machine.
+earlier runs. `fetch` puts all files into one folder. Both get the data from this machine's peer.
 
 Other machines choose the file names, so `cli.destination` checks each one before it writes the
 file. If it refuses some files, the others are still downloaded, and the command then fails.

@@ -1,9 +1,9 @@
 """Defines the exit statuses of the program `grid`, and maps errors and job outcomes to them.
 
-Most commands exit with 1 if they fail, and with 3 if the peer (this machine's daemon) is not
-available. `submit`, `wait` and `result` exit with the status of the job's script, which may well be
-1 or 3. To avoid confusion, these three commands exit with 125 if they fail themselves. Every
-command exits with 2 for incorrect usage.
+Most commands exit with 1 if they fail, and with 3 if this machine's peer is not available.
+`submit`, `wait` and `result` exit with the status of the job's script, which may well be 1 or 3. To
+avoid confusion, these three commands exit with 125 if they fail themselves. Every command exits
+with 2 for incorrect usage.
 """
 
 from __future__ import annotations

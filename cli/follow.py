@@ -1,9 +1,9 @@
 """Shows the output and progress of a job that was just submitted, until the job ends.
 
-`grid submit` and `grid sql` use this module. The peer (this machine's daemon) sends the job's
-events as a stream over a local socket. If the connection breaks, for example because the peer
-restarts, `Follower` reconnects. It tells the peer the number of bytes of stdout and stderr that it
-has shown, so the output continues without gaps or repetitions.
+`grid submit` and `grid sql` use this module. This machine's peer sends the job's events as a stream
+over a local socket. If the connection breaks, for example because the peer restarts, `Follower`
+reconnects. It tells the peer the number of bytes of stdout and stderr that it has shown, so the
+output continues without gaps or repetitions.
 
 Ctrl-C only stops the display, and the job keeps running. The exception is a job on a throwaway
 grid, which is a temporary grid that ends with the command.

@@ -19,9 +19,7 @@ if TYPE_CHECKING:
 
 
 class Command(NamedTuple):
-    """The location of a command's function. `panel` is the heading under which the help lists the
-    command.
-    """
+    """The location of a command's function. `panel` is its heading in the help."""
 
     module: str
     function: str

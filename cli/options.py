@@ -1,13 +1,14 @@
 """Declares the options and arguments that several commands share, and interprets their values.
 
-It also connects commands to the peer, which is the grid's daemon on this machine.
+It also connects commands to this machine's peer.
 """
 
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Mapping, Sequence
-from typing import Annotated, Any
+import inspect
+from collections.abc import Callable, Mapping, Sequence
+from typing import Annotated, Any, TypeVar
 
 import typer
 
@@ -16,6 +17,30 @@ from cli.display.text import clean, short
 from cli.errors import Failure
 from grid.ipc.control_client import Client, ControlError
 from grid.peer.home import Home
+
+Record = TypeVar("Record")
+
+
+def collected_in(
+    record: type[Record],
+) -> Callable[[Callable[[Record], None]], Callable[..., None]]:
+    """Return a decorator for a command that takes all its options as one `record`, a struct.
+
+    Typer reads a command's options from its signature, so the command is given the record's.
+    """
+
+    def decorate(function: Callable[[Record], None]) -> Callable[..., None]:
+        def command(**values: Any) -> None:
+            function(record(**values))
+
+        signature = vars(command)["__signature__"] = inspect.signature(record)
+        command.__annotations__ = {
+            name: each.annotation for name, each in signature.parameters.items()
+        }
+        command.__doc__ = function.__doc__
+        return command
+
+    return decorate
 
 
 def _set_json(value: bool) -> bool:
@@ -83,15 +108,15 @@ def _complete_job(incomplete: str) -> list[tuple[str, str]]:
     return []
 
 
-_JOB_HELP = (
+JOB_HELP = (
     "A job's name, its id, or the start of its id. "
     "'last' is the newest job submitted from this machine."
 )
 JobArgument = Annotated[
     str,
-    typer.Argument(metavar="JOB", help=_JOB_HELP, show_default=False, autocompletion=_complete_job),
+    typer.Argument(metavar="JOB", help=JOB_HELP, show_default=False, autocompletion=_complete_job),
 ]
-_LAST_HELP = f"{_JOB_HELP.rstrip('.')}, or the grid's newest job if this machine submitted none."
+_LAST_HELP = f"{JOB_HELP.rstrip('.')}, or the grid's newest job if this machine submitted none."
 LastJob = Annotated[
     str, typer.Argument(metavar="JOB", help=_LAST_HELP, autocompletion=_complete_job)
 ]

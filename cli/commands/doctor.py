@@ -1,8 +1,8 @@
 """Implements `grid doctor`, which checks whether this machine is set up correctly.
 
-The command itself checks Python, uv, the disk, the clock and the home. The home is the data folder
-of the peer (the grid's daemon). If the peer is running, the command adds the peer's own checks.
-Otherwise the command tests the ports and the sandbox directly.
+The command itself checks Python, uv, the disk, the clock and the home (the peer's data folder). If
+the peer is running, the command adds the peer's own checks. Otherwise the command tests the ports
+and the sandbox directly.
 """
 
 from __future__ import annotations

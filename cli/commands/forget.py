@@ -1,7 +1,7 @@
 """Implements `grid forget`, which deletes ended jobs from the machines that store them.
 
-The grid's daemon on this machine contacts the other machines. For each job, its reply lists the
-machines that removed the job and those that still keep it.
+This machine's peer contacts the other machines. For each job, its reply lists the machines that
+removed the job and those that still keep it.
 """
 
 from __future__ import annotations
@@ -14,17 +14,12 @@ import typer
 from cli.display.console import console
 from cli.display.text import clean, listed, short
 from cli.errors import FAILED
-from cli.options import Debug, Json, open_client, resolve_job
+from cli.options import JOB_HELP, Debug, Json, open_client, resolve_job
 from grid.ipc.control_client import ConnectionLost, ControlError
-
-_HELP = (
-    "A job's name, its id, or the start of its id. "
-    "'last' is the newest job submitted from this machine."
-)
 
 
 def forget(
-    jobs: Annotated[list[str], typer.Argument(metavar="JOB...", help=_HELP, show_default=False)],
+    jobs: Annotated[list[str], typer.Argument(metavar="JOB...", help=JOB_HELP, show_default=False)],
     json: Json = False,
     debug: Debug = False,
 ) -> None:

@@ -84,7 +84,7 @@ def put(
             "give the files to store and a grid:// destination",
             "for example: grid put sales grid://data/",
         )
-    # Uploads pass through the daemon's data folder. We must not write to that folder if a newer
+    # Uploads pass through the peer's data folder. We must not write to that folder if a newer
     # release has upgraded it. `Home.open` raises an error in that case.
     Home.open()
     target = fs.normal(url)

@@ -1,6 +1,6 @@
 """Implements `grid jobs`, `grid show`, `grid cancel` and `grid explain`.
 
-Each command sends a request to the grid's daemon on this machine, and formats the reply.
+Each command sends a request to this machine's peer, and formats the reply.
 """
 
 from __future__ import annotations

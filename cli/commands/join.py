@@ -1,4 +1,4 @@
-"""Implements `grid join`, which runs the peer: the daemon that makes this machine part of a grid.
+"""Implements `grid join`, which runs this machine's peer.
 
 The peer keeps its keys, settings and data in a folder called its home. To join an existing grid, it
 needs an invite, which is a secret token from a member of that grid.
@@ -17,11 +17,12 @@ import time
 from pathlib import Path
 from typing import Annotated
 
+import msgspec
 import typer
 
 from cli.display.console import console, is_terminal
 from cli.errors import UsageError
-from cli.options import Debug, Json
+from cli.options import Debug, Json, collected_in
 from cli.peer_process import background, foreground
 from cli.peer_process.join_options import (
     check_metrics_port,
@@ -41,12 +42,14 @@ from cli.peer_process.join_options import (
     checked_until,
 )
 from cli.peer_process.migrating import open_migrated
-from grid.peer.home import JoinOptions, parse_remote, parse_size
+from grid.peer.home import Home, JoinOptions, parse_remote, parse_size
 from grid.peer.rest.times import in_words
 from grid.transport.codes.code import resembles_code
 
 
-def join(
+class JoinFlags(msgspec.Struct, frozen=True):
+    """The command line of `grid join`, with the fields in the order of the help."""
+
     words: Annotated[
         list[str] | None,
         typer.Argument(
@@ -57,7 +60,7 @@ def join(
             ),
             show_default=False,
         ),
-    ] = None,
+    ] = None
     via: Annotated[
         list[str] | None,
         typer.Option(
@@ -67,14 +70,14 @@ def join(
                 "Repeatable."
             ),
         ),
-    ] = None,
+    ] = None
     wait: Annotated[
         bool,
         typer.Option(
             "--wait",
             help="If no member answers, wait for one to dial this machine with grid admit.",
         ),
-    ] = False,
+    ] = False
     listen: Annotated[
         str | None,
         typer.Option(
@@ -84,7 +87,7 @@ def join(
                 "(default: all IPv4 and IPv6 addresses, on port 4743 or the next free one)."
             ),
         ),
-    ] = None,
+    ] = None
     advertise: Annotated[
         list[str] | None,
         typer.Option(
@@ -94,21 +97,21 @@ def join(
                 'Repeatable. Use "" to advertise none.'
             ),
         ),
-    ] = None,
+    ] = None
     relay: Annotated[
         bool | None,
         typer.Option(
             "--relay/--no-relay",
             help="Forward traffic between members that can't reach each other (default: on).",
         ),
-    ] = None,
+    ] = None
     relay_rate: Annotated[
         str | None,
         typer.Option(
             metavar="SIZE",
             help="Bytes per second to forward for others, e.g. 5M (default: 0, which is no limit).",
         ),
-    ] = None,
+    ] = None
     metrics: Annotated[
         str | None,
         typer.Option(
@@ -118,7 +121,7 @@ def join(
                 "(default: off)."
             ),
         ),
-    ] = None,
+    ] = None
     slots: Annotated[
         int | None,
         typer.Option(
@@ -127,28 +130,28 @@ def join(
             max=4096,
             help="How many tasks to run at once (default: one per CPU core).",
         ),
-    ] = None,
+    ] = None
     memory: Annotated[
         str | None,
         typer.Option(metavar="SIZE", help="Memory that all tasks together may use, e.g. 8G."),
-    ] = None,
+    ] = None
     gpus: Annotated[
         str | None,
         typer.Option(
             metavar="LIST|all|none",
             help="Offer these GPUs to tasks, by number or UUID, e.g. 0,1 (default: none).",
         ),
-    ] = None,
+    ] = None
     cores: Annotated[
         int | None, typer.Option(metavar="N", min=1, help="Limit all jobs together to N CPU cores.")
-    ] = None,
+    ] = None
     scratch: Annotated[
         str | None,
         typer.Option(
             metavar="SIZE",
             help="Disk space for each job's working files (default: 90% of the free space).",
         ),
-    ] = None,
+    ] = None
     processes: Annotated[
         int | None,
         typer.Option(
@@ -156,27 +159,27 @@ def join(
             min=16,
             help="Limit on each job's processes and threads (default: 4096, plus 128 per core).",
         ),
-    ] = None,
+    ] = None
     storage: Annotated[
         str | None,
         typer.Option(
             metavar="SIZE",
             help="Disk space for grid://, e.g. 500G or 0 (default: 40% of the free space).",
         ),
-    ] = None,
+    ] = None
     keep: Annotated[
         str | None,
         typer.Option(
             metavar="TIME",
             help="How long to keep ended jobs and their files, e.g. 90d (default: 30d).",
         ),
-    ] = None,
+    ] = None
     tag: Annotated[
         list[str] | None,
         typer.Option(
             metavar="T", help="Tag this machine, so that jobs can select it with --tag. Repeatable."
         ),
-    ] = None,
+    ] = None
     share: Annotated[
         list[str] | None,
         typer.Option(
@@ -186,63 +189,63 @@ def join(
                 'Use "" to share nothing.'
             ),
         ),
-    ] = None,
+    ] = None
     name: Annotated[
         str | None,
         typer.Option(
             metavar="NAME", help="This machine's name in the grid (default: its host name)."
         ),
-    ] = None,
+    ] = None
     home: Annotated[
         Path | None,
         typer.Option(metavar="DIR", help="Folder for this peer's data (default: $GRID_HOME)."),
-    ] = None,
-    detach: Annotated[bool, typer.Option("--detach", "-d", help="Run in the background.")] = False,
+    ] = None
+    detach: Annotated[bool, typer.Option("--detach", "-d", help="Run in the background.")] = False
     no_work: Annotated[
         bool | None,
         typer.Option("--no-work/--work", help="Only submit and follow jobs; run no tasks here."),
-    ] = None,
+    ] = None
     when_idle: Annotated[
         bool | None,
         typer.Option(
             "--when-idle/--no-when-idle",
             help="Run tasks only while nobody uses this machine and it isn't on battery.",
         ),
-    ] = None,
+    ] = None
     hours: Annotated[
         str | None,
         typer.Option(
             metavar="FROM-TO",
             help="Run tasks only at these local times, e.g. 19:00-07:00 (default: off).",
         ),
-    ] = None,
+    ] = None
     until: Annotated[
         str | None,
         typer.Option(
             metavar="TIME",
             help="Hand everything over and leave by then, e.g. 4h, 17:30 or 2030-01-31T17:30.",
         ),
-    ] = None,
+    ] = None
     discovery: Annotated[
         bool | None,
         typer.Option(
             "--discovery/--no-discovery",
             help="Find the grid's machines on the local network by mDNS.",
         ),
-    ] = None,
+    ] = None
     allow_network: Annotated[
         bool | None,
         typer.Option(
             "--allow-network/--no-network", help="Also run jobs that ask for the network."
         ),
-    ] = None,
+    ] = None
     trust: Annotated[
         list[str] | None,
         typer.Option(
             metavar="PEER|all",
             help="Run this member's jobs even if there is no sandbox here. Repeatable.",
         ),
-    ] = None,
+    ] = None
     new_identity: Annotated[
         bool,
         typer.Option(
@@ -252,59 +255,66 @@ def join(
                 "Use it if the disk was copied from another member."
             ),
         ),
-    ] = False,
+    ] = False
     service: Annotated[
         bool,
         typer.Option(
             "--service",
             help="Run in the background, now and whenever this machine starts (systemd).",
         ),
-    ] = False,
-    as_service: Annotated[bool, typer.Option("--as-service", hidden=True)] = False,
-    throwaway: Annotated[bool, typer.Option("--throwaway", hidden=True)] = False,
-    json: Json = False,
-    debug: Debug = False,
-) -> None:
+    ] = False
+    as_service: Annotated[bool, typer.Option("--as-service", hidden=True)] = False
+    throwaway: Annotated[bool, typer.Option("--throwaway", hidden=True)] = False
+    json: Json = False
+    debug: Debug = False
+
+    def checked(self, invite: str | None) -> JoinOptions:
+        """Return the peer's options. Raises ControlError if a value is invalid."""
+        return JoinOptions(
+            invite=invite,
+            via=tuple(map(parse_remote, self.via or ())),
+            wait=self.wait,
+            listen=checked_address(self.listen),
+            advertised=checked_advertised(self.advertise) if self.advertise else None,
+            relay=self.relay,
+            relay_bytes_per_s=checked_relay_rate(self.relay_rate),
+            metrics=checked_metrics(self.metrics),
+            slots=self.slots,
+            cores=self.cores,
+            processes=self.processes,
+            scratch_bytes=parse_size(self.scratch) if self.scratch else None,
+            storage_bytes=checked_size_or_zero(self.storage),
+            memory_bytes=checked_memory(self.memory, refuses=False) if self.memory else None,
+            keep_s=None if self.keep is None else checked_keep(self.keep),
+            tags=tuple(self.tag) if self.tag else None,
+            gpus=checked_gpus(self.gpus),
+            shares=checked_shares(self.share) if self.share else None,
+            name=checked_name(self.name),
+            no_work=self.no_work,
+            when_idle=self.when_idle,
+            hours=checked_hours(self.hours),
+            until_s=checked_until(self.until, self.service),
+            discovery=self.discovery,
+            allow_network=self.allow_network,
+            trust=tuple(self.trust or ()),
+            next_invite=not (self.as_service or console.json),
+            throwaway=self.throwaway,
+        )
+
+
+@collected_in(JoinFlags)
+def join(flags: JoinFlags) -> None:
     """Add this machine to a grid.
 
     Without an INVITE, the machine rejoins its grid, or starts a new grid if it has none.
     """
-    invite = _invite_or_code(words)
+    invite = _invite_or_code(flags.words)
     code = checked_code(invite)
-    options = JoinOptions(
-        invite=None if code else checked_invite(invite),
-        via=tuple(map(parse_remote, via or ())),
-        wait=wait,
-        listen=checked_address(listen),
-        advertised=checked_advertised(advertise) if advertise else None,
-        relay=relay,
-        relay_bytes_per_s=checked_relay_rate(relay_rate),
-        metrics=checked_metrics(metrics),
-        slots=slots,
-        cores=cores,
-        processes=processes,
-        scratch_bytes=parse_size(scratch) if scratch else None,
-        storage_bytes=checked_size_or_zero(storage),
-        memory_bytes=checked_memory(memory, refuses=False) if memory else None,
-        keep_s=None if keep is None else checked_keep(keep),
-        tags=tuple(tag) if tag else None,
-        gpus=checked_gpus(gpus),
-        shares=checked_shares(share) if share else None,
-        name=checked_name(name),
-        no_work=no_work,
-        when_idle=when_idle,
-        hours=checked_hours(hours),
-        until_s=checked_until(until, service),
-        discovery=discovery,
-        allow_network=allow_network,
-        trust=tuple(trust or ()),
-        next_invite=not (as_service or console.json),
-        throwaway=throwaway,
-    )
-    place = open_migrated(home)
+    options = flags.checked(None if code else checked_invite(invite))
+    place = open_migrated(flags.home)
     check_metrics_port(place, options.metrics)
-    if (via or wait) and not (invite or place.joined):
-        typed = f"--via {via[0]}" if via else "--wait"
+    if (flags.via or flags.wait) and not (invite or place.joined):
+        typed = f"--via {flags.via[0]}" if flags.via else "--wait"
         raise UsageError(
             f"this machine is in no grid yet, so {typed} needs an invite",
             f"type grid invite on a member, and then here: grid join {typed} - <<<INVITE",
@@ -312,44 +322,55 @@ def join(
     if code is not None:
         from cli.peer_process.short_code import with_invite
 
-        options = with_invite(options, code, place, new_identity=new_identity, service=service)
+        options = with_invite(
+            options, code, place, new_identity=flags.new_identity, service=flags.service
+        )
     elif invite and place.joined:
-        from grid.peer.members.membership import forget_if_out, role_despite
-
-        with place.lock():
-            forget_if_out(place)
-            if not new_identity and (role := role_despite(place, invite)):
-                how = "To take the invite's role: grid leave; grid join --new-identity - <<<INVITE"
-                console.say(
-                    f"warning: this machine is in that grid already, and keeps its role ({role}). "
-                    f"{how}",
-                    "yellow",
-                )
-    if new_identity:
+        _prepare_for_invite(place, invite, flags.new_identity)
+    if flags.new_identity:
         from grid.peer.members.membership import take_new_identity
 
         with place.lock():
             take_new_identity(place, invited=invite is not None)
-    is_watched = invite and is_terminal(sys.stderr) and not (detach or console.json)
-    if (wait or is_watched) and not service:
+    is_watched = invite and is_terminal(sys.stderr) and not (flags.detach or console.json)
+    if (flags.wait or is_watched) and not flags.service:
         from cli.peer_process.waiting import join_or_wait
 
         options = join_or_wait(place, options)
-    if service:
+    _start(place, options, flags)
+
+
+def _prepare_for_invite(place: Home, invite: str, new_identity: bool) -> None:
+    """Forget a membership that has ended, and warn if a current one overrides the invite's role."""
+    from grid.peer.members.membership import forget_if_out, role_despite
+
+    with place.lock():
+        forget_if_out(place)
+        if not new_identity and (role := role_despite(place, invite)):
+            console.say(
+                f"warning: this machine is in that grid already, and keeps its role ({role}). "
+                "To take the invite's role: grid leave; grid join --new-identity - <<<INVITE",
+                "yellow",
+            )
+
+
+def _start(place: Home, options: JoinOptions, flags: JoinFlags) -> None:
+    """Run the peer as a service, in the background, or in this process."""
+    if flags.service:
         from cli.peer_process.service import install
 
         background.report_started(
             install(place, options),
             " in the background, and again after each reboot. Stop it: grid leave",
         )
-    elif detach:
+    elif flags.detach:
         until = f" until {in_words(options.until_s, time.time())}" if options.until_s else ""
         background.report_started(
             background.detach(place, options),
             f" in the background{until} (log: {place.log}). Stop it: grid leave",
         )
     else:
-        foreground.run_peer(place, options, invites=not as_service)
+        foreground.run_peer(place, options, invites=not flags.as_service)
 
 
 def _invite_or_code(words: list[str] | None) -> str | None:

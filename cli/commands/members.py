@@ -1,7 +1,7 @@
 """Implements `grid invite`, `grid revoke` and `grid leave`, which change the grid's membership.
 
 An invite is a secret token with which a new machine can join the grid. The commands send their
-requests to the peer, which is the grid's daemon on this machine.
+requests to this machine's peer.
 """
 
 from __future__ import annotations
@@ -26,9 +26,7 @@ STOP_TIMEOUT_S = 10.0
 """The time to wait for the peer's process to exit after it has confirmed that it is leaving."""
 EXPIRES = "24h"
 NAMED_MAX = 100
-"""The maximum number of machines that are listed in one message. The output of `--json` lists all
-of them.
-"""
+"""The most machines that one message lists. The output of `--json` lists all of them."""
 
 
 class RoleName(enum.StrEnum):
@@ -94,13 +92,15 @@ def invite(
         raise UsageError("--short can't be used with --list or --revoke")
     if short_:
         _invite_short(uses, expires, role, same_owner)
-        return
-    if list_:
+    elif list_:
         _list_invites()
-        return
-    if revoke is not None:
+    elif revoke is not None:
         _revoke_invite((sys.stdin.readline() if revoke == "-" else revoke).strip().lower())
-        return
+    else:
+        _make_invite(uses, expires, role, same_owner)
+
+
+def _make_invite(uses: int, expires: str, role: RoleName, same_owner: bool) -> None:
     from dht.core.invite import INVITE_LIFETIME_S_MAX, USES_MAX
 
     asked_s = parse_duration(expires)
@@ -118,7 +118,7 @@ def invite(
             f"This invite lasts {days} days, not {clean(expires)}: that is the limit. "
             "Run grid invite again when it has expired."
         )
-    if json:
+    if console.json:
         console.record({"invite": text, **terms})
     elif is_terminal(sys.stdout):
         console.say("On the other machine, paste:", "dim")

@@ -1,7 +1,7 @@
 """Implements `grid logs`, `grid wait` and `grid result`, which show a job's output and outcome.
 
-The commands get their data from the peer, which is the grid's daemon on this machine. `grid submit`
-and `grid sql` also use `report_end`, to print how a job ended.
+The commands get their data from this machine's peer. `grid submit` and `grid sql` also use
+`report_end`, to print how a job ended.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """Implements `grid secret`, which stores passwords and keys on this machine for SQL queries.
 
-Each secret is a file that only the user can read, in the data folder of the grid's daemon. A
-password is never printed. It is never accepted as a command-line argument either, because other
-users can see a process's arguments.
+Each secret is a file that only the user can read, in the peer's data folder. A password is never
+printed. It is never accepted as a command-line argument either, because other users can see a
+process's arguments.
 """
 
 from __future__ import annotations
@@ -96,7 +96,7 @@ def temporary_secret(value: str) -> Iterator[str]:
 
 
 def _change(name: str, value: str | None) -> None:
-    """Store the secret, or delete it if `value` is None. Notify the daemon if it is running."""
+    """Store the secret, or delete it if `value` is None. Notify the peer if it is running."""
     home = Home.open(create=True).path
     folder = secrets.folder(home)
     if value is None:

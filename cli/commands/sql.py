@@ -54,6 +54,9 @@ QUERY = "A SELECT, such as \"SELECT count(*) FROM 'sales/*.parquet'\"; a .sql fi
 TABLE = """Give a table a name. PATH is a file, folder or pattern on this machine, in grid:// \
 or at s3:// or https:// (Parquet, CSV, JSON, Excel, Delta or Iceberg), or FILE.db/TABLE, \
 or postgresql://USER@HOST/DB/TABLE. Repeatable."""
+NamedTables = Annotated[
+    list[str] | None, typer.Option("--table", "-t", metavar="NAME=PATH", help=TABLE)
+]
 FORMAT = (
     "One of table, csv, json, parquet or xlsx. The default follows the suffix of -o. "
     "Without -o, it is table on a terminal and csv otherwise."
@@ -72,9 +75,7 @@ class Format(enum.StrEnum):
 
 def sql(
     query: Annotated[str, typer.Argument(metavar="QUERY", help=QUERY, show_default=False)],
-    table: Annotated[
-        list[str] | None, typer.Option("--table", "-t", metavar="NAME=PATH", help=TABLE)
-    ] = None,
+    table: NamedTables = None,
     form: Annotated[Format | None, typer.Option("--format", metavar="FORMAT", help=FORMAT)] = None,
     output: Annotated[
         str | None,

@@ -215,9 +215,7 @@ def _marked(absolute: str, given: str) -> str:
 
 
 def _absolute(place: str, query: str) -> str:
-    """Return the absolute form of a local path or pattern. Exit with an error if no file
-    matches.
-    """
+    """Return a local path or pattern in absolute form. Exit with an error if no file matches."""
     from grid.packing.inputs import expand
 
     path = os.path.abspath(place)

@@ -42,9 +42,7 @@ def view(
     query: Annotated[
         str | None, typer.Argument(metavar="[QUERY]", help=QUERY, show_default=False)
     ] = None,
-    table: Annotated[
-        list[str] | None, typer.Option("--table", "-t", metavar="NAME=PATH", help=sql.TABLE)
-    ] = None,
+    table: sql.NamedTables = None,
     drop: Annotated[bool, typer.Option("--drop", help="Remove the view.")] = False,
     json: Json = False,
     debug: Debug = False,
@@ -52,8 +50,8 @@ def view(
     """Save a query as a view, which queries on every machine can use as a table."""
     if name in VERBS:
         name, query, drop = query, None, name == "drop"
-    # The daemon's data folder is opened only as a check. The call raises an error if this release
-    # of peergrid must not modify the folder.
+    # The peer's data folder is opened only as a check. The call raises an error if this release of
+    # peergrid must not modify the folder.
     Home.open()
     kept = Views()
     try:

@@ -1,4 +1,4 @@
-"""Implements `grid status`, which shows the jobs and machines known to this machine's daemon."""
+"""Implements `grid status`, which shows the jobs and machines known to this machine's peer."""
 
 from __future__ import annotations
 

@@ -1,14 +1,14 @@
 """Implements `grid submit`, which runs a script or a command as a job on the grid.
 
-The command packs the script and its files (see `grid.packing`), and hands them to the peer, which
-is the grid's daemon on this machine. It then shows the job's output until the job ends, and
-downloads the files that the job wrote. With `--detach`, it instead returns as soon as the job can
-continue without this machine.
+The command packs the script and its files (see `grid.packing`), and hands them to this machine's
+peer. It then shows the job's output until the job ends, and downloads the files that the job wrote.
+With `--detach`, it instead returns as soon as the job can continue without this machine.
 
 With `--local`, or if this machine has not joined a grid, the job runs on a throwaway grid. That is
 a temporary grid on this machine, which ends with the command.
 
-`cli.command_jobs` has the parts that concern only programs and shell scripts.
+`cli.submit_options` declares the options, and `cli.command_jobs` has the parts that concern only
+programs and shell scripts.
 """
 
 from __future__ import annotations
@@ -26,40 +26,35 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Any
 
 import typer
 
 from cli import command_jobs
 from cli import reuse as reusing
-from cli.command_jobs import Array, Command, CommandFollower, Each, EachLine
+from cli.command_jobs import Command, CommandFollower
 from cli.commands.results import report_end
 from cli.display.console import console, is_terminal
 from cli.display.text import format_duration, format_size, listed, short
-from cli.display.verify import checked_mode
 from cli.errors import DETACHED, GRID_FAILED, Failure, UsageError, status_of_outcome
 from cli.follow import Detached, Follower
 from cli.interrupts import termination_raises
-from cli.options import Debug, Json, Module, Overwrite, requirements_option, resolve_job
+from cli.options import (
+    collected_in,
+    resolve_job,
+)
+from cli.submit_options import SubmitFlags
 from grid.ipc.control_client import Client, ControlError, NoPeer, Stream
-from grid.ipc.units import GPUS_MAX, PRIORITY_MAX, checked_gpus
-from grid.peer.home import Home, parse_duration, parse_size
+from grid.peer.home import Home
 from grid.protocol import features
 
 if TYPE_CHECKING:
     from grid.packing.own_code.runnable import Runnable
 
-ENVIRONMENT, LIMITS, PLACE, OUTPUT = (
-    "What it needs",
-    "Limits and retries",
-    "Where and how it runs",
-    "Output",
-)
 WAKE_S = 0.2
 """The polling interval while waiting for stdin. A Ctrl-C may arrive just before a blocking read.
 Python would not notice it until that read returns, so the wait needs a timeout.
 """
-SEED_MAX = (1 << 63) - 1
 READS_STDIN = re.compile(
     r"\bsys\.stdin\b|\bimport\b.*\bstdin\b|(?<![\w.])input\(|\bfileinput\b|/dev/stdin"
 )
@@ -72,225 +67,10 @@ ON_CTRL_C = {
 }
 """The explanation of Ctrl-C, keyed by whether the job runs on a throwaway grid."""
 HEADER_STDIN = re.compile(r"^#\s*stdin\s*=", re.MULTILINE)
-MANY_FILES = (
-    "Send this file, folder or pattern with the job. Open it with grid.files(). "
-    "hf://ORG/MODEL sends a model from Hugging Face. Repeatable."
-)
 
 
-def submit(
-    context: typer.Context,
-    script: Annotated[
-        Path,
-        typer.Argument(
-            metavar="JOB.py",
-            help="A Python script, a shell script, or a program (after --).",
-            show_default=False,
-        ),
-    ],
-    arguments: Annotated[
-        list[str] | None, typer.Argument(metavar="ARGS", help="Arguments for the script.")
-    ] = None,
-    module: Module = False,
-    file: Annotated[
-        list[str] | None, typer.Option(metavar="PATH", help=MANY_FILES, rich_help_panel=ENVIRONMENT)
-    ] = None,
-    requirement: Annotated[
-        list[str] | None,
-        typer.Option(
-            "--with",
-            metavar="REQUIREMENT",
-            help="Install this package: a name, a wheel, a folder or a Git URL. Repeatable.",
-            rich_help_panel=ENVIRONMENT,
-        ),
-    ] = None,
-    requirements: Annotated[list[str] | None, requirements_option(ENVIRONMENT)] = None,
-    env: Annotated[
-        list[str] | None,
-        typer.Option(
-            metavar="NAME[=VALUE]",
-            help="Set an environment variable. Repeatable.",
-            rich_help_panel=ENVIRONMENT,
-        ),
-    ] = None,
-    stdin: Annotated[
-        str | None,
-        typer.Option(
-            metavar="FILE|-",
-            help="Use this file as the script's stdin (- for this command's stdin).",
-            rich_help_panel=ENVIRONMENT,
-        ),
-    ] = None,
-    network: Annotated[
-        bool,
-        typer.Option(
-            "--network",
-            help="Give the job network access. It then runs only on machines that allow this.",
-            rich_help_panel=ENVIRONMENT,
-        ),
-    ] = False,
-    timeout: Annotated[
-        str | None,
-        typer.Option(
-            metavar="TIME", help="Stop the job after this long, e.g. 2h.", rich_help_panel=LIMITS
-        ),
-    ] = None,
-    task_timeout: Annotated[
-        str | None,
-        typer.Option(
-            metavar="TIME", help="Stop a task after this long, e.g. 90s.", rich_help_panel=LIMITS
-        ),
-    ] = None,
-    retries: Annotated[
-        int | None,
-        typer.Option(
-            metavar="N",
-            min=0,
-            max=1000,
-            help="Retry a task up to N times if it raises an exception.",
-            rich_help_panel=LIMITS,
-        ),
-    ] = None,
-    cpus: Annotated[
-        int | None,
-        typer.Option(
-            metavar="N",
-            min=1,
-            max=4096,
-            help="CPU cores per task (default 1).",
-            rich_help_panel=LIMITS,
-        ),
-    ] = None,
-    memory: Annotated[
-        str | None,
-        typer.Option(metavar="SIZE", help="Memory per task, e.g. 4G.", rich_help_panel=LIMITS),
-    ] = None,
-    gpus: Annotated[
-        str | None,
-        typer.Option(
-            metavar="N", help="GPUs per task, or a part of one, e.g. 0.5.", rich_help_panel=LIMITS
-        ),
-    ] = None,
-    priority: Annotated[
-        int | None,
-        typer.Option(
-            metavar="N",
-            min=-PRIORITY_MAX,
-            max=PRIORITY_MAX,
-            help="Your jobs with a higher priority get slots before your others (default 0).",
-            rich_help_panel=PLACE,
-        ),
-    ] = None,
-    tag: Annotated[
-        list[str] | None,
-        typer.Option(
-            metavar="T",
-            help="Use only machines that joined with this tag. Repeatable.",
-            rich_help_panel=PLACE,
-        ),
-    ] = None,
-    replicas: Annotated[
-        int | None,
-        typer.Option(
-            metavar="N",
-            min=1,
-            max=99,
-            help="Number of machines that keep a copy of the job (default 5).",
-            rich_help_panel=PLACE,
-        ),
-    ] = None,
-    strict: Annotated[
-        bool,
-        typer.Option(
-            "--strict",
-            help="Pause the job while most machines with a copy of it are unreachable.",
-            rich_help_panel=PLACE,
-        ),
-    ] = False,
-    alone_after: Annotated[
-        str | None,
-        typer.Option(
-            metavar="TIME",
-            help=(
-                "If most machines with a copy of the job are unreachable, "
-                "hold back its output for this long (default 2m)."
-            ),
-            rich_help_panel=PLACE,
-        ),
-    ] = None,
-    verify: Annotated[
-        str | None,
-        typer.Option(
-            metavar="MODE",
-            help="Have other owners' machines check the results: none, spot:P% or quorum:N.",
-            rich_help_panel=PLACE,
-        ),
-    ] = None,
-    seed: Annotated[
-        int | None,
-        typer.Option(
-            metavar="N",
-            help="Set the job's random seed, to make runs repeatable.",
-            rich_help_panel=PLACE,
-        ),
-    ] = None,
-    reuse: Annotated[
-        str | None,
-        typer.Option(
-            metavar="JOB",
-            help="Take the results of unchanged calls from this ended job of yours.",
-            rich_help_panel=PLACE,
-        ),
-    ] = None,
-    keep_results_of: Annotated[
-        list[str] | None,
-        typer.Option(
-            metavar="NAME",
-            help="With --reuse: take this function's or program's finished results even if it has "
-            "changed. Repeatable.",
-            rich_help_panel=PLACE,
-        ),
-    ] = None,
-    local: Annotated[
-        int | None,
-        typer.Option(
-            metavar="N",
-            min=1,
-            max=64,
-            help="Use a throwaway grid of N peers on this machine.",
-            rich_help_panel=PLACE,
-        ),
-    ] = None,
-    detach: Annotated[
-        bool,
-        typer.Option(
-            "--detach",
-            "-d",
-            help="Return as soon as this machine can be switched off.",
-            rich_help_panel=PLACE,
-        ),
-    ] = False,
-    name: Annotated[
-        str | None,
-        typer.Option(
-            metavar="NAME", help="The job's name (default: the script's).", rich_help_panel=PLACE
-        ),
-    ] = None,
-    output: Annotated[
-        Path | None,
-        typer.Option(
-            metavar="DIR",
-            help="Save the job's files in DIR, and not at the paths where the script wrote them.",
-            rich_help_panel=OUTPUT,
-        ),
-    ] = None,
-    each: Each = None,
-    each_line: EachLine = None,
-    array: Array = None,
-    overwrite: Overwrite = False,
-    json: Json = False,
-    debug: Debug = False,
-) -> None:
+@collected_in(SubmitFlags)
+def submit(flags: SubmitFlags) -> None:
     """Run a Python script or a command on the grid.
 
     Put options before the script. Everything after the script is passed to it.
@@ -299,65 +79,17 @@ def submit(
 
     Ctrl-C only stops showing the output. The job keeps running.
     """
-    if seed is not None and not 0 <= seed <= SEED_MAX:
-        raise UsageError(f"--seed {seed} is not between 0 and {SEED_MAX}")
-    if json and not detach:
-        raise UsageError(
-            "--json needs --detach, because otherwise stdout carries the script's output",
-            "to follow the job, run: grid logs -f --json",
-        )
-    if local is not None and detach:
-        raise UsageError(
-            "a throwaway grid ends with this command, so --local can't be detached",
-            "leave out -d or --local",
-        )
-    reusing.check_options(reuse, keep_results_of, local)
-    options: dict[str, Any] = {
-        "files": file or None,
-        "with": requirement or None,
-        "requirements": requirements or None,
-        "env": _environment(env or []),
-        "network": network or None,
-        "timeout": parse_duration(timeout) if timeout else None,
-        "task-timeout": parse_duration(task_timeout) if task_timeout else None,
-        "retries": retries,
-        "cpus": cpus,
-        "memory": parse_size(memory) if memory else None,
-        "gpus": None if gpus is None else _gpus(gpus),
-        "priority": priority,
-        "tags": tag or None,
-        "replicas": replicas,
-        "strict": strict or None,
-        "alone-after": parse_duration(alone_after) if alone_after else None,
-        "seed": seed,
-        "verify": checked_mode(verify),
-        "name": name,
-    }
-    given = {key: value for key, value in options.items() if value is not None}
-    names = [
-        word
-        for parameter in context.command.params
-        for word in parameter.opts
-        if word.startswith("-")
-    ]
-    # `script` can't serve as the first word, because a Path drops the "./" of "./program".
-    before, *words = context.obj[-2 - len(arguments or ()) :]
+    flags.check()
+    options = flags.job_options()
     # A `--json` among the script's arguments is not ours.
-    console.json = json
-    if stdin == each_line == "-":
+    console.json = flags.json
+    if flags.stdin == flags.each_line == "-":
         raise UsageError("--stdin and --each-line can't both read stdin", "give one of them a file")
     try:
         with termination_raises():
-            job = Job(Path(words[0]), words[1:], given, stdin, detach, output, [], names)
-            if module:
-                job = _as_module(job, words[0], bool(each or each_line or array))
-            else:
-                found = command_jobs.command_of(words, before == "--", each, each_line, array)
-                command, words = (found, words) if isinstance(found, Command) else (None, found)
-                job = replace(job, script=Path(words[0]), arguments=words[1:], command=command)
-            job = replace(job, reuse=reuse, kept=keep_results_of or (), typed=context.obj)
+            job = _job_of(flags, options)
             reusing.check_programs(job.command, job.kept)
-            status = _submit(job, local)
+            status = _submit(job, flags.local)
     except KeyboardInterrupt:
         console.say("Interrupted before the job was accepted: nothing runs")
         status = DETACHED
@@ -401,6 +133,32 @@ class Job:
         """Print the collected notes to stderr."""
         for note in self.notes:
             console.say(note, "yellow" if note.startswith("warning:") else "dim")
+
+
+def _job_of(flags: SubmitFlags, options: dict[str, Any]) -> Job:
+    """Return the script, module or command that the user has named. Raises as `command_of`."""
+    typed, items = flags.context.obj, (flags.each, flags.each_line, flags.array)
+    # `flags.script` can't serve as the first word, because a Path drops the "./" of "./program".
+    before, *words = typed[-2 - len(flags.arguments or ()) :]
+    names = [name for each in flags.context.command.params for name in each.opts]
+    job = Job(
+        Path(words[0]),
+        words[1:],
+        options,
+        flags.stdin,
+        flags.detach,
+        flags.output,
+        option_names=[name for name in names if name.startswith("-")],
+        reuse=flags.reuse,
+        kept=flags.keep_results_of or (),
+        typed=typed,
+    )
+    if flags.module:
+        return _as_module(job, words[0], any(items))
+    found = command_jobs.command_of(words, before == "--", *items)
+    if isinstance(found, Command):
+        return replace(job, command=found)
+    return replace(job, script=Path(found[0]), arguments=found[1:])
 
 
 def _as_module(job: Job, name: str, has_items: bool) -> Job:
@@ -738,33 +496,6 @@ def _stdin_file(text: str, staging: Path) -> Path:
             if not (data := os.read(stdin, 1 << 20)):
                 return path
             file.write(data)
-
-
-def _gpus(text: str) -> float:
-    try:
-        return checked_gpus(float(text))
-    except ValueError:
-        raise UsageError(
-            f"--gpus {text!r} is not a number of GPUs for each task",
-            f"give a whole number from 0 to {GPUS_MAX}, or a part of one GPU, such as --gpus 0.5",
-        ) from None
-
-
-def _environment(words: list[str]) -> dict[str, str] | None:
-    found = {}
-    for word in words:
-        name, equals, value = word.partition("=")
-        if not name or not name.isprintable() or " " in name:
-            raise UsageError(
-                f"{word!r} is not a valid environment variable name",
-                "write --env NAME or --env NAME=VALUE",
-            )
-        if not equals and name not in os.environ:
-            raise UsageError(
-                f"the environment variable {name} is not set here", f"write --env {name}=VALUE"
-            )
-        found[name] = value if equals else os.environ[name]
-    return found or None
 
 
 @contextlib.contextmanager

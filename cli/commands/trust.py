@@ -1,7 +1,7 @@
 """Implements `grid trust`, which edits the list of machines that this machine trusts.
 
 Jobs from a trusted machine may run here even if no sandbox is available, and may read the passwords
-stored with `grid secret`. The grid's daemon on this machine keeps the list.
+stored with `grid secret`. This machine's peer keeps the list.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
 """Builds the overview of jobs, machines and recent events for `grid status`, `jobs` and `join`.
 
-The input is the reply to a `status` request from the peer, which is the grid's daemon on this
-machine. In that reply, "peers" lists the grid's machines and "news" lists recent events. The
-functions return styled lines and print nothing.
+The input is the peer's reply to a `status` request. In that reply, "peers" lists the grid's
+machines and "news" lists recent events. The functions return styled lines and print nothing.
 
 The overview adapts to the terminal's size. If there are too many machines for one line each, they
 are arranged in columns. If some jobs or machines still don't fit, a last line counts them. That

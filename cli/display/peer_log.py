@@ -1,4 +1,4 @@
-"""Rate-limits the log of the peer, which is the daemon that `grid join` runs.
+"""Rate-limits the log of the peer that `grid join` runs.
 
 Other machines can cause log entries, for example by sending invalid messages. To keep them from
 flooding the terminal or the disk, each logging call in the source has its own rate limit, and long

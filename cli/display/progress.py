@@ -1,9 +1,8 @@
 """Shows a running job's progress on stderr, for `grid submit`, `grid logs` and similar commands.
 
-`Progress` draws a bar for each running stage. If the job is waiting, it also shows why. A stage is
-the set of tasks from one `map` call, or from the `submit` calls of one function. On a terminal, the
-bars stay at the bottom and are redrawn. If stderr is not a terminal, progress is printed every ten
-seconds instead.
+`Progress` draws a bar for each running stage. If the job is waiting, it also shows why. On a
+terminal, the bars stay at the bottom and are redrawn. If stderr is not a terminal, progress is
+printed every ten seconds instead.
 
 `Prints` shows the text that tasks print. It limits the rate of lines, because a million tasks
 would otherwise flood the terminal.
@@ -153,9 +152,7 @@ class Progress:
 
 
 class Prints:
-    """Shows the lines that tasks print, with a [stage:index] prefix and a token-bucket rate
-    limit.
-    """
+    """Shows the lines that tasks print, with a [stage:index] prefix and a rate limit."""
 
     def __init__(
         self, console: Console, job: str, now: Callable[[], float] = time.monotonic

@@ -170,9 +170,7 @@ def listed(words: Sequence[str], most: int = 3) -> str:
 
 
 def format_age(unix_s: float | None) -> str:
-    """Format the time since a Unix timestamp, as in "8s ago" or "3h ago". Return "" for None or
-    0.
-    """
+    """Format the time since a Unix timestamp, as in "3h ago". Return "" for None or 0."""
     if not unix_s:
         return ""
     age_s = max(int(time.time() - unix_s), 0)

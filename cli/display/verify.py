@@ -35,7 +35,7 @@ def checked_mode(text: str | None) -> str | None:
 def checks_of(job: Mapping[str, Any]) -> str:
     """Return a one-line summary of the verification, or "" if the job has none.
 
-    `job` is the daemon's reply to the `show` request.
+    `job` is the peer's reply to the `show` request.
     """
     found, names = job.get("verify", {}), job.get("names") or {}
     if "checked" not in found:

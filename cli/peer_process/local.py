@@ -1,7 +1,7 @@
 """Runs a throwaway grid, which is a temporary grid on this machine that ends with the command.
 
 `grid submit` uses one with `--local N`, or if the machine has not joined a grid. The grid consists
-of N peers (daemon processes), each with its own temporary data folder, called its home.
+of N peers, each with its own temporary data folder, called its home.
 
 No peer may outlive the command. Each peer's stdin is therefore a pipe from this process. The kernel
 closes the pipe when this process ends, even by SIGKILL, and the peer then stops and removes its

@@ -1,8 +1,8 @@
-"""Upgrades the home (the daemon's data folder) to the current format, and shows the progress.
+"""Upgrades the home (the peer's data folder) to the current format, and shows the progress.
 
-`grid join -d` and `grid join --service` start a daemon and wait only a limited time for it to
-become ready. A migration may take longer than that, so these commands migrate the home themselves
-before they start the daemon.
+`grid join -d` and `grid join --service` start a peer and wait only a limited time for it to become
+ready. A migration may take longer than that, so these commands migrate the home themselves before
+they start the peer.
 """
 
 from __future__ import annotations

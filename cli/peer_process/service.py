@@ -1,4 +1,4 @@
-"""Manages the systemd user unit that starts the peer (the grid's daemon) when the machine boots.
+"""Manages the systemd user unit that starts the peer when the machine boots.
 
 `grid join --service` installs the unit, and `grid leave` removes it. A machine joins a grid with a
 secret invite. The invite must not appear in the unit file or in systemd's journal. The command

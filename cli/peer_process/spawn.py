@@ -1,4 +1,4 @@
-"""Starts a peer (the grid's daemon) as a background process, and waits until it is ready.
+"""Starts a peer as a background process, and waits until it is ready.
 
 `grid join --detach` and the temporary grids of `local.py` use this module. The new process prints
 one line of JSON to stdout, which is either a "ready" event or an error.
@@ -23,9 +23,7 @@ READY_TIMEOUT_S = 60.0
 loaded machine can take much longer.
 """
 LINE_BYTES_MAX = 64 << 10
-"""The maximum number of bytes that are read for the first line. A "ready" event is smaller than 3
-KiB.
-"""
+"""The most bytes that are read for the first line. A "ready" event is smaller than 3 KiB."""
 
 
 def start_peer(

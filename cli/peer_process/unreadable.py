@@ -1,6 +1,6 @@
-"""Finds damaged data in the home (the data folder of the grid's daemon), for `grid doctor`.
+"""Finds damaged data in the home (the peer's data folder), for `grid doctor`.
 
-The checks only read files, and they work even if the damage prevents the daemon from starting.
+The checks only read files, and they work even if the damage prevents the peer from starting.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from grid.replication.aside import Unreadable
 
 
 def obstacle(home: Home) -> ConfigError | None:
-    """Return the error that damaged keys would cause when the daemon starts, or None."""
+    """Return the error that damaged keys would cause when the peer starts, or None."""
     from grid.peer.members import membership
 
     try:
@@ -31,7 +31,7 @@ def obstacle(home: Home) -> ConfigError | None:
 
 
 def findings(home: Home) -> Iterator[Unreadable]:
-    """Yield the items that the daemon has recorded as unreadable, then other damaged files."""
+    """Yield the items that the peer has recorded as unreadable, then other damaged files."""
     yield from aside.unreadable(home.path)
     for path in home.damaged_json():
         yield Unreadable(

@@ -1,6 +1,6 @@
 """Implements `grid set`, which shows and changes what this machine offers to the grid.
 
-A running peer (the grid's daemon) saves and applies the change. Without one, it is only saved.
+A running peer saves and applies the change. Without one, it is only saved.
 """
 
 from __future__ import annotations

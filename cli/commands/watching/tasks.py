@@ -92,9 +92,14 @@ def _name(row: dict[str, Any]) -> str:
 
 
 def _ask_for_errors(client: Client, trace: JobTrace) -> None:
-    """Ask a leader without a lane which of the tasks that raised have failed for good.
+    """Add the tracebacks of the job's failed tasks to its "errors", if the trace lacks them.
 
-    This is needed only if this machine has no copy of the job's log, which says so too.
+    A trace says that a task raised an exception, but only the leader knows whether that was the
+    task's last try. A leader of an older release leaves this out of the trace, so our peer takes
+    "errors" from its copy of the job's log. If it has no copy, "errors" is present but empty.
+
+    We then request the output of each task that raised. Only a task that has failed for good has
+    a traceback there.
     """
     errors = trace.job.get("errors")
     if errors != {} or not any(stage["failed"] for stage in trace.job["stages"]):
@@ -102,9 +107,8 @@ def _ask_for_errors(client: Client, trace: JobTrace) -> None:
     raised = {(row["stage"], row["index"]) for row in trace.tasks() if row["state"] == RAISED}
     with suppress(ControlError):
         for stage, index in sorted(raised)[:FAILURES_MAX]:
-            for name, _, body in client.stream(
-                "logs", job=trace.job["id"], stage=stage, index=index
-            ):
+            output = client.stream("logs", job=trace.job["id"], stage=stage, index=index)
+            for name, _, body in output:
                 if name == "stderr":
                     errors[f"{stage}:{index}"] = body.decode(errors="replace")
 

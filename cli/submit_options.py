@@ -1,0 +1,273 @@
+"""Declares the arguments and options of `grid submit`, and checks their values."""
+
+from __future__ import annotations
+
+import os
+from functools import partial
+from pathlib import Path
+from typing import Annotated, Any
+
+import msgspec
+import typer
+
+from cli.display.verify import checked_mode
+from cli.errors import UsageError
+from cli.options import Debug, Json, Module, Overwrite, requirements_option
+from cli.reuse import check_options
+from grid.ipc.units import GPUS_MAX, PRIORITY_MAX, checked_gpus
+from grid.peer.home import parse_duration, parse_size
+
+SEED_MAX = (1 << 63) - 1
+ENVIRONMENT = "What it needs"
+# Each of these declares an option that the help lists under the given heading.
+_need = partial(typer.Option, rich_help_panel=ENVIRONMENT)
+_limit = partial(typer.Option, rich_help_panel="Limits and retries")
+_place = partial(typer.Option, rich_help_panel="Where and how it runs")
+_items = partial(
+    typer.Option, rich_help_panel="Run a command for each item (in it: {} {.} {/} {//} {/.} {#})"
+)
+
+
+class SubmitFlags(msgspec.Struct, frozen=True):
+    """The command line of `grid submit`, with the fields in the order of the help."""
+
+    context: typer.Context
+    script: Annotated[
+        Path,
+        typer.Argument(
+            metavar="JOB.py",
+            help="A Python script, a shell script, or a program (after --).",
+            show_default=False,
+        ),
+    ]
+    arguments: Annotated[
+        list[str] | None, typer.Argument(metavar="ARGS", help="Arguments for the script.")
+    ] = None
+    module: Module = False
+    file: Annotated[
+        list[str] | None,
+        _need(
+            metavar="PATH",
+            help="Send this file, folder or pattern with the job. Open it with grid.files(). "
+            "hf://ORG/MODEL sends a model from Hugging Face. Repeatable.",
+        ),
+    ] = None
+    requirement: Annotated[
+        list[str] | None,
+        _need(
+            "--with",
+            metavar="REQUIREMENT",
+            help="Install this package: a name, a wheel, a folder or a Git URL. Repeatable.",
+        ),
+    ] = None
+    requirements: Annotated[list[str] | None, requirements_option(ENVIRONMENT)] = None
+    env: Annotated[
+        list[str] | None,
+        _need(metavar="NAME[=VALUE]", help="Set an environment variable. Repeatable."),
+    ] = None
+    stdin: Annotated[
+        str | None,
+        _need(
+            metavar="FILE|-",
+            help="Use this file as the script's stdin (- for this command's stdin).",
+        ),
+    ] = None
+    network: Annotated[
+        bool,
+        _need(
+            "--network",
+            help="Give the job network access. It then runs only on machines that allow this.",
+        ),
+    ] = False
+    timeout: Annotated[
+        str | None, _limit(metavar="TIME", help="Stop the job after this long, e.g. 2h.")
+    ] = None
+    task_timeout: Annotated[
+        str | None, _limit(metavar="TIME", help="Stop a task after this long, e.g. 90s.")
+    ] = None
+    retries: Annotated[
+        int | None,
+        _limit(
+            metavar="N",
+            min=0,
+            max=1000,
+            help="Retry a task up to N times if it raises an exception.",
+        ),
+    ] = None
+    cpus: Annotated[
+        int | None, _limit(metavar="N", min=1, max=4096, help="CPU cores per task (default 1).")
+    ] = None
+    memory: Annotated[str | None, _limit(metavar="SIZE", help="Memory per task, e.g. 4G.")] = None
+    gpus: Annotated[
+        str | None, _limit(metavar="N", help="GPUs per task, or a part of one, e.g. 0.5.")
+    ] = None
+    priority: Annotated[
+        int | None,
+        _place(
+            metavar="N",
+            min=-PRIORITY_MAX,
+            max=PRIORITY_MAX,
+            help="Your jobs with a higher priority get slots before your others (default 0).",
+        ),
+    ] = None
+    tag: Annotated[
+        list[str] | None,
+        _place(metavar="T", help="Use only machines that joined with this tag. Repeatable."),
+    ] = None
+    replicas: Annotated[
+        int | None,
+        _place(
+            metavar="N",
+            min=1,
+            max=99,
+            help="Number of machines that keep a copy of the job (default 5).",
+        ),
+    ] = None
+    strict: Annotated[
+        bool,
+        _place(
+            "--strict", help="Pause the job while most machines with a copy of it are unreachable."
+        ),
+    ] = False
+    alone_after: Annotated[
+        str | None,
+        _place(
+            metavar="TIME",
+            help=(
+                "If most machines with a copy of the job are unreachable, "
+                "hold back its output for this long (default 2m)."
+            ),
+        ),
+    ] = None
+    verify: Annotated[
+        str | None,
+        _place(
+            metavar="MODE",
+            help="Have other owners' machines check the results: none, spot:P% or quorum:N.",
+        ),
+    ] = None
+    seed: Annotated[
+        int | None, _place(metavar="N", help="Set the job's random seed, to make runs repeatable.")
+    ] = None
+    reuse: Annotated[
+        str | None,
+        _place(
+            metavar="JOB", help="Take the results of unchanged calls from this ended job of yours."
+        ),
+    ] = None
+    keep_results_of: Annotated[
+        list[str] | None,
+        _place(
+            metavar="NAME",
+            help="With --reuse: take this function's or program's finished results even if it has "
+            "changed. Repeatable.",
+        ),
+    ] = None
+    local: Annotated[
+        int | None,
+        _place(metavar="N", min=1, max=64, help="Use a throwaway grid of N peers on this machine."),
+    ] = None
+    detach: Annotated[
+        bool, _place("--detach", "-d", help="Return as soon as this machine can be switched off.")
+    ] = False
+    name: Annotated[
+        str | None, _place(metavar="NAME", help="The job's name (default: the script's).")
+    ] = None
+    output: Annotated[
+        Path | None,
+        typer.Option(
+            metavar="DIR",
+            help="Save the job's files in DIR, and not at the paths where the script wrote them.",
+            rich_help_panel="Output",
+        ),
+    ] = None
+    each: Annotated[
+        list[str] | None,
+        _items(
+            metavar="PATTERN",
+            help="Each file that matches this quoted pattern is an item. Repeatable.",
+        ),
+    ] = None
+    each_line: Annotated[
+        str | None,
+        _items(
+            metavar="FILE|-", help="Each line of this file is an item (- for this command's stdin)."
+        ),
+    ] = None
+    array: Annotated[
+        str | None,
+        _items(
+            metavar="NUMBERS", help="Each of these numbers is an item, e.g. 1-200 or 1,3,10-90:10."
+        ),
+    ] = None
+    overwrite: Overwrite = False
+    json: Json = False
+    debug: Debug = False
+
+    def check(self) -> None:
+        """Raise UsageError if the options don't go together, or the seed is out of range."""
+        if self.seed is not None and not 0 <= self.seed <= SEED_MAX:
+            raise UsageError(f"--seed {self.seed} is not between 0 and {SEED_MAX}")
+        if self.json and not self.detach:
+            raise UsageError(
+                "--json needs --detach, because otherwise stdout carries the script's output",
+                "to follow the job, run: grid logs -f --json",
+            )
+        if self.local is not None and self.detach:
+            raise UsageError(
+                "a throwaway grid ends with this command, so --local can't be detached",
+                "leave out -d or --local",
+            )
+        check_options(self.reuse, self.keep_results_of, self.local)
+
+    def job_options(self) -> dict[str, Any]:
+        """Return the options that were given for the job, by their names in a script's header."""
+        options = {
+            "files": self.file or None,
+            "with": self.requirement or None,
+            "requirements": self.requirements or None,
+            "env": _environment(self.env or []),
+            "network": self.network or None,
+            "timeout": parse_duration(self.timeout) if self.timeout else None,
+            "task-timeout": parse_duration(self.task_timeout) if self.task_timeout else None,
+            "retries": self.retries,
+            "cpus": self.cpus,
+            "memory": parse_size(self.memory) if self.memory else None,
+            "gpus": None if self.gpus is None else _gpus(self.gpus),
+            "priority": self.priority,
+            "tags": self.tag or None,
+            "replicas": self.replicas,
+            "strict": self.strict or None,
+            "alone-after": parse_duration(self.alone_after) if self.alone_after else None,
+            "seed": self.seed,
+            "verify": checked_mode(self.verify),
+            "name": self.name,
+        }
+        return {key: value for key, value in options.items() if value is not None}
+
+
+def _gpus(text: str) -> float:
+    try:
+        return checked_gpus(float(text))
+    except ValueError:
+        raise UsageError(
+            f"--gpus {text!r} is not a number of GPUs for each task",
+            f"give a whole number from 0 to {GPUS_MAX}, or a part of one GPU, such as --gpus 0.5",
+        ) from None
+
+
+def _environment(words: list[str]) -> dict[str, str] | None:
+    found = {}
+    for word in words:
+        name, equals, value = word.partition("=")
+        if not name or not name.isprintable() or " " in name:
+            raise UsageError(
+                f"{word!r} is not a valid environment variable name",
+                "write --env NAME or --env NAME=VALUE",
+            )
+        if not equals and name not in os.environ:
+            raise UsageError(
+                f"the environment variable {name} is not set here", f"write --env {name}=VALUE"
+            )
+        found[name] = value if equals else os.environ[name]
+    return found or None
