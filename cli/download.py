@@ -19,10 +19,11 @@ from typing import Any, TypeAlias
 
 from cli.destination import Destination, has_content, home_folder, lies_within, new_folder
 from cli.display.console import console
-from cli.display.text import bar, clean, files_line, listed, plural
+from cli.display.text import clean, files_line, listed
 from cli.errors import GRID_FAILED, Failure
 from cli.project_files import ProjectFiles
 from grid.ipc.control_client import Client
+from grid.ipc.phrases import bar, plural
 from grid.protocol import limits, listing
 
 OUTPUT_PREFIX = "output/"

@@ -17,12 +17,12 @@ from typing import NamedTuple
 import typer
 
 from cli.display.console import console
-from cli.display.text import format_size
 from cli.errors import FAILED
 from cli.options import Debug, Json
 from cli.peer_process import unreadable
 from grid.ipc import release
 from grid.ipc.control_client import Client, ControlError, NoPeer
+from grid.ipc.phrases import format_size
 from grid.peer.home import Home
 from grid.platform import features
 from grid.platform.memory import has_memfd

@@ -15,13 +15,14 @@ from typing import Annotated, Any
 import typer
 
 from cli.display.console import console
-from cli.display.text import clean, format_age, format_size, listed, plural, table
+from cli.display.text import clean, format_age, listed, table
 from cli.errors import FAILED, UsageError
 from cli.options import Debug, Json
 from grid.api.remote_files import fs, fs_link
 from grid.ipc import file_requests
 from grid.ipc.control_client import ControlError
 from grid.ipc.patterns import has_magic, matcher
+from grid.ipc.phrases import format_size, plural
 
 Urls = Annotated[
     list[str],

@@ -20,10 +20,10 @@ import typer
 
 from cli.commands.fs import NoClobber, Urls, is_folder, matches, name_unreachable, remote
 from cli.display.console import console
-from cli.display.text import bar, format_size, plural
 from cli.errors import UsageError
 from cli.options import Debug, Json
 from grid.api.remote_files import fs
+from grid.ipc.phrases import bar, format_size, plural
 from grid.peer.home import Home
 
 COPIES = 3

@@ -16,10 +16,11 @@ import typer
 from cli.commands.watching.ending import ending_lines
 from cli.display.console import console, is_terminal, size
 from cli.display.overview import LIVE_STATES, in_order, job_lines, owner_of, plain_jobs
-from cli.display.text import Cell, format_age, format_duration, format_size, listed, short, table
+from cli.display.text import Cell, format_age, listed, short, table
 from cli.display.verify import checks_of
 from cli.options import Debug, JobArgument, Json, LastJob, open_client, resolve_job
 from cli.trace.findings import Findings
+from grid.ipc.phrases import format_duration, format_size
 from grid.replication import aside
 
 UNREADABLE_SHOWN_MAX = 5

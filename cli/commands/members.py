@@ -16,10 +16,11 @@ import typer
 
 from cli.commands.short_invite import offer_code
 from cli.display.console import console, is_terminal
-from cli.display.text import clean, format_duration, listed, plural, short, table
+from cli.display.text import clean, listed, short, table
 from cli.errors import UsageError
 from cli.options import Debug, Json, call_peer
 from grid.ipc.control_client import Client, NoPeer
+from grid.ipc.phrases import format_duration, plural
 from grid.peer.home import ConfigError, Home, parse_duration
 
 STOP_TIMEOUT_S = 10.0

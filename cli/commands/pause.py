@@ -11,8 +11,8 @@ from typing import Annotated
 import typer
 
 from cli.display.console import console
-from cli.display.text import plural
 from cli.options import Debug, Json, call_peer
+from grid.ipc.phrases import plural
 from grid.peer.rest.times import in_words, parse_end
 
 

@@ -16,12 +16,13 @@ import typer
 
 from cli.display.console import console
 from cli.display.progress import Progress
-from cli.display.text import Line, files_line, format_duration, plural, short
+from cli.display.text import Line, files_line, short
 from cli.display.verify import checks_of
 from cli.errors import DETACHED, TIMED_OUT, Failure, status_of_outcome
 from cli.options import Debug, Json, LastJob, Overwrite, open_client, parse_task, resolve_job
 from cli.reuse import offer
 from grid.ipc.control_client import Client, ControlError, Stream
+from grid.ipc.phrases import format_duration, plural
 from grid.peer.home import parse_duration
 
 

@@ -12,7 +12,6 @@ import getpass
 import os
 import re
 import sys
-import tempfile
 from collections.abc import Iterator
 from typing import Annotated
 
@@ -21,6 +20,7 @@ import typer
 from cli.display.console import console
 from cli.errors import UsageError
 from cli.options import Debug
+from dht.atomic import replacing
 from grid.ipc import secrets
 from grid.ipc.control_client import Client, NoPeer
 from grid.peer.home import Home
@@ -108,9 +108,7 @@ def _change(name: str, value: str | None) -> None:
                 "delete one with: grid secret NAME --drop",
             )
         folder.mkdir(mode=0o700, exist_ok=True)
-        # A temporary file is created with mode 0600, so other users can never read it.
-        with tempfile.NamedTemporaryFile(dir=folder, prefix=".", delete=False) as file:
+        with replacing(folder / name, mode=0o600) as file:
             file.write(os.fsencode(value))
-        os.replace(file.name, folder / name)
     with contextlib.suppress(NoPeer), Client.open(home) as client:
         client.call("secrets_changed")

@@ -10,8 +10,9 @@ import sys
 from typing import Any
 
 from cli.display.console import console, is_terminal
-from cli.display.text import clean, format_duration, short
+from cli.display.text import clean, short
 from cli.options import open_client
+from grid.ipc.phrases import format_duration
 
 
 def offer_code(role: str, same_owner: bool, expires_s: float) -> None:

@@ -35,7 +35,7 @@ from cli import reuse as reusing
 from cli.command_jobs import Command, CommandFollower
 from cli.commands.results import report_end
 from cli.display.console import console, is_terminal
-from cli.display.text import format_duration, format_size, listed, short
+from cli.display.text import listed, short
 from cli.errors import DETACHED, GRID_FAILED, Failure, UsageError, status_of_outcome
 from cli.follow import Detached, Follower
 from cli.interrupts import termination_raises
@@ -45,6 +45,7 @@ from cli.options import (
 )
 from cli.submit_options import SubmitFlags
 from grid.ipc.control_client import Client, ControlError, NoPeer, Stream
+from grid.ipc.phrases import format_duration, format_size
 from grid.peer.home import Home
 from grid.protocol import features
 

@@ -3,7 +3,7 @@
 - `console.py` does all writing to stdout and stderr.
 - `terminal.py` removes dangerous escape sequences from a job's output.
 - `keys.py` lets q close a view that keeps updating.
-- `text.py` formats numbers, lists and tables.
+- `text.py` formats lines, lists and tables.
 - `overview.py` builds the tables of jobs and machines.
 - `offers.py` builds the columns about each machine's memory, GPUs and tags.
 - `links.py` describes how other machines are reached, or why they are not.

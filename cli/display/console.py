@@ -22,17 +22,9 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, BinaryIO, TextIO
 
 from cli.display.terminal import Filter, Screen
-from cli.display.text import (
-    EMPTY,
-    Line,
-    clean,
-    fit_line,
-    format_duration,
-    one_line,
-    unfolded,
-    wrap_line,
-)
+from cli.display.text import Line, clean, fit_line, one_line, unfolded, wrap_line
 from grid.ipc.errors import CodedError
+from grid.ipc.phrases import EMPTY, format_duration
 
 SCHEMA = 1
 """The version of the JSON output. Every JSON object includes it under the key "schema"."""

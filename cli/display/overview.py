@@ -23,20 +23,17 @@ from cli.display.text import (
     COLUMN_LEAST,
     Cell,
     Line,
-    bar,
     clean,
     fit,
     fit_line,
     format_age,
-    format_duration,
-    format_rate,
     listed,
     one_line,
-    plural,
     short,
     table,
     wrap_line,
 )
+from grid.ipc.phrases import bar, format_duration, format_rate, plural
 from grid.peer.rest.times import in_words
 
 WIDE = 110
@@ -294,7 +291,7 @@ def _where(job: Mapping[str, Any], call: str) -> str:
         if priority := job.get("priority"):
             remarks.append(f"priority {priority}")
         if gpus := job.get("gpus"):
-            remarks.append(f"{gpus:g} GPU{'s' * (gpus != 1)} per task")
+            remarks.append(f"{plural(gpus, 'GPU')} per task")
     return _place(job, call) + (f" ({', '.join(remarks)})" if remarks else "")
 
 

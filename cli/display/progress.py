@@ -16,8 +16,8 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from cli.display.console import Console, is_terminal
-from cli.display.text import Line, bar, format_duration, one_line, plural
-from grid.ipc.phrases import progress_words
+from cli.display.text import Line, one_line
+from grid.ipc.phrases import bar, format_duration, plural, progress_words
 from grid.ipc.wire import ACTOR_PREFIX
 
 REDRAW_INTERVAL_S = 0.1

@@ -1,7 +1,7 @@
-"""Formats text, numbers and tables for the output of the program `grid`. Nothing here prints.
+"""Formats text and tables for the output of the program `grid`. Nothing here prints.
 
 A `Line` is a list of cells, and a `Cell` pairs a text with the name of a style, such as "red".
-`cli.display.console` turns the styles into colours.
+`cli.display.console` turns the styles into colours. `grid.ipc.phrases` formats numbers.
 
 Names, tags and messages may come from other machines. They are never interpreted as markup, and
 `clean` removes control characters from them.
@@ -17,12 +17,7 @@ from typing import TypeAlias
 
 from rich.cells import cell_len, set_cell_size
 
-from grid.ipc.phrases import EMPTY as EMPTY
-from grid.ipc.phrases import bar as bar
-from grid.ipc.phrases import format_duration as format_duration
-from grid.ipc.phrases import format_rate as format_rate
-from grid.ipc.phrases import plural as plural
-from grid.ipc.phrases import series
+from grid.ipc.phrases import format_size, plural, series
 
 Cell: TypeAlias = tuple[str, str]
 Line: TypeAlias = list[Cell]
@@ -178,15 +173,6 @@ def format_age(unix_s: float | None) -> str:
         if age_s >= size:
             return f"{age_s // size}{unit} ago"
     return f"{age_s}s ago"
-
-
-def format_size(size: float) -> str:
-    """Format a number of bytes, as in "512 B", "4.0 KiB" or "1.5 GiB"."""
-    for unit in ("B", "KiB", "MiB", "GiB"):
-        if size < 1024:
-            return f"{size:.0f} {unit}" if unit == "B" else f"{size:.1f} {unit}"
-        size /= 1024
-    return f"{size:.1f} TiB"
 
 
 def files_line(names: Sequence[str], size: int, where: str = "", hint: str = "") -> Line:

@@ -9,8 +9,9 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from cli.display.text import plural, short
+from cli.display.text import short
 from cli.errors import UsageError
+from grid.ipc.phrases import plural
 from grid.ipc.verification import parse_mode
 
 _COUNTS = {

@@ -9,10 +9,10 @@ import time
 from datetime import UTC, datetime
 
 from cli.display.console import console
-from cli.display.text import format_size
 from cli.errors import UsageError
 from dht.address import DEFAULT_PORT, format_address
 from grid.ipc.control_client import ControlError
+from grid.ipc.phrases import format_size
 from grid.peer.home import (
     ConfigError,
     Home,

@@ -21,10 +21,11 @@ from decimal import Decimal
 from itertools import accumulate, chain, starmap
 from typing import Any, Final, NamedTuple
 
-from cli.display.text import fit, format_duration, format_size, listed, one_line, plural, short
+from cli.display.text import fit, listed, one_line, short
 from cli.trace.growth import growths
 from cli.trace.reading import LOST, JobTrace, PlacedLane
 from cli.trace.speeds import slow_machines
+from grid.ipc.phrases import format_duration, format_size, plural
 from grid.ipc.wire import ACTOR_PREFIX
 from grid.protocol.reports import trace as kinds
 from grid.protocol.reports.trace import Span

@@ -12,8 +12,9 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, Final, NamedTuple
 
-from cli.display.text import listed, plural, short
+from cli.display.text import listed, short
 from grid.ipc.control_client import Client
+from grid.ipc.phrases import plural
 from grid.protocol import codec
 from grid.protocol.job import FINAL
 from grid.protocol.reports import trace

@@ -22,8 +22,9 @@ from cli.commands.status import Rate
 from cli.display.console import Console, render
 from cli.display.overview import overview, plain_machines
 from cli.display.progress import Prints, Progress
-from cli.display.text import bar, clean, format_duration, format_size, table, wrap_line
+from cli.display.text import clean, table, wrap_line
 from grid.ipc.control_client import ControlError
+from grid.ipc.phrases import bar, format_duration, format_size
 from tests import PATIENCE_S
 from tests.cli.conftest import FINISHED, PROGRAM, Grid
 

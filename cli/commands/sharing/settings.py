@@ -13,10 +13,11 @@ import typer
 
 from cli.display.console import console
 from cli.display.offers import quoted_tag
-from cli.display.text import clean, format_size, plural
+from cli.display.text import clean
 from cli.options import Debug, Json
 from cli.peer_process.join_options import checked_memory
 from grid.ipc.control_client import Client, ControlError, NoPeer
+from grid.ipc.phrases import format_size, plural
 from grid.peer.home import Home, JoinOptions
 from grid.peer.offered import SLOTS_MAX, Change, describe
 

@@ -7,8 +7,9 @@ from contextlib import suppress
 from typing import Any
 
 from cli.commands.results import end_line
-from cli.display.text import Line, plural, short
+from cli.display.text import Line, short
 from grid.ipc.control_client import Client, ControlError
+from grid.ipc.phrases import plural
 
 STDERR_LINES = 8
 """A failed job is explained with this many lines of its stderr, which hold its last exception."""

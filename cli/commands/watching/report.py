@@ -9,11 +9,12 @@ from typing import Annotated
 import typer
 
 from cli.display.console import console
-from cli.display.text import clean, format_size, short
+from cli.display.text import clean, short
 from cli.errors import UsageError
 from cli.options import Debug, Json, LastJob, open_client, resolve_job
 from grid.ipc import umask
 from grid.ipc.control_client import ControlError
+from grid.ipc.phrases import format_size
 from grid.protocol.job import FINAL
 from grid.storage.disk import write_file
 

@@ -8,8 +8,9 @@ from typing import Any, Final
 import msgspec
 
 from cli.display.console import console
-from cli.display.text import Line, format_duration, listed, plural, short
+from cli.display.text import Line, listed, short
 from cli.options import Debug, Json, LastJob, open_client, resolve_job
+from grid.ipc.phrases import format_duration, plural
 from grid.protocol import codec
 from grid.protocol.job import FINAL, PENDING
 from grid.protocol.messages import MachineStacks

@@ -11,22 +11,12 @@ import typer
 from rich.cells import cell_len
 
 from cli.display.console import console, is_terminal, size
-from cli.display.text import (
-    Cell,
-    Line,
-    fit,
-    fit_line,
-    format_duration,
-    format_size,
-    one_line,
-    plural,
-    short,
-    table,
-)
+from cli.display.text import Cell, Line, fit, fit_line, one_line, short, table
 from cli.errors import UsageError
 from cli.options import Debug, Json, LastJob, open_client, resolve_job
 from cli.trace.reading import JobTrace, TraceReader
 from grid.ipc.control_client import Client, ControlError
+from grid.ipc.phrases import format_duration, format_size, plural
 from grid.ipc.watching import task_notes
 from grid.protocol.features import COMMANDS
 from grid.protocol.job import FINAL
