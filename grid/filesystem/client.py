@@ -63,10 +63,12 @@ IF_UNUSED: Final = (
 class CatalogueClient:
     """This peer's access to the catalogue, wherever its leader is."""
 
-    def __init__(self, peers: Peers, group: Group) -> None:
+    def __init__(
+        self, peers: Peers, group: Group, grants: Callable[[bytes], tuple[Signed, ...]]
+    ) -> None:
         self.leader: PeerId | None = None
         """The peer that was last known to lead the catalogue."""
-        self.grants: Callable[[bytes], tuple[Signed, ...]] = lambda job: ()
+        self.grants = grants
         """A function that returns the signed proof that this peer runs tasks of a given job. A peer
         that is not allowed to submit jobs needs that proof to write files.
         """

@@ -38,6 +38,7 @@ from grid.filesystem.keepers import Keepers
 from grid.filesystem.peers import NoAnswer, Peers
 from grid.filesystem.scrub import Scrubber
 from grid.protocol import codec, messages
+from grid.protocol.signed import Signed
 from grid.replication.replica import boot_time_s
 from grid.storage.blobs.blob import BlobId
 from grid.storage.blobs.disk import Disk, sync_folder
@@ -72,15 +73,18 @@ class FileNode:
         rng: random.Random,
         entropy: Callable[[int], bytes],
         overseer: Overseer,
+        *,
+        grants: Callable[[bytes], tuple[Signed, ...]] = lambda job: (),
+        is_borrowed: bool = False,
     ) -> None:
         self.peers = peers
         self.fetcher = fetcher
         self.overseer = overseer
         self.awake = False
         self.leaving = False
-        self.is_borrowed = False
+        self.is_borrowed = is_borrowed
         self.group = Group(folder, peers, self._post, journal_disk, rng, entropy, overseer)
-        self.catalogue = CatalogueClient(peers, self.group)
+        self.catalogue = CatalogueClient(peers, self.group, grants)
         self.holdings = Holdings(folder, fetcher, peers.me, quota_bytes, rng)
         self.cache = ReadCache(folder / "cached", fetcher.store, self.holdings.quota_bytes)
         self.scrubber = Scrubber(self.holdings, peers, self.catalogue)

@@ -93,6 +93,7 @@ class Peers:
         mesh: Mesh,
         contacts: Callable[[], Iterable[PeerId]],
         may_submit: Callable[[PeerId], bool],
+        members: Members | None = None,
     ) -> None:
         self.me = mesh.id
         self.mesh = mesh
@@ -100,8 +101,7 @@ class Peers:
         """A function that takes a peer's id, and returns whether that peer is allowed to submit
         jobs. It can answer for the local peer and for connected peers.
         """
-        self.members = Members()
-        """The daemon replaces this object once it has loaded its list of members."""
+        self.members = members or Members()
         self._last: tuple[float, list[PeerId], dict[PeerId, Status]] = -RECENT_S, [], {}
         self._contacts = contacts
         self._silent: dict[PeerId, float] = {}

@@ -146,6 +146,7 @@ class ReplicaManager:
         knowledge: Knowledge,
         environment: Environment,
         admission: Admission,
+        name: Callable[[PeerId], str] = lambda peer: peer.hex()[:8],
     ) -> None:
         self.me = identity.id
         self.changed = trio.lowlevel.ParkingLot()
@@ -163,7 +164,7 @@ class ReplicaManager:
         self._clock = environment.clock
         self._held: dict[JobId, dict[bytes, Replica]] = {}
         self._branches = BranchChoice(self.me, self._client, knowledge, self._clock)
-        self.name: Callable[[PeerId], str] = lambda peer: peer.hex()[:8]
+        self.name = name
         """A function that returns a machine's name for a message to the user."""
         self._recoveries: dict[Replica, QuorumRecovery] = {}
         self._busy: dict[JobId, trio.Lock] = {}

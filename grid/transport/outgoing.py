@@ -41,12 +41,16 @@ log = logging.getLogger(__name__)
 
 
 class OutgoingQueue:
-    """The queues for all peers. `lost` is called with the id of a peer whose queue was
-    discarded.
-    """
+    """The queues for all peers. `lost` is called with a peer whose queue was discarded."""
 
-    def __init__(self, mesh: Mesh, nursery: Nursery, lost: Callable[[PeerId], None]) -> None:
-        self.name: Callable[[PeerId], str] = lambda peer: peer.hex()[:8]
+    def __init__(
+        self,
+        mesh: Mesh,
+        nursery: Nursery,
+        lost: Callable[[PeerId], None],
+        name: Callable[[PeerId], str] = lambda peer: peer.hex()[:8],
+    ) -> None:
+        self.name = name
         """A function that returns a machine's name for a message to the user."""
         self._mesh = mesh
         self._nursery = nursery

@@ -71,6 +71,7 @@ class Fetcher:
         request: Request | None = None,
         me: bytes = b"",
         is_connected: Callable[[PeerId], bool] = lambda peer: False,
+        name: Callable[[PeerId], str] = lambda peer: peer.hex()[:8],
     ) -> None:
         """Create a fetcher.
 
@@ -82,7 +83,7 @@ class Fetcher:
         """
         self.store = store
         self.meter = Meter()
-        self.name: Callable[[PeerId], str] = lambda peer: peer.hex()[:8]
+        self.name = name
         """A function that returns a machine's name for a message to the user."""
         self._read_unmeasured = read
         self._chunk_slots = trio.Semaphore(chunks_in_flight_max)
