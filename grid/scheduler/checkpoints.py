@@ -40,6 +40,8 @@ from grid.protocol import limits
 from grid.protocol.errors import NotLeadingError, in_one_line
 from grid.protocol.job import Stored
 from grid.replication.state.events import Checkpointed
+from grid.scheduler.extension import Extension
+from grid.scheduler.recorder import EventRecorder
 from grid.scheduler.replay.files import RecordedFiles
 from grid.storage import payload as payloads
 from grid.storage.blobs.blob import BlobId, StoreFull
@@ -49,7 +51,6 @@ from grid.storage.needed import Needed
 if TYPE_CHECKING:
     from grid.replication.replica import Replica
     from grid.scheduler.output.driver_output import DriverOutput
-    from grid.scheduler.recorder import EventRecorder
     from grid.scheduler.scheduler import Scheduler
     from grid.storage.copies import CopyManager
     from grid.worker.workspace import Workspace
@@ -67,17 +68,13 @@ QUIET_LOOKS_MAX: Final = 60
 """The number of failed attempts to fetch a checkpoint's blob before the user is notified."""
 
 
-class Checkpoints:
+class Checkpoints(Extension):
     """Serves the checkpoints of one run of a job that has no log."""
-
-    files: RecordedFiles | None = None
-    """The script's recorded requests to the shared file system, `grid://`. A checkpoint drops these
-    records along with the other events that it replaces. This field is None if the job has no log.
-    """
 
     def __init__(
         self, scheduler: Scheduler, place: Workspace, copies: CopyManager | None = None
     ) -> None:
+        self.requests = {wire.Resume: self._serve, wire.Checkpoint: self._serve}
         self._scheduler = scheduler
         self._place = place
         self._copies = copies
@@ -89,7 +86,7 @@ class Checkpoints:
         current loop began. The loop's checkpoints keep them.
         """
 
-    async def serve(
+    async def _serve(
         self,
         post: Callable[[wire.ToChild], None],
         message: wire.Resume | wire.Checkpoint,
@@ -151,7 +148,6 @@ class LoggedCheckpoints(Checkpoints):
     """Serves the checkpoints of one run of a job that has a replicated log."""
 
     _copies: CopyManager
-    files: RecordedFiles
 
     def __init__(
         self,
@@ -159,19 +155,30 @@ class LoggedCheckpoints(Checkpoints):
         place: Workspace,
         copies: CopyManager,
         replica: Replica,
-        recorder: EventRecorder,
         output: DriverOutput,
     ) -> None:
         super().__init__(scheduler, place, copies)
         self._replica = replica
-        self._recorder = recorder
+        assert isinstance(scheduler.recorder, EventRecorder), "logged checkpoints need a log"
+        self._recorder = scheduler.recorder
         self._output = output
-        self.files = RecordedFiles(replica.job_state, recorder, place.data)
+        self._files = RecordedFiles(replica.job_state, self._recorder, place.data)
+        """The script's recorded requests to the shared file system, `grid://`. A checkpoint drops
+        these records along with the other events that it replaces.
+        """
+        self.requests = {**self.requests, wire.Files: self._files.serve}
+
+    def script_started(self) -> None:
+        self._files.warn_if_incomplete()
+
+    def script_ended(self, is_clean: bool) -> None:
+        if is_clean:
+            self._files.forget()
 
     async def _resume(self, request: int) -> wire.Reply:
         """Begin a loop, and give the script the loop's latest checkpoint if the log has one."""
         await super()._resume(request)
-        self.files.loop = self._loop
+        self._files.loop = self._loop
         saved = self._replica.job_state.checkpoints.get(self._loop)
         if saved is None:
             return wire.Reply(request, text=wire.SAVES)
@@ -240,7 +247,7 @@ class LoggedCheckpoints(Checkpoints):
                 self._loop, tuple(self._stages), lengths, body, tuple(blobs.items()), message.calls
             )
         )
-        self.files.forget()
+        self._files.forget()
         state = self._replica.job_state
         if state.provisional is None and scheduler.ledger.next_stage == next_stage:
             self._release([*message.used, *(stored.blob for stored in state.blobs())])

@@ -5,9 +5,8 @@ frames that `grid.ipc.wire` defines. `serve_driver` reads these frames, and pass
 handler:
 
 - Calls go to the scheduler.
-- Requests for files and blobs (data named by its hash) go to the job's storage.
-- Requests to save or restore a checkpoint go to `Checkpoints`. A checkpoint is a saved state from
-  which a restarted script continues.
+- Requests for files and blobs go to the job's storage.
+- Other requests go to the extension that declares them (see `extension.py`).
 """
 
 from __future__ import annotations
@@ -16,8 +15,9 @@ import contextlib
 import os
 import shutil
 import signal
+from collections.abc import Callable, Sequence
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final
 
 import msgspec
 import trio
@@ -28,6 +28,7 @@ from grid.platform.memory import has_memfd
 from grid.protocol import limits
 from grid.protocol.errors import NotLeadingError, RefusedError
 from grid.scheduler.checkpoints import Checkpoints
+from grid.scheduler.extension import Extension, RequestHandler
 from grid.scheduler.producer import Producer, post_body
 
 if TYPE_CHECKING:
@@ -35,8 +36,19 @@ if TYPE_CHECKING:
     from grid.replication.replica import Replica
     from grid.scheduler.recorder import EventRecorder
     from grid.scheduler.scheduler import Scheduler
+    from grid.storage.payload import Payload
     from grid.worker.processes.pool import Child
     from grid.worker.workspace import Workspace
+
+STORAGE_REQUESTS: Final = (
+    wire.Put,
+    wire.Fetch,
+    wire.OpenInput,
+    wire.ListInputs,
+    wire.CountSlots,
+    wire.Files,
+)
+"""The requests that the job's storage answers, unless an extension declares them."""
 
 
 async def start_driver(place: Workspace, stdin: BlobRef | None) -> tuple[Child, list[int]]:
@@ -72,7 +84,7 @@ async def serve_driver(
     scheduler: Scheduler,
     place: Workspace,
     nursery: trio.Nursery,
-    checkpoints: Checkpoints | None = None,
+    extensions: Sequence[Extension] | Checkpoints | None = None,
 ) -> str:
     """Serve the script's process until it closes its channel.
 
@@ -87,14 +99,15 @@ async def serve_driver(
             # If the driver is gone, the loop below notices that when its frames end.
             return
 
-    def release(path: str, reusable: bool) -> None:
-        post(wire.Released(path, reusable))
-
-    checkpoints = checkpoints or Checkpoints(scheduler, place)
-    quota_bytes = place.data.store.quota_bytes
-    if place.data.quota is not None and place.data.quota.size:
-        quota_bytes = min(quota_bytes, place.data.quota.size)
-    scheduler.actors.record.begin(nursery, checkpoints.free, quota_bytes)
+    if extensions is None:
+        extensions = Checkpoints(scheduler, place)
+        quota_bytes = place.data.store.quota_bytes
+        scheduler.actors.record.begin(nursery, place.data.counts.hold, extensions.free, quota_bytes)
+    if isinstance(extensions, Extension):
+        extensions = [extensions]
+    handlers: dict[type, RequestHandler] = dict.fromkeys(STORAGE_REQUESTS, place.data.serve)
+    for extension in extensions:
+        handlers |= extension.requests
     producer = Producer(
         scheduler,
         partial(post_body, place.spool, post),
@@ -102,49 +115,27 @@ async def serve_driver(
         replayer=scheduler.replayer,
         actors=scheduler.actors,
     )
+    is_clean = False
     try:
         async for message, data in driver.frames:
             match message:
                 case wire.Page() if not message.path:
                     producer.handle(message, data)
-                case wire.Page(path=path, shared=shared):
-                    pid = driver.pid if place.setup.loans_folder else None
-                    try:
-                        body = (
-                            place.spool.share(path, release, pid)
-                            if shared
-                            else place.spool.take(path)
-                        )
-                    except OSError as error:
-                        raise RefusedError(
-                            f"the file of task arguments can't be read: {error.strerror}"
-                        ) from None
-                    producer.handle(message, body)
-                case wire.Files() if checkpoints.files is not None:
-                    nursery.start_soon(checkpoints.files.serve, post, message, bytes(data))
-                case (
-                    wire.Put()
-                    | wire.Fetch()
-                    | wire.OpenInput()
-                    | wire.ListInputs()
-                    | wire.CountSlots()
-                    | wire.Files()
-                ):
-                    nursery.start_soon(place.data.serve, post, message, data)
+                case wire.Page():
+                    producer.handle(message, _arguments(message, driver, place, post))
                 case wire.Discard():
                     place.data.discard(message)
                 case wire.Unlink():
                     place.spool.unlink(message.path)
                 case wire.Ready() | wire.Print():
                     pass
-                case wire.Resume() | wire.Checkpoint():
+                case _ if handler := handlers.get(type(message)):
                     if isinstance(message, wire.Checkpoint):
                         producer.checkpointed()
-                    nursery.start_soon(checkpoints.serve, post, message, bytes(data))
+                    nursery.start_soon(handler, post, message, data)
                 case _:
                     producer.handle(message, data)
-        if checkpoints.files is not None:
-            checkpoints.files.forget()
+        is_clean = True
     except (RefusedError, ValueError) as error:
         driver.kill("protocol")
         return f"the driver broke the protocol: {error}"
@@ -152,13 +143,29 @@ async def serve_driver(
         driver.kill("disk")
         return f"the job's data can't be stored: {error.strerror or error}"
     finally:
-        scheduler.tracer.script_runs(False)
+        for extension in extensions:
+            extension.script_ended(is_clean)
         producer.close()
     return (
         "the driver broke the protocol: it sent a malformed frame"
         if driver.why == "protocol"
         else ""
     )
+
+
+def _arguments(
+    page: wire.Page, driver: Child, place: Workspace, post: Callable[[wire.ToChild], None]
+) -> Payload:
+    """Return the arguments that a page has in a file. Raises RefusedError if it can't be read."""
+    try:
+        if not page.shared:
+            return place.spool.take(page.path)
+        pid = driver.pid if place.setup.loans_folder else None
+        return place.spool.share(
+            page.path, lambda path, reusable: post(wire.Released(path, reusable)), pid
+        )
+    except OSError as error:
+        raise RefusedError(f"the file of task arguments can't be read: {error.strerror}") from None
 
 
 def killed(driver: Child, machine: str) -> str:

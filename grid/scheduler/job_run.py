@@ -1,9 +1,9 @@
 """Runs one job on its leader, from the job's specification to its outcome.
 
-The *leader* is the peer that runs the job's script. A `JobRun` opens the job's *workspace* (its
-folder, packages and processes on this machine) and builds the job's scheduler. It then starts the
-script in a process called the *driver*, and serves the script's calls. When the script ends, the
-run stores the files that the script has left, and writes the outcome.
+A `JobRun` opens the job's *workspace* (its folder, packages and processes on this machine) and
+builds the job's scheduler. It then starts the script in a process called the *driver*, and serves
+the script's calls. When the script ends, the run stores the files that the script has left, and
+writes the outcome. Optional features take part as *extensions* (see `extension.py`).
 
 A submitted job has a replicated log, and the run writes the job's events to this peer's replica of
 that log. If the log already has events, an earlier leader has died or resigned. The script is then
@@ -23,7 +23,7 @@ import logging
 import signal
 import time
 from collections import deque
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -34,7 +34,7 @@ import trio
 
 from dht.core.identity import BadSignature, PeerId
 from grid.ipc import segment_hints
-from grid.protocol import codec, features, limits
+from grid.protocol import codec, limits
 from grid.protocol.codec import CodecError
 from grid.protocol.errors import NotLeadingError, PeerError, cause_of, in_one_line
 from grid.protocol.job import (
@@ -47,12 +47,11 @@ from grid.protocol.job import (
     OutputFile,
     first_leader,
 )
-from grid.protocol.reports import trace
 from grid.protocol.signed import StageOptions
-from grid.scheduler.actors.keeping import keep
-from grid.scheduler.checkpoints import LoggedCheckpoints
 from grid.scheduler.discards import discard_everywhere
 from grid.scheduler.driver import killed, serve_driver, start_again, start_driver
+from grid.scheduler.extension import Extension
+from grid.scheduler.extension_list import around_run, start_extensions
 from grid.scheduler.local_gpus import offer_local_gpus
 from grid.scheduler.lost_blobs import LostBlobs
 from grid.scheduler.output.driver_output import DriverOutput
@@ -60,10 +59,8 @@ from grid.scheduler.output.output_files import keep_output
 from grid.scheduler.output.output_search import warn_of_limits
 from grid.scheduler.recorder import EventRecorder
 from grid.scheduler.replay.replayer import Recorded, Replayer
-from grid.scheduler.reuse import start as reuse
 from grid.scheduler.scheduler import Scheduler
 from grid.scheduler.summary import describe, pack_outcome, pack_shown, progress_of
-from grid.scheduler.task_checkpoints import TaskCheckpoints
 from grid.storage import payload as payloads
 from grid.storage.disk import write_file
 from grid.storage.job_blobs import JobData
@@ -82,7 +79,7 @@ OUTCOME_COPIES_S = 120.0
 afterwards.
 """
 RESULT_COPIES_S = 2.0
-"""A job that has failed waits this long for the pending copies of its results, so that `--reuse`
+"""A job that has failed waits this long for the pending copies of its results, so that a later job
 finds them even if this machine is gone.
 """
 EARLY_MESSAGES_MAX = 10_000
@@ -94,13 +91,8 @@ LEFT_S = 600.0
 minute.
 """
 LOST_MAX = 10
-"""The script can be restarted to recompute lost blobs (stored data that no peer has any more). This
-is the maximum number of runs, including the first. Once it is reached, a task that needs a lost
-blob fails.
-"""
-ACTOR_EPOCHS_MAX = 100
-"""The script is restarted if the data of an actor's call is lost before the call is logged. That
-can't be counted in the log, so the job fails instead if it has had this many leaders.
+"""The script can be restarted to recompute blobs that no peer has any more. This is the maximum
+number of runs, including the first. Once it is reached, a task that needs a lost blob fails.
 """
 KILLED_MAX = 3
 """A job fails when its script has been killed this many times. The usual cause is that the script
@@ -144,6 +136,8 @@ class Execution:
 
     scheduler: Scheduler | None = None
     place: Workspace | None = None
+    written: DriverOutput | None = None
+    extensions: Sequence[Extension] = ()
     lost_blobs: LostBlobs | None = None
     helpers: Helpers | None = None
     driver: Child | None = None
@@ -157,9 +151,7 @@ class JobRun:
         job: JobId,
         spec: JobSpec,
         services: Services,
-        connect: Callable[
-            [JobRun, Workspace, trio.Nursery], Helpers | None
-        ] = lambda lead, place, nursery: None,
+        connect: Callable[[JobRun, Workspace, trio.Nursery], Helpers],
         epoch: int = 1,
         replica: Replica | None = None,
         output: JobOutput | None = None,
@@ -202,7 +194,7 @@ class JobRun:
         self._ending: _Ending | None = None
         self._last_progress: dict[str, Any] | None = None
         """The stages and tallies as the log's last event has them. The scheduler may still remove
-        checkpointed stages afterwards, but all machines must describe an ended job alike.
+        obsolete stages afterwards, but all machines must describe an ended job alike.
         """
         self._final_scope = trio.CancelScope()
         """The shielded scope in which the files and the outcome are stored. Only `abandon` cancels
@@ -227,6 +219,11 @@ class JobRun:
     def helpers(self) -> Helpers | None:
         """The other peers that run the job's tasks, or None until the workspace is open."""
         return self._execution.helpers
+
+    @property
+    def extensions(self) -> Sequence[Extension]:
+        """The features that take part in the job. There are none until the workspace is open."""
+        return self._execution.extensions
 
     @property
     def key(self) -> bytes:
@@ -255,7 +252,7 @@ class JobRun:
         """
         outcome = Outcome(FAILED, None, "the peer that led the job stopped")
         try:
-            with self._scope, self._services.lane(self.job).during(trace.LEAD):
+            with self._scope, around_run(self._services, self.job):
                 outcome = await self._run()
         # An error must end only this job, and not the whole peer.
         except Exception as error:
@@ -436,10 +433,10 @@ class JobRun:
         job_state = self.replica.job_state if self.replica is not None else None
         recorded = None
         if job_state is not None and (job_state.stages or job_state.checkpoints):
-            # Another thread may safely read the recorded stages (groups of tasks, such as one
-            # `map`). Only the calls of this leader's script change them, and the script has not
-            # started yet. If this peer loses the leadership meanwhile, this run is cancelled before
-            # the next leader's events are applied.
+            # Another thread may safely read the recorded stages. Only the calls of this leader's
+            # script change them, and the script has not started yet. If this peer loses the
+            # leadership meanwhile, this run is cancelled before the next leader's events are
+            # applied.
             recorded = await trio.to_thread.run_sync(Recorded, job_state, abandon_on_cancel=True)
         scheduler = self._execution.scheduler = Scheduler(
             self.job,
@@ -450,7 +447,6 @@ class JobRun:
             self._worked,
             next_stage=job_state.next_stage if job_state is not None else 0,
         )
-        scheduler.tracer.lane = self._services.lane(self.job)
         async with trio.open_nursery() as nursery:
             try:
                 if spec.gpus:
@@ -468,28 +464,7 @@ class JobRun:
                     leads=True,
                     key=self.key,
                 ) as place:
-                    scheduler.runner = place.runner
-                    scheduler.spool = place.spool
-                    self._execution.place = place
-                    place.processes.on_exceeded = self._exceeded
-                    scheduler.actors.record.hold = data.counts.hold
-                    scheduler.actors.fail_job = partial(self.end, FAILED, None)
-                    if self.replica is not None:
-                        self._record(self.replica, recorded, scheduler, place, nursery)
-                    self._execution.helpers = self._connect(self, place, nursery)
-                    data.discarded = partial(
-                        discard_everywhere, self.copies, self.helpers, self._recorder
-                    )
-                    notes = job_state.notes if job_state is not None else {}
-                    checkpoints = TaskCheckpoints(scheduler, data, nursery, self.copies, notes)
-                    nursery.start_soon(checkpoints.run)
-                    if self.helpers is not None:
-                        self.helpers.serve_checkpoints(checkpoints)
-                        nursery.start_soon(self.helpers.run)
-                        nursery.start_soon(self._take_early, self.helpers)
-                    else:
-                        nursery.start_soon(scheduler.watch)
-                    nursery.start_soon(self._report_progress)
+                    self._start(scheduler, place, recorded, nursery)
                     self.output.state = RUNNING
                     self.output.changed()
                     self.announce()
@@ -499,6 +474,32 @@ class JobRun:
                 if self._services.is_throwaway:
                     # The job's next leader will offer the same GPUs.
                     self._services.slots.gpus.devices = ()
+
+    def _start(
+        self,
+        scheduler: Scheduler,
+        place: Workspace,
+        recorded: Recorded | None,
+        nursery: trio.Nursery,
+    ) -> None:
+        """Connect the scheduler to the workspace, the log, the extensions and the helpers."""
+        execution = self._execution
+        execution.place, scheduler.runner, scheduler.spool = place, place.runner, place.spool
+        place.processes.on_exceeded = self._exceeded
+        if self.replica is not None:
+            self._record(self.replica, recorded, scheduler, place, nursery)
+        execution.extensions = start_extensions(scheduler, place, nursery, self, execution.written)
+        if execution.lost_blobs is not None:
+            nursery.start_soon(execution.lost_blobs.run)
+        helpers = execution.helpers = self._connect(self, place, nursery)
+        place.data.discarded = partial(discard_everywhere, self.copies, helpers, self._recorder)
+        for extension in execution.extensions:
+            helpers.handlers |= extension.messages
+            for task in extension.tasks:
+                nursery.start_soon(task)
+        nursery.start_soon(helpers.run)
+        nursery.start_soon(self._take_early, helpers)
+        nursery.start_soon(self._report_progress)
 
     async def find_gpus(self) -> None:
         """Prepare for tasks that ask for GPUs. A throwaway grid offers none before this call."""
@@ -547,11 +548,10 @@ class JobRun:
             path = place.spool.path("cuts")
             segment_hints.write(path, recorded.cuts)
             place.setup = msgspec.structs.replace(place.setup, replay=path)
-        if features.ACTORS in replica.job_state.needs:
-            scheduler.actors.restore(replica.job_state.actors)
+        self._execution.written = DriverOutput(
+            recorder, replica.job_state, self.output, self.disk_failed
+        )
         if copies is not None:
-            recorder.keep = partial(self._keep_for_actors, copies, replica)
-            copies.lane = scheduler.tracer.lane
             restart = partial(start_again, replica, recorder, why="", times_max=LOST_MAX)
             lost_blobs = self._execution.lost_blobs = LostBlobs(
                 replica.job_state,
@@ -561,21 +561,7 @@ class JobRun:
                 place.data.counts,
                 recorder.flushed,
             )
-            nursery.start_soon(lost_blobs.run)
             place.data.recover = lost_blobs.recover
-
-    async def _keep_for_actors(
-        self, copies: CopyManager, replica: Replica, blobs: dict[bytes, int]
-    ) -> None:
-        """Get the blobs of actors onto the replicas, or else go back to what the log has."""
-        if await keep(copies, replica, blobs):
-            return
-        if self.epoch >= ACTOR_EPOCHS_MAX:
-            self.end(FAILED, None, "the data of an actor's call was lost: submit the job again")
-            return
-        replica.resign()
-        # When this peer loses the leadership, it stops running the job, which cancels this call.
-        await trio.sleep_forever()
 
     def hold(self, peer: PeerId, message: Message) -> None:
         """Keep a message from another peer until the workspace is ready."""
@@ -644,19 +630,14 @@ class JobRun:
             place.runner.start_worker()
         if scheduler.replayer is not None:
             await scheduler.replayer.prepare()
-        assert self._recorder is not None
-        await reuse.start(spec, place, scheduler, self._recorder, self.copies, nursery)
+        for extension in self.extensions:
+            await extension.prepare()
         driver, pipes = await start_driver(place, spec.stdin)
         self._execution.driver = driver
-        replica, recorder = self.replica, self._recorder
-        assert replica is not None
+        recorder, written = self._recorder, self._execution.written
         assert recorder is not None
-        written = DriverOutput(pipes, recorder, replica.job_state, self.output, self.disk_failed)
-        checkpoints = (
-            LoggedCheckpoints(scheduler, place, self.copies, replica, recorder, written)
-            if self.copies
-            else None
-        )
+        assert written is not None
+        written.open(pipes)
         nursery.start_soon(
             warn_of_limits,
             place,
@@ -667,24 +648,22 @@ class JobRun:
         async with trio.open_nursery() as output:
             for fd in (1, 2):
                 output.start_soon(written.copy, fd)
-            # This is not left to `serve_driver`, which also serves notebooks. A notebook that makes
-            # no call is usually idle, and its time must not count as the script's.
-            scheduler.tracer.script_runs(True)
-            broken = await serve_driver(driver, scheduler, place, nursery, checkpoints)
+            for extension in self.extensions:
+                extension.script_started()
+            broken = await serve_driver(driver, scheduler, place, nursery, self.extensions)
             await driver.exited.wait()
             if scheduler.replayer is not None and not broken:
                 scheduler.replayer.end()
             output.cancel_scope.deadline = trio.current_time() + OUTPUT_LINGER_S
         if how := killed(driver, self._services.name):
             return await self._killed(how)
-        if scheduler.reuser is not None:
-            recorder.tell("reuse", scheduler.reuser.summary())
+        objections = [why for extension in self.extensions if (why := extension.conclude())]
         status = driver.status if driver.status is not None else 1
         exit_code = status if status >= 0 else 128 - status
         files, error = await self._keep_files(place)
         if broken:
             return Outcome(FAILED, exit_code, broken, files=files)
-        if error := error or ("" if exit_code else scheduler.actors.check_script()):
+        if error := error or ("" if exit_code else "; ".join(objections)):
             return Outcome(FAILED, exit_code or 1, error, files=files)
         return Outcome(
             FINISHED if exit_code == 0 else FAILED, exit_code, files=files, signal=max(0, -status)
@@ -764,5 +743,6 @@ class JobRun:
         if self.scheduler is not None:
             last = self._last_progress if stages_max is None else None
             known |= last or progress_of(self.scheduler, stages_max)
-            known["verify"] = self.scheduler.gate.describe()
+        for extension in self.extensions:
+            known |= extension.describe()
         return describe(self.job, self.spec, self.output.state, self.output.outcome, known)

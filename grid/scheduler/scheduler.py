@@ -76,6 +76,8 @@ class Scheduler(Dispatcher):
         """
         self.exposure: Callable[[], int] = int
         """A function that returns what this machine's tasks could reach (`JobData.exposure`)."""
+        self.excuses: Callable[[wire.Failed], bool] = lambda failure: False
+        """A function that returns True if a helper's failure doesn't count. The task runs again."""
         self._printed = printed
         self._children: dict[WorkerHandle | tuple[PeerId, int], Producer] = {}
         """The producer of each task that makes calls. See `relay_from` for the keys."""

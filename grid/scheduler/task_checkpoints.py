@@ -45,6 +45,7 @@ from grid.protocol.errors import NotLeadingError
 from grid.protocol.messages import TaskCheckpoint, TaskResume, TaskSaved
 from grid.protocol.signed import segment_name
 from grid.replication.state.events import DIGEST_BYTES
+from grid.scheduler.extension import Extension
 from grid.scheduler.replay import items
 from grid.storage import payload as payloads
 from grid.storage.blobs.blob import BLOB_BYTES_MAX
@@ -65,7 +66,7 @@ SPARE_COPY_S: Final = 0.5
 OLD_RELEASE: Final = "only the script can resume and make checkpoints, not a task"
 """The start of the error that `grid.resume` raises in a task, in releases without this module."""
 
-Post = Callable[[TaskSaved], None]
+Post = Callable[[TaskSaved], object]
 
 
 class Key(NamedTuple):
@@ -114,7 +115,7 @@ class _Entry:
     """The blob that the writer has offered, and that is not in the log yet."""
 
 
-class TaskCheckpoints:
+class TaskCheckpoints(Extension):
     """The checkpoints of one job's tasks. `copies` is None if the job has no other machines."""
 
     def __init__(
@@ -126,8 +127,9 @@ class TaskCheckpoints:
         notes: Mapping[str, bytes] | None = None,
     ) -> None:
         """Serve this machine's workers, and take over the checkpoints in the log's `notes`."""
-        self.discard: Callable[[Mapping[bytes, Sequence[PeerId]]], None] = lambda blobs: None
-        """A function that tells other peers to delete blobs."""
+        self.tasks = [self.run]
+        self.messages = {TaskResume: self.take, TaskCheckpoint: self.take}
+        scheduler.excuses = self._excuses
         self._scheduler = scheduler
         self._data = data
         self._nursery = nursery
@@ -159,7 +161,7 @@ class TaskCheckpoints:
             self._scheduler.hooks.need(wire.Need(0, features.TASK_CHECKPOINTS), answered, True)
         return self._allowed
 
-    def excuses(self, failure: wire.Failed) -> bool:
+    def _excuses(self, failure: wire.Failed) -> bool:
         """Return True if a task has failed because its machine's release has no checkpoints.
 
         Such a failure doesn't count. The job stops using the machine, and the task runs elsewhere.
@@ -398,5 +400,5 @@ class TaskCheckpoints:
 
     def _delete(self, saved: Saved) -> None:
         holders = self._copies.remove(saved.blob) if self._copies is not None else []
-        self.discard({saved.blob: [*holders, PeerId(saved.peer)]})
+        self._scheduler.hooks.discard({saved.blob: [*holders, PeerId(saved.peer)]})
         self._data.delete([saved.blob])

@@ -7,27 +7,42 @@ knows both for all machines, including those whose release records no trace.
 from __future__ import annotations
 
 import time
+from typing import Self
 
 from grid.ipc import wire
 from grid.protocol.reports import trace
 from grid.protocol.reports.lane_recorder import LaneRecorder
 from grid.protocol.reports.trace import Task
+from grid.scheduler.extension import Extension
 from grid.scheduler.ledger import StageState
+from grid.storage.copies import CopyManager
 from grid.worker.tracing import headline
 
 
-class LeaderTracer:
+class LeaderTracer(Extension):
     """The recorder of one run of a job's script."""
 
     def __init__(self) -> None:
         self.lane = LaneRecorder(time.time)
-        """The job's run replaces this with the lane that the peer keeps."""
+        """`start` replaces this with the lane that the peer keeps."""
         self._is_running = self._is_alone = False
         self._busy_stages: set[int] = set()
 
-    def script_runs(self, is_running: bool) -> None:
-        """Take note that the script has started or ended."""
-        self._is_running = is_running
+    def start(self, lane: LaneRecorder, copies: CopyManager | None) -> Self:
+        """Record in `lane` from now on, and have the downloads of results recorded there too."""
+        self.lane = lane
+        if copies is not None:
+            copies.lane = lane
+        return self
+
+    def script_started(self) -> None:
+        # A notebook never gets here. It is usually idle while it makes no call, and that time must
+        # not count as the script's.
+        self._is_running = True
+        self._update()
+
+    def script_ended(self, is_clean: bool) -> None:
+        self._is_running = False
         self._update()
 
     def changed(self, stage: StageState) -> None:

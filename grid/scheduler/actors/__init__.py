@@ -6,5 +6,5 @@ The table of calls is `grid.replication.state.actors`, and the users' side is `g
 - `hosts.py` gives the actors' workers their calls, and takes their answers and snapshots.
 - `record.py` logs the events, and keeps the table within its budgets.
 - `callers.py` gives each caller an identity that is the same in every attempt, and finds cycles.
-- `keeping.py` gets the blobs of calls onto the replicas before the calls are logged.
+- `keeping.py` starts the actors' part of a run, and gets the blobs of calls onto the replicas.
 """

@@ -1,4 +1,4 @@
-"""Gets the blobs that an actor's calls refer to onto the job's replicas.
+"""Connects a job's actors to its storage and its log, so that they outlive the leader.
 
 A lost result can be computed again, but a call that an actor has received can't be made again. An
 event about an actor therefore enters the log only when its blobs would outlive the leader. The
@@ -7,26 +7,80 @@ recorder holds back all later events meanwhile. The actor and its callers don't 
 
 from __future__ import annotations
 
+from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
 import trio
 
-from grid.protocol.job import Stored
+from grid.protocol import features
+from grid.protocol.job import FAILED, Stored
+from grid.scheduler.extension import Extension, Run
+from grid.scheduler.recorder import EventRecorder
 from grid.storage import payload as payloads
 from grid.storage.blobs.blob import StoreFull
 
 if TYPE_CHECKING:
     from grid.replication.replica import Replica
+    from grid.scheduler.actors.service import Actors
+    from grid.scheduler.tasks.dispatcher import Dispatcher
     from grid.storage.copies import CopyManager
+    from grid.storage.job_blobs import JobData
 
 COPY_S: Final = 60.0
 COPY_BYTES_PER_S: Final = 1e6
 """Copying may take `COPY_S` + size / `COPY_BYTES_PER_S`. The rate is that of poor Wi-Fi."""
 AGAIN_S: Final = 1.0
 """The interval at which the current replicas are looked up while a copy is awaited."""
+EPOCHS_MAX: Final = 100
+"""The script is restarted if the data of an actor's call is lost before the call is logged. That
+can't be counted in the log, so the job fails instead if it has had this many leaders.
+"""
 
 
-async def keep(copies: CopyManager, replica: Replica, blobs: dict[bytes, int]) -> bool:
+class ActorKeeping(Extension):
+    """The extension that starts a job's actors, and takes over those of earlier leaders."""
+
+    def __init__(
+        self,
+        scheduler: Dispatcher,
+        actors: Actors,
+        data: JobData,
+        nursery: trio.Nursery,
+        delete: Callable[[list[bytes]], Awaitable[None]],
+        run: Run | None,
+    ) -> None:
+        """`delete` deletes blobs once the events so far are committed."""
+        self._actors = actors
+        quota_bytes = data.store.quota_bytes
+        if data.quota is not None and data.quota.size:
+            quota_bytes = min(quota_bytes, data.quota.size)
+        actors.record.begin(nursery, data.counts.hold, delete, quota_bytes)
+        if run is None:
+            return
+        actors.fail_job = partial(run.end, FAILED, None)
+        if (replica := run.replica) is not None and features.ACTORS in replica.job_state.needs:
+            actors.restore(replica.job_state.actors)
+        if isinstance(scheduler.recorder, EventRecorder):
+            scheduler.recorder.keep = partial(_keep_or_restart, run)
+
+    def conclude(self) -> str:
+        return self._actors.check_script()
+
+
+async def _keep_or_restart(run: Run, blobs: dict[bytes, int]) -> None:
+    """Get `blobs` onto the replicas, or else go back to what the log has."""
+    if run.replica is None or run.copies is None or await _keep(run.copies, run.replica, blobs):
+        return
+    if run.epoch >= EPOCHS_MAX:
+        run.end(FAILED, None, "the data of an actor's call was lost: submit the job again")
+        return
+    run.replica.resign()
+    # When this peer loses the leadership, it stops running the job, which cancels this call.
+    await trio.sleep_forever()
+
+
+async def _keep(copies: CopyManager, replica: Replica, blobs: dict[bytes, int]) -> bool:
     """Copy `blobs` here, and to a majority of the replicas. Return False if one of them is lost.
 
     If the replicas can't take the blobs in time, the job goes on with the copies that exist.

@@ -84,11 +84,12 @@ class Record:
     def begin(
         self,
         nursery: trio.Nursery,
+        hold: Callable[[bytes], bool],
         delete: Callable[[list[bytes]], Awaitable[None]],
         quota_bytes: int,
     ) -> None:
         """Prepare for events. `delete` deletes blobs once the events so far are committed."""
-        self._nursery, self._delete = nursery, delete
+        self._nursery, self.hold, self._delete = nursery, hold, delete
         self._budgets = TABLE_BYTES, max(1, min(STORED_BYTES, int(STORE_SHARE * quota_bytes)))
 
     def restore(self, table: ActorTable) -> None:

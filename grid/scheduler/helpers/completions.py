@@ -87,8 +87,6 @@ class Completions:
         `on_missing` is called with the peer and the reason. `on_fetched` is called with the peer
         and the blob of each large result, so that a call that depends on it can run there.
         """
-        self.excuses: Callable[[wire.Failed], bool] = lambda failure: False
-        """A function that returns True if a failure is to be ignored. The task then runs again."""
         self._scheduler = scheduler
         self._data = data
         self._epoch = epoch
@@ -275,7 +273,7 @@ class Completions:
                 raise RefusedError(
                     "a failure from an earlier epoch must identify its task's arguments"
                 )
-            if self.excuses(failed):
+            if self._scheduler.excuses(failed):
                 return
             self._scheduler.gate.failure(
                 peer, failure.stage, failure.function, failed, failure.exception

@@ -48,8 +48,6 @@ from grid.protocol.messages import (
     Relay,
     RelayClosed,
     Steal,
-    TaskCheckpoint,
-    TaskResume,
 )
 from grid.protocol.signed import (
     DECLARATION_DOMAIN,
@@ -71,7 +69,7 @@ from grid.storage.job_blobs import JobData
 from grid.worker.stealing.grants import Granter, declaration_of
 
 if TYPE_CHECKING:
-    from grid.scheduler.task_checkpoints import TaskCheckpoints
+    from grid.scheduler.extension import MessageHandler
     from grid.transport.outgoing import OutgoingQueue
 
 BEAT_MS = round(limits.HEARTBEAT_S * 1e3)
@@ -163,6 +161,8 @@ class Helpers:
         """The peers that are installing the job's packages."""
         self.resting: dict[PeerId, None] = {}
         """The peers that were seen to rest, and have not asked for the job's tasks since."""
+        self.handlers: dict[type, MessageHandler] = {}
+        """The handlers of the further messages that the job's extensions declare, by type."""
         self._policy = policy
         self._data = data
         self._outgoing = outgoing
@@ -198,7 +198,6 @@ class Helpers:
             self.reasons.__setitem__,
             self._placement.holds,
         )
-        self._checkpoints: TaskCheckpoints | None = None
         self._calls = RemoteCalls(scheduler, data, outgoing, epoch)
         hooks = HelperHooks(
             speculator=self._speculator,
@@ -206,6 +205,7 @@ class Helpers:
             will_read=self._placement.declare,
             redeclared=self._completions.redeclared,
             retired=self._retired,
+            discard=self.discard,
             need=policy.need,
         )
         context = GateContext(scheduler, self._speculator, self._placement.asked, self._poke_peer)
@@ -215,12 +215,6 @@ class Helpers:
     def machines(self) -> list[PeerId]:
         """The peers that work on the job, or have tried to."""
         return [*self._known, *self.installing, *self.reasons]
-
-    def serve_checkpoints(self, checkpoints: TaskCheckpoints) -> None:
-        """Let the helpers' tasks save checkpoints, and resume from them."""
-        self._checkpoints = checkpoints
-        checkpoints.discard = self.discard
-        self._completions.excuses = checkpoints.excuses
 
     def _retired(self) -> None:
         self._completions.replay_ended()
@@ -392,14 +386,14 @@ class Helpers:
                     if granted.allows(peer, *task, task[1] + 1):
                         self.scheduler.recorder.stored(peer, task, blob, size)
                 self._holds(peer, blobs[: limits.HAVE_MAX])
-            case TaskResume() | TaskCheckpoint() if self._checkpoints is not None:
-                self._checkpoints.take(peer, message, partial(self._outgoing.post, peer))
             case Relay() if peer not in granted or self._policy.lacks_feature(peer):
                 self._calls.end(peer, message.token, "given back")
             case Relay():
                 self._calls.take(peer, message)
             case RelayClosed(token=token):
                 self._calls.forget(peer, token)
+            case _ if handler := self.handlers.get(type(message)):
+                handler(peer, message, partial(self._outgoing.post, peer))
             case _:
                 raise RefusedError(f"a leader does not accept {type(message).__name__} messages")
 

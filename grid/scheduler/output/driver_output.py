@@ -35,19 +35,25 @@ class DriverOutput:
 
     def __init__(
         self,
-        pipes: list[int],
         recorder: EventRecorder,
         job_state: JobState,
         shown: JobOutput,
         disk_failed: Callable[[OSError], None],
     ) -> None:
-        self._pipes = {fd: trio.lowlevel.FdStream(pipe) for fd, pipe in enumerate(pipes, start=1)}
         self._recorder = recorder
+        self._job_state = job_state
+        self._shown = shown
         self._disk_failed = disk_failed
-        self._replayed = {
-            1: ReplayedOutput(recorder.length[1], shown.log(1).read),
-            2: ReplayedOutput(recorder.length[2], shown.log(2).read, job_state.told.values()),
-        }
+        self._pipes: dict[int, trio.lowlevel.FdStream] = {}
+        self._replayed: dict[int, ReplayedOutput] = {}
+
+    def open(self, pipes: list[int]) -> None:
+        """Take the reading ends of the script's stdout and stderr. Call this method first."""
+        for fd, pipe in enumerate(pipes, start=1):
+            self._pipes[fd] = trio.lowlevel.FdStream(pipe)
+            notices = self._job_state.told.values() if fd == 2 else ()
+            length, read = self._recorder.length[fd], self._shown.log(fd).read
+            self._replayed[fd] = ReplayedOutput(length, read, notices)
 
     async def copy(self, fd: int) -> None:
         """Record stdout (if `fd` is 1) or stderr (if it is 2) until the pipe is closed."""

@@ -71,8 +71,11 @@ class RecordedFiles:
         for event in job_state.answers:
             self._recorded.setdefault((event.loop, event.request), deque()).append(event)
         self._named = {path for event in job_state.answers for path in event.paths}
+
+    def warn_if_incomplete(self) -> None:
+        """Tell the user if an earlier run made more requests than could be recorded."""
         if self._bytes >= LISTINGS_BYTES_MAX:
-            recorder.tell(
+            self._recorder.tell(
                 "files",
                 "the script runs again, but some of its requests to grid:// were not recorded: "
                 "check its files",

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 import trio
@@ -11,47 +12,61 @@ from grid.ipc import segment_hints
 from grid.ipc.reuse.book import Book
 from grid.protocol import codec
 from grid.replication.state.events import Noted
+from grid.scheduler.extension import Extension, Run
+from grid.scheduler.recorder import EventRecorder
 from grid.scheduler.reuse.earlier import NAMESPACE, REUSED
 from grid.scheduler.reuse.reuser import Reuser
 
 if TYPE_CHECKING:
-    from grid.protocol.job import JobSpec
-    from grid.scheduler.recorder import EventRecorder
     from grid.scheduler.tasks.dispatcher import Dispatcher
-    from grid.storage.copies import CopyManager
     from grid.worker.workspace import Workspace
 
 
-async def start(
-    spec: JobSpec,
-    place: Workspace,
-    scheduler: Dispatcher,
-    recorder: EventRecorder,
-    copies: CopyManager | None,
-    nursery: trio.Nursery,
-) -> None:
-    """Update the script's setup, and give the scheduler a `Reuser` if the job has a book.
+@dataclass
+class Reuse(Extension):
+    """The extension that records the keys of a job's calls, and serves `--reuse`."""
 
-    Raises PeerError, OSError or CodecError if the book can't be read.
-    """
-    place.setup = replace(place.setup, logs_keys=True)
-    if spec.reuse is None or copies is None:
-        return
-    path = await place.data.path(spec.reuse.id, spec.reuse.size)
-    known = await trio.to_thread.run_sync(lambda: codec.decode(path.read_bytes(), Book))
-    recorder.again(Noted(NAMESPACE, known.earlier.namespace.encode()))
-    recorder.again(Noted(REUSED, bytes.fromhex(known.job)))
-    scheduler.reuser = Reuser(known, scheduler, recorder.again, copies, place.data.counts, nursery)
-    place.setup = replace(place.setup, reuse=str(await place.data.lend(path)))
-    if not place.setup.replay:
-        # Large arguments are known only by their segment's hash, so maps must be cut as before.
-        hints = place.spool.path("cuts")
-        segment_hints.write(
-            hints,
-            (
-                segment_hints.StageCuts(stage.name, stage.ordered, counts)
-                for stage in known.earlier.stages
-                if not stage.submitted and (counts := tuple(one.count for one in stage.arguments))
-            ),
+    scheduler: Dispatcher
+    place: Workspace
+    nursery: trio.Nursery
+    run: Run | None
+
+    async def prepare(self) -> None:
+        """Update the script's setup, and give the scheduler a `Reuser` if the job has a book.
+
+        Raises PeerError, OSError or CodecError if the book can't be read.
+        """
+        scheduler, place, run = self.scheduler, self.place, self.run
+        place.setup = replace(place.setup, logs_keys=True)
+        if run is None or run.spec.reuse is None or run.copies is None:
+            return
+        assert isinstance(scheduler.recorder, EventRecorder), "a job with --reuse needs a log"
+        record = scheduler.recorder.again
+        path = await place.data.path(run.spec.reuse.id, run.spec.reuse.size)
+        known = await trio.to_thread.run_sync(lambda: codec.decode(path.read_bytes(), Book))
+        record(Noted(NAMESPACE, known.earlier.namespace.encode()))
+        record(Noted(REUSED, bytes.fromhex(known.job)))
+        scheduler.reuser = Reuser(
+            known, scheduler, record, run.copies, place.data.counts, self.nursery
         )
-        place.setup = replace(place.setup, replay=hints)
+        place.setup = replace(place.setup, reuse=str(await place.data.lend(path)))
+        if not place.setup.replay:
+            # Large arguments are known only by their segment's hash, so maps must be cut as before.
+            hints = place.spool.path("cuts")
+            segment_hints.write(
+                hints,
+                (
+                    segment_hints.StageCuts(stage.name, stage.ordered, counts)
+                    for stage in known.earlier.stages
+                    if not stage.submitted
+                    and (counts := tuple(one.count for one in stage.arguments))
+                ),
+            )
+            place.setup = replace(place.setup, replay=hints)
+
+    def conclude(self) -> str:
+        """Tell the user how many results were reused."""
+        reuser, recorder = self.scheduler.reuser, self.scheduler.recorder
+        if reuser is not None and isinstance(recorder, EventRecorder):
+            recorder.tell("reuse", reuser.summary())
+        return ""

@@ -21,7 +21,7 @@ of them from that queue.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, NamedTuple, Protocol
 
@@ -166,6 +166,8 @@ class HelperHooks:
     """Called during a replay when more tasks of a stage have been declared."""
     retired: Callable[[], None] = lambda: None
     """Called when a checkpoint (the script's saved state) has made the earlier stages obsolete."""
+    discard: Callable[[Mapping[bytes, Sequence[PeerId]]], None] = lambda blobs: None
+    """Tells other peers to delete blobs. See `Helpers.discard`."""
     need: NeedHandler = allow_feature
 
 

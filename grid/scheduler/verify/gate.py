@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any
 from grid.ipc.ranges import TaskRange
 from grid.ipc.verification import LEFT_BEHIND, Mode, parse_mode
 from grid.protocol.job import FAILED
+from grid.scheduler.extension import Extension, Run
 from grid.scheduler.recorder import EventRecorder
 from grid.scheduler.tasks.result_gate import GateContext, Granting, OpenGate, ResultGate
 from grid.scheduler.verify.account import Account
@@ -32,14 +33,13 @@ if TYPE_CHECKING:
     from grid.protocol.job import Stored
     from grid.protocol.messages import Steal
     from grid.protocol.signed import ResultRange
-    from grid.scheduler.job_run import JobRun
     from grid.storage.payload import Payload
     from grid.worker.stealing.grants import Granter
 
-__all__ = ["Members", "count_independent_owners", "open_gate"]
+__all__ = ["Members", "VerifyReport", "count_independent_owners", "open_gate"]
 
 
-def open_gate(run: JobRun, members: Members, context: GateContext) -> ResultGate:
+def open_gate(run: Run, members: Members, context: GateContext) -> ResultGate:
     """Return the gate that the job's `--verify` option asks for."""
     options = run.spec.options
     mode = parse_mode(options.verify)
@@ -73,6 +73,16 @@ def count_independent_owners(chains: Iterable[Chain], trusted_owner: bytes) -> i
     """
     owners = Owners({trusted_owner})
     return len({owners.of(chain) for chain in chains})
+
+
+class VerifyReport(Extension):
+    """The extension that adds the findings of the job's `gate` to the job's description."""
+
+    def __init__(self, gate: Callable[[], ResultGate]) -> None:
+        self._gate = gate
+
+    def describe(self) -> dict[str, Any]:
+        return {"verify": self._gate().describe()}
 
 
 class _VerifyingGate:

@@ -1,0 +1,55 @@
+"""Lists the features that take part in running a job. `extension.py` defines their interface."""
+
+from __future__ import annotations
+
+from contextlib import AbstractContextManager
+from typing import TYPE_CHECKING
+
+import trio
+
+from grid.protocol.reports import trace
+from grid.scheduler.actors.keeping import ActorKeeping
+from grid.scheduler.checkpoints import Checkpoints, LoggedCheckpoints
+from grid.scheduler.extension import Extension, Run
+from grid.scheduler.reuse.start import Reuse
+from grid.scheduler.scheduler import Scheduler
+from grid.scheduler.task_checkpoints import TaskCheckpoints
+from grid.scheduler.verify.gate import VerifyReport
+
+if TYPE_CHECKING:
+    from grid.protocol.job import JobId
+    from grid.scheduler.output.driver_output import DriverOutput
+    from grid.worker.workspace import Services, Workspace
+
+
+def start_extensions(
+    scheduler: Scheduler,
+    place: Workspace,
+    nursery: trio.Nursery,
+    run: Run | None = None,
+    output: DriverOutput | None = None,
+) -> list[Extension]:
+    """Start the extensions of a job that has no tasks yet. The caller starts their `tasks`.
+
+    `run` is None under `python job.py`, and `output` is None if the job has no log.
+    """
+    replica, copies = (run.replica, run.copies) if run is not None else (None, None)
+    checkpoints = (
+        LoggedCheckpoints(scheduler, place, copies, replica, output)
+        if copies is not None and replica is not None and output is not None
+        else Checkpoints(scheduler, place, copies)
+    )
+    notes = replica.job_state.notes if replica is not None else {}
+    return [
+        scheduler.tracer.start(place.data.lane, copies if replica is not None else None),
+        checkpoints,
+        ActorKeeping(scheduler, scheduler.actors, place.data, nursery, checkpoints.free, run),
+        TaskCheckpoints(scheduler, place.data, nursery, copies, notes),
+        Reuse(scheduler, place, nursery, run),
+        VerifyReport(lambda: scheduler.gate),
+    ]
+
+
+def around_run(services: Services, job: JobId) -> AbstractContextManager[object]:
+    """Return what features do for as long as this peer leads a job, even without a workspace."""
+    return services.lane(job).during(trace.LEAD)
