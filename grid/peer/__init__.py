@@ -1,8 +1,13 @@
 """The peer, which is the daemon that runs on each machine of a grid.
 
 This is the top layer of `grid`: it builds and connects the components from the other packages. It
-also answers the user's commands. Start reading at `peer.py`, which does the building.
+also answers the user's commands. Start reading at `peer.py`, which starts the peer. A *blob* is a
+stored file that is named by its hash, and a job's *leader* is the peer that runs its script.
 
+- `assembly/` builds the parts. Each part declares its messages, commands and background tasks in
+  the tables of `wiring.py`.
+- `reports.py` tells the user that the peer is ready. `upkeep.py` does its periodic chores, and
+  `leaving.py` hands over its work before it leaves.
 - `control.py` is the Unix socket on which the commands of this machine's user arrive. `params.py`
   checks their parameters, and `commands/` handles them.
 - `router.py` passes each message from another peer to its handler.

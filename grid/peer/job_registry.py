@@ -35,7 +35,7 @@ import trio
 from dht.core.identity import PeerId
 from grid.ipc.phrases import series
 from grid.peer.archive import folders
-from grid.peer.archive.archive import Archive, damaged
+from grid.peer.archive.archive import KEEP_S, Archive, damaged
 from grid.peer.archive.folders import ALONE, END, FETCHED, HISTORY, JOURNALS, LINEAGE, ArchivedJob
 from grid.protocol import answers, codec, limits
 from grid.protocol.gossip.job_board import JobBoard
@@ -128,6 +128,10 @@ class HostedJob:
 KnownJob: TypeAlias = JobRun | ArchivedJob | HostedJob
 
 
+def _short_ids(peers: Iterable[PeerId]) -> str:
+    return series(peer.hex()[:8] for peer in peers)
+
+
 class JobRegistry:
     """The jobs that this peer leads, hosts, has archived or has heard of."""
 
@@ -138,28 +142,26 @@ class JobRegistry:
         board: JobBoard,
         unpin: Callable[[str], None],
         pin: Callable[[str, Any], None] = lambda owner, blob: None,
+        names: Callable[[Iterable[PeerId]], str] = _short_ids,
+        keep_s: float = KEEP_S,
     ) -> None:
         """Create an empty registry for the job folders below `folder`.
 
         The archive calls `pin` to protect an ended job's files from eviction by the blob store, and
-        `unpin` to release them.
+        `unpin` to release them. It keeps each job for `keep_s`.
         """
         self.folder = folder
         self.me = me
         self.board = board
         self.led: dict[JobId, JobRun] = {}
         self.hosted: dict[JobId, HostedJob] = {}
-        self.archived = Archive(folder, me, pin, unpin)
+        self.archived = Archive(folder, me, pin, unpin, keep_s)
         self.ended_here: Counter[str] = Counter()
         """The number of jobs that have ended while this peer led them, by their final state."""
         self.closed = trio.lowlevel.ParkingLot()
         """Coroutines wait here for `is_open` to become false for some job."""
         self.on_archived: Callable[[JobId], object] = lambda job: None
-        self.why_leaderless: Callable[[JobId], str] = lambda job: ""
-        """A function that explains to the user why a hosted job has no leader, or returns ""."""
-        self.names: Callable[[Iterable[PeerId]], str] = lambda peers: series(
-            peer.hex()[:8] for peer in peers
-        )
+        self.names = names
         """A function that formats the names of some machines for a message to the user."""
 
     # ---- recording jobs ----

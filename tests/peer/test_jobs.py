@@ -184,7 +184,9 @@ async def test_missing_output_that_comes_after_a_change_of_branch_is_dropped(hom
     queries = SimpleNamespace(holders=lambda job: [OTHER], request=request)
     async with trio.open_nursery() as nursery:
         none = cast("Any", None)
-        hosted = HostedJobs(jobs, none, cast("Any", queries), none, none, none, nursery)
+        hosted = HostedJobs(
+            jobs, none, cast("Any", queries), none, none, none, nursery, lambda _: none
+        )
         hosted._begin_filling(JOB, followed.output, b"")
     assert followed.output.log(1).length == 0
 
@@ -196,7 +198,9 @@ async def test_output_of_a_job_that_is_over_stays_when_another_branch_comes(home
     followed.output.finish(Outcome(FINISHED, 0, stdout_bytes=3))
     none = cast("Any", None)
     replica = SimpleNamespace(job=JOB, branch=Branch(b"new", (b"",)), job_state=JobState())
-    HostedJobs(jobs, none, none, none, none, none, none).restored(cast("Any", replica))
+    HostedJobs(jobs, none, none, none, none, none, none, lambda _: none).restored(
+        cast("Any", replica)
+    )
     assert followed.output.log(1).read(0, 10) == b"all"
 
 

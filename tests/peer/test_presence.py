@@ -11,6 +11,7 @@ from trio.testing import MockClock
 
 from dht.core.identity import PeerId
 from grid.peer.members import presence
+from grid.peer.members.names import Names
 from grid.peer.members.presence import LOOK_S, Presence
 from grid.protocol.job import CANCELLED, RUNNING
 
@@ -37,7 +38,11 @@ class World:
             connected=lambda: list(self.answer), twins=SimpleNamespace(found={})
         )
         self.presence = Presence(
-            "desk", cast(Any, node), cast(Any, mesh), cast(Any, jobs), self.told.append
+            Names(ME, "desk", dict),
+            cast(Any, node),
+            cast(Any, mesh),
+            cast(Any, jobs),
+            self.told.append,
         )
         self.presence.met(LAP, "lap")
         self.presence.met(OLD, "old")

@@ -465,7 +465,7 @@ async def test_explain_says_why_there_is_no_leader(
     autojump_clock: Clock, world: World, peers: list[Peer]
 ) -> None:
     peers[1].follow()
-    peers[1].jobs.why_leaderless = lambda job: "2 of 3 replicas are gone, and it is --strict"
+    peers[1].answers.why_leaderless = lambda job: "2 of 3 replicas are gone, and it is --strict"
     world.tell(peers[0], 1)
     world.kill(peers[0])
     for asker in (peers[1], peers[3]):

@@ -4,8 +4,10 @@ import pytest
 import trio
 
 from dht.supervision import AGAIN_S, Overseer
+from grid.peer.policy.access import RULES
 from grid.peer.wiring import Wiring
 from grid.protocol import messages
+from tests.security.lab import simulated
 
 
 async def first(*arguments):
@@ -45,3 +47,9 @@ async def test_a_failed_task_starts_again_unless_it_is_declared_to_run_once(auto
         async with trio.open_nursery() as nursery:
             wiring.start(Overseer(nursery))
     assert sorted(runs) == ["kept", "kept", "once"]
+
+
+@simulated
+async def test_a_peer_handles_each_message_that_another_may_send(lab):
+    router = (await lab.join()).peer.router
+    assert {*router.messages, *router.requests} == set(RULES)

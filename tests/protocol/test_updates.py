@@ -6,6 +6,7 @@ import pytest
 
 from grid.ipc.release import order
 from grid.peer.members.releases import Releases, read_any_info
+from grid.peer.wiring import Wiring
 from grid.protocol import codec, features
 from grid.protocol.updates import Release, updates
 
@@ -84,7 +85,7 @@ def test_only_the_first_release_is_answered_in_its_own_format():
     )
     mesh = SimpleNamespace(incompatible=lambda: {b"first": 1, b"future": 3})
     node = SimpleNamespace()
-    Releases(node, mesh, SimpleNamespace(info=lambda: info), None, None, None).start()
+    Releases(node, mesh, SimpleNamespace(info=lambda: info), None, None, None).declare(Wiring())
     assert (node.info_for(b"future"), node.info_for(b"ours")) == (None, None)
     name, *_, version, state, _ = codec.decode(
         node.info_for(b"first"), tuple[str, bytes, int, int, tuple, str, str, str]

@@ -22,6 +22,7 @@ from grid.filesystem.peers import NoAnswer
 from grid.ipc.control_client import ControlError
 from grid.peer.policy.access import RULES, Access
 from grid.peer.router import MessageRouter
+from grid.peer.wiring import Wiring
 from grid.protocol import messages, signed
 from grid.protocol.errors import RefusedError
 from grid.protocol.gossip.announcements import check_announcement, sign_announcement
@@ -101,8 +102,8 @@ def meeting(role: str, policy: Policy | None = None, owner: bytes = b"") -> Acce
 
 async def handled(access: Access) -> set[str]:
     """Send one message of each type about JOB; return the types that reach a handler."""
-    router, reached = MessageRouter(cast(Any, None)), set()
-    router.check = access.check
+    unused, reached = cast(Any, None), set()
+    router = MessageRouter(unused, Wiring(), access.check, unused, unused)
     kinds = typing.get_args(messages.AnyMessage)
     router.messages = dict.fromkeys(
         kinds, lambda peer, message: reached.add(type(message).__name__)

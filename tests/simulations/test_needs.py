@@ -213,8 +213,8 @@ def test_first_use_replaces_replicas_and_takes_tasks_back(play):
         assert story.names(story.replica(laptop).voters) == story.capable
         await trio.sleep(0.5)
         assert story.keepers() == story.capable
-        assert not this.peer._helper.jobs
-        assert not any(helped.remote.runner.queue for helped in old.peer._helper.jobs.values())
+        assert not this.peer.helper.jobs
+        assert not any(helped.remote.runner.queue for helped in old.peer.helper.jobs.values())
         await story.ends_well(laptop)
         assert story.ran["new"] == story.capable
 

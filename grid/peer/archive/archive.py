@@ -82,13 +82,14 @@ class Archive(Mapping[JobId, ArchivedJob]):
         me: PeerId,
         pin: Callable[[str, Any], None],
         unpin: Callable[[str], None],
+        keep_s: float = KEEP_S,
     ) -> None:
         """Create the archive of the job folders below `folder`. Call `load` before using it.
 
         `pin(owner, blob)` protects a blob (a stored file) from eviction by the blob store, and
         `unpin(owner)` releases all blobs of that owner.
         """
-        self.keep_s = KEEP_S
+        self.keep_s = keep_s
         self._folder = folder
         self._me = me
         self._pin, self._unpin = pin, unpin

@@ -1,7 +1,8 @@
 """Connects the shared file system grid:// (`grid.filesystem`) to the rest of the peer.
 
-At startup, `Peer` calls `open_files` to start this machine's part of the file system. It then calls
-`route_files`, so that requests from other peers and from this machine's user reach that part.
+`open_files` starts this machine's part of the file system. `FileCommands` passes it the requests of
+other peers and of this machine's user. Its Raft messages arrive through
+`grid.peer.jobs.job_messages`, because they have the same type as those of jobs.
 """
 
 from __future__ import annotations
@@ -9,13 +10,12 @@ from __future__ import annotations
 import random
 from collections.abc import Callable, Collection
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from dht.core.identity import PeerId, peer_id
 from dht.core.membership import Membership
 from dht.core.statements import NAME_CHARS_MAX
 from dht.supervision import Overseer
-from grid.filesystem.group import CATALOGUE
 from grid.filesystem.node import FileNode
 from grid.filesystem.peers import Members, Peers
 from grid.filesystem.service import FileService
@@ -24,13 +24,14 @@ from grid.storage.exchange import Exchange
 
 if TYPE_CHECKING:
     from dht.node import Node
-    from grid.peer.control import Call, Handler
+    from grid.peer.control import Call
     from grid.peer.home import Home, JoinOptions
     from grid.peer.machine import Machine
     from grid.peer.members.directory import Directory
     from grid.peer.network.links import Links
     from grid.peer.policy.access import Access
-    from grid.peer.router import MessageRouter
+    from grid.peer.wiring import Wiring
+    from grid.protocol.signed import Signed
     from grid.storage.blobs.fetch import Fetcher
     from grid.transport.mesh import Mesh
 
@@ -87,10 +88,10 @@ async def open_files(
     machine: Machine,
     rng: random.Random,
     overseer: Overseer,
+    members: Members,
+    grants: Callable[[bytes], tuple[Signed, ...]],
 ) -> FileService:
-    """Load this peer's part of the file system from the peer's data folder `home`, start it, and
-    return it.
-    """
+    """Load this peer's part of the file system from `home`, start it, and return it."""
 
     def name(peer: PeerId) -> str:
         if peer == mesh.id:
@@ -101,7 +102,9 @@ async def open_files(
     # These are unfinished uploads that the previous run of the peer left behind.
     for path in home.staging.glob("file-*"):
         path.unlink(missing_ok=True)
-    peers = Peers(mesh, lambda: (contact.id for contact in dht.contacts()), access.may_submit)
+    peers = Peers(
+        mesh, lambda: (contact.id for contact in dht.contacts()), access.may_submit, members=members
+    )
     folder = home.files / membership.grid.hex()[:16]
     disk = machine.journal_disk()
     node = FileNode(
@@ -114,30 +117,28 @@ async def open_files(
         rng,
         machine.entropy,
         overseer,
+        grants=grants,
+        is_borrowed=options.until_s is not None,
     )
     await node.start()
-    node.is_borrowed = options.until_s is not None
     return FileService(node, membership, name)
 
 
-def route_files(files: FileService, router: MessageRouter, home: Home) -> dict[str, Handler]:
-    """Register the file system's messages with the router, and return the handlers for the user's
-    file commands, such as `grid fsck`.
+@dataclass
+class FileCommands:
+    """Handles other peers' requests for files, and the user's commands such as `grid fsck`."""
 
-    The file system's catalogue of names is replicated with Raft, and so are the logs of jobs. Raft
-    messages of either kind arrive as `Mail`. This function therefore replaces the router's handler
-    for `Mail`. The new handler passes the catalogue's messages to the file system. All other
-    messages go to the original handler.
-    """
-    jobs_mail = router.messages[messages.Mail]
-    staging = Exchange(home.staging, home.staging)
+    files: FileService
+    home: Home
 
-    def mail(peer: PeerId, message: messages.Mail) -> Any:
-        return (files.node.group.mail if message.job == CATALOGUE else jobs_mail)(peer, message)
+    def declare(self, wiring: Wiring) -> None:
+        """Handle the requests, and tell the catalogue's Raft group of connections."""
+        node = self.files.node
+        wiring.request(messages.Files, node.request)
+        wiring.command("files", self._command)
+        wiring.on_up.append(lambda peer, hello: node.group.up())
+        wiring.on_down.append(node.group.down)
 
-    async def command(call: Call) -> str:
-        return await files.answer(b"", staging, call.params["request"])
-
-    router.messages = {**router.messages, messages.Mail: mail}
-    router.requests = {**router.requests, messages.Files: files.node.request}
-    return {"files": command}
+    async def _command(self, call: Call) -> str:
+        staging = Exchange(self.home.staging, self.home.staging)
+        return await self.files.answer(b"", staging, call.params["request"])

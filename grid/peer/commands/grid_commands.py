@@ -17,7 +17,7 @@ from dht.core.identity import PeerId
 from dht.node import Unanswered
 from grid.ipc.control_client import ControlError
 from grid.peer.archive.archive import REMOVED
-from grid.peer.control import Call, Handler
+from grid.peer.control import Call
 from grid.peer.members.inventory import Inventory, status_keys
 from grid.peer.members.profile import read_info, row
 from grid.peer.members.releases import Releases, read_any_info, update_checks
@@ -39,6 +39,7 @@ if TYPE_CHECKING:
     from grid.peer.network.links import Links
     from grid.peer.network.solitude import Solitude
     from grid.peer.policy.quarantine import Quarantine
+    from grid.peer.wiring import Wiring
     from grid.protocol.occupancy import Occupancy
     from grid.transport.mesh import Mesh
 
@@ -80,11 +81,9 @@ class GridCommands:
     checkup: Checkup
     inventory: Inventory
 
-    def table(self) -> dict[str, Handler]:
-        """Return the handlers, keyed by the method names that clients send."""
-        return {
-            method.__name__: method for method in (self.status, self.trust, self.leave, self.doctor)
-        }
+    def declare(self, wiring: Wiring) -> None:
+        """Handle the commands about the grid as a whole."""
+        wiring.methods(self.status, self.trust, self.leave, self.doctor)
 
     async def status(self, call: Call | None = None) -> Any:
         """Return the data of `grid status`: all machines, the latest jobs, and recent events."""

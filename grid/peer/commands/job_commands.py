@@ -17,7 +17,7 @@ import trio
 from grid.ipc.control_client import ControlError
 from grid.ipc.secrets import tags as own_tags
 from grid.peer.commands.follower import Follower
-from grid.peer.control import Call, Handler
+from grid.peer.control import Call
 from grid.peer.takeover.standby import until_standby
 from grid.protocol.errors import PeerError
 from grid.protocol.job import FAILED, JobId
@@ -33,6 +33,8 @@ if TYPE_CHECKING:
     from grid.peer.jobs.queries import JobQueries
     from grid.peer.jobs.submission import Submissions
     from grid.peer.members.presence import Presence
+    from grid.peer.members.releases import Releases
+    from grid.peer.wiring import Wiring
     from grid.worker.workspace import Services
 
 FILE_BYTES: Final = 1 << 20
@@ -58,14 +60,14 @@ class Commands:
     services: Services
     node: Node
     owner_requests: OwnerRequests
+    releases: Releases
 
-    def table(self) -> dict[str, Handler]:
-        """Return the handlers, keyed by the method names that clients send."""
-        about_jobs = (self.jobs, self.show, self.resolve, self.explain, self.cancel, self.forget)
-        following = (self.follow, self.logs, self.wait, self.result, self.result_file)
-        starting = (self.index, self.submit, self.attach, self.secrets_changed)
-        methods = (*starting, *following, *about_jobs, self.output_files)
-        return {method.__name__: method for method in methods}
+    def declare(self, wiring: Wiring) -> None:
+        """Handle the commands that start, follow and manage jobs."""
+        wiring.methods(self.index, self.submit, self.attach, self.secrets_changed)
+        wiring.methods(self.follow, self.logs, self.wait)
+        wiring.methods(self.result, self.result_file, self.output_files)
+        wiring.methods(self.jobs, self.show, self.resolve, self.explain, self.cancel, self.forget)
 
     async def secrets_changed(self, call: Call | None = None) -> Any:
         """Recompute this machine's tags after the user has added or removed a secret.
@@ -315,8 +317,9 @@ class Commands:
         return {"id": await self.job_list.resolve(str(call.params["prefix"]))}
 
     async def explain(self, call: Call) -> Any:
-        """Return the reasons why a job's tasks are waiting."""
-        return (await self.queries.ask(_job(call.params), "explain", {}))[0]
+        """Return the reasons why a job's tasks are waiting, and the outdated machines."""
+        answer, _ = await self.queries.ask(_job(call.params), "explain", {})
+        return {**answer, "updates": await self.releases.outdated()}
 
     async def cancel(self, call: Call) -> Any:
         """Cancel a job of this user. With "force", an admin can cancel any user's job."""

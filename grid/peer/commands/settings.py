@@ -22,6 +22,7 @@ from grid.worker.gpu_devices import parse_gpus
 if TYPE_CHECKING:
     from grid.peer.control import Call
     from grid.peer.members.profile import Profile
+    from grid.peer.wiring import Wiring
     from grid.worker.stealing.helper import Helper
     from grid.worker.workspace import Services
 
@@ -39,6 +40,10 @@ class Settings:
     tell_others: Callable[[], None]
     """A function that tells the connected peers if this machine has stopped taking tasks."""
     _changing: trio.Lock = field(default_factory=trio.Lock)
+
+    def declare(self, wiring: Wiring) -> None:
+        """Handle `grid set`."""
+        wiring.methods(self.set)
 
     async def set(self, call: Call) -> Any:
         """Save and apply the request's `change`, and return the values that are then in force.

@@ -41,6 +41,7 @@ from grid.protocol.messages import Announcement, JobsWanted
 if TYPE_CHECKING:
     from dht.node import Node
     from grid.peer.jobs.leader_check import Witnesses
+    from grid.peer.wiring import Wiring
     from grid.transport.mesh import Mesh
     from grid.transport.outgoing import OutgoingQueue
 
@@ -76,6 +77,13 @@ class Gossip:
     _corrected: OrderedDict[tuple[PeerId, JobId], float] = field(
         default_factory=OrderedDict, init=False
     )
+
+    def declare(self, wiring: Wiring) -> None:
+        """Exchange announcements with the neighbours, and keep them connected."""
+        wiring.message(Announcement, lambda peer, message: self.hear(message, peer))
+        wiring.message(JobsWanted, lambda peer, message: self.wanted(peer))
+        wiring.on_up.append(lambda peer, hello: self.up(peer))
+        wiring.task(self.run)
 
     # ---- announcements ----
 

@@ -29,7 +29,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import InitVar, dataclass, field
 from typing import TYPE_CHECKING, Final
 from weakref import WeakValueDictionary
 
@@ -76,6 +76,7 @@ if TYPE_CHECKING:
     from grid.peer.job_registry import HostedJob, JobRegistry
     from grid.peer.jobs.led_jobs import LedJobs
     from grid.peer.jobs.queries import JobQueries
+    from grid.peer.wiring import Wiring
     from grid.protocol.branches import Standing
     from grid.protocol.gossip.job_board import Entry
     from grid.replication.replica import Replica
@@ -104,10 +105,8 @@ class HostedJobs:
     store: BlobStore
     copy_holder: CopyHolder
     nursery: Nursery
-    replicas: ReplicaManager = field(init=False)
-    """The manager that calls this object's hooks. The manager and this object refer to each other,
-    so `Peer` sets this field after it has created both.
-    """
+    new_manager: InitVar[Callable[[HostedJobs], ReplicaManager]]
+    """A function that creates `replicas`, the manager that calls this object's hooks."""
     run_changed: trio.lowlevel.ParkingLot = field(
         default_factory=trio.lowlevel.ParkingLot, init=False
     )
@@ -120,6 +119,19 @@ class HostedJobs:
     `HostedJob` record. That record and the job's replica can be replaced while a run is still
     cleaning up.
     """
+
+    def __post_init__(self, new_manager: Callable[[HostedJobs], ReplicaManager]) -> None:
+        self.replicas = new_manager(self)
+
+    def declare(self, wiring: Wiring) -> None:
+        """Keep and release copies of blobs for the jobs' leaders, and follow the policy."""
+        wiring.message(Keep, self.keep)
+        wiring.message(Release, self.release)
+        wiring.on_policy.append(self._reconsider_helping)
+
+    def _reconsider_helping(self) -> None:
+        for job, entry in self.jobs.board.entries():
+            self.helper.heard(job, entry)
 
     # ---- new jobs ----
 

@@ -29,6 +29,7 @@ from grid.ipc.watching import task_notes
 from grid.peer.archive.archive import REMOVED, Archive
 from grid.peer.job_registry import HostedJob, JobRegistry, KnownJob
 from grid.peer.takeover.replicated_run import ReplicatedRun
+from grid.peer.wiring import Wiring
 from grid.protocol import codec, limits, listing
 from grid.protocol.errors import RefusedError
 from grid.protocol.job import CANCELLED, FINAL, JobId, JobSpec, Outcome
@@ -90,6 +91,12 @@ class JobAnswers:
     """A function that asks the grid's machines for their resources, for `grid explain`. Its last
     argument is true if the reasons are only for a progress line.
     """
+    why_leaderless: Callable[[JobId], str] = lambda job: ""
+    """A function that explains to the user why a hosted job has no leader, or returns ""."""
+
+    def declare(self, wiring: Wiring) -> None:
+        """Answer other peers' questions."""
+        wiring.request(Ask, self.reply)
 
     async def answer(self, job: JobId, method: str, params: dict[str, Any], asker: PeerId) -> Reply:
         """Answer a question about a job from the member `asker`. `method` names the question.
@@ -229,7 +236,7 @@ class JobAnswers:
                 return self._show(hosted.job), b""
             case "explain":
                 log = hosted.replica.job_state if hosted.replica is not None else None
-                return {"reasons": leaderless(self.jobs.why_leaderless(hosted.job), log)}, b""
+                return {"reasons": leaderless(self.why_leaderless(hosted.job), log)}, b""
             case "files":
                 return [], b""
         raise ControlError(

@@ -44,6 +44,7 @@ if TYPE_CHECKING:
     from grid.peer.policy.access import Access
     from grid.peer.takeover.readiness import Readiness
     from grid.peer.takeover.successors import Candidates
+    from grid.peer.wiring import Wiring
     from grid.replication.replica import Replica
     from grid.storage.job_output import JobOutput
     from grid.transport.mesh import Mesh
@@ -69,6 +70,12 @@ class LedJobs:
     readiness: Readiness
     candidates: Candidates
     on_elected: Callable[[ReplicatedRun], Awaitable[None]]
+
+    def declare(self, wiring: Wiring) -> None:
+        """Tell the runs of connections, and of changes of the policy."""
+        wiring.on_up.append(lambda peer, hello: self.up(peer))
+        wiring.on_lost.append(self.down)
+        wiring.on_policy.append(self.policy_changed)
 
     def new_run(self, replica: Replica, term: int, output: JobOutput) -> JobRun:
         """Create a run of the job, but do not start it. This peer leads the job's Raft log in

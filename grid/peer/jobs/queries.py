@@ -226,7 +226,7 @@ class _Question:
         elif hosted is not None:
             if waited_s > GIVE_UP_S:
                 why = (
-                    self._jobs.why_leaderless(self._job)
+                    self._queries.local.why_leaderless(self._job)
                     or "the machines that store the job can't elect a leader at the moment"
                 )
                 raise ControlError(

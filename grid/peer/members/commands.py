@@ -19,7 +19,7 @@ from dht.core.identity import peer_id
 from dht.core.membership import Membership, MembershipError, Role
 from dht.core.statements import KEYS_MAX, Admitted, Revocation, signed
 from grid.ipc.control_client import ControlError
-from grid.peer.control import Call, Handler
+from grid.peer.control import Call
 from grid.peer.members import recovery
 
 if TYPE_CHECKING:
@@ -28,6 +28,7 @@ if TYPE_CHECKING:
     from grid.peer.members.directory import Directory
     from grid.peer.members.sync import RosterSync
     from grid.peer.policy.trust import TrustList
+    from grid.peer.wiring import Wiring
 
 
 @dataclass
@@ -44,18 +45,9 @@ class MemberCommands:
     directory: Directory
     trust: TrustList
 
-    def table(self) -> dict[str, Handler]:
-        """Return the handlers, keyed by the method names that clients send."""
-        return {
-            each.__name__: each
-            for each in (
-                self.invite,
-                self.invites,
-                self.revoke_invite,
-                self.revoke,
-                self.export_key,
-            )
-        }
+    def declare(self, wiring: Wiring) -> None:
+        """Handle the commands about invites and members."""
+        wiring.methods(self.invite, self.invites, self.revoke_invite, self.revoke, self.export_key)
 
     async def invite(self, call: Call) -> Any:
         """Make an invite, and return its text under the key "invite"."""

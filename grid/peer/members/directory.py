@@ -53,7 +53,7 @@ class Directory:
         self._unsaved = trio.Event()
         self._name = name
         self._membership = membership
-        self._roster = roster
+        self.roster = roster
         saved = aside.read(
             home.path, home.machines, lambda data: codec.decode(data, list[tuple[str, Chain]])
         )
@@ -100,7 +100,7 @@ class Directory:
     def machines(self) -> dict[bytes, lineage.Machine]:
         """Return all known machines by public key, including this machine and revoked machines."""
         return lineage.machines(
-            self._roster, [*self._met.values(), (self._name, self._membership.chain)]
+            self.roster, [*self._met.values(), (self._name, self._membership.chain)]
         )
 
     def roles(self) -> dict[PeerId, str]:
@@ -116,7 +116,7 @@ class Directory:
 
     def is_out(self, machine: lineage.Machine) -> bool:
         """Return whether all of a machine's certificate chains are revoked."""
-        return all(map(self._roster.amendments.is_revoked, machine.chains))
+        return all(map(self.roster.amendments.is_revoked, machine.chains))
 
     def resolve(self, known: Mapping[bytes, lineage.Machine], text: str) -> bytes:
         """Return the key of the machine whose name is `text`, or whose id starts with `text`.

@@ -46,6 +46,7 @@ if TYPE_CHECKING:
     from dht.node import Node
     from dht.supervision import Nursery
     from grid.peer.members.profile import Profile
+    from grid.peer.wiring import Wiring
     from grid.protocol.job import JobSpec
     from grid.scheduler.job_run import JobRun
     from grid.transport.mesh import Mesh
@@ -82,9 +83,10 @@ class Inventory:
         nursery: Nursery,
         alone: Callable[[], str],
         load: Callable[[], Load],
+        name: Callable[[PeerId], str],
     ) -> None:
         """`alone` returns the reason why this peer reaches none of the other members, or ""."""
-        self.name: Callable[[PeerId], str] = lambda peer: peer.hex()[:8]
+        self.name = name
         """A function that returns a member's name, even if it has never been connected."""
         self._node = node
         self._mesh = mesh
@@ -97,6 +99,10 @@ class Inventory:
         self._crawls: Poll[bool] = Poll(self._crawl, nursery)
         self._accounts: Poll[Occupancy] = Poll(self._connect_and_ask, nursery)
         self._counts: Poll[Occupancy] = Poll(self._ask, nursery)
+
+    def declare(self, wiring: Wiring) -> None:
+        """Answer other peers' questions about this machine."""
+        wiring.request(Describe, self.answer)
 
     # ---- this machine ----
 

@@ -4,8 +4,8 @@ A revocation is a signed statement in the roster, the list of membership stateme
 share. When the roster changes, this module reacts as follows:
 
 - Connections to a revoked machine are closed.
-- The revoked machine's jobs are cancelled. Each job is cancelled by its leader, the peer that runs
-  its script. If the leader is gone, the next leader cancels the job.
+- The revoked machine's jobs are cancelled. Each job is cancelled by its leader. If the leader is
+  gone, the next leader cancels the job.
 - Other machines' jobs treat the revoked machine as if it had left for good. If the machine stored a
   replica of a job's log, the signatures that it made as a replica remain valid.
 - If this machine itself was revoked, the peer stops. It does so only after it has seen the signed
@@ -18,7 +18,7 @@ import random
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 from dht.core.identity import PeerId, peer_id
 from dht.core.membership import ANY_TIME, Chain, Membership, MembershipError, verify_chain
@@ -29,7 +29,7 @@ from grid.peer.members.admission import Admission
 from grid.peer.members.commands import MemberCommands
 from grid.peer.members.directory import Directory
 from grid.peer.members.invite_addresses import for_invite
-from grid.peer.members.membership import check_still_member, load_roster, save
+from grid.peer.members.membership import check_still_member, save
 from grid.peer.members.renewal import Renewal
 from grid.peer.members.short_codes import ShortCodes
 from grid.peer.members.sync import RosterSync
@@ -41,6 +41,7 @@ if TYPE_CHECKING:
     from grid.peer.job_registry import JobRegistry
     from grid.peer.members.presence import Presence
     from grid.peer.members.profile import Profile
+    from grid.peer.wiring import Wiring
     from grid.transport.hello import Hello
     from grid.transport.mesh import Mesh
 
@@ -62,6 +63,7 @@ class Members:
     node: Node
     mesh: Mesh
     jobs: JobRegistry
+    directory: Directory
     presence: Presence
     overseer: Overseer
     rng: random.Random
@@ -71,9 +73,8 @@ class Members:
 
     def __post_init__(self) -> None:
         home, member, mesh, profile = self.home, self.membership, self.mesh, self.profile
-        roster = load_roster(home, member)
         sync = self.sync = RosterSync(
-            roster,
+            self.directory.roster,
             home.roster,
             mesh,
             self.overseer,
@@ -93,43 +94,33 @@ class Members:
         self.renewal = Renewal(
             member, profile.name, mesh, sync, lambda: save(home, member, self.bootstrap), self.rng
         )
-        self.directory = Directory(home, profile.name, member, roster)
-        for key, machine in self.directory.machines().items():
-            self.presence.remember(peer_id(key), machine.name)
-        self.commands = MemberCommands(
-            member, self.node, sync, self.admission, self.directory, profile.trust
-        ).table()
-        self.commands["invite_short"] = ShortCodes(mesh.codes, self.admission, profile).invite_short
-        self.messages: dict[type, Callable[[PeerId, Any], Any]] = {
-            messages.RosterDigest: sync.heard
-        }
-        self.requests: dict[type, Callable[[PeerId, Any], Any]] = {
-            messages.RosterWanted: sync.answer,
-            messages.Renew: self.renewal.answer,
-        }
         self.out = self._revoked_machines()
         """The revoked machines, mapped to their names. A name is "" if it is unknown."""
         mesh.credentials.statements_for = self._statements_for
         mesh.credentials.refused_with = sync.take
+
+    def declare(self, wiring: Wiring) -> None:
+        """Exchange rosters, renew certificates, and handle the commands about members."""
+        sync, admission, profile = self.sync, self.admission, self.profile
+        wiring.message(messages.RosterDigest, sync.heard)
+        wiring.request(messages.RosterWanted, sync.answer)
+        wiring.request(messages.Renew, self.renewal.answer)
+        MemberCommands(
+            self.membership, self.node, sync, admission, self.directory, profile.trust
+        ).declare(wiring)
+        wiring.methods(ShortCodes(self.mesh.codes, admission, profile).invite_short)
+        wiring.on_up.append(self._up)
+        wiring.on_down.append(sync.down)
+        wiring.task(admission.republish, restart=False)
+        wiring.task(self.directory.run)
+        wiring.task(self.renewal.run)
         self.jobs.board.listeners.append(self._end_if_revoked)
 
-    def start(self) -> None:
-        """Start the background work."""
-        self.overseer.start_soon(self.admission.republish)
-        self.overseer.keep(self.directory.run)
-        self.overseer.keep(self.renewal.run)
-
-    def up(self, peer: PeerId, hello: Hello) -> None:
+    def _up(self, peer: PeerId, hello: Hello) -> None:
         """Compare rosters with a peer that has just connected, and record its name."""
         self.sync.tell(peer)
         self.directory.met(hello)
-
-    def name(self, peer: PeerId) -> str:
-        """Return a machine's name, even if it hasn't been seen lately, or the start of its id."""
-        if (name := self.presence.name(peer)) != peer.hex()[:8]:
-            return name
-        known = self.directory.machines().items()
-        return next((each.name for key, each in known if peer_id(key) == peer and each.name), name)
+        self.node.expect(hello.chain)
 
     # ---- revocations ----
 

@@ -27,6 +27,7 @@ if TYPE_CHECKING:
     from dht.network import Network
     from dht.node import Node
     from grid.peer.control import Call
+    from grid.peer.wiring import Wiring
     from grid.transport.mesh import Mesh
 
 REMEMBERED_MAX: Final = 16
@@ -58,6 +59,11 @@ class Newcomers:
         )
         self._addresses: dict[bytes, Address] = dict(saved or ())
         """The address of each machine by its public key, in the order of admission."""
+
+    def declare(self, wiring: Wiring) -> None:
+        """Handle `grid admit`, and keep in touch with the admitted machines."""
+        wiring.methods(self.admit)
+        wiring.task(self.run)
 
     async def admit(self, call: Call) -> Any:
         """Admit the machine that waits at the parameter "address", and connect to its peer.

@@ -5,26 +5,27 @@ change since the previous check becomes a line of text, which the peer logs and 
 A machine is reported as *gone* when it is neither connected nor a contact in the DHT. If it
 announced its departure, it is reported as having *left*.
 
-This module also keeps the names of machines for other messages. The module affects only what users
-read, and never what the peer decides.
+This module affects only what users read, and never what the peer decides.
 """
 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
 
 import trio
 
 from dht.core.identity import PeerId
 from dht.core.statements import NAME_CHARS_MAX
-from grid.ipc.phrases import series
+from grid.ipc.phrases import plural
 from grid.protocol.job import CANCELLED, FINISHED, JobId, first_leader
 
 if TYPE_CHECKING:
     from dht.node import Node
     from grid.peer.job_registry import JobRegistry
+    from grid.peer.members.names import Names
+    from grid.peer.wiring import Wiring
     from grid.protocol.gossip.job_board import Entry
     from grid.transport.mesh import Mesh
 
@@ -35,7 +36,6 @@ reported as gone, its entry in the DHT is no proof that it is back.
 """
 GONE_SHOWN_S: Final = 3600.0
 """The time for which `grid status` lists a machine that is gone."""
-NAMES_MAX: Final = 4_096
 CHANGES_REPORTED_MAX: Final = 8
 """The number of jobs that one check reports by name. A program that submits jobs in a loop may
 create hundreds of jobs each second.
@@ -46,19 +46,20 @@ NEWS_MAX: Final = 64
 
 
 class Presence:
-    """The names of the machines that this peer has seen, and the recent events to show the user."""
+    """The machines that this peer reaches or has lost, and the recent events to show the user."""
 
     def __init__(
-        self, name: str, node: Node, mesh: Mesh, jobs: JobRegistry, tell: Callable[[str], None]
+        self, names: Names, node: Node, mesh: Mesh, jobs: JobRegistry, tell: Callable[[str], None]
     ) -> None:
-        """Start with this machine's `name`. `tell` is called with each line that is reported."""
+        """`tell` is called with each line that is reported."""
+        self.name, self.names = names.name, names.series
         self.news: deque[tuple[float, str]] = deque(maxlen=NEWS_MAX)
         """The recent lines, oldest first, each with its time on trio's clock."""
         self._node = node
         self._mesh = mesh
         self._jobs = jobs
         self._notify_user = tell
-        self._names: dict[PeerId, str] = {jobs.me: name}
+        self._names = names
         self._gone_s: dict[PeerId, float] = {}
         self._copies: dict[PeerId, tuple[str, float]] = {}
         self._reached: set[PeerId] = set()
@@ -67,13 +68,10 @@ class Presence:
         attribute itself is None before the first check.
         """
 
-    def name(self, peer: PeerId) -> str:
-        """Return a machine's name, or the start of its id if the name is unknown."""
-        return self._names.get(peer) or peer.hex()[:8]
-
-    def names(self, peers: Iterable[PeerId]) -> str:
-        """Return the names of one or more machines as a phrase, such as "desk, lap and old"."""
-        return series(map(self.name, peers))
+    def declare(self, wiring: Wiring) -> None:
+        """Note each new connection, and check for changes in the background."""
+        wiring.on_up.append(lambda peer, hello: self.met(peer, hello.name))
+        wiring.task(self.run)
 
     def met(self, peer: PeerId, name: str) -> None:
         """Record the name of a machine that has just answered.
@@ -82,12 +80,7 @@ class Presence:
         and the mark lets that check report it as gone.
         """
         self._reached.add(peer)
-        self.remember(peer, name)
-
-    def remember(self, peer: PeerId, name: str) -> None:
-        """Record the name of a machine, which need not be running."""
-        if name and (peer in self._names or len(self._names) < NAMES_MAX):
-            self._names[peer] = name[:NAME_CHARS_MAX]
+        self._names.remember(peer, name)
 
     def gone(self) -> dict[PeerId, float]:
         """Return the machines that were lost recently, each with the seconds since then."""
@@ -183,10 +176,8 @@ class Presence:
         if state != FINISHED or not shown.get("ended_s"):
             return f"{name} {'was ' * (state == CANCELLED)}{state}{self._progress(job)}"
         tasks = sum(stage["done"] for stage in shown["stages"])
-        return (
-            f"{name} finished in {shown['ended_s'] - shown['submitted_s']:.0f} s: {tasks} "
-            f"task{'s' * (tasks != 1)}"
-        )
+        took_s = shown["ended_s"] - shown["submitted_s"]
+        return f"{name} finished in {took_s:.0f} s: {plural(tasks, 'task')}"
 
     def _progress(self, job: JobId) -> str:
         done, total = self._jobs.counted(job)

@@ -39,9 +39,9 @@ from grid.transport.limits import PROTOCOL_VERSION
 if TYPE_CHECKING:
     from dht.node import Node
     from dht.supervision import Overseer
-    from grid.peer.control import Call, Handler
     from grid.peer.members.presence import Presence
     from grid.peer.members.profile import Profile
+    from grid.peer.wiring import Wiring
     from grid.transport.mesh import Mesh
 
 INCOMPATIBLE: Final = "incompatible"
@@ -104,7 +104,7 @@ class Releases:
     address.
     """
 
-    def start(self) -> None:
+    def declare(self, wiring: Wiring) -> None:
         """Register the callbacks for failed handshakes, and for answering release 19180a6."""
         self.mesh.on_incompatible = self._dial_failed
         self.mesh.on_incompatible_caller = self._call_failed
@@ -160,14 +160,6 @@ class Releases:
         return self.annotate(
             {"id": self.mesh.id.hex()} | row(self.profile.name, version=grid.__version__), rows
         )
-
-    def with_updates(self, handler: Handler) -> Handler:
-        """Wrap a command's handler, adding the outdated machines to its reply as "updates"."""
-
-        async def command(call: Call) -> Any:
-            return {**await handler(call), "updates": await self.outdated()}
-
-        return command
 
     # ---- machines that can't talk to this one ----
 

@@ -32,6 +32,7 @@ from grid.transport.limits import CONNECT_S
 
 if TYPE_CHECKING:
     from dht.node import Node
+    from grid.peer.wiring import Wiring
     from grid.transport.mesh import Mesh
 
 CHECK_S: Final = 1.0
@@ -74,13 +75,20 @@ class _Failure:
 class Links:
     """This peer's verdicts on its links to the other members."""
 
-    def __init__(self, mesh: Mesh, node: Node) -> None:
-        self.name: Callable[[PeerId], str] = lambda peer: peer.hex()[:8]
+    def __init__(
+        self, mesh: Mesh, node: Node, name: Callable[[PeerId], str], tell: Callable[[str], None]
+    ) -> None:
+        self.name = name
         """A function that returns a member's name, even if it has never been connected."""
+        self._tell = tell
         self._mesh = mesh
         self._node = node
         self._failures: dict[PeerId, _Failure] = {}
         self._tested_s: dict[PeerId, float] = {}
+
+    def declare(self, wiring: Wiring) -> None:
+        """Test the links in the background."""
+        wiring.task(self.run)
 
     # ---- verdicts ----
 
@@ -193,8 +201,8 @@ class Links:
             if peer != mesh.id and mesh.path(peer) is None and not self._node.has_left(peer)
         }
 
-    async def run(self, tell: Callable[[str], None]) -> None:
-        """Keep testing the doubtful members, until cancelled. `tell` gets news for the user."""
+    async def run(self) -> None:
+        """Keep testing the doubtful members, and tell the user of those that are cut off."""
         told: dict[PeerId, str] = {}
         async with trio.open_nursery() as nursery:
             while True:
@@ -204,7 +212,9 @@ class Links:
                     nursery.start_soon(self._test, peer)
                 for obstacle, peers in self.obstacles().items():
                     if new := [peer for peer in peers if peer not in told]:
-                        tell(f"can't reach {self.names(new)}: {obstacle.why}. See: grid doctor")
+                        self._tell(
+                            f"can't reach {self.names(new)}: {obstacle.why}. See: grid doctor"
+                        )
                 told = self.unreachable()
 
     def _due(self) -> list[PeerId]:

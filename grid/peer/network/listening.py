@@ -66,7 +66,6 @@ async def listen(
         entropy=machine.entropy,
         relay_bytes_per_s=profile.options.relay_bytes_per_s or math.inf,
     )
-    profile.hosts = network.own_hosts
     profile.seen_hosts = mesh.paths.seen_hosts
 
     async def serve(address: Address, task_status: trio.TaskStatus[Address]) -> None:

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import logging
 from contextlib import suppress
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Annotated, Final, TypeAlias
 
 import msgspec
@@ -19,6 +20,8 @@ import trio
 from dht.address import Address, parse_address
 from dht.core.identity import ID_BYTES, PeerId, peer_id
 from dht.core.records import VALUE_BYTES_MAX, RecordError
+from dht.discovery import Discovery
+from dht.kademlia.protocol import is_loopback
 from grid.protocol import codec
 from grid.transport.dialling import ADDRESSES_OFFERED_MAX
 from grid.transport.errors import TransportError
@@ -26,7 +29,9 @@ from grid.transport.paths.messages import Endpoint, is_endpoint
 
 if TYPE_CHECKING:
     from dht.node import Node
+    from grid.peer.members.profile import Profile
     from grid.peer.network.relays import Relays
+    from grid.peer.wiring import Wiring
     from grid.transport.mesh import Mesh
 
 KIND: Final = "location"
@@ -57,6 +62,23 @@ class Location(codec.Struct, frozen=True):
             tuple(filter(is_endpoint, self.addresses)),
             tuple((relay, address) for relay, address in self.relays if is_endpoint(address)),
         )
+
+
+@dataclass
+class Whereabouts:
+    """Lets other members find this peer: through the DHT, and by multicast on the local network."""
+
+    node: Node
+    mesh: Mesh
+    relays: Relays
+    profile: Profile
+
+    def declare(self, wiring: Wiring) -> None:
+        """Publish this peer's addresses in the background."""
+        wiring.task(publish, self.node, self.mesh, self.relays)
+        grid, address = self.profile.membership.grid, self.profile.listening
+        if self.profile.options.discovery and not is_loopback(address[0]):
+            wiring.task(Discovery(grid, address, self.node, self.mesh.look_for_twin).run)
 
 
 async def publish(node: Node, mesh: Mesh, relays: Relays) -> None:

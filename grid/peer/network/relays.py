@@ -27,6 +27,7 @@ from grid.transport.errors import TransportError
 if TYPE_CHECKING:
     from dht.network import Network
     from dht.node import Contact, Node
+    from grid.peer.wiring import Wiring
     from grid.transport.mesh import Mesh
 
 RELAYS: Final = 2
@@ -51,6 +52,10 @@ class Relays:
         self._probed_s: dict[PeerId, float] = {}
         """The time of the last test of each contact of the DHT."""
         self._far_relays = 0
+
+    def declare(self, wiring: Wiring) -> None:
+        """Choose the relays in the background."""
+        wiring.task(self.run)
 
     async def run(self) -> None:
         """Keep the relays chosen and connected, until cancelled."""

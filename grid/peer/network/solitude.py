@@ -22,6 +22,7 @@ from dht.address import Address, format_address
 if TYPE_CHECKING:
     from dht.node import Node
     from grid.peer.network.links import Links
+    from grid.peer.wiring import Wiring
     from grid.transport.mesh import Mesh
 
 KNOCK_EVERY_S: Final = 15.0
@@ -48,6 +49,10 @@ class Solitude:
         self._rng = rng
         self._errors: dict[Address, str] = {}
         """The error at each address of the last round of knocks, if all of them failed."""
+
+    def declare(self, wiring: Wiring) -> None:
+        """Knock in the background."""
+        wiring.task(self.run)
 
     def why(self) -> str:
         """Return why no member is reached, or "" if one is, or if this machine knows of none."""

@@ -36,6 +36,7 @@ from grid.scheduler.waiting import some
 
 if TYPE_CHECKING:
     from grid.peer.job_registry import JobRegistry
+    from grid.peer.wiring import Wiring
     from grid.scheduler.job_run import JobRun
     from grid.transport.hello import Hello
     from grid.transport.mesh import Mesh
@@ -135,13 +136,15 @@ class Access:
     last message has been handled.
     """
 
+    def declare(self, wiring: Wiring) -> None:
+        """Keep track of the connected peers' roles and policies."""
+        wiring.message(messages.PolicyChanged, self.changed)
+        wiring.on_up.append(self.up)
+        wiring.on_down.append(lambda peer: self._peers.pop(peer, None))
+
     def up(self, peer: PeerId, hello: Hello) -> None:
         """Record the certificate and policy of a peer that has connected."""
         self._peers[peer] = _certificate_and_policy(hello)
-
-    def down(self, peer: PeerId) -> None:
-        """Forget a peer whose connection has ended."""
-        self._peers.pop(peer, None)
 
     def changed(self, peer: PeerId, message: messages.PolicyChanged) -> None:
         """Record the new policy of a connected peer."""

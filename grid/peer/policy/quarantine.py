@@ -24,6 +24,7 @@ from typing import Final
 
 from dht.core.identity import BadSignature, PeerId
 from dht.core.membership import Membership, MembershipError
+from grid.peer.wiring import Wiring
 from grid.protocol import codec
 from grid.protocol.errors import RefusedError
 from grid.protocol.evidence import VERDICT_DOMAIN, Finding, Verdict, check_evidence
@@ -66,6 +67,11 @@ class Quarantine:
         ):
             with suppress(RefusedError, BadSignature, MembershipError):
                 self._keep(evidence)
+
+    def declare(self, wiring: Wiring) -> None:
+        """Exchange evidence with other peers."""
+        wiring.message(Evidence, self.hear)
+        wiring.on_up.append(lambda peer, hello: self.up(peer))
 
     def bars(self, owner: bytes, peer: PeerId) -> bool:
         """Return whether the peer is barred from this owner's jobs."""

@@ -43,13 +43,20 @@ class TrustList:
     name.
     """
 
-    def __init__(self, path: Path, membership: Membership, sandbox: Probe, network: bool) -> None:
+    def __init__(
+        self,
+        path: Path,
+        membership: Membership,
+        sandbox: Probe,
+        network: bool,
+        on_change: Callable[[], None] = lambda: None,
+    ) -> None:
         """Load the list from `path`.
 
         `sandbox` says whether this machine can sandbox jobs, and `network` whether it allows them
         to use the network.
         """
-        self.on_change: Callable[[], None] = lambda: None
+        self._on_change = on_change
         self.was_changed = False
         self._path = path
         self._grid = membership.grid.hex()
@@ -122,7 +129,7 @@ class TrustList:
             raise ControlError("disk", f"can't write {self._path}: {error.strerror}") from None
         self._set(names)
         self.was_changed = True
-        self.on_change()
+        self._on_change()
 
     @property
     def whose(self) -> str:

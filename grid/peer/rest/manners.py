@@ -15,7 +15,7 @@ import trio
 
 from dht.core.identity import PeerId
 from dht.supervision import Overseer
-from grid.peer.control import Call, Handler
+from grid.peer.control import Call
 from grid.peer.rest.departure import Departure, Leave
 from grid.peer.rest.neighbours import Neighbours
 from grid.peer.rest.reasons import Pause, Reason, Reasons
@@ -27,6 +27,7 @@ if TYPE_CHECKING:
     from grid.peer.home import Home
     from grid.peer.machine import Machine
     from grid.peer.members.profile import Profile
+    from grid.peer.wiring import Wiring
     from grid.transport.mesh import Mesh
     from grid.transport.outgoing import OutgoingQueue
 
@@ -132,9 +133,12 @@ class Manners:
 
     # ---- commands ----
 
-    def table(self) -> dict[str, Handler]:
-        """Return the handlers, keyed by the method names that clients send."""
-        return {method.__name__: method for method in (self.pause, self.resume, self.depart)}
+    def declare(self, wiring: Wiring) -> None:
+        """Handle the user's commands, and exchange reports of rests with other machines."""
+        wiring.methods(self.pause, self.resume, self.depart)
+        wiring.message(Resting, self.heard)
+        wiring.on_up.append(lambda peer, hello: self.neighbours.up(peer))
+        wiring.on_down.append(self.neighbours.note)
 
     async def pause(self, call: Call) -> Any:
         """Rest until the Unix time "until_s", or until `resume`. With "finish", tasks may end."""

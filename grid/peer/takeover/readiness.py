@@ -30,6 +30,7 @@ import trio
 from dht.core.identity import PeerId
 from dht.supervision import Nursery
 from grid.peer.job_registry import JobRegistry
+from grid.peer.wiring import Wiring
 from grid.protocol import limits
 from grid.protocol.errors import RefusedError
 from grid.protocol.job import JobId, JobSpec, first_leader
@@ -84,6 +85,10 @@ class Readiness:
 
     def __post_init__(self) -> None:
         self.jobs.board.listeners.append(self._forget_if_over)
+
+    def declare(self, wiring: Wiring) -> None:
+        """Answer the leaders' requests to prepare a job."""
+        wiring.request(Prepare, self.answer)
 
     def answer(self, peer: PeerId, request: Prepare) -> Prepared:
         """Answer another peer's request to prepare a job.

@@ -38,6 +38,7 @@ if TYPE_CHECKING:
     from grid.peer.control import Call
     from grid.peer.members.members import Members
     from grid.peer.members.profile import Profile
+    from grid.peer.wiring import Wiring
     from grid.transport.mesh import Mesh
 
 SAVE_S: Final = 60.0
@@ -72,10 +73,13 @@ class Accounts:
         owner = bytes(membership.owner)
         blank = Ledger(bytes(self.mesh.id), name, owner, 0.0, (), ((owner, user()),))
         self._books = Books(self.home, membership.grid, blank)
-        self.requests: dict[type, Callable[[PeerId, Any], Any]] = {
-            messages.UsageWanted: lambda peer, message: self._answer(message.since_s),
-            messages.KeepUsage: self._keep,
-        }
+
+    def declare(self, wiring: Wiring) -> None:
+        """Keep the accounts, exchange them with other peers, and handle `grid usage`."""
+        wiring.request(messages.UsageWanted, lambda peer, message: self._answer(message.since_s))
+        wiring.request(messages.KeepUsage, self._keep)
+        wiring.methods(self.usage)
+        wiring.task(self.run)
 
     # ---- keeping the books ----
 

@@ -22,11 +22,12 @@ from grid.scheduler.summary import summary
 from grid.storage.job_output import CHUNK_BYTES_MAX
 
 if TYPE_CHECKING:
-    from grid.peer.control import Call, Handler
+    from grid.peer.control import Call
     from grid.peer.job_registry import JobRegistry
     from grid.peer.jobs.job_list import JobList
     from grid.peer.jobs.queries import JobQueries
     from grid.peer.members.inventory import Inventory
+    from grid.peer.wiring import Wiring
 
 REQUESTS_PER_S: Final = 5.0
 """The average rate at which machines are asked for their load."""
@@ -46,9 +47,9 @@ class Polls:
     inventory: Inventory
     is_paused: Callable[[], bool]
 
-    def table(self) -> dict[str, Handler]:
-        """Return the handlers, keyed by the method names that clients send."""
-        return {method.__name__: method for method in (self.pulse, self.tail)}
+    def declare(self, wiring: Wiring) -> None:
+        """Handle the requests that clients repeat."""
+        wiring.methods(self.pulse, self.tail)
 
     async def pulse(self, call: Call) -> Any:
         """Return the machines' loads, and those parts of `grid status` that change quickly.

@@ -25,6 +25,7 @@ if TYPE_CHECKING:
     from grid.peer.control import Call
     from grid.peer.job_registry import JobRegistry
     from grid.peer.jobs.queries import JobQueries
+    from grid.peer.wiring import Wiring
     from grid.transport.mesh import Mesh
     from grid.worker.processes.process import Child
     from grid.worker.slots import Runner, Slots
@@ -46,6 +47,11 @@ class Stacks:
 
     def __init__(self, jobs: JobRegistry, queries: JobQueries, slots: Slots, mesh: Mesh) -> None:
         self._jobs, self._queries, self._slots, self._mesh = jobs, queries, slots, mesh
+
+    def declare(self, wiring: Wiring) -> None:
+        """Serve stacks to other peers and to the user."""
+        wiring.request(StacksWanted, self.answer)
+        wiring.command("stack", self.command)
 
     async def answer(self, peer: PeerId, wanted: StacksWanted) -> MachineStacks:
         """Return the stacks of a job's script and running tasks on this machine."""

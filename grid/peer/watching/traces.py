@@ -40,6 +40,7 @@ if TYPE_CHECKING:
     from grid.peer.control import Call
     from grid.peer.job_registry import JobRegistry
     from grid.peer.jobs.queries import JobQueries
+    from grid.peer.wiring import Wiring
     from grid.transport.mesh import Mesh
     from grid.worker.workspace import Services
 
@@ -119,6 +120,12 @@ class Traces:
         self._ending: dict[JobId, int] = {}
         """The ended jobs whose traces are not final yet, each with its remaining attempts."""
         jobs.on_archived = lambda job: self._ending.setdefault(job, LAST_PULLS_MAX)
+
+    def declare(self, wiring: Wiring) -> None:
+        """Collect traces, and serve them to other peers and to the user."""
+        wiring.request(TraceWanted, self.answer)
+        wiring.command("trace", self.command)
+        wiring.task(self.run)
 
     # ---- routine pulls ----
 

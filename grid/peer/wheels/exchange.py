@@ -19,6 +19,7 @@ if TYPE_CHECKING:
     from grid.peer.job_registry import JobRegistry
     from grid.peer.policy.access import Access
     from grid.peer.wheels.supplier import Supplier
+    from grid.peer.wiring import Wiring
     from grid.transport.mesh import Mesh
     from grid.worker.processes.members import Members
     from grid.worker.workspace import Services
@@ -33,6 +34,10 @@ class WheelExchange:
     access: Access
     mesh: Mesh
     rng: random.Random
+
+    def declare(self, wiring: Wiring) -> None:
+        """Answer other members' requests for wheels."""
+        wiring.request(WheelsWanted, self.answer)
 
     @cached_property
     def _supplier(self) -> Supplier:

@@ -1,0 +1,81 @@
+"""Builds the parts of a peer that reach other members and know who they are."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import TYPE_CHECKING
+
+from grid.peer.members.inventory import Inventory
+from grid.peer.members.members import Members
+from grid.peer.members.presence import Presence
+from grid.peer.members.releases import Releases
+from grid.peer.network.links import Links
+from grid.peer.network.relays import Relays
+from grid.peer.network.solitude import Solitude
+from grid.peer.policy.access import Access
+from grid.peer.watching.load import LoadMeter
+from grid.storage.blobs.fetch import Fetcher
+from grid.transport.outgoing import OutgoingQueue
+
+if TYPE_CHECKING:
+    from dht.network import Address
+    from dht.node import Node
+    from dht.supervision import Overseer
+    from grid.peer.assembly.local import Local
+    from grid.peer.reports import Reports
+    from grid.protocol.job import JobId
+    from grid.transport.mesh import Mesh
+
+
+class Connections:
+    """The parts that use the open port: `mesh` for connections, and `node` for the DHT."""
+
+    def __init__(
+        self,
+        local: Local,
+        mesh: Mesh,
+        node: Node,
+        overseer: Overseer,
+        bootstrap: list[Address],
+        reports: Reports,
+        stop_helping: Callable[[JobId], None],
+        stop: Callable[[], None],
+    ) -> None:
+        self.mesh, self.node, self.overseer = mesh, node, overseer
+        profile, jobs, name = local.profile, local.jobs, local.names.look_up
+        self.outgoing = OutgoingQueue(mesh, overseer, local.wiring.lost, name=name)
+        self.presence = Presence(local.names, node, mesh, jobs, reports.news)
+        self.links = Links(mesh, node, name=name, tell=self.presence.tell)
+        self.solitude = Solitude(mesh, node, self.links, local.rng)
+        self.relays = Relays(local.network, mesh, node)
+        load = LoadMeter(local.machine.counters, mesh.traffic)
+        self.inventory = Inventory(
+            node, mesh, profile, overseer, self.solitude.why, load.read, name=name
+        )
+        self.releases = Releases(node, mesh, profile, self.presence, name, overseer)
+        self.access = Access(local.membership, lambda: profile.trust.policy, mesh, jobs)
+        self.fetcher = Fetcher(
+            local.store,
+            mesh.read_blob,
+            request=mesh.request,
+            me=jobs.me,
+            is_connected=lambda peer: mesh.path(peer) is not None,
+            name=name,
+        )
+        self.members: Members = Members(
+            local.home,
+            local.membership,
+            bootstrap,
+            profile,
+            local.network,
+            node,
+            mesh,
+            jobs,
+            local.directory,
+            self.presence,
+            overseer,
+            local.rng,
+            lambda: overseer.start_soon(reports.next_invite, self.members.admission),
+            stop_helping,
+            stop,
+        )

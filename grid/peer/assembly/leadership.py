@@ -1,0 +1,143 @@
+"""Builds the parts of a peer that accept jobs, store their logs and run their scripts."""
+
+from __future__ import annotations
+
+import functools
+import time
+from typing import TYPE_CHECKING
+
+from grid.peer.jobs.gossip import Gossip
+from grid.peer.jobs.hosted_jobs import HostedJobs
+from grid.peer.jobs.job_answers import JobAnswers
+from grid.peer.jobs.job_list import JobList
+from grid.peer.jobs.leader_check import Witnesses
+from grid.peer.jobs.led_jobs import LedJobs
+from grid.peer.jobs.owner_requests import OwnerRequests
+from grid.peer.jobs.queries import JobQueries
+from grid.peer.jobs.submission import Submissions
+from grid.peer.jobs.verification import Verification
+from grid.peer.policy.quarantine import Quarantine
+from grid.peer.rest.manners import Manners
+from grid.peer.reuse.requests import ReuseRequests
+from grid.peer.takeover.readiness import Readiness
+from grid.peer.takeover.successors import Candidates
+from grid.protocol.job import JobSpec, open_spec
+from grid.replication.replicas import Admission, Environment, ReplicaManager
+from grid.storage.copies import KEPT_SHARE, CopyHolder
+
+if TYPE_CHECKING:
+    from dht.core.identity import PeerId
+    from dht.core.membership import Certificate, Chain
+    from grid.peer.assembly.connections import Connections
+    from grid.peer.assembly.local import Local
+    from grid.peer.assembly.work import Work
+
+
+class Leadership:
+    """The parts that announce, lead and replicate jobs, and answer questions about them."""
+
+    def __init__(self, local: Local, net: Connections, work: Work) -> None:
+        self._local, self._net = local, net
+        jobs, store, membership, machine = local.jobs, local.store, local.membership, local.machine
+        mesh, post, overseer = net.mesh, net.outgoing.post, net.overseer
+        # This comes first, because it settles the store's quota.
+        self.retention = local.load_ended_jobs()
+        copies = CopyHolder(jobs.me, store, net.fetcher, post, int(KEPT_SHARE * store.quota_bytes))
+        self.gossip = Gossip(
+            jobs.me,
+            membership.grid,
+            jobs.board,
+            net.node,
+            mesh,
+            net.outgoing,
+            self._check,
+            local.rng,
+            lambda job, entry: self.hosted.heard(job, entry),
+            Witnesses(jobs.me, jobs.board, lambda *asked: self.replicas.survey(*asked), overseer),
+        )
+        self.quarantine = Quarantine(
+            local.home.path / "quarantine", membership, machine.wall_s, post, mesh.connected
+        )
+        verification = Verification(
+            membership, mesh, net.node, self.quarantine, jobs.names, local.directory.roster.origin
+        )
+        self.manners = Manners(local.home, local.profile, machine, mesh, net.outgoing, overseer)
+        self.readiness = Readiness(work.services, jobs, overseer, lambda: local.profile.leaving)
+        self.led = LedJobs(
+            membership.identity,
+            local.profile,
+            work.services,
+            jobs,
+            self.gossip,
+            mesh,
+            net.outgoing,
+            verification,
+            copies,
+            overseer,
+            net.access,
+            self.readiness,
+            Candidates(jobs, mesh, self._may_run, lambda: self.submissions.connect_widely()),
+            self.manners.scripts.elected,
+        )
+        self.queries = JobQueries(self._answers(), mesh, membership.grid)
+        self.owner_requests: OwnerRequests = OwnerRequests(jobs, self.queries, membership, overseer)
+        self.reuse: ReuseRequests = ReuseRequests(self.queries, store, net.fetcher, membership)
+        self.job_list = JobList(jobs, net.node, mesh, net.presence)
+        self.hosted: HostedJobs = HostedJobs(
+            jobs, self.led, self.queries, work.helper, store, copies, overseer, self._replicas
+        )
+        self.replicas: ReplicaManager = self.hosted.replicas
+        self.submissions: Submissions = Submissions(
+            membership,
+            store,
+            net.node,
+            mesh,
+            self.replicas.choose,
+            local.rng,
+            net.access,
+            verification.check_owners,
+            self.reuse.prepare,
+        )
+
+    def _answers(self) -> JobAnswers:
+        net = self._net
+        return JobAnswers(
+            self._local.jobs,
+            net.access.check_cancel,
+            refusing=lambda spec: net.access.explain(spec) + net.links.explain(),
+            for_owner=lambda *asked: self.owner_requests.answer(*asked),
+            reusable=lambda *asked: self.reuse.answer(*asked),
+            machines=functools.partial(net.inventory.machines, runs=self._may_run),
+            why_leaderless=lambda job: self.replicas.waiting(job),
+        )
+
+    def _replicas(self, hosted: HostedJobs) -> ReplicaManager:
+        local, net, machine = self._local, self._net, self._local.machine
+        return ReplicaManager(
+            local.home.jobs,
+            local.membership.identity,
+            net.mesh,
+            hooks=hosted,
+            knowledge=hosted,
+            environment=Environment(
+                disk=machine.journal_disk(),
+                rng=local.rng,
+                entropy=machine.entropy,
+                wall=machine.wall_s,
+                at=machine.at,
+            ),
+            admission=Admission(
+                check=lambda signed: open_spec(signed, self._check, local.membership.grid),
+                has_left=net.node.has_left,
+                runs=self._may_run,
+                revoked=lambda: net.members.out,
+                needs=local.jobs.board.needs,
+            ),
+            name=local.names.look_up,
+        )
+
+    def _check(self, chain: Chain) -> Certificate:
+        return self._local.membership.check(chain, time.time())
+
+    def _may_run(self, peer: PeerId, spec: JobSpec) -> bool:
+        return self._net.access.runs(peer, spec) and not self.quarantine.bars(spec.owner, peer)

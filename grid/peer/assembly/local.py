@@ -1,0 +1,108 @@
+"""Builds the parts of a peer that need no network."""
+
+from __future__ import annotations
+
+import functools
+import random
+import shutil
+from collections.abc import Callable, Iterable
+from typing import TYPE_CHECKING, Final
+
+from grid.peer.archive.archive import KEEP_S
+from grid.peer.archive.retention import Retention, delete_pinned
+from grid.peer.job_registry import JobRegistry
+from grid.peer.members.directory import Directory
+from grid.peer.members.membership import load_roster
+from grid.peer.members.names import Names
+from grid.peer.members.profile import Profile
+from grid.peer.offered import slots_of
+from grid.peer.policy.trust import TrustList
+from grid.peer.wiring import Wiring
+from grid.platform import resources
+from grid.protocol.gossip.job_board import JobBoard
+from grid.storage.blobs.store import BlobStore
+from grid.worker.slots import Slots
+
+if TYPE_CHECKING:
+    from dht.core.membership import Membership
+    from dht.network import Network
+    from grid.peer.home import Home, JoinOptions
+    from grid.peer.machine import Machine
+
+STORE_SHARE: Final = 0.5
+"""The fraction of the disk's free space, measured at the start, that the blob store may use."""
+STORE_BYTES_MIN: Final = 1 << 30
+
+
+class Local:
+    """This machine's resources, and what its home says about jobs and members."""
+
+    def __init__(
+        self,
+        home: Home,
+        options: JoinOptions,
+        membership: Membership,
+        machine: Machine,
+        network: Network,
+        rng: random.Random,
+        started_s: float,
+        board: JobBoard,
+        gpus: Iterable[str],
+        idle_because: Callable[[], str],
+    ) -> None:
+        self.home, self.membership, self.machine, self.network = home, membership, machine, network
+        self.rng = rng
+        self.wiring = Wiring()
+        me, name = membership.identity.id, options.name or ""
+        self.directory = Directory(home, name, membership, load_roster(home, membership))
+        self.names = Names(me, name, self.directory.machines)
+        quota = max(STORE_BYTES_MIN, int(shutil.disk_usage(home.blobs).free * STORE_SHARE))
+        self.store = BlobStore(home.blobs, quota)
+        total = slots_of(options)
+        self.slots = Slots(
+            machine.pool(keeps_spares=total > 0),
+            total,
+            options.tags or (),
+            options.memory_bytes or resources.machine_bytes()[0],
+            gpus,
+        )
+        self.jobs = JobRegistry(
+            home.jobs,
+            me,
+            board,
+            functools.partial(delete_pinned, self.store),
+            self.store.pin,
+            names=self.names.series,
+            keep_s=options.keep_s or KEEP_S,
+        )
+        trust = TrustList(
+            home.trusted,
+            membership,
+            machine.probe(),
+            bool(options.allow_network),
+            on_change=self.wiring.policy_changed,
+        )
+        self.profile = Profile(
+            options,
+            membership,
+            self.slots,
+            self.jobs,
+            started_s,
+            trust,
+            hosts=network.own_hosts,
+            idle_because=idle_because,
+        )
+
+    def load_ended_jobs(self) -> Retention:
+        """Load the jobs that have ended, and return the object that limits their disk usage."""
+        self.jobs.load()
+        disk = shutil.disk_usage(self.home.jobs)
+        retention = Retention(
+            self.jobs.archived, self.jobs.is_open, self.store, disk.total, disk.free
+        )
+        # The store's quota is `STORE_SHARE` of the disk's free space. The blobs of ended jobs count
+        # against the quota. But they were already on the disk when the free space was measured, so
+        # they have also made the quota smaller. To avoid counting them twice, we add `STORE_SHARE`
+        # of their size to the quota.
+        self.store.extend_quota(int(STORE_SHARE * retention.blob_bytes))
+        return retention

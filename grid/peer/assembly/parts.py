@@ -1,0 +1,132 @@
+"""The list of the parts that handle messages or commands, or work in the background."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import TYPE_CHECKING
+
+from grid.peer.aside_blobs import AsideBlobs
+from grid.peer.commands.file_commands import FileCommands
+from grid.peer.commands.grid_commands import GridCommands
+from grid.peer.commands.job_commands import Commands
+from grid.peer.commands.settings import Settings
+from grid.peer.jobs.job_messages import JobMessages, LogMessages
+from grid.peer.leaving import Leaving
+from grid.peer.members.newcomers import Newcomers
+from grid.peer.network.checkup import Checkup
+from grid.peer.network.locations import Whereabouts
+from grid.peer.policy.announcer import PolicyAnnouncer
+from grid.peer.policy.refusals import refusals
+from grid.peer.upkeep import Upkeep
+from grid.peer.usage.accounts import Accounts
+from grid.peer.watching.polls import Polls
+from grid.peer.watching.stacks import Stacks
+from grid.peer.watching.traces import Traces
+
+if TYPE_CHECKING:
+    from grid.peer.assembly.connections import Connections
+    from grid.peer.assembly.leadership import Leadership
+    from grid.peer.assembly.local import Local
+    from grid.peer.assembly.work import Work
+    from grid.peer.router import MessageRouter
+    from grid.peer.wiring import Part
+
+
+class Parts:
+    """Builds the handlers of the user's commands, and lists all parts in `in_order`."""
+
+    def __init__(
+        self,
+        local: Local,
+        router: MessageRouter,
+        net: Connections,
+        work: Work,
+        lead: Leadership,
+        stop: Callable[[], None],
+    ) -> None:
+        self._local, self._net, self._work, self._lead = local, net, work, lead
+        profile, mesh, node, wall_s = local.profile, net.mesh, net.node, local.machine.wall_s
+        self._accounts = Accounts(local.home, profile, net.members, node, mesh, wall_s)
+        self.leaving = Leaving(local.home, profile, lead.hosted, self._accounts)
+        self.grid_commands = GridCommands(
+            local.membership.grid,
+            node,
+            mesh,
+            profile,
+            net.presence,
+            local.jobs,
+            lead.quarantine,
+            lead.job_list,
+            net.members,
+            wall_s,
+            work.files.leave,
+            self.leaving.leave,
+            stop,
+            lambda: refusals(
+                datagrams=node.counters, connections=mesh.counters, messages=router.counters
+            ),
+            net.releases,
+            net.links,
+            net.solitude,
+            Checkup(local.network, mesh, node, net.links, net.solitude, net.relays, profile),
+            net.inventory,
+        )
+        self.job_commands = Commands(
+            lead.queries,
+            lead.job_list,
+            lead.submissions,
+            lead.hosted,
+            lead.led,
+            net.presence,
+            work.services,
+            node,
+            lead.owner_requests,
+            net.releases,
+        )
+        self.in_order = [router, *self._list()]
+
+    def _list(self) -> list[Part]:
+        """Return the parts in the order in which they hear of connections and start their tasks.
+
+        - `Access` is first, because the others ask it what a connected peer may do.
+        - A new connection carries this peer's policy and roster before anything about jobs.
+        - The replicas hear of a lost peer before the runs that they lead.
+        - After a change of the policy, runs are given up before the helper looks at their jobs.
+        """
+        local, net, work, lead = self._local, self._net, self._work, self._lead
+        home, profile, jobs, mesh = local.home, local.profile, local.jobs, net.mesh
+        manners, secrets_changed = lead.manners, self.job_commands.secrets_changed
+        return [
+            net.access,
+            PolicyAnnouncer(profile.trust, mesh, net.outgoing),
+            net.members,
+            AsideBlobs(home.path, local.store),
+            work,
+            lead.gossip,
+            JobMessages(jobs, work.helper, net.outgoing, lead.hosted),
+            LogMessages(lead.replicas, work.files.node.group),
+            net.presence,
+            lead.led,
+            lead.hosted,
+            manners,
+            lead.quarantine,
+            FileCommands(work.files, home),
+            net.relays,
+            Traces(jobs, lead.queries, work.services, mesh),
+            Upkeep(lead.hosted, lead.retention),
+            net.links,
+            net.solitude,
+            self._accounts,
+            Whereabouts(net.node, mesh, net.relays, profile),
+            Newcomers(home, local.membership, local.network, net.node, mesh),
+            net.inventory,
+            net.releases,
+            work.wheels,
+            lead.readiness,
+            lead.queries.local,
+            self.grid_commands,
+            self.job_commands,
+            Settings(home, profile, work.services, work.helper, secrets_changed, manners.apply),
+            Polls(jobs, lead.job_list, lead.queries, net.inventory, lambda: manners.is_paused),
+            Stacks(jobs, lead.queries, local.slots, mesh),
+        ]

@@ -1,0 +1,117 @@
+"""Builds the parts of a peer that run tasks, whichever peer leads their job."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import trio
+
+from grid.peer.commands.file_commands import KnownMembers, open_files
+from grid.peer.offered import worker_bytes_of
+from grid.peer.policy.shares import sandbox_of
+from grid.peer.wheels.exchange import WheelExchange
+from grid.storage import trees
+from grid.worker.stealing.helper import Helper
+from grid.worker.workspace import Services
+
+if TYPE_CHECKING:
+    from grid.filesystem.service import FileService
+    from grid.peer.assembly.connections import Connections
+    from grid.peer.assembly.local import Local
+    from grid.peer.wiring import Wiring
+    from grid.worker.processes.watch import Limits
+
+
+class Work:
+    """The worker processes, and what they need: files, packages and other peers' tasks.
+
+    `start` creates these parts, because the file system has to be read from the disk first.
+    """
+
+    files: FileService
+    services: Services
+    wheels: WheelExchange
+    helper: Helper
+
+    async def start(
+        self, local: Local, net: Connections, limits: Limits, nursery: trio.Nursery
+    ) -> None:
+        """Start the file system and the pool of processes, which may use at most `limits`."""
+        home, options, jobs, slots = local.home, local.profile.options, local.jobs, local.slots
+        self.files = await self._open_files(local, net)
+        self.services = Services(
+            jobs.me,
+            local.profile.name,
+            home.jobs,
+            home.workspaces,
+            home.envs,
+            local.store,
+            net.fetcher,
+            slots,
+            net.overseer,
+            worker_bytes_of(options),
+            net.inventory.count_slots,
+            self.files.answer,
+            sandbox=sandbox_of(local.machine.probe(), home, options),
+            limits=limits,
+            allows_network=bool(options.allow_network),
+            is_throwaway=options.throwaway,
+            relinked=self.files.relinked,
+            refusal=net.access.refusal,
+            needs=jobs.board.needs.of,
+            trusts=net.access.trusts,
+            members=lambda job, spec: self.wheels.members(job, spec),
+            wall_s=local.machine.wall_s,
+            name_of=local.names.look_up,
+        )
+        self.wheels = WheelExchange(self.services, jobs, net.access, net.mesh, local.rng)
+        self.helper = Helper(
+            self.services,
+            local.membership.identity,
+            jobs.board,
+            net.mesh,
+            net.outgoing,
+            net.overseer,
+            local.rng,
+            lambda job: job in jobs.led,
+        )
+        # A peer that was killed may have left the working folders of its jobs behind.
+        trees.remove(home.workspaces)
+        slots.pool.on_measured = slots.measured
+        if self.services.sandbox is not None:
+            slots.pool.spares.kinds = self.services.usual_sandbox_specs
+        await nursery.start(slots.pool.run)
+        net.overseer.keep(slots.watch)
+
+    async def _open_files(self, local: Local, net: Connections) -> FileService:
+        members = KnownMembers(
+            local.membership,
+            local.directory,
+            net.links,
+            net.node,
+            net.mesh,
+            local.machine.wall_s,
+            lambda: net.members.out,
+        )
+        return await open_files(
+            local.home,
+            local.profile.options,
+            local.membership,
+            net.node,
+            net.mesh,
+            net.fetcher,
+            net.access,
+            local.machine,
+            local.rng,
+            net.overseer,
+            members,
+            lambda job: self.helper.grants(job),
+        )
+
+    def idle_because(self) -> str:
+        """Return why this peer takes no work, or "". Other peers may ask before `start`."""
+        return self.helper.idle_because() if hasattr(self, "helper") else ""
+
+    def declare(self, wiring: Wiring) -> None:
+        """Look for other peers' tasks in the background."""
+        wiring.task(self.helper.run)

@@ -1,0 +1,199 @@
+"""Passes other peers' messages about jobs to the runs, the helper and the replicas.
+
+These belong to lower layers, which know nothing of `grid.peer.wiring`. The two parts in this module
+therefore make the declarations for them.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any
+
+from msgspec.structs import replace
+
+from dht.core.identity import PeerId
+from grid.filesystem.group import CATALOGUE, Group
+from grid.protocol import codec
+from grid.protocol.job import JobId
+from grid.protocol.messages import (
+    Accepted,
+    Beat,
+    Claims,
+    Completed,
+    Discard,
+    Dismissed,
+    Drop,
+    Endorse,
+    Enlist,
+    FindBlob,
+    Give,
+    GrantChain,
+    GrantTaken,
+    Have,
+    Holders,
+    Mail,
+    Message,
+    Needs,
+    Nothing,
+    Poke,
+    Printed,
+    Relay,
+    RelayClosed,
+    Steal,
+    Survey,
+    TaskCheckpoint,
+    TaskResume,
+    TaskSaved,
+)
+from grid.protocol.signed import Completion
+
+if TYPE_CHECKING:
+    from grid.peer.job_registry import JobRegistry
+    from grid.peer.jobs.hosted_jobs import HostedJobs
+    from grid.peer.wiring import Wiring
+    from grid.replication.replicas import ReplicaManager
+    from grid.transport.outgoing import OutgoingQueue
+    from grid.worker.stealing.helper import Helper
+
+ABOUT_JOBS = (
+    Accepted,
+    Beat,
+    Claims,
+    Completed,
+    Drop,
+    GrantChain,
+    GrantTaken,
+    Have,
+    Needs,
+    Printed,
+    Relay,
+    RelayClosed,
+    TaskCheckpoint,
+    TaskResume,
+    TaskSaved,
+)
+"""The types of the messages that `JobMessages.deliver` handles."""
+
+
+@dataclass
+class JobMessages:
+    """Delivers messages about a job to the part of this peer that works on the job.
+
+    If this peer leads the job, messages go to the job's `JobRun`. If this peer only runs tasks for
+    another leader, they go to the `Helper`.
+    """
+
+    jobs: JobRegistry
+    helper: Helper
+    outgoing: OutgoingQueue
+    hosted: HostedJobs
+
+    def declare(self, wiring: Wiring) -> None:
+        """Handle the messages about tasks, and tell the helper of connections."""
+        for kind in ABOUT_JOBS:
+            wiring.message(kind, self.deliver)
+        wiring.message(Discard, self._discard)
+        wiring.message(Poke, lambda peer, poke: self.helper.poked(JobId(poke.job), peer))
+        wiring.request(Steal, self.steal)
+        wiring.request(FindBlob, self.find_blob)
+        wiring.on_up.append(lambda peer, hello: self.helper.up(peer))
+        wiring.on_down.append(self.helper.down)
+
+    def _discard(self, peer: PeerId, message: Discard) -> None:
+        self.hosted.keep(peer, message)
+        self.deliver(peer, message)
+
+    def deliver(self, peer: PeerId, message: Any) -> None:
+        """Deliver a one-way message. Exceptions from the run or the helper propagate."""
+        completed = isinstance(message, Completed)
+        job = JobId(
+            codec.decode(message.signed.payload, Completion).job if completed else message.job
+        )
+        run = self.jobs.led.get(job)
+        if isinstance(message, Needs):
+            self.helper.needed(peer, message)
+            return
+        if run is not None:
+            if isinstance(message, Have) and run.copies is not None:
+                run.copies.have(peer, message.blobs, message.refused, message.sizes)
+            if run.helpers is not None:
+                run.helpers.handle(peer, message)
+            else:
+                run.hold(peer, message)
+            return
+        helped = self.helper.jobs.get(job)
+        if helped is not None and helped.remote is not None:
+            helped.remote.handle(peer, message)
+        elif isinstance(message, Claims | Completed) and job in self.jobs.archived:
+            entry = self.jobs.board.get(job)
+            if entry is not None:
+                # The sender doesn't know yet that the job has ended, so send it the announcement
+                # that says so.
+                self.outgoing.post(peer, entry.announcement)
+
+    async def steal(self, peer: PeerId, message: Steal) -> Message:
+        """Answer an idle peer's request for tasks. The answer holds tasks, or names peers that may
+        have some.
+
+        If the job needs optional protocol features, the tasks are wrapped in a `Needs` message that
+        lists those features.
+        """
+        # A job's needs are the optional protocol features that it requires. `Access.check` has just
+        # confirmed that the peer meets all current needs. The job may gain another need before the
+        # answer is ready. We read the needs before choosing tasks, so that the answer lists only
+        # needs that were checked.
+        job = JobId(message.job)
+        known = self.jobs.led.get(job) or self.jobs.board.get(job)
+        if known is None and job in self.helper.jobs:
+            # Without the job's description, we can't check that the peer may run the job.
+            return Nothing()
+        needs = self.jobs.board.needs.of(known.spec) if known is not None else ()
+        answer = await self._steal(job, peer, message)
+        # A `bare` request asks only for the tasks' numbers, without their arguments. It comes from
+        # the leader, which is taking tasks back. The leader already knows the needed features, so
+        # they are not sent.
+        return (
+            Needs(job, needs, answer)
+            if needs and isinstance(answer, Give) and not message.bare
+            else answer
+        )
+
+    async def _steal(self, job: JobId, peer: PeerId, message: Steal) -> Message:
+        run, helped = self.jobs.led.get(job), self.helper.jobs.get(job)
+        if run is not None and run.helpers is not None:
+            return _with_key(await run.helpers.steal(peer, message), run.key)
+        if helped is not None and helped.remote is not None and helped.ready.is_set():
+            return _with_key(await helped.remote.steal(peer, message), helped.key)
+        return Nothing(state="final" if job in self.jobs.archived else "")
+
+    async def find_blob(self, peer: PeerId, message: FindBlob) -> Holders:
+        """Return the peers that may store a blob of a job that this peer leads."""
+        run = self.jobs.led.get(JobId(message.job))
+        if run is None:
+            return Holders((), again=True)
+        again = message.task is not None and run.runs_again(message.task, message.blob)
+        return Holders(tuple(await run.find(message.blob)), again)
+
+
+def _with_key(answer: Message, key: bytes) -> Message:
+    """If `answer` contains tasks, add the key that decrypts the job's environment variables."""
+    return replace(answer, key=key) if key and isinstance(answer, Give) else answer
+
+
+@dataclass
+class LogMessages:
+    """Delivers the messages about replicated logs: those of jobs, and the catalogue of grid://."""
+
+    replicas: ReplicaManager
+    catalogue: Group
+
+    def declare(self, wiring: Wiring) -> None:
+        """Handle Raft's messages, and those that form and dissolve groups of replicas."""
+        wiring.message(Mail, self._mail)
+        wiring.message(Dismissed, self.replicas.handle)
+        for kind in (Enlist, Survey, Endorse):
+            wiring.request(kind, self.replicas.request)
+        wiring.on_lost.append(self.replicas.down)
+
+    def _mail(self, peer: PeerId, mail: Mail) -> object:
+        return (self.catalogue.mail if mail.job == CATALOGUE else self.replicas.handle)(peer, mail)

@@ -1,0 +1,66 @@
+"""Passes a peer's jobs and tasks to other peers before it leaves the grid."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Final
+
+import trio
+
+from grid.ipc.phrases import plural
+from grid.peer.members.membership import forget_grid
+from grid.protocol.job import FINAL
+
+if TYPE_CHECKING:
+    from grid.peer.home import Home
+    from grid.peer.jobs.hosted_jobs import HostedJobs
+    from grid.peer.members.profile import Profile
+    from grid.peer.usage.accounts import Accounts
+
+HAND_OVER_S: Final = 10.0
+"""A leaving peer waits this long for other peers to take over the jobs that it leads. If the wait
+times out, the other peers that store a job's log elect a new leader.
+"""
+LEAVE_S: Final = 5.0
+"""The time limit for a leaving peer to return its tasks and results to the jobs' leaders."""
+
+
+@dataclass
+class Leaving:
+    """The step of `grid leave` that concerns jobs. A borrowed machine takes it by itself."""
+
+    home: Home
+    profile: Profile
+    hosted: HostedJobs
+    accounts: Accounts
+
+    async def leave(self, note: Callable[[str], Awaitable[None]], forget: bool) -> None:
+        """Hand over the jobs that are led here, stop taking tasks, and deliver outstanding results.
+
+        `note` shows progress to the user. If `forget` is true, the membership is deleted too.
+        """
+        self.profile.leaving = True
+        with trio.move_on_after(HAND_OVER_S):
+            for run in list(self.hosted.jobs.led.values()):
+                if (
+                    run.replica is not None
+                    and len(run.replica.voters) > 1
+                    and run.output.state not in FINAL
+                ):
+                    await note(f"handing over {run.spec.name}")
+            self.hosted.replicas.hand_over()
+            await self.hosted.given_up()
+        self.profile.slots.draining = True
+        helper = self.hosted.helper
+        if helped := list(helper.jobs.values()):
+            await note(f"handing back the unfinished tasks of {plural(len(helped), 'job')}")
+            with trio.move_on_after(LEAVE_S):
+                for job in helped:
+                    if job.remote is not None:
+                        await job.remote.settled()
+        for job_id in list(helper.jobs):
+            helper.over(job_id)
+        await self.accounts.send()
+        if forget:
+            forget_grid(self.home)

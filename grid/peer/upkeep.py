@@ -1,0 +1,41 @@
+"""Periodically announces the jobs that this peer leads, and deletes data that nobody needs."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+import trio
+
+from grid.protocol import limits
+
+if TYPE_CHECKING:
+    from grid.peer.archive.retention import Retention
+    from grid.peer.jobs.hosted_jobs import HostedJobs
+    from grid.peer.wiring import Wiring
+
+
+@dataclass
+class Upkeep:
+    """The work that a peer does every `limits.ANNOUNCE_S`."""
+
+    hosted: HostedJobs
+    retention: Retention
+
+    def declare(self, wiring: Wiring) -> None:
+        """Run in the background."""
+        wiring.task(self._run)
+
+    async def _run(self) -> None:
+        while True:
+            await trio.sleep(limits.ANNOUNCE_S)
+            with suppress(OSError):
+                self.hosted.store.leave_free(limits.FREE_BYTES_MIN)
+            for run in list(self.hosted.jobs.led.values()):
+                run.announce()
+                # Without this `del`, the loop variable would keep the last job in memory even after
+                # that job has ended.
+                del run
+            self.hosted.release_unknown()
+            self.retention.sweep()
