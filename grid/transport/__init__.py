@@ -7,6 +7,8 @@ addresses by their ids.
   handshake carries. `channel.py` uses both to encrypt one connection.
 - `link.py` multiplexes messages and requests over a connection, as the frames of `frames.py`.
 - `dialling.py` opens connections. `reception.py` accepts them, at the rate that `pacing.py` allows.
+- `connector.py` decides when to dial, and `acceptor.py` which incoming connections to keep.
+  `connections.py` runs them until they end, and `blob_reader.py` reads blobs through them.
 - `paths/` reaches peers that can't be dialled, through relays and through NATs.
 - `remote.py` holds each remote peer's connection state, and `twins.py` detects cloned machines.
 - `service.py` passes incoming data to the daemon, which implements the interface in `handler.py`.

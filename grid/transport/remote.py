@@ -1,8 +1,7 @@
 """The connection state that `grid.transport.mesh` keeps for each remote peer.
 
-The mesh manages all of the daemon's connections to other peers. A link is a running connection. A
-peer has at most one control link, for messages and requests. It can also have links for
-transferring blobs (stored files).
+A link is a running connection. A peer has at most one control link, for messages and requests. It
+can also have links for transferring blobs.
 """
 
 from __future__ import annotations
@@ -11,9 +10,13 @@ from collections import deque
 
 import trio
 
+from dht.core.backoff import Backoff
 from dht.core.identity import PeerId
+from grid.transport.channel import Path, SecureChannel
+from grid.transport.dialling import AddressBook
+from grid.transport.errors import PeerUnreachable
 from grid.transport.hello import Hello
-from grid.transport.limits import BLOB_LINKS_MAX, BLOB_READS_MAX
+from grid.transport.limits import BLOB_LINKS_MAX, BLOB_READS_MAX, REDIAL_S_MAX, REDIAL_S_MIN
 from grid.transport.link import Link
 
 
@@ -52,7 +55,10 @@ class Remote:
         """True if the mesh must keep this peer connected."""
         self.is_relay = False
         """True if this peer is one of our relays, which the mesh keeps connected as well."""
-        self.failures = 0
+        self.has_failed = False
+        """True if the last attempt to connect failed, and the network has not changed since."""
+        self.backoff = Backoff(2 * REDIAL_S_MIN, REDIAL_S_MAX)
+        """The longest pause after the next failure. Jitter takes off up to half of it."""
         self.why = "not connected"
         """The reason for which the last attempt to connect failed."""
         self.protocol: int | None = None
@@ -95,6 +101,10 @@ class Remote:
         """The link that new reads use, or None if there is none or it is closing."""
         return self.blobs if self.blobs is not None and not self.blobs.finishing else None
 
+    def forget_failures(self) -> None:
+        self.has_failed = False
+        self.backoff.reset()
+
     def add_blob_link(self, link: Link) -> None:
         """Use `link` for new blob reads.
 
@@ -112,3 +122,63 @@ class Remote:
             self.blob_links.remove(link)
         if self.blobs is link:
             self.blobs = None
+
+
+class Remotes(dict[PeerId, Remote]):
+    """The state of each peer that the mesh is connected to, or has lately tried to reach."""
+
+    def __init__(self, own_id: PeerId) -> None:
+        self.own_id = own_id
+        self.addresses = AddressBook(self.__contains__)
+
+    def of(self, peer: PeerId) -> Remote:
+        """Return the state of `peer`, creating it if necessary. Raises PeerUnreachable."""
+        if peer == self.own_id:
+            raise PeerUnreachable(peer, "that id belongs to this peer itself")
+        remote = self.get(peer)
+        if remote is None:
+            remote = self[peer] = Remote(peer)
+        return remote
+
+    def tidy(self) -> None:
+        """Forget the peers that are not in use, and the oldest of their addresses."""
+        for remote in list(self.values()):
+            if remote.forgettable:
+                del self[remote.id]
+        self.addresses.tidy()
+
+    def link(self, peer: PeerId) -> Link | None:
+        """Return the control link to `peer`, or None if it is not connected."""
+        return remote.link if (remote := self.get(peer)) else None
+
+    def links(self) -> dict[PeerId, Link]:
+        """Return the control link of each connected peer."""
+        return {peer: remote.link for peer, remote in self.items() if remote.link is not None}
+
+    def connected(self) -> list[PeerId]:
+        return [peer for peer, remote in self.items() if remote.link is not None]
+
+    def channels(self) -> list[SecureChannel]:
+        """Return the channel of each control connection."""
+        return [link.channel for link in self.links().values()]
+
+    def neighbours(self) -> list[PeerId]:
+        """Return the connected peers for which either side has called `Mesh.keep`."""
+        return [peer for peer, link in self.links().items() if link.kept() or link.kept_there]
+
+    def incompatible(self) -> dict[PeerId, int]:
+        """Return the protocol version of each peer whose last dial failed because of it."""
+        return {peer: each.protocol for peer, each in self.items() if each.protocol is not None}
+
+    def hello(self, peer: PeerId) -> Hello | None:
+        """Return what `peer` sent in its handshake, or None if it is not connected."""
+        return link.channel.hello if (link := self.link(peer)) else None
+
+    def path(self, peer: PeerId) -> Path | None:
+        """Return the path of the control connection to `peer`, or None if it is not connected."""
+        return link.channel.path if (link := self.link(peer)) else None
+
+    def failure(self, peer: PeerId) -> str:
+        """Return why the last dial to `peer` failed, or "" if it did not, or there was none."""
+        remote = self.get(peer)
+        return remote.why if remote is not None and remote.has_failed else ""

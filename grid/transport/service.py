@@ -25,9 +25,11 @@ from grid.transport.meter import Meter
 from grid.transport.noise import Buffer
 from grid.transport.remote import Remote
 
+Lose = Callable[[Remote, Link, str], None]
+
 
 class ReadBlob(codec.Struct, frozen=True):
-    """A request for a range of a blob, which is a stored file that is identified by its hash.
+    """A request for a range of a blob.
 
     The answer contains the bytes, possibly compressed. It is empty if the peer does not have them.
     """
@@ -38,44 +40,38 @@ class ReadBlob(codec.Struct, frozen=True):
 
 
 class Service:
-    """Calls the handler for all peers of one mesh. `lose(remote, link, why)` ends a connection."""
+    """Calls the handler for all peers of one mesh."""
 
-    def __init__(
-        self,
-        handler: MeshHandler,
-        counters: Counter[str],
-        lose: Callable[[Remote, Link, str], None],
-    ) -> None:
+    def __init__(self, handler: MeshHandler, counters: Counter[str]) -> None:
         self.handler = handler
         self._counters = counters
-        self._lose = lose
 
-    async def dispatch(self, remote: Remote) -> None:
+    async def dispatch(self, remote: Remote, lose: Lose) -> None:
         """Report the connections of the peer `remote` to the handler, in order.
 
         Each connection causes one call of `on_up`, one of `on_message` for each message, and one of
-        `on_down`.
+        `on_down`. If one of them raises an exception, `lose(remote, link, why)` is called.
         """
         while remote.unreported_links:
             link = remote.unreported_links[0]
-            with self._disconnect_on_error(remote, link):
+            with self._disconnect_on_error(remote, link, lose):
                 await self.handler.on_up(remote.id, link.channel.hello)
             link.known.set()
             while frames := await link.inbox.take():
                 for frame in frames:
-                    with self._disconnect_on_error(remote, link):
+                    with self._disconnect_on_error(remote, link, lose):
                         await self.handler.on_message(remote.id, bytes(frame.payload))
-            with self._disconnect_on_error(remote, link):
+            with self._disconnect_on_error(remote, link, lose):
                 await self.handler.on_down(remote.id, link.why)
             remote.unreported_links.popleft()
 
     @contextmanager
-    def _disconnect_on_error(self, remote: Remote, link: Link) -> Iterator[None]:
+    def _disconnect_on_error(self, remote: Remote, link: Link, lose: Lose) -> Iterator[None]:
         try:
             yield
         except Exception as error:
             self.fault(remote.id, error)
-            self._lose(remote, link, "this peer failed to handle a message from the other end")
+            lose(remote, link, "this peer failed to handle a message from the other end")
 
     def fault(self, peer: PeerId, error: Exception) -> None:
         """Count and log an unexpected exception from handling the traffic of `peer`."""

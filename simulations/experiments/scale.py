@@ -69,7 +69,9 @@ class Seen:
         """Take one sample. This is called every SAMPLE_S while the job runs."""
         self.samples += 1
         self.connections += len(peer.mesh.connected())
-        self.remembered += len(peer.mesh._book) + len(peer.mesh._remotes) + len(peer.board)
+        self.remembered += (
+            len(peer.mesh._remotes.addresses) + len(peer.mesh._remotes) + len(peer.board)
+        )
         leads = any(lead.output.outcome is None for lead in peer.jobs.led.values())
         self.role = max(self.role, 2 if leads else 1 if peer.replicas.all() else 0)
 

@@ -12,7 +12,7 @@ import trio
 import trio.testing
 
 from dht.core.identity import PeerId
-from grid.transport import mesh as mesh_module
+from grid.transport import connections
 from grid.transport.channel import initiate
 from grid.transport.errors import PeerUnreachable, Refused, RemoteError
 from grid.transport.hello import PEER, HelloInfo
@@ -74,7 +74,7 @@ async def test_hello_tells_who_it_is(clock: Any, world: World, grid: Grid) -> No
             assert hello is not None
             assert hello.name == far.name
             assert near.mesh.connected() == [far.id]
-            assert near.mesh._book.get(far.id)[0] == far.address
+            assert near.mesh._remotes.addresses.get(far.id)[0] == far.address
         await one.mesh.connect(two.id, [two.address])  # again: the same connection
         assert two.handler.kinds(one.id) == ["up"]
 
@@ -454,7 +454,7 @@ async def test_idle_connection_is_closed_unless_kept(
 async def test_too_many_connections_drop_the_idlest(
     autojump_clock: Any, memory_world: World, grid: Grid, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(mesh_module, "CONNECTIONS_MAX", 2)
+    monkeypatch.setattr(connections, "CONNECTIONS_MAX", 2)
     async with peers(memory_world, grid, 4) as (one, two, three, four):
         await two.mesh.send(one.id, b"x")
         await trio.sleep(20)

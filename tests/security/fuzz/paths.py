@@ -123,8 +123,8 @@ async def traffic(
         await mesh.connect(other.mesh.id, [other.node.address])
         stream, path = await mesh.paths.open_through(other.mesh.id, victim)
         channel, _ = await initiate(stream, mesh.credentials, BLOBS, path=path)
-        mesh._adopt_for_blobs(mesh._remote(victim), channel)
-        link = mesh._remote(victim).blobs
+        mesh._connections.adopt_for_blobs(mesh._remotes.of(victim), channel)
+        link = mesh._remotes.of(victim).blobs
         await link.request(inputs.harmless(messages.GoDirect), PATH_REQUEST)
         link.outbox.force(Frame(MOVE, 0, b""))
 

@@ -143,7 +143,7 @@ class Attacks:
             )
             with suppress(TransportError):
                 link = await (
-                    mesh._link_for_blobs(mesh._remote(victim))
+                    mesh._blobs.link_to(mesh._remotes.of(victim))
                     if for_blobs
                     else mesh._reach(victim, b"")
                 )

@@ -17,7 +17,7 @@ from dht.address import format_address
 from dht.core.rates import source_of
 from grid.peer.network.locations import Location
 from grid.protocol import codec
-from grid.transport import mesh
+from grid.transport import blob_reader
 from grid.transport.errors import RemoteError, TransportError
 from grid.transport.frames import DIAL_ME
 from grid.transport.hello import Credentials
@@ -92,8 +92,8 @@ async def test_requests_to_be_dialled_are_throttled(autojump_clock: Any) -> None
         await net.mallory.mesh.close(net.relay.id)
         link = await net.mallory.link_to(net.relay)
         found = await outcomes(200, lambda _: link.request(b"", DIAL_ME))
-        assert found["busy"] == 200 - mesh.REVERSE_DIALS[1]
-        assert net.bothered == mesh.REVERSE_DIALS[1]
+        assert found["busy"] == 200 - blob_reader.REVERSE_DIALS[1]
+        assert net.bothered == blob_reader.REVERSE_DIALS[1]
 
 
 async def test_made_up_neighbours_fill_a_bounded_table_and_few_are_contacted(

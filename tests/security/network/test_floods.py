@@ -139,7 +139,7 @@ async def test_a_members_requests_and_connections_are_bounded(
         await two.handler.until(two.handler.got("down", 1))
         held = [await one.mesh._dialler.open(two.address, BLOBS) for _ in range(10)]
         await trio.sleep(1)
-        assert len(two.mesh._links) == limits.BLOB_LINKS_MAX < len(held)
+        assert len(two.mesh._connections.links) == limits.BLOB_LINKS_MAX < len(held)
 
 
 async def test_a_member_can_not_stop_a_peer_by_saying_that_it_is_a_copy(

@@ -10,7 +10,7 @@ from trio.testing import MockClock
 
 from dht.kademlia.rpc import WAITS_S
 from grid.peer.network.relays import PROBES_MAX, RELAYS
-from grid.transport import mesh
+from grid.transport import connections
 from grid.transport.channel import Way
 from grid.transport.errors import PeerUnreachable
 from tests.transport.paths.internet import Daemon, internet, until
@@ -153,7 +153,7 @@ async def test_lost_relay_is_replaced(autojump_clock: MockClock) -> None:
 async def test_idle_relayed_links_close_and_free_the_relay_despite_the_pings_of_the_dht(
     autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(mesh, "IDLE_S", 15.0)
+    monkeypatch.setattr(connections, "IDLE_S", 15.0)
     async with internet() as net:
         vm = await net.daemon("vm")
         a, b = [await net.daemon(net.home(name), vm) for name in "ab"]

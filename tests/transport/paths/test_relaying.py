@@ -173,7 +173,7 @@ async def test_peer_without_the_feature_gets_no_new_frame(
     take = Link._take
 
     async def noted(link: Link, frame: Frame) -> None:
-        kinds[link in old.mesh._links].add(frame.kind)
+        kinds[link in old.mesh._connections.links].add(frame.kind)
         await take(link, frame)
 
     monkeypatch.setattr(Link, "_take", noted)

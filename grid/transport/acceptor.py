@@ -1,0 +1,84 @@
+"""Decides whether a mesh keeps a member's incoming connection.
+
+`reception.py` has already run the handshake. What remains depends on the connections that exist:
+the caller may be a twin, both peers may have dialled at once, or there may be no room.
+"""
+
+from __future__ import annotations
+
+from grid.protocol import codec
+from grid.transport.channel import SecureChannel
+from grid.transport.connections import Connections
+from grid.transport.hello import (
+    BLOBS,
+    TICKET,
+    Code,
+    Verdict,
+)
+from grid.transport.limits import (
+    UNREPORTED_LINKS_MAX,
+)
+from grid.transport.paths.tickets import Tickets
+from grid.transport.remote import Remotes
+from grid.transport.twins import Twins
+
+
+class Acceptor:
+    """The rules for one mesh's incoming connections."""
+
+    def __init__(
+        self, remotes: Remotes, connections: Connections, tickets: Tickets, twins: Twins
+    ) -> None:
+        self._remotes = remotes
+        self._connections = connections
+        self._tickets = tickets
+        self._twins = twins
+
+    async def decide(self, channel: SecureChannel, began: float) -> Verdict:
+        """Decide on an incoming connection with `_accept`, after checking for a cloned machine.
+
+        If two running processes have the same key, the one that started later is refused.
+        """
+        if channel.hello.purpose == TICKET:
+            return await self._tickets.accept(channel)
+        if channel.peer == self._remotes.own_id:
+            self._twins.compare_with_self(channel.hello)
+            return Verdict(
+                Code.REFUSED, "the peer connected to itself, or to a clone of its machine"
+            )
+        link = self._remotes.of(channel.peer).link
+        if link is not None and (verdict := await self._twins.separate(link, channel.hello)):
+            return verdict
+        return self._accept(channel, began)
+
+    def _accept(self, channel: SecureChannel, began: float) -> Verdict:
+        """Decide on a member's incoming connection, and start to use it if it is accepted.
+
+        If two peers dial each other at the same time, the connection opened by the peer with the
+        lower id wins. That peer therefore refuses the incoming connection once its own dial has
+        authenticated the other side.
+
+        `began` is the time at which the incoming connection arrived. Suppose that we have the lower
+        id, and that the connection arrived before our own dial completed. The other side has then
+        abandoned its connection in favour of ours. We refuse the incoming connection, because
+        accepting it would replace a working connection with a dead one.
+        """
+        remote = self._remotes.of(channel.peer)
+        self._remotes.addresses.learn_from(channel)
+        dial, link = remote.dial, remote.link
+        for_blobs = channel.hello.purpose == BLOBS
+        ahead = (dial is not None and dial.authenticated) or (
+            link is not None and link.channel.initiator and began <= link.began
+        )
+        if ahead and self._remotes.own_id < remote.id and not for_blobs:
+            return Verdict(
+                Code.DUPLICATE, "the peer has already connected to the caller, or is about to"
+            )
+        if len(remote.unreported_links) >= UNREPORTED_LINKS_MAX or (
+            (for_blobs or link is None) and not self._connections.make_room()
+        ):
+            return Verdict(Code.FULL, "the peer has too many connections: try again later")
+        verdict = Verdict(Code.OK)
+        adopt = self._connections.adopt_for_blobs if for_blobs else self._connections.adopt
+        adopt(remote, channel, codec.encode(verdict))
+        return verdict

@@ -1,0 +1,156 @@
+"""Runs a mesh's established connections, and ends those that are idle or no longer allowed.
+
+`connector.py`, `acceptor.py` and `blob_reader.py` hand each new connection to `Connections`, which
+runs it as a `Link` until it ends.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections import Counter
+from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
+
+import trio
+
+from dht.core.membership import Amendments, MembershipError
+from dht.supervision import Overseer, contained
+from grid.transport.channel import SecureChannel
+from grid.transport.limits import (
+    BLOB_SERVED_AT_ONCE,
+    CONNECTIONS_MAX,
+    HOUSEKEEPING_S,
+    IDLE_S,
+    REQUESTS_RUNNING_MAX,
+)
+from grid.transport.link import Link
+from grid.transport.meter import Meter, Traffic
+from grid.transport.paths.paths import Paths
+from grid.transport.remote import Remote, Remotes
+from grid.transport.service import Service
+
+log = logging.getLogger(__name__)
+
+
+class Connections:
+    """The running links of one mesh. `answer(remote, kind, message)` answers their requests."""
+
+    def __init__(
+        self,
+        remotes: Remotes,
+        service: Service,
+        paths: Paths,
+        nursery: Callable[[], Overseer],
+        answer: Callable[[Remote, int, bytes], Awaitable[bytes]],
+        counters: Counter[str],
+    ) -> None:
+        self.links: dict[Link, None] = {}
+        """All running links, including those for blobs."""
+        self._remotes = remotes
+        self._service = service
+        self._paths = paths
+        self._nursery = nursery
+        self._answer = answer
+        self._counters = counters
+        self._traffic = Traffic()
+
+    def traffic(self) -> Traffic:
+        """Return the bytes of messages and blobs since the start, including those relayed for
+        others. The DHT's datagrams are not counted.
+        """
+        own, relayed = self._traffic, self._paths.relay.relayed_bytes
+        return Traffic(own.sent_bytes + relayed, own.received_bytes + relayed)
+
+    def adopt(self, remote: Remote, channel: SecureChannel, first: bytes | None = None) -> None:
+        """Make `channel` the control connection to `remote`, replacing any previous connection."""
+        if remote.link is not None:
+            self.lose(remote, remote.link, "replaced by a newer connection")
+        if remote.dial is not None and not channel.initiator:
+            remote.dial.scope.cancel()
+        link = Link(channel, partial(self._answer, remote), REQUESTS_RUNNING_MAX, first)
+        link.kept = lambda: remote.kept
+        remote.link, remote.protocol = link, None
+        remote.forget_failures()
+        remote.unreported_links.append(link)
+        self._counters["connections"] += 1
+        if remote.kept:
+            link.ping()
+        self._paths.attach(link, control=True)
+        self._nursery().start_soon(self._run_link, remote, link)
+        if len(remote.unreported_links) == 1:
+            self._nursery().start_soon(self._service.dispatch, remote, self.lose)
+        remote.up.unpark_all()
+
+    def adopt_for_blobs(
+        self, remote: Remote, channel: SecureChannel, first: bytes | None = None
+    ) -> None:
+        """Make `channel` the connection that new reads of blobs from `remote` use."""
+        meter = Meter()
+        link = Link(
+            channel, partial(self._service.read_blob, remote.id, meter), BLOB_SERVED_AT_ONCE, first
+        )
+        link.meter = meter
+        link.known.set()
+        self._paths.attach(link, control=False)
+        remote.add_blob_link(link)
+        self._nursery().start_soon(self._run_link, remote, link)
+
+    async def _run_link(self, remote: Remote, link: Link) -> None:
+        self.links[link] = None
+        link.traffic = self._traffic
+        try:
+            with contained("a connection"):
+                await link.run()
+        finally:
+            del self.links[link]
+            remote.remove_blob_link(link)
+            self.lose(remote, link, "")
+            link.wake_waiters()
+
+    def lose(self, remote: Remote, link: Link, why: str) -> None:
+        """End `link` if it is still running, and stop using it as the control connection."""
+        link.end(why)
+        self._paths.routes.remove(link)
+        if remote.link is link:
+            log.debug("connection to %s: %s", remote.id.hex()[:10], link.why)
+            remote.link = None
+
+    def make_room(self) -> bool:
+        """Return whether another connection fits, if need be in place of an idle one."""
+        if len(self.links) < CONNECTIONS_MAX:
+            return True
+        oldest = min(self._unused(HOUSEKEEPING_S), key=lambda link: link.last_used, default=None)
+        if oldest is None:
+            return False
+        self.lose(
+            self._remotes[oldest.channel.peer],
+            oldest,
+            "there are too many connections, and this one was idle longest",
+        )
+        return True
+
+    def _unused(self, silent_s: float) -> list[Link]:
+        """Return the links that are not in use and have carried only pings for `silent_s`."""
+        until = trio.current_time() - silent_s
+        return [link for link in self.links if link.quiet and link.last_used < until]
+
+    def close_idle(self) -> None:
+        for link in self._unused(IDLE_S):
+            link.finish("idle")
+
+    def close_from(self, lost_hosts: Sequence[str]) -> None:
+        """End the connections from addresses that this machine has lost."""
+        for link in list(self.links):
+            if link.channel.path.local_host in lost_hosts:
+                remote = self._remotes.of(link.channel.peer)
+                self.lose(remote, link, "this machine's address changed")
+
+    def close_former_members(self, amendments: Amendments, now_s: float) -> None:
+        """End the connections and the relayed circuits of revoked or expired members."""
+        for link in [*self.links, *self._remotes.links().values()]:
+            try:
+                amendments.check(link.channel.hello.chain, now_s)
+            except MembershipError as error:
+                remote = self._remotes.of(link.channel.peer)
+                self.lose(remote, link, f"the peer is not a member any more: {error}")
+        self._paths.relay.close_unless(lambda hello: amendments.holds(hello.chain, now_s))
