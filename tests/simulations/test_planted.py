@@ -1,6 +1,8 @@
 """Tests the simulation's checkers by deliberately planting bugs in the product.
 
-The checkers must find each bug within 200 seeds of a scenario in which the bug does harm.
+The checkers must find each bug within 200 seeds of a scenario in which the bug does harm. The
+seed that `test_worlds.py` runs comes first, and should be one that reveals the bug. Any change to
+the peers' messages changes the worlds, so the other seeds are still tried if that one misses it.
 """
 
 from __future__ import annotations
@@ -11,12 +13,9 @@ import pytest
 
 from simulations import scenario, world
 from simulations.experiments.planted import BUGS, WHERE
+from tests.simulations.test_worlds import seeds_of
 
 SEEDS = 200
-LIKELY_SEED = {"ignores an epoch": 2, "forgets dependent calls that are batched differently": 2}
-"""The seed to try first for a bug, if it is not 1. Any change to the peers' messages changes the
-worlds, so the other seeds are still tried if this one misses the bug.
-"""
 
 
 class UntilViolation(world.World):
@@ -29,7 +28,8 @@ class UntilViolation(world.World):
 
 @cache
 def is_clean(name: str, seed: int) -> bool:
-    return world.run(scenario.load(name), seed).ok
+    """Return whether a world passes without a bug, unless `test_worlds.py` demands that anyway."""
+    return seed in seeds_of(name) or world.run(scenario.load(name), seed).ok
 
 
 @pytest.mark.long
@@ -37,7 +37,7 @@ def is_clean(name: str, seed: int) -> bool:
 @pytest.mark.parametrize("bug", BUGS)
 def test_planted_bug_is_caught(bug: str) -> None:
     of = scenario.load(WHERE[bug])
-    for seed in sorted(range(1, SEEDS + 1), key=lambda seed: seed != LIKELY_SEED.get(bug)):
+    for seed in sorted(range(1, SEEDS + 1), key=lambda seed: seed not in seeds_of(of.name)):
         with BUGS[bug]():
             planted = world.run(of, seed, make=UntilViolation)
         # A patch that no longer fits the product crashes, which proves nothing about the checkers.

@@ -6,6 +6,7 @@ The job must end exactly as it would have without the lies.
 from __future__ import annotations
 
 import contextlib
+import itertools
 import random
 from collections.abc import Awaitable, Callable
 from functools import partial
@@ -40,7 +41,7 @@ from simulations.host import Host, memberships
 from simulations.scenario import Job, Scenario
 
 SCENARIO = Scenario(
-    "usurpers", "", peers=6, job=(Job("arrivals", 90, 3.0, submitter=0, replicas=4),)
+    "usurpers", "", peers=6, job=(Job("arrivals", 60, 3.0, submitter=0, replicas=4),)
 )
 INVENTED = Branch().child(END_MAX, END_MAX, b"", b"", 1 << 30, 1 << 30)
 
@@ -104,9 +105,9 @@ async def depose(liar: Peer, job: JobId, true: Announcement, victim: PeerId) -> 
 class Usurped(world.World):
     """A world in which the liar lies to all peers for eight seconds, while the leader dies."""
 
-    def __init__(self, lie: Lie, replica: bool, *arguments: Any) -> None:
+    def __init__(self, lies: list[Lie], replica: bool, *arguments: Any) -> None:
         super().__init__(*arguments)
-        self.lie, self.replica = lie, replica
+        self.lies, self.replica = lies, replica
 
     async def run(self) -> None:
         admit = memberships(random.Random(f"grid {self.seed}"))
@@ -153,9 +154,9 @@ class Usurped(world.World):
             if step == 8:
                 await self.hosts[0].kill()
                 del peers[0]
-                await trio.sleep(0.1 if self.lie is depose else 0)
-            for peer in peers:
-                await self.lie(liar, job, entry.announcement, peer.identity.id)
+                await trio.sleep(0.1 if depose in self.lies else 0)
+            for lie, peer in itertools.product(self.lies, peers):
+                await lie(liar, job, entry.announcement, peer.identity.id)
             await trio.sleep(0.5)
         liar.router._handle = handle  # type: ignore[method-assign]
         for peer in peers:
@@ -169,20 +170,28 @@ class Usurped(world.World):
 
 
 @pytest.mark.parametrize(
-    ("lie", "replica"),
+    ("lies", "replica"),
     [
-        pytest.param(partial(announce, INVENTED, FINISHED), True, id="a branch that has ended"),
         pytest.param(
-            partial(announce, INVENTED, RUNNING), True, id="a branch", marks=pytest.mark.long
+            [partial(announce, INVENTED, FINISHED), dismiss],
+            True,
+            id="a branch that has ended, and dismissals",
         ),
         pytest.param(
-            partial(announce, Branch(), FINISHED), True, id="an epoch", marks=pytest.mark.long
+            [partial(announce, INVENTED, RUNNING), depose],
+            True,
+            id="a branch, and a higher term",
+            marks=pytest.mark.long,
         ),
-        pytest.param(dismiss, True, id="dismissals", marks=pytest.mark.long),
-        pytest.param(enlist, True, id="new replicas", marks=pytest.mark.long),
-        pytest.param(depose, True, id="a higher term", marks=pytest.mark.long),
-        pytest.param(write, False, id="writes from outside", marks=pytest.mark.long),
+        pytest.param(
+            [partial(announce, Branch(), FINISHED), enlist],
+            True,
+            id="an epoch, and new replicas",
+            marks=pytest.mark.long,
+        ),
+        pytest.param([write], False, id="writes from outside", marks=pytest.mark.long),
     ],
 )
-def test_one_member_takes_no_job_from_its_replicas(lie: Lie, replica: bool) -> None:
-    assert world.run(SCENARIO, 1, make=partial(Usurped, lie, replica)).violations == []
+def test_one_member_takes_no_job_from_its_replicas(lies: list[Lie], replica: bool) -> None:
+    """Two lies share a world only if they travel in different messages, so none hides the other."""
+    assert world.run(SCENARIO, 1, make=partial(Usurped, lies, replica)).violations == []

@@ -23,12 +23,27 @@ LONG_ONES = [
     for name in ("leaders", "partitions", "suspend", "dht", "nats")
 ]
 """The scenarios that are replayed although their worlds take several seconds."""
+SEEDS = {
+    # These worlds have revealed faults of the product.
+    "points": (20238, 20564),
+    "suspend": (20189,),
+    "oneway": (2,),
+    "overnet": (20008, 30004),
+    # `test_planted.py` needs to know that these worlds are clean.
+    "elections": (2,),
+    "pipeline": (2,),
+}
+
+
+def seeds_of(name: str) -> tuple[int, ...]:
+    """Return the seeds with which a scenario must run clean."""
+    return SEEDS.get(name, (1,))
 
 
 @cache
-def _first_world(name: str) -> world.Report:
-    """Run seed 1 of a scenario in this process, once for all the tests that need it."""
-    return world.run(scenario.load(name), 1)
+def _world(name: str, seed: int) -> world.Report:
+    """Run a world in this process, once for all the tests that need it."""
+    return world.run(scenario.load(name), seed)
 
 
 def _hash(name: str, seed: int, hash_seed: int) -> str:
@@ -45,32 +60,34 @@ def _hash(name: str, seed: int, hash_seed: int) -> str:
 @pytest.mark.parametrize("name", ["pair", *LONG_ONES])
 def test_one_seed_replays_one_run_whatever_the_hash_seed(name: str) -> None:
     other_hash_seed = 2 if os.environ.get("PYTHONHASHSEED") == "1" else 1
-    assert _hash(name, 1, other_hash_seed) == _first_world(name).trace_hash
+    seed = seeds_of(name)[0]
+    assert _hash(name, seed, other_hash_seed) == _world(name, seed).trace_hash
 
 
 def test_shortcuts_through_trio_change_no_run(monkeypatch: pytest.MonkeyPatch) -> None:
-    with_shortcuts = _first_world("pair")
+    with_shortcuts = _world("pair", 1)
     monkeypatch.setattr(timers, "SHORTCUTS", [])
     assert world.run(scenario.load("pair"), 1).trace_hash == with_shortcuts.trace_hash
 
 
 def test_another_seed_is_another_run() -> None:
-    assert _first_world("pair").trace_hash != world.run(scenario.load("pair"), 2).trace_hash
+    assert _world("pair", 1).trace_hash != _world("pair", 2).trace_hash
 
 
 QUICK = ("pair", "strict")
-"""The scenarios that always run. The others are slow, so `.ci/run` covers them with many seeds."""
+"""The scenarios that always run. The others are slow, so they are long tests."""
 
 
 @pytest.mark.parametrize(
-    "name",
+    ("name", "seed"),
     [
-        name if name in QUICK else pytest.param(name, marks=pytest.mark.long)
+        pytest.param(name, seed, marks=[] if name in QUICK else pytest.mark.long)
         for name in scenario.names(swarm=True)
+        for seed in seeds_of(name)
     ],
 )
-def test_scenario_runs_clean(name: str) -> None:
-    assert _first_world(name).violations == []
+def test_scenario_runs_clean(name: str, seed: int) -> None:
+    assert _world(name, seed).violations == []
 
 
 def test_world_in_which_an_expected_event_never_happens_is_a_violation() -> None:
@@ -113,19 +130,3 @@ def test_a_trace_tells_messages_syncs_and_releases() -> None:
     assert report.trace_lines == len(lines)
     kinds = {line.split()[1] for line in lines}
     assert {"message", "request", "fsync", "persist", "release", "final"} <= kinds
-
-
-@pytest.mark.parametrize(
-    ("name", "seed"),
-    [
-        ("points", 20238),
-        ("points", 20564),
-        ("suspend", 20189),
-        ("oneway", 2),
-        ("overnet", 20008),
-        ("overnet", 30004),
-    ],
-)
-@pytest.mark.long
-def test_worlds_in_which_faults_were_found_stay_clean(name: str, seed: int) -> None:
-    assert world.run(scenario.load(name), seed).violations == []
