@@ -72,29 +72,35 @@ class ReplayedOutput:
         return b"".join(map(self._feed_line, data.splitlines(keepends=True)))
 
     def _feed_line(self, part: bytes) -> bytes:
-        """Like `feed`, for bytes that have a newline only at their end, if at all."""
-        start = b""
-        if not self._in_new_line and self.at < self.length:
-            if self._is_repeated(part):
-                return self._drop_repeated(part)
-            old = self._shown(self.at, min(LINE_BYTES_MAX, self.length - self.at))
-            old = old[: old.find(b"\n") + 1]
-            self.differs = True
-            before, now = (NUMBER.sub(b"0", self._line + each) for each in (old, part))
-            is_variant = bool(old) and before.startswith(now.rstrip(b" "))
-            if is_variant and not part.endswith(b"\n") and len(part) < LINE_BYTES_MAX:
-                self._undecided = part
-                return b""
-            self.at = self.at + len(old) if old else self.length
-            start, self._line = self._line, b""
-            if is_variant and part.endswith(b"\n"):
-                return b""
-            # The earlier output may end in the middle of a line.
-            if not self._has_added and self._shown(self.length - 1, 1) not in (b"\n", b""):
-                start = b"\n" + start
-            self._has_added = True
-        self._in_new_line = not part.endswith(b"\n")
-        return start + part
+        """Return what should be shown of `part`, which is one line or a piece of one."""
+        if self._in_new_line or self.at >= self.length:
+            self._in_new_line = not part.endswith(b"\n")
+            return part
+        if self._is_repeated(part):
+            return self._drop_repeated(part)
+        self.differs = True
+        return self._feed_differing(part)
+
+    def _feed_differing(self, part: bytes) -> bytes:
+        """Drop the current line if only its numbers have changed, and otherwise show all of it."""
+        ahead = self._shown(self.at, min(LINE_BYTES_MAX, self.length - self.at))
+        old = ahead[: ahead.find(b"\n") + 1]
+        line, is_finished = self._line + part, part.endswith(b"\n")
+        is_alike = bool(old) and _same_but_for_numbers(self._line + old, line)
+        if is_alike and not is_finished and len(part) < LINE_BYTES_MAX:
+            # The rest of the line may still differ in more than numbers, so we wait for it.
+            self._undecided = part
+            return b""
+        # The comparison goes on after the old line. If that line has no end, the comparison ends.
+        self.at = self.at + len(old) if old else self.length
+        self._line = b""
+        if is_alike and is_finished:
+            return b""
+        # The earlier output may end in the middle of a line, which the first added line must end.
+        if not self._has_added and self._shown(self.length - 1, 1) not in (b"\n", b""):
+            line = b"\n" + line
+        self._has_added, self._in_new_line = True, not is_finished
+        return line
 
     def _is_repeated(self, data: bytes) -> bool:
         old = data[: self.length - self.at]
@@ -144,3 +150,9 @@ class ReplayedOutput:
         """Note the end of the stream. Output that is shorter than before counts as different."""
         if self.at < self.length:
             self.differs = True
+
+
+def _same_but_for_numbers(old: bytes, new: bytes) -> bool:
+    """Return True if `new` is the line `old`, or its start, with other numbers in it."""
+    # Trailing spaces may belong to a number that has not arrived yet.
+    return NUMBER.sub(b"0", old).startswith(NUMBER.sub(b"0", new).rstrip(b" "))
