@@ -1,8 +1,8 @@
 """Sets up everything that a job needs on one machine, and removes it afterwards.
 
-Every peer (the daemon on a machine) that runs a job's script or its tasks calls `open_workspace`.
-The resulting workspace consists of a folder with the job's code and input files, a Python
-environment with its packages, its sandboxed processes, and a `TaskRunner` that feeds them tasks.
+Every peer that runs a job's script or its tasks calls `open_workspace`. The resulting workspace
+consists of a folder with the job's code and input files, a Python environment with its packages,
+its sandboxed processes, and a `TaskRunner` that feeds them tasks.
 
 - Each workspace gets a new folder, because a previous workspace of the same job may still be
   closing. The job's log and records are stored elsewhere, because they have a different lifetime.
@@ -21,7 +21,7 @@ import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field, replace
-from functools import partial
+from functools import cached_property, partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -55,7 +55,6 @@ from grid.worker.sandbox import visible
 from grid.worker.sandbox.sandbox import Sandbox
 from grid.worker.scheduler_link import SchedulerLink
 from grid.worker.segment_store import HeldSegment
-from grid.worker.segments import Segment
 from grid.worker.sharing import idle
 from grid.worker.sharing.turns import Party
 from grid.worker.slots import Slots
@@ -126,9 +125,9 @@ class Services:
     is_throwaway: bool = False
     """True if the peer belongs to a throwaway grid, which runs one job on one machine."""
     relinked: Callable[[bytes, int, int], None] = lambda blob, before_ns, after_ns: None
-    """A callback that is called when a hard link to a blob (a stored file) is added or removed.
-    Either action changes the file's ctime. Without the callback, the `grid://` file system would
-    take that change as a sign of damage (see `Loans`).
+    """A callback that is called when a hard link to a blob is added or removed. Either action
+    changes the file's ctime. Without the callback, the `grid://` file system would take that change
+    as a sign of damage (see `Loans`).
     """
     wall_s: Callable[[], float] = time.time
     name_of: Callable[[PeerId], str] = lambda peer: peer.hex()[:8]
@@ -245,151 +244,232 @@ async def open_workspace(
     - PeerError if a file can't be downloaded.
     - OSError if the disk fails.
     """
-    if (refusal := services.refusal(spec)) and (caller is None or services.slots.total):
-        raise RefusedError(refusal.reason)
-    foreign = [executables.why_foreign(each, "the job's code") for each in spec.platforms]
-    if foreign and all(foreign):
-        raise RefusedError(foreign[0])
+    _check_accepted(spec, services, caller)
     sealed = unseal(spec, key)
     sandbox_spec, spare = await _choose_sandbox(spec, services, caller)
-    folder = services.new_folder() if sandbox_spec is None else sandbox_spec.folder
-    spool = payloads.Spool(folder / "held", folder / "spool", hostile=sandbox_spec is not None)
-    for made in (spool.folder, spool.exchange.folder):
-        made.mkdir(parents=True, exist_ok=True)
-    data.exchange, data.quota = spool.exchange, Quota(services.name, services.limits.scratch_bytes)
-    data.lane = services.lane(job)
-    data.exposure |= _exposure(spec, sandbox_spec)
-    processes: JobProcesses | None = None
-    runner: TaskRunner | None = None
-    loans: Loans | None = None
+    builder = _Builder(job, spec, services, data, sandbox_spec, spare)
     try:
         environment = (
             caller.environment
-            if caller is not None
-            else await _environment(spec, services, data, folder)
+            if caller
+            else await _environment(spec, services, data, builder.folder)
         )
-        models = model_cache.folder_in(folder) if features.MODELS in spec.needs else None
-        # Models are lent even without a sandbox. ONNX Runtime requires the real files of a model to
-        # share a folder, as they do in Hugging Face's own cache.
-        if sandbox_spec is not None or models is not None:
-            loans = data.loans = Loans(folder / "lent", services.relinked)
         # The sandbox hides places for private data, such as the user's home folder. It also hides
         # any folder that contains such a place, unless the machine's owner has shared that folder.
         # The caller may import modules from a hidden folder. The workers then use the copies in the
         # job's code archive, as they do on other machines.
         if sandbox_spec is not None and any(map(visible.is_personal, environment.path)):
             caller = None
-        code = folder / "code"
-        await trio.to_thread.run_sync(unpack, await data.path(spec.code.id, spec.code.size), code)
-        is_connected = os.path.basename(spec.script) == "session"
-        # A job with a GPU tag has the GPUs in all of its processes, and so has a `grid.connect`
-        # session.
-        all_see_gpus = visible.asks_for_gpu(services.slots.tags) and (
-            is_connected or visible.asks_for_gpu(spec.options.tags)
+        await builder.place_files(leads)
+        variables = await builder.variables(environment, sealed)
+        setup = await builder.setup(epoch, caller, variables, sealed)
+        processes = await builder.start_processes(setup, environment)
+        runner = builder.start_runner(processes, scheduler, nursery)
+        yield Workspace(job, builder.folder, builder.spool, data, processes, runner, setup)
+    finally:
+        await builder.aclose()
+
+
+class _Builder:
+    """The steps of `open_workspace`, in their order. `aclose` undoes those that were taken."""
+
+    def __init__(
+        self,
+        job: JobId,
+        spec: JobSpec,
+        services: Services,
+        data: JobData,
+        sandbox_spec: SandboxSpec | None,
+        spare: ForkServer | None,
+    ) -> None:
+        """Create the workspace's folder, and connect the job's `data` to it."""
+        self._job, self._spec, self._services, self._data = job, spec, services, data
+        self._sandbox_spec, self._spare = sandbox_spec, spare
+        self._processes: JobProcesses | None = None
+        self._runner: TaskRunner | None = None
+        self._loans: Loans | None = None
+        folder = self.folder = (
+            services.new_folder() if sandbox_spec is None else sandbox_spec.folder
         )
-        if sandbox_spec is not None:
-            sandbox_spec = replace(sandbox_spec, gpu=all_see_gpus)
-        await _inputs(spec, services, data, folder, leads)
+        self._code = folder / "code"
+        self._models = model_cache.folder_in(folder) if features.MODELS in spec.needs else None
+        self.spool = payloads.Spool(
+            folder / "held", folder / "spool", hostile=sandbox_spec is not None
+        )
+        for made in (self.spool.folder, self.spool.exchange.folder):
+            made.mkdir(parents=True, exist_ok=True)
+        data.exchange = self.spool.exchange
+        data.quota = Quota(services.name, services.limits.scratch_bytes)
+        data.lane = services.lane(job)
+        data.exposure |= _exposure(spec, sandbox_spec)
+
+    async def place_files(self, leads: bool) -> None:
+        """Unpack the job's code, and place its input files where the script expects them."""
+        spec, services, data = self._spec, self._services, self._data
+        # Models are lent even without a sandbox. ONNX Runtime requires the real files of a model to
+        # share a folder, as they do in Hugging Face's own cache.
+        if self._sandbox_spec is not None or self._models is not None:
+            self._loans = data.loans = Loans(self.folder / "lent", services.relinked)
+        archive = await data.path(spec.code.id, spec.code.size)
+        await trio.to_thread.run_sync(unpack, archive, self._code)
+        if spec.inputs is None:
+            return
+        from grid.storage.blobs.inputs import InputTree
+
+        data.manifest = await data.path(spec.inputs.id, spec.inputs.size)
+        data.inputs = await InputTree.open(
+            services.store, data, data.manifest, self.folder / "inputs"
+        )
+        data.inputs.room_bytes = min(
+            services.limits.scratch_bytes or math.inf, services.store.quota_bytes
+        )
+        place = partial(_place, self._code, os.path.dirname(spec.script))
+        await data.inputs.lay_out(place, fetch=leads or spec.lay_out)
+
+    async def variables(self, environment: Environment, sealed: dict[str, str]) -> dict[str, str]:
+        """Return the environment variables of the job's processes, and fill the model cache."""
+        spec = self._spec
         # Nobody watches a notebook that a job executes, so it gets no progress bars.
         variables = environment.variables() | {"GRID_PROGRESS": "0"}
-        if sandbox_spec is not None:
-            variables = sandbox_spec.sandbox.variables(variables, environment.python)
+        if self._sandbox_spec is not None:
+            variables = self._sandbox_spec.sandbox.variables(variables, environment.python)
         if spec.options.network:
             given = [*dict(spec.env), *sealed]
-            variables |= network_settings.variables(services.trusts(spec), given)
-        if models is not None:
-            await model_cache.fill(models, data, services.name)
-            variables |= model_cache.variables(models, spec.options.network)
-        setup = wire.Setup(
+            variables |= network_settings.variables(self._services.trusts(spec), given)
+        if self._models is not None:
+            await model_cache.fill(self._models, self._data, self._services.name)
+            variables |= model_cache.variables(self._models, spec.options.network)
+        return variables | dict(spec.env) | sealed
+
+    async def setup(
+        self, epoch: int, caller: Caller | None, variables: dict[str, str], sealed: dict[str, str]
+    ) -> wire.Setup:
+        """Return the first message to each of the job's processes."""
+        spec, services, data = self._spec, self._services, self._data
+        return wire.Setup(
             role="worker",
-            job=job.hex(),
+            job=self._job.hex(),
             job_name=spec.name,
             peer=services.me.hex(),
             seed=spec.seed,
-            script=caller.script if caller is not None else str(below(code, spec.script)),
+            script=caller.script if caller is not None else str(below(self._code, spec.script)),
             argv=spec.argv,
-            workdir=str(below(code, spec.cwd)),
-            spool=str(spool.exchange.folder),
-            inputs=str(folder / "inputs") if spec.inputs else "",
+            workdir=str(below(self._code, spec.cwd)),
+            spool=str(self.spool.exchange.folder),
+            inputs=str(self.folder / "inputs") if spec.inputs else "",
             unsent_folders=spec.left,
             unsent=str(await data.lend(await data.path(spec.unsent.id, spec.unsent.size)))
             if spec.unsent
             else "",
-            env=variables | dict(spec.env) | sealed,
+            env=variables,
             sealed=tuple(sealed),
             traces=True,
             epoch=epoch,
             verify=bool(spec.options.verify),
             name=services.name,
-            code=str(code),
+            code=str(self._code),
             is_remote=services.me != first_leader(spec),
             origin=first_leader(spec).hex(),
             home=str(services.jobs.parent),
-            loans_folder=str(loans.folder) if loans else "",
-            models=str(models or ""),
+            loans_folder=str(self._loans.folder) if self._loans else "",
+            models=str(self._models or ""),
             counts_ended=True,
             resumes_tasks=True,
         )
-        # The limits may have changed while the job's packages were being installed.
-        sandbox_spec = sandbox_spec and replace(sandbox_spec, limits=services.limits)
-        limit = services.worker_bytes_max or None
-        processes = await services.slots.pool.open_job(
+
+    async def start_processes(self, setup: wire.Setup, environment: Environment) -> JobProcesses:
+        """Start the job's fork server, and check that the program of its commands exists."""
+        services = self._services
+        self._processes = await services.slots.pool.open_job(
             setup=setup,
             environment=environment,
-            memory_bytes_max=limit,
-            sandbox_spec=sandbox_spec,
-            spare=spare,
+            memory_bytes_max=services.worker_bytes_max or None,
+            # The limits may have changed while the job's packages were being installed.
+            sandbox_spec=self._sandbox_spec
+            and replace(self._sandbox_spec, gpu=self._all_see_gpus, limits=services.limits),
+            spare=self._spare,
         )
-        if features.COMMANDS in spec.needs:
-            await processes.require(spec.argv)
+        if features.COMMANDS in self._spec.needs:
+            await self._processes.require(self._spec.argv)
+        return self._processes
+
+    def start_runner(
+        self, processes: JobProcesses, scheduler: SchedulerLink, nursery: trio.Nursery
+    ) -> TaskRunner:
+        """Serve the requests of the job's processes, and let the job compete for slots."""
+        spec, services, data = self._spec, self._services, self._data
         if services.files is not None:
-            data.files = partial(services.files, job, spool.exchange)
-            if loans is not None:
-                data.files = partial(loans.answer, data.files)
+            data.files = partial(services.files, self._job, self.spool.exchange)
+            if self._loans is not None:
+                data.files = partial(self._loans.answer, data.files)
         if services.count_slots is not None:
             data.count_slots = services.count_slots
-        runner = TaskRunner(
+        runner = self._runner = TaskRunner(
             services.slots,
             processes,
-            spool,
+            self.spool,
             scheduler,
             nursery,
             partial(fetch_segment, data),
             data.serve,
-            Party.of(job, spec),
+            Party.of(self._job, spec),
         )
         runner.tracer.open(data.lane)
         runner.counts_reruns = features.COMMANDS not in spec.needs
         # The leader must compare verified results, and can't restart a connected process in order
         # to compute a lost one again.
-        if not spec.options.verify and not is_connected:
+        if not spec.options.verify and not _is_connected(spec):
             runner.stores_results = lambda: features.FUTURES in services.needs(spec)
-        runner.separates_gpu_tasks = not all_see_gpus
+        runner.separates_gpu_tasks = not self._all_see_gpus
         processes.gpu_variables = lambda leased, asked: gpu_devices.variables(
-            services.slots.gpus, leased, asked or all_see_gpus
+            services.slots.gpus, leased, asked or self._all_see_gpus
         )
         processes.free_idle = partial(idle.free, runner.workers)
         processes.on_exceeded = lambda error: nursery.start_soon(_give_up, error)
         services.slots.runners.append(runner)
-        yield Workspace(job, folder, spool, data, processes, runner, setup)
-    finally:
+        return runner
+
+    @cached_property
+    def _all_see_gpus(self) -> bool:
+        """True if all processes have the GPUs, as with a GPU tag or in a `grid.connect` session."""
+        return visible.asks_for_gpu(self._services.slots.tags) and (
+            _is_connected(self._spec) or visible.asks_for_gpu(self._spec.options.tags)
+        )
+
+    async def aclose(self) -> None:
+        """Kill the job's processes and delete its folder, even if the caller is cancelled."""
+        runner, slots = self._runner, self._services.slots
         if runner is not None:
             runner.closed = True
             runner.tracer.close()
-            services.slots.runners.remove(runner)
+            slots.runners.remove(runner)
         with trio.CancelScope(shield=True):
-            if processes is not None:
-                await processes.aclose()
-            elif spare is not None:
-                spare.close()
+            if self._processes is not None:
+                await self._processes.aclose()
+            elif self._spare is not None:
+                self._spare.close()
             if runner is not None:
-                services.slots.gpus.release(runner.supervisor.leases)
-            if loans is not None:
-                await loans.aclose()
-            data.close()
-            spool.close()
-            await trio.to_thread.run_sync(trees.remove, folder)
-        services.slots.fill()
+                slots.gpus.release(runner.supervisor.leases)
+            if self._loans is not None:
+                await self._loans.aclose()
+            self._data.close()
+            self.spool.close()
+            await trio.to_thread.run_sync(trees.remove, self.folder)
+        slots.fill()
+
+
+def _check_accepted(spec: JobSpec, services: Services, caller: Caller | None) -> None:
+    """Raise RefusedError if this peer refuses the job, or can't load its compiled code."""
+    if (refusal := services.refusal(spec)) and (caller is None or services.slots.total):
+        raise RefusedError(refusal.reason)
+    foreign = [executables.why_foreign(each, "the job's code") for each in spec.platforms]
+    if foreign and all(foreign):
+        raise RefusedError(foreign[0])
+
+
+def _is_connected(spec: JobSpec) -> bool:
+    """Return True for the job of a `grid.connect` session."""
+    return os.path.basename(spec.script) == "session"
 
 
 def _exposure(spec: JobSpec, sandbox_spec: SandboxSpec | None) -> int:
@@ -488,23 +568,6 @@ async def _environment(
         services.installing.pop(data.job, None)
 
 
-async def _inputs(
-    spec: JobSpec, services: Services, data: JobData, folder: Path, leads: bool
-) -> None:
-    """Open the job's input files, and place them where the script expects to find them."""
-    if spec.inputs is None:
-        return
-    from grid.storage.blobs.inputs import InputTree
-
-    data.manifest = await data.path(spec.inputs.id, spec.inputs.size)
-    data.inputs = await InputTree.open(services.store, data, data.manifest, folder / "inputs")
-    data.inputs.room_bytes = min(
-        services.limits.scratch_bytes or math.inf, services.store.quota_bytes
-    )
-    place = partial(_place, folder / "code", os.path.dirname(spec.script))
-    await data.inputs.lay_out(place, fetch=leads or spec.lay_out)
-
-
 def _place(code: Path, script_folder: str, name: str) -> Path | None:
     """Return the path of an input file below `code`, or None if it belongs outside that folder."""
     plain = patterns.plain_name(name)
@@ -514,6 +577,3 @@ def _place(code: Path, script_folder: str, name: str) -> Path | None:
         if plain.startswith(("/", patterns.STDLIB)) or place.startswith("../")
         else below(code, place)
     )
-
-
-__all__ = ["Segment", "Services", "Workspace", "open_workspace"]
