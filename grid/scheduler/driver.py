@@ -23,6 +23,7 @@ import msgspec
 import trio
 
 from grid.ipc import wire
+from grid.ipc.phrases import format_size
 from grid.platform import resources
 from grid.platform.memory import has_memfd
 from grid.protocol import limits
@@ -181,9 +182,9 @@ def killed(driver: Child, machine: str) -> str:
     if driver.status not in (None, -signal.SIGKILL) or driver.why not in ("", "memory"):
         return ""
     total, _ = resources.machine_bytes()
-    # Example result: "on laptop, where it used 7.5 of 8.0 GB of memory (more than was free)".
+    # Example result: "on laptop, where it used 7.5 GiB of 8.0 GiB of memory (more than was free)".
     why = " (more than was free)" if driver.why else ""
-    used = f"{driver.used_bytes / 1e9:.1f} of {total / 1e9:.1f} GB"
+    used = f"{format_size(driver.used_bytes)} of {format_size(total)}"
     return f"on {machine}, where it used {used} of memory{why}"
 
 

@@ -24,6 +24,7 @@ from typing import Final
 import trio
 
 from grid.ipc import patterns
+from grid.ipc.phrases import format_limit
 from grid.protocol.errors import RefusedError
 from grid.storage.job_blobs import JobData
 
@@ -55,8 +56,8 @@ async def fill(folder: Path, data: JobData, machine: str) -> None:
     size = sum({file.pack: packs[file.pack].size for file in files}.values())
     if size > inputs.room_bytes:
         raise RefusedError(
-            f"the job's models take {size >> 20:,} MiB, but {machine} has room for "
-            f"{int(inputs.room_bytes) >> 20:,} MiB: send fewer files with hf://ORG/MODEL/PATTERN, "
+            f"the job's models take {format_limit(size)}, but {machine} has room for "
+            f"{format_limit(inputs.room_bytes)}: send fewer files with hf://ORG/MODEL/PATTERN, "
             "or give that machine more free disk space or a larger grid join --scratch"
         )
     inputs.room_bytes -= size

@@ -19,6 +19,7 @@ import pytest
 import trio
 import trio.testing
 
+from dht.core.backoff import Backoff
 from dht.core.identity import PeerId
 from grid.protocol import limits
 from grid.protocol.gossip.job_board import JobBoard
@@ -359,7 +360,9 @@ async def test_each_leader_is_told_once_that_the_job_can_not_run_here(
     autojump_clock: Clock, world: World
 ) -> None:
     world.hear()
-    world.helper.unfit[JOB] = Unfit("no such package", 30.0, trio.current_time() + 30.0)
+    world.helper.unfit[JOB] = Unfit(
+        "no such package", Backoff(60.0, 60.0), trio.current_time() + 30.0
+    )
     world.hear(LEADER.id, 1, 2)
     world.hear(LEADER.id, 1, 3)
     world.hear(OTHER.id, 2)

@@ -20,13 +20,14 @@ only the hash of a file (a blob), which the leader fetches.
 from __future__ import annotations
 
 import logging
-from collections import OrderedDict, deque
+from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, NamedTuple
 
 import trio
 
+from dht.core.bounded import BoundedTable
 from grid.ipc import wire
 from grid.ipc.ranges import RangeSet, TaskRange
 from grid.protocol.errors import FencedError, NotLeadingError, RefusedError
@@ -98,7 +99,7 @@ class Completions:
         """The estimated time until all announced large results have arrived."""
         self._transfers: dict[_Transfer, None] = {}
         """The large results that are being fetched or are queued for fetching, oldest first."""
-        self._sessions: OrderedDict[tuple[PeerId, int], _Session] = OrderedDict()
+        self._sessions: BoundedTable[tuple[PeerId, int], _Session] = BoundedTable(SESSIONS_MAX)
         self._undeclared: dict[int, deque[_Undeclared]] = {}
         self._undeclared_count = 0
         self._unacknowledged: dict[tuple[PeerId, int], _Session] = {}
@@ -130,8 +131,6 @@ class Completions:
         key = (peer, completion.session)
         session = self._sessions.setdefault(key, _Session())
         self._sessions.move_to_end(key)
-        while len(self._sessions) > SESSIONS_MAX:
-            self._sessions.popitem(last=False)
         if session.fetching >= UNACKNOWLEDGED_MAX:
             raise RefusedError(
                 f"the helper has too many unacknowledged batches ({session.fetching})"

@@ -8,9 +8,9 @@ and to slow their requests down when there are many.
 
 from __future__ import annotations
 
-from collections import OrderedDict
 from collections.abc import Callable
 
+from dht.core.bounded import BoundedTable
 from dht.core.identity import PeerId
 from grid.protocol import limits
 
@@ -19,7 +19,7 @@ class IdlePeers:
     """The peers that want to run tasks of one job, but have been given none."""
 
     def __init__(self) -> None:
-        self.parked: OrderedDict[PeerId, None] = OrderedDict()
+        self.parked = BoundedTable[PeerId, None](limits.WAITING_THIEVES_MAX)
         """The peers that wait for a poke, with the longest waiting first."""
         self._seeking: dict[PeerId, None] = {}
         """The peers that had nothing to do at their last contact, whether parked or not."""
@@ -29,8 +29,6 @@ class IdlePeers:
         longest.
         """
         self.parked[peer] = None
-        while len(self.parked) > limits.WAITING_THIEVES_MAX:
-            self.parked.popitem(last=False)
         if len(self._seeking) < limits.SEEKING_MAX:
             self._seeking[peer] = None
 

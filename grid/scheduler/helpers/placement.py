@@ -13,12 +13,12 @@ large blob.
 from __future__ import annotations
 
 import math
-from collections import OrderedDict
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING
 
 import trio
 
+from dht.core.bounded import BoundedTable
 from dht.core.identity import PeerId
 from grid.ipc.ranges import Range, RangeSet, TaskRange
 from grid.protocol import limits
@@ -56,8 +56,8 @@ class Placement:
         self._speculator = speculator
         self._data = data
         self._poke = poke
-        self._holders: OrderedDict[bytes, list[PeerId]] = OrderedDict()
-        self._lost: OrderedDict[PeerId, None] = OrderedDict()
+        self._holders = BoundedTable[bytes, list[PeerId]](BLOBS_WATCHED_MAX)
+        self._lost = BoundedTable[PeerId, None](LOST_MAX)
         self._timer = trio.CancelScope()
 
     # ---- blobs ----
@@ -68,8 +68,6 @@ class Placement:
         if peer not in holders and len(holders) < limits.HOLDERS_MAX:
             holders.append(peer)
         self._holders.move_to_end(blob)
-        while len(self._holders) > BLOBS_WATCHED_MAX:
-            self._holders.popitem(last=False)
 
     def holders(self, blob: bytes) -> list[PeerId]:
         """Return the peers that are reported to have the blob.
@@ -90,8 +88,6 @@ class Placement:
         """Note that the connection to the peer has ended."""
         self.asked.pop(peer, None)
         self._lost[peer] = None
-        if len(self._lost) > LOST_MAX:
-            self._lost.popitem(last=False)
 
     def discard(self, blob: bytes) -> list[PeerId]:
         """Forget a blob, and return the peers that had it."""

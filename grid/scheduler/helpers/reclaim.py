@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING
 
 import trio
 
+from dht.core.backoff import Backoff
 from dht.core.identity import BadSignature, PeerId
 from grid.ipc.ranges import TaskRange
 from grid.protocol import limits
@@ -85,22 +86,19 @@ class Reclaimer:
                 del bids[party]
 
     async def _reclaim(self) -> None:
-        backoff_s = limits.STEAL_BACKOFF_S
+        backoff = Backoff(limits.STEAL_BACKOFF_S, limits.STEAL_BACKOFF_S_MAX)
         while True:
             if not self._wanting():
                 await self._wake.park()
-                backoff_s = limits.STEAL_BACKOFF_S
+            elif not await self._ask_one():
+                self._is_pausing = True
+                if self._bid.is_holding:
+                    self._scheduler.runner.slots.fill()
+                with trio.move_on_after(backoff.take()):
+                    await self._wake.park()
+                self._is_pausing = False
                 continue
-            if await self._ask_one():
-                backoff_s = limits.STEAL_BACKOFF_S
-                continue
-            self._is_pausing = True
-            if self._bid.is_holding:
-                self._scheduler.runner.slots.fill()
-            with trio.move_on_after(backoff_s):
-                await self._wake.park()
-            self._is_pausing = False
-            backoff_s = min(2 * backoff_s, limits.STEAL_BACKOFF_S_MAX)
+            backoff.reset()
 
     async def _ask_one(self) -> bool:
         """Ask one busy helper for tasks. Return True if the helper handed over any."""

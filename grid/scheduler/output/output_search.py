@@ -31,6 +31,7 @@ import trio
 
 from grid.api.folders import changes
 from grid.ipc import umask
+from grid.ipc.phrases import format_limit
 from grid.protocol import limits
 from grid.storage import trees
 
@@ -79,7 +80,7 @@ class Tally:
         if self.files > limits.OUTPUT_FILES_MAX:
             return f"{limits.OUTPUT_FILES_MAX:,} files"
         if self.size > limits.OUTPUT_FILE_BYTES_MAX:
-            return f"{limits.OUTPUT_FILE_BYTES_MAX / (1 << 30):g} GiB of files"
+            return f"{format_limit(limits.OUTPUT_FILE_BYTES_MAX)} of files"
         if self.name_chars > limits.OUTPUT_NAME_CHARS_MAX:
             return f"{limits.OUTPUT_NAME_CHARS_MAX:,} characters of file names"
         return ""

@@ -30,6 +30,7 @@ import trio
 
 from grid.ipc import segment_hints as cuts
 from grid.ipc import wire
+from grid.ipc.phrases import plural
 from grid.ipc.ranges import RangeSet, TaskRange
 from grid.protocol import limits
 from grid.protocol.job import Stored
@@ -414,7 +415,7 @@ class Replayer:
         cancelled = {stage.index for stage in self._scheduler.ledger.stages if stage.cancelled}
         unused = self._replay.unused(cancelled)
         if unused:
-            what = f"{unused} result{'s' * (unused != 1)} from the earlier run could not be used"
+            what = f"{plural(unused, 'result')} from the earlier run could not be used"
             self._recorder.tell(
                 "calls",
                 "the script made different calls when it was restarted after "

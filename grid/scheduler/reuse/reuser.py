@@ -23,6 +23,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple, TypeVar
 import trio
 
 from dht.core.identity import PeerId
+from grid.ipc.phrases import plural
 from grid.ipc.ranges import RangeSet, TaskRange
 from grid.ipc.reuse import book
 from grid.ipc.segment_format import CALL, HAS_FILES
@@ -296,7 +297,7 @@ class Reuser:
     def summary(self) -> str:
         """Return the line that says how many calls were reused, and why the others were not."""
         reused, total = self._reasons[""], self._reasons.total()
-        text = f"reused {reused:,} of {total:,} result{'s' * (total != 1)} from job "
+        text = f"reused {reused:,} of {plural(total, 'result')} from job "
         why = [f"{count:,} {each}" for each, count in self._reasons.most_common() if each and count]
         return text + self._book.job[:8] + (f"; not reused: {', '.join(why)}" if why else "")
 

@@ -12,6 +12,7 @@ from typing import Final
 
 import trio
 
+from dht.core.backoff import Backoff
 from grid.platform import priority, resources
 
 WANTED: Final = ContextVar("low_priority", default=False)
@@ -35,11 +36,11 @@ def keep_low(nursery: trio.Nursery, pid: int, exited: trio.Event) -> None:
 
 
 async def _follow(pid: int, exited: trio.Event) -> None:
-    pause_s = LOOK_S_MIN
+    backoff = Backoff(LOOK_S_MIN, LOOK_S_MAX)
     while True:
-        with trio.move_on_after(pause_s):
+        with trio.move_on_after(backoff.take()):
             await exited.wait()
         if exited.is_set():
             return
-        refused = [each for each in resources.tree(pid) if not priority.lower(each)]
-        pause_s = LOOK_S_MIN if refused else min(2 * pause_s, LOOK_S_MAX)
+        if [each for each in resources.tree(pid) if not priority.lower(each)]:
+            backoff.reset()

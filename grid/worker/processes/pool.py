@@ -19,7 +19,7 @@ import shlex
 import shutil
 import signal
 import socket
-from collections.abc import AsyncIterator, Callable, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from dataclasses import replace
 from pathlib import Path
 from typing import Final
@@ -75,8 +75,19 @@ class WorkerPool:
         self._nursery: trio.Nursery | None = None
         self._parts: Overseer
 
-    async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Run the pool until cancelled, and then kill all of its processes."""
+    async def run(
+        self,
+        on_measured: Callable[[int, int], int] | None = None,
+        spare_kinds: Callable[[], Awaitable[list[SandboxSpec | None]]] | None = None,
+        *,
+        task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED,
+    ) -> None:
+        """Run the pool until cancelled, and then kill all of its processes.
+
+        The arguments replace the defaults of `on_measured` and `Spares.kinds`.
+        """
+        self.on_measured = on_measured or self.on_measured
+        self.spares.kinds = spare_kinds or self.spares.kinds
         async with trio.open_nursery() as self._nursery:
             try:
                 self._parts = Overseer(self._nursery)

@@ -28,6 +28,7 @@ from typing import Final, Protocol, TypeVar
 
 import trio
 
+from grid.ipc.phrases import format_limit
 from grid.platform import capacity, memory, resources
 from grid.protocol.errors import PeerError
 from grid.storage import trees
@@ -271,7 +272,7 @@ class Watch:
                     os.kill(pid, signal.SIGKILL)
 
     def _error(self, what: str, option: str) -> LimitError:
-        # `what` is a phrase such as "had more than 2.0 GiB of files". `option` raises that limit.
+        # `what` is a phrase such as "had more than 2 GiB of files". `option` raises that limit.
         command = "grid set" if option.startswith("--memory") else "grid leave; grid join -d"
         return LimitError(
             f"the job {what} on {self._limits.name}: to allow more there, use {command} {option}"
@@ -351,12 +352,13 @@ class Watch:
     def _memory_error(self) -> LimitError:
         given = self._limits.memory_bytes
         parts = (
-            f" (the limit of {_size(given)}, and {_size(OVERHEAD_BYTES)} for Python itself)"
+            f" (the limit of {format_limit(given)}, "
+            f"and {format_limit(OVERHEAD_BYTES)} for Python itself)"
             if given
             else ""
         )
         return self._error(
-            f"used more than {_size(self._memory_max)} of memory{parts}", "--memory SIZE"
+            f"used more than {format_limit(self._memory_max)} of memory{parts}", "--memory SIZE"
         )
 
     async def _watch_machine(self) -> None:
@@ -487,7 +489,9 @@ class Watch:
             return self._disk_max + 1
         self._denials = 0
         if used > self._disk_max:
-            raise self._error(f"had more than {_size(self._disk_max)} of files", "--scratch SIZE")
+            raise self._error(
+                f"had more than {format_limit(self._disk_max)} of files", "--scratch SIZE"
+            )
         if not exact and self._free[0] < self._free_min:
             raise self._full_error("kept deleted files of unknown size open")
         return used
@@ -509,7 +513,7 @@ class Watch:
             size, credit = size + grown, credit // 2 + GROWTH_PER_BYTE_MAX * sent
             charged = max(0, charged + min(grown, credit))
         raise self._error(
-            f"sent calls and requests that took more than {_size(allowed)} of memory",
+            f"sent calls and requests that took more than {format_limit(allowed)} of memory",
             "--memory SIZE",
         )
 
@@ -534,7 +538,3 @@ def _job_bytes(given: int | None) -> int:
 def _is_short(share: float) -> bool:
     total, available = resources.machine_bytes()
     return available < share * total
-
-
-def _size(count: int) -> str:
-    return f"{count / (1 << 30):.1f} GiB" if count >= 1 << 30 else f"{count >> 20} MiB"

@@ -46,6 +46,8 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import trio
 
+from dht.core.backoff import Backoff
+from dht.core.bounded import BoundedTable
 from dht.core.identity import BadSignature, Identity, PeerId
 from dht.supervision import Nursery
 from grid.protocol import limits
@@ -119,7 +121,7 @@ class Unfit(NamedTuple):
     """The reason why a job can't run on this machine, and the time at which to try again."""
 
     reason: str
-    pause_s: float
+    backoff: Backoff
     until_s: float
 
 
@@ -168,7 +170,9 @@ class Helper:
         leads: Callable[[JobId], bool],
     ) -> None:
         self.jobs: dict[JobId, HelpedJob] = {}
-        self.unfit: dict[JobId, Unfit] = {}
+        self.unfit = BoundedTable[JobId, Unfit](
+            limits.JOBS_KNOWN_MAX, lambda job, _: self._unfit_reported_to.pop(job, None)
+        )
         self._services = services
         self._identity = identity
         self._board = board
@@ -530,11 +534,8 @@ class Helper:
             else:
                 before = self.unfit.pop(job, None)
                 first_s = RETRY_LIMIT_S if isinstance(cause_of(error), LimitError) else RETRY_S_MIN
-                pause_s = min(2 * before.pause_s, RETRY_S_MAX) if before is not None else first_s
-                self.unfit[job] = Unfit(reason, pause_s, trio.current_time() + pause_s)
-                while len(self.unfit) > limits.JOBS_KNOWN_MAX:
-                    self._unfit_reported_to.pop(next(iter(self.unfit)), None)
-                    self.unfit.pop(next(iter(self.unfit)))
+                backoff = before.backoff if before is not None else Backoff(first_s, RETRY_S_MAX)
+                self.unfit[job] = Unfit(reason, backoff, trio.current_time() + backoff.take())
                 self._stop_asking(job)
                 self._report_unfit(job, entry)
         finally:

@@ -20,6 +20,7 @@ import random
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
+from dht.core.backoff import Backoff
 from dht.core.identity import PeerId
 from grid.protocol import limits
 from grid.protocol.job import JobId
@@ -33,8 +34,9 @@ class _Source:
     epoch: int
     hints: list[PeerId] = field(default_factory=list)
     not_before_s: float = 0.0
-    backoff_s: float = limits.STEAL_BACKOFF_S
-    backoff_s_max: float = limits.STEAL_BACKOFF_S_MAX
+    backoff: Backoff = field(
+        default_factory=lambda: Backoff(limits.STEAL_BACKOFF_S, limits.STEAL_BACKOFF_S_MAX)
+    )
     asking: bool = False
     asked_leader: bool = False
     again: bool = False
@@ -120,7 +122,7 @@ class StealPolicy:
         """
         source = self._sources.get(job)
         if source is not None and source.asked_leader:
-            source.backoff_s_max = min(max(most_s, limits.STEAL_BACKOFF_S_MAX), limits.JOB_FORGET_S)
+            source.backoff.max_s = min(max(most_s, limits.STEAL_BACKOFF_S_MAX), limits.JOB_FORGET_S)
 
     def granted(self, job: JobId, now_s: float) -> None:
         """Record that the current request was answered with tasks."""
@@ -155,9 +157,8 @@ class StealPolicy:
             source.not_before_s = now_s
             return
         if parked:
-            source.backoff_s = max(source.backoff_s, limits.STEAL_PARKED_S)
-        source.not_before_s = now_s + source.backoff_s * (0.5 + self._rng.random())
-        source.backoff_s = min(2 * source.backoff_s, source.backoff_s_max)
+            source.backoff.pause_s = max(source.backoff.pause_s, limits.STEAL_PARKED_S)
+        source.not_before_s = now_s + source.backoff.take() * (0.5 + self._rng.random())
 
     def next(self, now_s: float, wanted: Callable[[JobId], int]) -> Ask | Wait:
         """Return the next request to send, or the time to wait.
@@ -184,5 +185,5 @@ class StealPolicy:
 
     def _reset_backoff(self, source: _Source, now_s: float) -> None:
         source.again = source.asking
-        source.backoff_s = limits.STEAL_BACKOFF_S
+        source.backoff.reset()
         source.not_before_s = min(source.not_before_s, now_s)

@@ -83,5 +83,5 @@ def test_script_that_is_killed_each_time_fails_with_the_reason(one: Peer, tmp_pa
     done = one("result", job)
     assert done.status == 128 + signal.SIGKILL
     assert "SIGKILL" in done.error
-    assert "GB of memory" in done.error
+    assert "GiB of memory" in done.error
     assert "already been killed 2 times" in done.error
