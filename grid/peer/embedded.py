@@ -44,10 +44,10 @@ from grid.protocol import features
 from grid.protocol.job import JobId
 from grid.protocol.signed import StageOptions
 from grid.scheduler.driver import serve_driver, shared_bytes
+from grid.scheduler.extension_list import start_extensions
 from grid.scheduler.local_gpus import offer_local_gpus
 from grid.scheduler.producer import Post
 from grid.scheduler.scheduler import Scheduler
-from grid.scheduler.task_checkpoints import TaskCheckpoints
 from grid.scheduler.tasks.dispatcher import HelperHooks, allow_feature
 from grid.storage import payload as payloads
 from grid.storage.blobs.store import BlobStore
@@ -124,8 +124,7 @@ async def _serve(
         memory_bytes=resources.machine_bytes()[0],
     )
     slots.tags = EveryTag()
-    pool.on_measured = slots.measured
-    await nursery.start(pool.run)
+    await nursery.start(pool.run, slots.measured)
     nursery.start_soon(slots.watch)
     spool = payloads.Spool(folder / "spool")
     spool.folder.mkdir()
@@ -180,14 +179,17 @@ async def _serve(
         return slots.total, ""
 
     data.count_slots = count_slots
-    scheduler.actors.record.hold = data.counts.hold
 
     fetch = functools.partial(fetch_segment, data)
     runner = scheduler.runner = OnlyRunner(
         slots, processes, spool, scheduler, nursery, fetch, data.serve, Party()
     )
     runner.driver = driver
-    nursery.start_soon(TaskCheckpoints(scheduler, data, nursery).run)
+    place = Workspace(job, folder, spool, data, processes, runner, setup)
+    extensions = start_extensions(scheduler, place, nursery)
+    for extension in extensions:
+        for task in extension.tasks:
+            nursery.start_soon(task)
     slots.runners.append(runner)
     for _ in range(min(PRESTARTED, slots.total)):
         runner.start_worker()
@@ -199,9 +201,8 @@ async def _serve(
                 setup, role="driver", inherited=b"", shared_bytes=shared_bytes()
             )
         )
-    place = Workspace(job, folder, spool, data, processes, runner, setup)
     nursery.start_soon(scheduler.watch)
-    broken = await serve_driver(driver, scheduler, place, nursery)
+    broken = await serve_driver(driver, scheduler, place, nursery, extensions)
     if broken:
         print(f"grid: {broken}", file=sys.stderr)
     runner.closed = True

@@ -28,7 +28,6 @@ from grid.platform import resources
 from grid.platform.memory import has_memfd
 from grid.protocol import limits
 from grid.protocol.errors import NotLeadingError, RefusedError
-from grid.scheduler.checkpoints import Checkpoints
 from grid.scheduler.extension import Extension, RequestHandler
 from grid.scheduler.producer import Producer, post_body
 
@@ -85,7 +84,7 @@ async def serve_driver(
     scheduler: Scheduler,
     place: Workspace,
     nursery: trio.Nursery,
-    extensions: Sequence[Extension] | Checkpoints | None = None,
+    extensions: Sequence[Extension],
 ) -> str:
     """Serve the script's process until it closes its channel.
 
@@ -100,12 +99,6 @@ async def serve_driver(
             # If the driver is gone, the loop below notices that when its frames end.
             return
 
-    if extensions is None:
-        extensions = Checkpoints(scheduler, place)
-        quota_bytes = place.data.store.quota_bytes
-        scheduler.actors.record.begin(nursery, place.data.counts.hold, extensions.free, quota_bytes)
-    if isinstance(extensions, Extension):
-        extensions = [extensions]
     handlers: dict[type, RequestHandler] = dict.fromkeys(STORAGE_REQUESTS, place.data.serve)
     for extension in extensions:
         handlers |= extension.requests

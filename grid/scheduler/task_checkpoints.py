@@ -123,12 +123,12 @@ class TaskCheckpoints(Extension):
         scheduler: Scheduler,
         data: JobData,
         nursery: trio.Nursery,
-        copies: CopyManager | None = None,
-        notes: Mapping[str, bytes] | None = None,
+        copies: CopyManager | None,
+        notes: Mapping[str, bytes],
     ) -> None:
         """Serve this machine's workers, and take over the checkpoints in the log's `notes`."""
-        self.tasks = [self.run]
-        self.messages = {TaskResume: self.take, TaskCheckpoint: self.take}
+        self.tasks = [self._run]
+        self.messages = {TaskResume: self._take, TaskCheckpoint: self._take}
         scheduler.excuses = self._excuses
         self._scheduler = scheduler
         self._data = data
@@ -140,8 +140,8 @@ class TaskCheckpoints(Extension):
         self._is_used = trio.Event()
         self._allowed: trio.Event | None = None
         courier = scheduler.runner.checkpoints
-        courier.connect(data, lambda request: self.take(scheduler.me, request, courier.answer))
-        for name, note in (notes or {}).items():
+        courier.connect(data, lambda request: self._take(scheduler.me, request, courier.answer))
+        for name, note in notes.items():
             with contextlib.suppress(codec.CodecError):
                 if name.startswith(NOTE) and note:
                     saved = codec.decode(note, Saved)
@@ -171,7 +171,7 @@ class TaskCheckpoints(Extension):
         self.require_feature()
         return not self._refusal
 
-    def take(self, peer: PeerId, request: TaskResume | TaskCheckpoint, post: Post) -> None:
+    def _take(self, peer: PeerId, request: TaskResume | TaskCheckpoint, post: Post) -> None:
         """Handle a request. If it can't be answered yet, it is ignored, and will come again."""
         stage, task = request.stage, request.index
         if not self._scheduler.granted.allows(peer, stage, task, task + 1):
@@ -372,7 +372,7 @@ class TaskCheckpoints(Extension):
             return is_over(*saved.lineage.root)
         return is_over(key.stage, key.task)
 
-    async def run(self) -> None:
+    async def _run(self) -> None:
         """Drop the checkpoints of the tasks that are settled, until cancelled."""
         await self._is_used.wait()
         while True:

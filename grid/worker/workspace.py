@@ -185,7 +185,7 @@ class Services:
     async def usual_sandbox_specs(self) -> list[SandboxSpec | None]:
         """Return the settings of each kind of sandbox that a submitted job can get on this peer."""
         found = [await self.sandbox_spec()]
-        if self.allows_network:
+        if self.sandbox is not None and self.allows_network:
             found += [
                 await self.sandbox_spec(network=True, trusted=trusted) for trusted in (True, False)
             ]

@@ -330,8 +330,10 @@ class SimPool:
         self._jobs: list[SimProcesses] = []
         self._nursery: trio.Nursery | None = None
 
-    async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """See `WorkerPool.run`."""
+    async def run(
+        self, *_: object, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED
+    ) -> None:
+        """See `WorkerPool.run`. Simulated processes are not measured, and have no spares."""
         async with trio.open_nursery() as self._nursery:
             try:
                 task_status.started()

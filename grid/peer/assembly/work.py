@@ -77,10 +77,7 @@ class Work:
         )
         # A peer that was killed may have left the working folders of its jobs behind.
         trees.remove(home.workspaces)
-        slots.pool.on_measured = slots.measured
-        if self.services.sandbox is not None:
-            slots.pool.spares.kinds = self.services.usual_sandbox_specs
-        await nursery.start(slots.pool.run)
+        await nursery.start(slots.pool.run, slots.measured, self.services.usual_sandbox_specs)
         net.overseer.keep(slots.watch)
 
     async def _open_files(self, local: Local, net: Connections) -> FileService:

@@ -29,7 +29,6 @@ from grid.ipc import wire
 from grid.packing import notebook
 from grid.peer.control import Call
 from grid.protocol.job import CANCELLED, FAILED, FINISHED, Outcome, job_id
-from grid.scheduler.checkpoints import Checkpoints
 from grid.scheduler.driver import serve_driver
 from grid.scheduler.job_run import JobRun
 from grid.scheduler.scheduler import Scheduler
@@ -67,9 +66,7 @@ class AttachedJob(JobRun):
                 place.setup, role="driver", workdir=self.caller.workdir, base_snapshot=name
             )
         )
-        broken = await serve_driver(
-            driver, scheduler, place, nursery, Checkpoints(scheduler, place, self.copies)
-        )
+        broken = await serve_driver(driver, scheduler, place, nursery, self.extensions)
         if broken:
             return Outcome(FAILED, None, broken)
         cancelled = any(stage.cancelled for stage in scheduler.ledger.stages if not stage.parent)

@@ -19,7 +19,7 @@ import shlex
 import shutil
 import signal
 import socket
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from collections.abc import AsyncIterator, Callable, Mapping
 from dataclasses import replace
 from pathlib import Path
 from typing import Final
@@ -39,7 +39,7 @@ from grid.worker.processes.installation import replaced_note
 from grid.worker.processes.low_priority import keep_low
 from grid.worker.processes.process import Child
 from grid.worker.processes.sandbox_spec import SandboxSpec
-from grid.worker.processes.spares import Spares
+from grid.worker.processes.spares import SpareKinds, Spares, without_sandbox
 from grid.worker.processes.stacks import StackFile
 from grid.worker.processes.watch import LimitError, Watch, shrink
 
@@ -66,8 +66,6 @@ class WorkerPool:
 
     def __init__(self, *, keeps_spares: bool = True) -> None:
         self.spares = Spares(self.start_server, keeps_spares)
-        self.on_measured: Callable[[int, int], int] = lambda total, available: 0
-        """A callback that follows each measurement of the children (see `Slots.measured`)."""
         self._compiled = False
         self._recounted: set[Child] = set()
         self._recounts = trio.CapacityLimiter(4)
@@ -77,22 +75,20 @@ class WorkerPool:
 
     async def run(
         self,
-        on_measured: Callable[[int, int], int] | None = None,
-        spare_kinds: Callable[[], Awaitable[list[SandboxSpec | None]]] | None = None,
+        on_measured: Callable[[int, int], int] = lambda total, available: 0,
+        spare_kinds: SpareKinds = without_sandbox,
         *,
         task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED,
     ) -> None:
         """Run the pool until cancelled, and then kill all of its processes.
 
-        The arguments replace the defaults of `on_measured` and `Spares.kinds`.
+        `on_measured` follows each measurement of the children (see `Slots.measured`).
         """
-        self.on_measured = on_measured or self.on_measured
-        self.spares.kinds = spare_kinds or self.spares.kinds
         async with trio.open_nursery() as self._nursery:
             try:
                 self._parts = Overseer(self._nursery)
-                self._parts.keep(self.spares.run)
-                self._parts.keep(self._watch_memory)
+                self._parts.keep(self.spares.run, spare_kinds)
+                self._parts.keep(self._watch_memory, on_measured)
                 task_status.started()
                 await trio.sleep_forever()
             finally:
@@ -167,7 +163,7 @@ class WorkerPool:
         self._jobs.discard(job)
         self.spares.job_ended.set()
 
-    async def _watch_memory(self) -> None:
+    async def _watch_memory(self, on_measured: Callable[[int, int], int]) -> None:
         """Kill each child that exceeds its memory limit.
 
         If the machine itself runs short of memory, and no idle worker can make room, kill the
@@ -199,7 +195,7 @@ class WorkerPool:
             now = trio.current_time()
             spent_s = now - began_s
             left = available if allowed == total else min(available, allowed - sum(sizes.values()))
-            available += self.on_measured(allowed, left)
+            available += on_measured(allowed, left)
             if sizes and available < AVAILABLE_SHARE_MIN * total and now - killed_at_s > RELIEF_S:
                 killed_at_s = now
                 # Prefer to kill a worker. Its tasks can run again, but the job depends on its

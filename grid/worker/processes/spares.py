@@ -30,9 +30,12 @@ A spare's imports take 0.1 s of processor time, and the job's first workers need
 urgently. The delay is random so that daemons on one machine don't all start their spares together.
 If a job ends, the delay is cut short.
 """
+SpareKinds = Callable[[], Awaitable[list[SandboxSpec | None]]]
+"""A function that returns the kinds of sandbox to keep a spare for. None means no sandbox."""
 
 
-async def _without_sandbox() -> list[SandboxSpec | None]:
+async def without_sandbox() -> list[SandboxSpec | None]:
+    """Return the kinds of spare for a machine that has no sandbox."""
     return [None]
 
 
@@ -42,10 +45,6 @@ class Spares:
     def __init__(
         self, start: Callable[[Environment, SandboxSpec | None], ForkServer], is_wanted: bool
     ) -> None:
-        self.kinds: Callable[[], Awaitable[list[SandboxSpec | None]]] = _without_sandbox
-        """A function that returns the kinds of sandbox to keep a spare for. None means no
-        sandbox.
-        """
         self.job_ended = trio.Event()
         self._start = start
         self._is_wanted = is_wanted
@@ -67,11 +66,11 @@ class Spares:
         self._asked.set()
         self.job_ended.set()
 
-    async def run(self) -> None:
+    async def run(self, kinds: SpareKinds) -> None:
         """Start spares, and replace those that are taken or out of date, until cancelled."""
         while True:
             self._asked = trio.Event()
-            wanted = await self.kinds() if self._is_wanted else []
+            wanted = await kinds() if self._is_wanted else []
             while outdated := [kind for kind in self._servers if kind not in wanted]:
                 await _discard(self._servers.pop(outdated[0]))
             for kind in wanted:

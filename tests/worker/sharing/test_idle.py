@@ -95,9 +95,9 @@ async def test_pool_ends_an_idle_worker_and_not_the_largest(
     monkeypatch.setattr(resources, "machine_bytes", lambda: (physical * GIB, available * GIB))
     monkeypatch.setattr(capacity, "memory_bytes", lambda: 100 * GIB)
     pool = WorkerPool()
-    pool.children, pool.on_measured = lambda: children, machine.slots.measured
+    pool.children = lambda: children
     with trio.move_on_after(1.5 * MEMORY_POLL_S):
-        await pool._watch_memory()
+        await pool._watch_memory(machine.slots.measured)
     assert [child.why for child in children] == ["idle", ""]
 
 
