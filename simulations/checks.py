@@ -9,7 +9,7 @@ simulated command that watches a job. A serial run is a run of the same script w
   into branches, each branch has one. Results, files and exit status equal those of a serial run.
 - Work: the leader never requeues tasks that a live peer claims to hold.
 - Leftovers: a stopped peer leaves no process or socket behind. An ended job leaves no pin, which is
-  a mark that protects a blob (a stored file) from deletion.
+  a mark that protects a blob from deletion.
 """
 
 from __future__ import annotations
@@ -47,9 +47,7 @@ class Shown:
         self._known = bytearray()
 
     def add(self, at: int, data: bytes) -> bytes | None:
-        """Record `data` at offset `at`. If it contradicts earlier bytes, return those bytes
-        instead.
-        """
+        """Record `data` at offset `at`, or return the earlier bytes that it contradicts."""
         end = at + len(data)
         if end > len(self._data):
             self._data += bytes(end - len(self._data))
@@ -147,9 +145,7 @@ class Checks:
                 break
 
     async def agreement(self, within_s: float) -> None:
-        """Check at the end that all followers learn each job's outcome, and that results are
-        right.
-        """
+        """Check at the end that all followers learn each job's outcome, with right results."""
         scene = self._scene
         for job in scene.jobs:
             if not job.id:
@@ -230,9 +226,7 @@ class Checks:
     # ---- what is left ----
 
     async def pins(self) -> None:
-        """Check at the end that only permitted pins remain, and that no replica of a log is
-        left.
-        """
+        """Check at the end that only permitted pins remain, and no replica of a log."""
         scene = self._scene
 
         def held() -> list[str]:

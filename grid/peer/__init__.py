@@ -1,8 +1,8 @@
 """The peer, which is the daemon that runs on each machine of a grid.
 
 This is the top layer of `grid`: it builds and connects the components from the other packages. It
-also answers the user's commands. Start reading at `peer.py`, which starts the peer. A *blob* is a
-stored file that is named by its hash, and a job's *leader* is the peer that runs its script.
+also answers the user's commands. A *blob* is a stored file that is named by its hash, and a job's
+*leader* is the peer that runs its script. Start reading at `peer.py`.
 
 - `assembly/` builds the parts. Each part declares its messages, commands and background tasks in
   the tables of `wiring.py`.

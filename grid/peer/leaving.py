@@ -4,19 +4,17 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import trio
 
 from grid.ipc.phrases import plural
+from grid.peer.home import Home
+from grid.peer.jobs.hosted_jobs import HostedJobs
 from grid.peer.members.membership import forget_grid
+from grid.peer.members.profile import Profile
+from grid.peer.usage.accounts import Accounts
 from grid.protocol.job import FINAL
-
-if TYPE_CHECKING:
-    from grid.peer.home import Home
-    from grid.peer.jobs.hosted_jobs import HostedJobs
-    from grid.peer.members.profile import Profile
-    from grid.peer.usage.accounts import Accounts
 
 HAND_OVER_S: Final = 10.0
 """A leaving peer waits this long for other peers to take over the jobs that it leads. If the wait

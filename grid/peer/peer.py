@@ -69,7 +69,7 @@ async def serve(options: JoinOptions, report: Report, network: Network | None = 
 
 
 class Peer:
-    """The daemon of one machine. `run` may be called only once.
+    """One running peer. `run` may be called only once.
 
     `run` keeps the main parts in public attributes, through which simulations observe the peer.
     """
@@ -159,6 +159,7 @@ class Peer:
             local.machine,
             local.rng,
         )
+        # A simulated peer of an earlier release announces fewer features than this release has.
         self.board.needs.own = local.profile.hello().features
         net: Connections = Connections(
             local,

@@ -8,22 +8,20 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final, TypeAlias
+from typing import Any, Final, TypeAlias
 
 import trio
 
+from dht.node import Node
 from grid.ipc.control_client import ControlError
+from grid.peer.home import JoinOptions
+from grid.peer.members.admission import Admission
 from grid.peer.members.membership import ALONE_NOTE, COMPANY_S
+from grid.peer.members.profile import Profile
 from grid.peer.metrics_option import metrics_note
 from grid.peer.network.listening import port_note
+from grid.peer.network.solitude import Solitude
 from grid.protocol import limits
-
-if TYPE_CHECKING:
-    from dht.node import Node
-    from grid.peer.home import JoinOptions
-    from grid.peer.members.admission import Admission
-    from grid.peer.members.profile import Profile
-    from grid.peer.network.solitude import Solitude
 
 BOOTSTRAP_S: Final = 3.0
 """The time to wait for the first answer from another peer. Thanks to this wait, a peer has normally

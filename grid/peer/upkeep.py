@@ -4,16 +4,13 @@ from __future__ import annotations
 
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
 
 import trio
 
+from grid.peer.archive.retention import Retention
+from grid.peer.jobs.hosted_jobs import HostedJobs
+from grid.peer.wiring import Wiring
 from grid.protocol import limits
-
-if TYPE_CHECKING:
-    from grid.peer.archive.retention import Retention
-    from grid.peer.jobs.hosted_jobs import HostedJobs
-    from grid.peer.wiring import Wiring
 
 
 @dataclass

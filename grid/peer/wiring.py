@@ -27,9 +27,7 @@ if TYPE_CHECKING:
 
 M = TypeVar("M", bound="Message")
 MessageHandler: TypeAlias = "Callable[[PeerId, Any], Any]"
-"""A function or coroutine function that takes the sender and the message. The handler of a request
-returns the answer.
-"""
+"""A plain or async function of the sender and the message. For a request, it returns the answer."""
 
 
 class Part(Protocol):
@@ -56,7 +54,7 @@ class Wiring:
         """
         self.on_policy: list[Callable[[], object]] = []
         """The listeners for a change of whose jobs this peer runs."""
-        self._tasks: list[tuple[Callable[..., Awaitable[object]], tuple[object, ...], bool]] = []
+        self._tasks: list[tuple[Callable[[], Awaitable[object]], bool]] = []
 
     def message(self, kind: type[M], handler: Callable[[PeerId, M], object]) -> None:
         """Declare the handler of a one-way message. It may be a coroutine function."""
@@ -77,16 +75,14 @@ class Wiring:
         for handler in handlers:
             self.command(handler.__name__, handler)
 
-    def task(
-        self, function: Callable[..., Awaitable[object]], *arguments: object, restart: bool = True
-    ) -> None:
+    def task(self, function: Callable[[], Awaitable[object]], *, restart: bool = True) -> None:
         """Declare a background task. With `restart`, it starts again after an exception."""
-        self._tasks.append((function, arguments, restart))
+        self._tasks.append((function, restart))
 
     def start(self, overseer: Overseer) -> None:
         """Start the declared background tasks."""
-        for function, arguments, restart in self._tasks:
-            (overseer.keep if restart else overseer.start_soon)(function, *arguments)
+        for function, restart in self._tasks:
+            (overseer.keep if restart else overseer.start_soon)(function)
 
     def lost(self, peer: PeerId) -> None:
         """Call the listeners in `on_lost`."""

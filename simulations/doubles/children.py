@@ -1,4 +1,4 @@
-"""Simulates the child processes of a peer (the grid's daemon), in virtual time.
+"""Simulates the child processes of a peer, in virtual time.
 
 A worker runs tasks, and a driver runs a test program in place of a user's script.
 """

@@ -1,7 +1,7 @@
 """Simulates the worker pool and its child processes in virtual time, without any real process.
 
 A simulated child is a trio task in the pool's nursery. It exchanges the frames (messages) of
-`grid.ipc.wire` with its peer, the daemon, and every frame is encoded and decoded as on a socket.
+`grid.ipc.wire` with its peer, and every frame is encoded and decoded as on a socket.
 
 - A child receives a frame at once, because a real child has a reader thread.
 - The peer reads a child's frames by iterating over `frames`.
@@ -101,9 +101,7 @@ class SimChild:
         self._waiting.append((message, body))
 
     def take_in(self, inbox: Callable[[Any, bytes], None]) -> None:
-        """Pass all frames for the child to `inbox`, starting with those that are already
-        waiting.
-        """
+        """Pass all frames for the child to `inbox`, starting with those that already wait."""
         self.inbox = inbox
         waiting, self._waiting = self._waiting, []
         for message, body in waiting:
@@ -322,9 +320,7 @@ class SimPool:
         self.slowness = slowness
         self.started = 0
         self.before: Callable[[str], None] = lambda step: None
-        """Called before the steps "workspace", "worker" and "driver". It raises if the step
-        fails.
-        """
+        """A hook before the steps "workspace", "worker" and "driver". It raises if one fails."""
         self.leased: Callable[[], None] = lambda: None
         """Called when a worker with GPUs has started."""
         self._jobs: list[SimProcesses] = []

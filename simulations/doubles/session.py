@@ -1,8 +1,8 @@
 """A simulated version of `grid.api.session.session`, a job process's connection to the daemon.
 
 It sends the same messages as the real session, but uses no threads. Both the process that runs a
-script and a task that calls `map` use it. It opens stages (groups of tasks with one function),
-sends their arguments in segments (pickled batches), and reads the results with flow control.
+script and a task that calls `map` use it. It opens stages, sends their arguments in segments
+(pickled batches), and reads the results with flow control.
 
 The real session divides submitted calls into segments according to their timing, so the simulation
 divides them with a random generator. The items of a `map` don't depend on timing, and are divided

@@ -1,5 +1,7 @@
 """The tables in which a peer's parts declare their handlers and tasks."""
 
+from functools import partial
+
 import pytest
 import trio
 
@@ -41,8 +43,8 @@ async def test_a_failed_task_starts_again_unless_it_is_declared_to_run_once(auto
         runs.append(name)
         raise RuntimeError(name)
 
-    wiring.task(fail, "kept")
-    wiring.task(fail, "once", restart=False)
+    wiring.task(partial(fail, "kept"))
+    wiring.task(partial(fail, "once"), restart=False)
     with trio.move_on_after(1.5 * AGAIN_S):
         async with trio.open_nursery() as nursery:
             wiring.start(Overseer(nursery))

@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING
 
+from dht.network import Address
+from dht.node import Node
+from dht.supervision import Overseer
+from grid.peer.assembly.local import Local
 from grid.peer.members.inventory import Inventory
 from grid.peer.members.members import Members
 from grid.peer.members.presence import Presence
@@ -13,18 +16,12 @@ from grid.peer.network.links import Links
 from grid.peer.network.relays import Relays
 from grid.peer.network.solitude import Solitude
 from grid.peer.policy.access import Access
+from grid.peer.reports import Reports
 from grid.peer.watching.load import LoadMeter
+from grid.protocol.job import JobId
 from grid.storage.blobs.fetch import Fetcher
+from grid.transport.mesh import Mesh
 from grid.transport.outgoing import OutgoingQueue
-
-if TYPE_CHECKING:
-    from dht.network import Address
-    from dht.node import Node
-    from dht.supervision import Overseer
-    from grid.peer.assembly.local import Local
-    from grid.peer.reports import Reports
-    from grid.protocol.job import JobId
-    from grid.transport.mesh import Mesh
 
 
 class Connections:

@@ -4,8 +4,12 @@ from __future__ import annotations
 
 import functools
 import time
-from typing import TYPE_CHECKING
 
+from dht.core.identity import PeerId
+from dht.core.membership import Certificate, Chain
+from grid.peer.assembly.connections import Connections
+from grid.peer.assembly.local import Local
+from grid.peer.assembly.work import Work
 from grid.peer.jobs.gossip import Gossip
 from grid.peer.jobs.hosted_jobs import HostedJobs
 from grid.peer.jobs.job_answers import JobAnswers
@@ -24,13 +28,6 @@ from grid.peer.takeover.successors import Candidates
 from grid.protocol.job import JobSpec, open_spec
 from grid.replication.replicas import Admission, Environment, ReplicaManager
 from grid.storage.copies import KEPT_SHARE, CopyHolder
-
-if TYPE_CHECKING:
-    from dht.core.identity import PeerId
-    from dht.core.membership import Certificate, Chain
-    from grid.peer.assembly.connections import Connections
-    from grid.peer.assembly.local import Local
-    from grid.peer.assembly.work import Work
 
 
 class Leadership:

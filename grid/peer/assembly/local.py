@@ -6,11 +6,15 @@ import functools
 import random
 import shutil
 from collections.abc import Callable, Iterable
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
+from dht.core.membership import Membership
+from dht.network import Network
 from grid.peer.archive.archive import KEEP_S
 from grid.peer.archive.retention import Retention, delete_pinned
+from grid.peer.home import Home, JoinOptions
 from grid.peer.job_registry import JobRegistry
+from grid.peer.machine import Machine
 from grid.peer.members.directory import Directory
 from grid.peer.members.membership import load_roster
 from grid.peer.members.names import Names
@@ -22,12 +26,6 @@ from grid.platform import resources
 from grid.protocol.gossip.job_board import JobBoard
 from grid.storage.blobs.store import BlobStore
 from grid.worker.slots import Slots
-
-if TYPE_CHECKING:
-    from dht.core.membership import Membership
-    from dht.network import Network
-    from grid.peer.home import Home, JoinOptions
-    from grid.peer.machine import Machine
 
 STORE_SHARE: Final = 0.5
 """The fraction of the disk's free space, measured at the start, that the blob store may use."""

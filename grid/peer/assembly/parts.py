@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING
 
 from grid.peer.aside_blobs import AsideBlobs
+from grid.peer.assembly.connections import Connections
+from grid.peer.assembly.leadership import Leadership
+from grid.peer.assembly.local import Local
+from grid.peer.assembly.work import Work
 from grid.peer.commands.file_commands import FileCommands
 from grid.peer.commands.grid_commands import GridCommands
 from grid.peer.commands.job_commands import Commands
@@ -17,19 +20,13 @@ from grid.peer.network.checkup import Checkup
 from grid.peer.network.locations import Whereabouts
 from grid.peer.policy.announcer import PolicyAnnouncer
 from grid.peer.policy.refusals import refusals
+from grid.peer.router import MessageRouter
 from grid.peer.upkeep import Upkeep
 from grid.peer.usage.accounts import Accounts
 from grid.peer.watching.polls import Polls
 from grid.peer.watching.stacks import Stacks
 from grid.peer.watching.traces import Traces
-
-if TYPE_CHECKING:
-    from grid.peer.assembly.connections import Connections
-    from grid.peer.assembly.leadership import Leadership
-    from grid.peer.assembly.local import Local
-    from grid.peer.assembly.work import Work
-    from grid.peer.router import MessageRouter
-    from grid.peer.wiring import Part
+from grid.peer.wiring import Part
 
 
 class Parts:

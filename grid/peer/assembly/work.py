@@ -2,24 +2,20 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 import trio
 
+from grid.filesystem.service import FileService
+from grid.peer.assembly.connections import Connections
+from grid.peer.assembly.local import Local
 from grid.peer.commands.file_commands import KnownMembers, open_files
 from grid.peer.offered import worker_bytes_of
 from grid.peer.policy.shares import sandbox_of
 from grid.peer.wheels.exchange import WheelExchange
+from grid.peer.wiring import Wiring
 from grid.storage import trees
+from grid.worker.processes.watch import Limits
 from grid.worker.stealing.helper import Helper
 from grid.worker.workspace import Services
-
-if TYPE_CHECKING:
-    from grid.filesystem.service import FileService
-    from grid.peer.assembly.connections import Connections
-    from grid.peer.assembly.local import Local
-    from grid.peer.wiring import Wiring
-    from grid.worker.processes.watch import Limits
 
 
 class Work:

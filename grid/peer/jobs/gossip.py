@@ -1,9 +1,8 @@
 """Spreads announcements of jobs through the grid, and chooses the neighbours to send them to.
 
-A job's leader (the peer that runs its script) signs an announcement of the job's state and sends it
-to its neighbours. Each peer has a board, which is its table of known jobs. A peer verifies a new
-announcement once, stores it on the board, and forwards it once. In this way every peer learns which
-jobs exist and who leads them.
+A job's leader signs an announcement of the job's state and sends it to its neighbours. Each peer
+has a board, which is its table of known jobs. A peer verifies a new announcement once, stores it on
+the board, and forwards it once. In this way every peer learns which jobs exist and who leads them.
 
 Each peer stays connected to up to `limits.NEIGHBOURS` others, which in a small grid is all of them.
 Half of the neighbours are the peers nearest by id, which keeps the graph connected. The rest are
@@ -21,7 +20,6 @@ from __future__ import annotations
 
 import logging
 import random
-from collections import OrderedDict
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
@@ -29,6 +27,8 @@ from typing import TYPE_CHECKING, Final
 
 import trio
 
+from dht.core.backoff import Backoff
+from dht.core.bounded import BoundedTable
 from dht.core.identity import PeerId
 from dht.core.membership import ANY_TIME, Certificate, Chain, verify_chain
 from grid.protocol import limits
@@ -51,9 +51,7 @@ FIRST_CHECK_S: Final = 1 / 16
 `NEIGHBOUR_CHECK_S`, so a new peer finds neighbours quickly.
 """
 RECHOOSE_S: Final = 60.0
-"""The interval at which new random neighbours are chosen, so that a badly connected graph doesn't
-last.
-"""
+"""The interval for choosing new random neighbours, which mends a badly connected graph."""
 CORRECTED_MAX: Final = 1_024
 """The number of (peer, job) pairs for which the time of the last correction is remembered."""
 log = logging.getLogger(__name__)
@@ -74,8 +72,8 @@ class Gossip:
     heard: Callable[[JobId, Entry], None]
     witnesses: Witnesses
     _neighbours: set[PeerId] = field(default_factory=set, init=False)
-    _corrected: OrderedDict[tuple[PeerId, JobId], float] = field(
-        default_factory=OrderedDict, init=False
+    _corrected: BoundedTable[tuple[PeerId, JobId], float] = field(
+        default_factory=lambda: BoundedTable(CORRECTED_MAX), init=False
     )
 
     def declare(self, wiring: Wiring) -> None:
@@ -168,10 +166,7 @@ class Gossip:
         now_s = trio.current_time()
         if now_s - self._corrected.get((by, job), -limits.ANNOUNCE_S) < limits.ANNOUNCE_S:
             return
-        self._corrected[by, job] = now_s
-        self._corrected.move_to_end((by, job))
-        while len(self._corrected) > CORRECTED_MAX:
-            self._corrected.popitem(last=False)
+        self._corrected.renew((by, job), now_s)
         self.outgoing.post(by, entry.announcement)
 
     def wanted(self, peer: PeerId) -> None:
@@ -198,7 +193,7 @@ class Gossip:
     async def run(self) -> None:
         """Keep the neighbours connected, until cancelled."""
         chosen_s = -RECHOOSE_S
-        pause_s = FIRST_CHECK_S
+        backoff = Backoff(FIRST_CHECK_S, NEIGHBOUR_CHECK_S)
         while True:
             now_s = trio.current_time()
             contacts = {
@@ -214,8 +209,7 @@ class Gossip:
                 self._choose(set(contacts))
             for peer in sorted(self._neighbours):
                 self.mesh.keep(peer, [contacts[peer].address] if peer in contacts else [])
-            await trio.sleep(pause_s)
-            pause_s = min(2 * pause_s, NEIGHBOUR_CHECK_S)
+            await trio.sleep(backoff.take())
 
     def _choose(self, peers: set[PeerId]) -> None:
         own = int.from_bytes(self.me, "big")

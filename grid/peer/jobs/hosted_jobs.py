@@ -1,13 +1,11 @@
-"""Follows each job for which this peer stores a log replica, and runs the jobs that this peer
-leads.
+"""Follows each job whose log has a replica on this peer, and runs the jobs that this peer leads.
 
 Every submitted job has a Raft log that records its calls, results, output and outcome.
 `grid.replication` maintains the replicas of that log, and calls the methods of `HostedJobs` when a
 local replica changes. This module reacts in three ways:
 
 1. When an event is committed, this module writes the event's output to the job's files, or records
-   the job's outcome. It also pins the blobs (files in the content-addressed store) that the event
-   refers to, so that they are not evicted.
+   the job's outcome. It also pins the blobs that the event refers to, so that they are not evicted.
 2. When this peer is elected as the log's leader, it starts a *run*, which executes the job's script
    and schedules its tasks. When the leadership is lost, it abandons the run.
 3. When this peer has missed a part of the output, it fetches that part from other replicas.

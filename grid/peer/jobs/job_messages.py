@@ -7,12 +7,15 @@ therefore make the declarations for them.
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from msgspec.structs import replace
 
 from dht.core.identity import PeerId
 from grid.filesystem.group import CATALOGUE, Group
+from grid.peer.job_registry import JobRegistry
+from grid.peer.jobs.hosted_jobs import HostedJobs
+from grid.peer.wiring import Wiring
 from grid.protocol import codec
 from grid.protocol.job import JobId
 from grid.protocol.messages import (
@@ -46,14 +49,9 @@ from grid.protocol.messages import (
     TaskSaved,
 )
 from grid.protocol.signed import Completion
-
-if TYPE_CHECKING:
-    from grid.peer.job_registry import JobRegistry
-    from grid.peer.jobs.hosted_jobs import HostedJobs
-    from grid.peer.wiring import Wiring
-    from grid.replication.replicas import ReplicaManager
-    from grid.transport.outgoing import OutgoingQueue
-    from grid.worker.stealing.helper import Helper
+from grid.replication.replicas import ReplicaManager
+from grid.transport.outgoing import OutgoingQueue
+from grid.worker.stealing.helper import Helper
 
 ABOUT_JOBS = (
     Accepted,

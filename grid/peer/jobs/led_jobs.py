@@ -1,8 +1,8 @@
 """Connects the jobs that this peer leads to the rest of the grid.
 
-A job's leader runs its script and hands out its tasks. One such execution is a *run*
-(`grid.scheduler.job_run`), and it lasts for one *epoch*, which is a numbered term of leadership.
-The scheduler itself knows nothing about the network. This module gives each run three things:
+One execution of a job on its leader is a *run* (`grid.scheduler.job_run`), and it lasts for one
+*epoch*, which is a numbered term of leadership. The scheduler itself knows nothing about the
+network. This module gives each run three things:
 
 - its connection to the *helpers*, which are the other peers that execute its tasks;
 - a `CopyManager`, which arranges for other peers to store copies of the job's files and results;
@@ -47,6 +47,7 @@ if TYPE_CHECKING:
     from grid.peer.wiring import Wiring
     from grid.replication.replica import Replica
     from grid.storage.job_output import JobOutput
+    from grid.transport.hello import Hello
     from grid.transport.mesh import Mesh
     from grid.transport.outgoing import OutgoingQueue
     from grid.worker.workspace import Services, Workspace
@@ -73,19 +74,22 @@ class LedJobs:
 
     def declare(self, wiring: Wiring) -> None:
         """Tell the runs of connections, and of changes of the policy."""
-        wiring.on_up.append(lambda peer, hello: self.up(peer))
+        wiring.on_up.append(self._up)
         wiring.on_lost.append(self.down)
         wiring.on_policy.append(self.policy_changed)
 
     def new_run(self, replica: Replica, term: int, output: JobOutput) -> JobRun:
-        """Create a run of the job, but do not start it. This peer leads the job's Raft log in
-        `term`.
-        """
+        """Create a run of a job whose Raft log this peer leads in `term`, but do not start it."""
         run = ReplicatedRun(
-            replica.job, replica.spec, self.services, self.connect, term, replica, output
+            replica,
+            term,
+            output,
+            self.services,
+            self.connect,
+            self.readiness,
+            self.candidates,
+            self.on_elected,
         )
-        run.readiness, run.candidates = self.readiness, self.candidates
-        run.on_elected = self.on_elected
         wanted = run.spec.options.replicas
         run.copies = self._copies(
             run.job, replica.voters, max(1, min(wanted, len(replica.voters))), wanted
@@ -232,7 +236,7 @@ class LedJobs:
 
     # ---- connections ----
 
-    def up(self, peer: PeerId) -> None:
+    def _up(self, peer: PeerId, hello: Hello) -> None:
         """Notify the runs that a peer has connected and can store copies."""
         for run in self.jobs.led.values():
             if run.copies is not None:

@@ -4,7 +4,7 @@ Peers of different releases work together in one grid, and each announces the op
 it supports. A job may start on all these peers and only later use a feature that some of them lack.
 Such a feature is called a *need* of the job. A peer that lacks the feature must not run the job's
 tasks. Nor is it allowed to store a replica of the job's log, which records the job's calls and
-results. The reason is that any replica can become the leader, which runs the script.
+results. The reason is that any replica can become the leader.
 
 Before using the feature, the script or one of its tasks sends `wire.Need` to the job's leader and
 waits for the reply. The leader first takes these steps:

@@ -2,9 +2,8 @@
 
 `grid submit` packs a script into files in the peer's staging folder, and sends the peer a
 dictionary (the submission) with their paths and the job's options. This module moves those files
-into the peer's store, where they become blobs that are named by their hashes. It then builds the
-job's description (the `JobSpec`), chooses the peers that will store replicas of the job's log, and
-signs the spec.
+into the peer's store, where they become blobs. It then builds the job's description (the
+`JobSpec`), chooses the peers that will store replicas of the job's log, and signs the spec.
 
 The blobs are pinned (marked as in use) under a temporary name, so that the store can't evict them
 before the job pins them itself. A rejected submission releases its pins and raises ControlError.
@@ -143,8 +142,7 @@ class Submissions:
         return notes
 
     async def _place(self, spec: JobSpec, here: bool) -> JobSpec:
-        """Choose the peers that will store the job's log, and return the spec with `replicas` set
-        to them.
+        """Return the spec with `replicas` set to the peers that will store the job's log.
 
         Raises ControlError if no peer may run the job. If `here` is true, the job has to run on
         this machine, so ControlError is also raised if this peer refuses it.

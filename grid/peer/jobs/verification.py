@@ -55,8 +55,7 @@ class Verification:
     """
 
     def check_owners(self, spec: JobSpec, access: Access) -> None:
-        """Raise ControlError if the job's `--verify` mode is invalid, or the grid has too few
-        owners.
+        """Raise ControlError if the job's `--verify` mode is invalid, or there are too few owners.
 
         If the owner of a known machine is unknown, the grid may have more owners than this peer can
         count. In that case, the job is not rejected for having too few owners.

@@ -15,8 +15,8 @@ set of signed statements that admit, extend and revoke members, and every peer h
 - `renewal.py` keeps this machine's certificate valid.
 - `recovery.py` exports and imports recovery keys.
 - `commands.py` handles the user's commands to invite, revoke and export keys.
-- `directory.py` remembers the machines' names, even while they are offline. `names.py` looks
-  them up for messages to the user.
+- `directory.py` remembers the machines' names, even while they are offline. `names.py` looks them
+  up for messages to the user.
 - `profile.py` describes this peer to other peers.
 - `inventory.py` finds out what each machine offers and who holds it, with the help of `polling.py`.
 - `releases.py` finds the peers that need a newer release.

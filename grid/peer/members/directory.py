@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Final
 import trio
 
 from dht.core import lineage
+from dht.core.bounded import BoundedTable
 from dht.core.identity import PeerId, peer_id
 from dht.core.membership import ROLES, Chain, Membership
 from dht.core.roster import Roster
@@ -38,8 +39,8 @@ MET_MAX: Final = 2_048
 least recently is dropped first.
 """
 SAVE_S: Final = 10.0
-"""The delay before changes are saved. It batches the writes, since the peer that runs a job's
-script may connect to hundreds of machines at once.
+"""The delay before changes are saved. It batches the writes, since a job's leader may connect to
+hundreds of machines at once.
 """
 MEET_S: Final = 5.0
 """The time limit for connecting to all running machines. It is short because a user is waiting."""
@@ -57,17 +58,13 @@ class Directory:
         saved = aside.read(
             home.path, home.machines, lambda data: codec.decode(data, list[tuple[str, Chain]])
         )
-        self._met: dict[bytes, tuple[str, Chain]] = {
-            chain[-1].key: (name, chain) for name, chain in saved or ()
-        }
+        self._met = BoundedTable[bytes, tuple[str, Chain]](MET_MAX)
+        self._met.update((chain[-1].key, (name, chain)) for name, chain in saved or ())
 
     def met(self, hello: Hello) -> None:
         """Record the name and the chain that a machine has presented on a connection."""
-        before = self._met.pop(hello.public, None)
-        self._met[hello.public] = hello.name[:NAME_CHARS_MAX], hello.chain
-        if len(self._met) > MET_MAX:
-            del self._met[next(iter(self._met))]
-        if self._met[hello.public] != before:
+        before = self._met.get(hello.public)
+        if self._met.renew(hello.public, (hello.name[:NAME_CHARS_MAX], hello.chain)) != before:
             self._unsaved.set()
 
     async def run(self) -> None:

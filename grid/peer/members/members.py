@@ -46,9 +46,7 @@ if TYPE_CHECKING:
     from grid.transport.mesh import Mesh
 
 NAMED_MAX: Final = 8
-"""The maximum number of newly revoked machines that are reported to the user after one change of
-the roster.
-"""
+"""The maximum number of revoked machines that are reported after one change of the roster."""
 
 
 @dataclass

@@ -6,14 +6,12 @@ Machines choose their own names, so a name is only for display and never decides
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from dht.core.identity import PeerId, peer_id
+from dht.core.lineage import Machine
 from dht.core.statements import NAME_CHARS_MAX
 from grid.ipc.phrases import series
-
-if TYPE_CHECKING:
-    from dht.core.lineage import Machine
 
 NAMES_MAX: Final = 4_096
 

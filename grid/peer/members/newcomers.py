@@ -104,9 +104,7 @@ class Newcomers:
             write_file(self._home.admitted, codec.encode(list(self._addresses.items())))
 
     async def run(self) -> None:
-        """Dial the admitted machines that are missing, until cancelled. The mesh spaces out the
-        attempts.
-        """
+        """Keep dialling the admitted machines that are missing. The mesh spaces out the dials."""
         while True:
             if self._addresses:
                 present = {contact.key for contact in self._node.contacts()}

@@ -60,8 +60,8 @@ def export_key(
 def import_key(home: Home, text: str) -> Membership:
     """Use the recovery key `text` to make this machine an admin, and return the new membership.
 
-    `home` is the data folder of this machine's peer (its daemon), which must not be running. Raises
-    ControlError if the key can't be used, and OSError if the folder can't be written.
+    `home` is the data folder of this machine's peer, which must not be running. Raises ControlError
+    if the key can't be used, and OSError if the folder can't be written.
     """
     try:
         content = base64.b64decode(text.strip().removeprefix(RECOVERY_KEY))

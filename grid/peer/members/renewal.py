@@ -44,9 +44,7 @@ if TYPE_CHECKING:
     from grid.transport.mesh import Mesh
 
 RENEW_FIRST_S: Final = 10.0
-"""The delay before the first search for a shorter chain, which gives other peers time to
-connect.
-"""
+"""The delay before the first search for a shorter chain. It lets other peers connect first."""
 RENEW_CHECK_S: Final = 3600.0
 RENEW_GAIN_S: Final = 30 * 86_400
 """An extension is signed only if it adds more than this much time."""
@@ -55,8 +53,7 @@ log = logging.getLogger(__name__)
 
 
 def worth_asking(own: Chain, other: Chain) -> bool:
-    """Return whether to ask another peer for a new chain. `own` is our chain, and `other` is that
-    peer's.
+    """Return whether to ask a peer with the chain `other` for a replacement of our chain `own`.
 
     The new chain must be shorter than `own`. The issuer must also be an admin, so that this
     machine's membership doesn't come to depend on yet another ordinary member. There is an

@@ -1,8 +1,8 @@
 """The migration step that converts the data of release 19180a6 (format 1) to format 2.
 
 Releases are named by their commits. Much of a peer's home (data folder) is the same in both
-formats. That includes the peer's identity, membership and contacts, its blobs (files named by their
-hashes), and the output of jobs. These things differ:
+formats. That includes the peer's identity, membership and contacts, its blobs, and the output of
+jobs. These things differ:
 
 - A job's spec (its description) has different options. The spec is signed, and the job's id is the
   spec's hash, so the spec is never rewritten. `JobSpec.from_earlier_layout` reads the old form
@@ -50,9 +50,7 @@ FILES_FIELD: Final = Outcome.__struct_fields__.index("files")
 
 
 class _WholeFile(msgspec.Struct, array_like=True, frozen=True, forbid_unknown_fields=True):
-    """An output file as format 1 lists it. The longer entries of format 2 fail to decode as this
-    type.
-    """
+    """An output file as format 1 lists it. Format 2's longer entries don't decode as this."""
 
     name: str
     blob: BlobRef

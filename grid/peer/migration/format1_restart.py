@@ -50,9 +50,7 @@ from grid.replication.state.snapshot import encode_state
 from grid.storage.blobs.disk import Disk
 
 RETIRED: Final = "format-1"
-"""The subfolder of a job's folder that keeps the journals and the output from before the
-upgrade.
-"""
+"""The subfolder of a job's folder with the journals and the output from before the upgrade."""
 OUTPUT: Final = ("stdout", "stderr", "stdout.missing", "stderr.missing")
 INCARNATION: Final = 2
 """The incarnation of all new replicas. It can't be 0 or 1, because those values have special
@@ -81,9 +79,7 @@ class _OldReplica(msgspec.Struct, array_like=True, frozen=True):
 
 
 def restart(folder: Path, signed: SignedSpec, me: PeerId, disk: Disk) -> None:
-    """Replace the job's old journals with a new one, unless that was done before. Raises
-    OSError.
-    """
+    """Replace the job's old journals with a new one, unless that is done. Raises OSError."""
     retire_journals(folder, disk)
     if any(_is_converted(journal) for journal in folder.glob("raft-*")):
         return
@@ -95,9 +91,7 @@ def restart(folder: Path, signed: SignedSpec, me: PeerId, disk: Disk) -> None:
 
 
 def retire_journals(folder: Path, disk: Disk) -> None:
-    """Move the job's old journals into `RETIRED`, where the peer won't open them. Raises
-    OSError.
-    """
+    """Move the job's old journals into `RETIRED`, where the peer ignores them. Raises OSError."""
     for journal in sorted(folder.glob("raft-*")):
         is_old = any((journal / name).exists() for name in ("log", "state", "replica"))
         if is_old and not _is_converted(journal):
@@ -151,8 +145,8 @@ def _new_journal(folder: Path, signed: SignedSpec, me: PeerId) -> bytes:
     state = JobState()
     state.apply(Noted(STARTABLE, YES))
 
-    # The peer keeps and replicates the stored files (blobs) that are listed here. The spec names
-    # most of them, but only the old journal names the blobs that contain the job's input files.
+    # The peer keeps and replicates the blobs that are listed here. The spec names most of them, but
+    # only the old journal names the blobs that contain the job's input files.
     blobs = {ref.id: ref.size for ref in (spec.code, spec.lock, spec.inputs, spec.stdin) if ref}
     for replica in _old_replicas(folder):
         blobs.update(replica.blobs)

@@ -12,6 +12,7 @@ from __future__ import annotations
 import logging
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from typing import TYPE_CHECKING, Annotated, Final, TypeAlias
 
 import msgspec
@@ -75,7 +76,7 @@ class Whereabouts:
 
     def declare(self, wiring: Wiring) -> None:
         """Publish this peer's addresses in the background."""
-        wiring.task(publish, self.node, self.mesh, self.relays)
+        wiring.task(partial(publish, self.node, self.mesh, self.relays))
         grid, address = self.profile.membership.grid, self.profile.listening
         if self.profile.options.discovery and not is_loopback(address[0]):
             wiring.task(Discovery(grid, address, self.node, self.mesh.look_for_twin).run)

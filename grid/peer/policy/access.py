@@ -241,9 +241,7 @@ class Access:
     # ---- who may send what ----
 
     def check(self, peer: PeerId, message: messages.Message) -> None:
-        """Raise RefusedError unless `peer` may send this message, or CodecError if it is
-        malformed.
-        """
+        """Raise RefusedError unless `peer` may send a message, or CodecError if it is malformed."""
         who, known = RULES.get(type(message)), self._of(peer)
         if who is None or known is None:
             raise RefusedError(f"{type(message).__name__} is not expected from this sender")
@@ -260,9 +258,7 @@ class Access:
             raise RefusedError(f"only {who.value} may send {type(message).__name__}")
 
     def _spec_of(self, message: Any) -> JobSpec | None:
-        """Return the description of the job that a message is about, or None if the job is
-        unknown.
-        """
+        """Return the spec of the job that a message is about, or None if the job is unknown."""
         if isinstance(message, messages.Enlist):
             # The message's handler checks the spec's signature.
             return codec.decode(message.spec.payload, JobSpec)

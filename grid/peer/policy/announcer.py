@@ -3,17 +3,14 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
 
+from dht.core.identity import PeerId
+from grid.peer.policy.trust import TrustList
+from grid.peer.wiring import Wiring
 from grid.protocol.messages import PolicyChanged
-
-if TYPE_CHECKING:
-    from dht.core.identity import PeerId
-    from grid.peer.policy.trust import TrustList
-    from grid.peer.wiring import Wiring
-    from grid.transport.hello import Hello
-    from grid.transport.mesh import Mesh
-    from grid.transport.outgoing import OutgoingQueue
+from grid.transport.hello import Hello
+from grid.transport.mesh import Mesh
+from grid.transport.outgoing import OutgoingQueue
 
 
 @dataclass

@@ -1,10 +1,9 @@
 """Bars a peer from further jobs once it is proven to have returned a wrong result.
 
 With `--verify`, several machines run the same task and sign the hash of their results. If one
-machine disagrees with the others, the job's leader (the peer that runs its script) acts as the
-judge: it signs a verdict that contains the conflicting signatures. The signed verdict is the
-*evidence*. A *finding* is what the evidence proves: that a certain peer has returned a wrong result
-(see `grid.protocol.evidence`).
+machine disagrees with the others, the job's leader acts as the judge: it signs a verdict that
+contains the conflicting signatures. The signed verdict is the *evidence*. A *finding* is what the
+evidence proves: that a certain peer has returned a wrong result (see `grid.protocol.evidence`).
 
 Each peer verifies new evidence and forwards it once to its connected peers. It also saves the
 evidence, which thus survives a restart. A finding expires after a fixed time.
@@ -32,6 +31,7 @@ from grid.protocol.messages import Evidence
 from grid.protocol.signed import Signed, sign
 from grid.replication import aside
 from grid.storage.disk import write_file
+from grid.transport.hello import Hello
 
 FINDINGS_MAX: Final = 32
 """The maximum number of findings that are kept for the jobs of this peer's owner. The jobs of all
@@ -71,7 +71,7 @@ class Quarantine:
     def declare(self, wiring: Wiring) -> None:
         """Exchange evidence with other peers."""
         wiring.message(Evidence, self.hear)
-        wiring.on_up.append(lambda peer, hello: self.up(peer))
+        wiring.on_up.append(self._up)
 
     def bars(self, owner: bytes, peer: PeerId) -> bool:
         """Return whether the peer is barred from this owner's jobs."""
@@ -110,7 +110,7 @@ class Quarantine:
         except OSError as error:
             log.warning("evidence of a wrong result can't be saved: %s", error)
 
-    def up(self, peer: PeerId) -> None:
+    def _up(self, peer: PeerId, hello: Hello) -> None:
         """Send all current evidence to a peer that has just connected and may have missed it."""
         for finding in self.findings():
             self._post(peer, self._kept[finding.owner, finding.peer][1])

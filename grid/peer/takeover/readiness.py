@@ -1,10 +1,10 @@
 """Finds out whether this machine can start a job, by trying to start it.
 
-A job's leader is the machine that runs its script. The leader asks for this check before it hands
-the job over to another machine. `grid submit -d` also asks for the check before it tells users that
-they can switch off their own machine. A fixed list of conditions would not be enough, because too
-much can go wrong. The job's Python may be missing, the package index may be unreachable, the disk
-may be full, and the sandbox or a worker may fail to start.
+A job's leader asks for this check before it hands the job over to another machine. `grid submit -d`
+also asks for the check before it tells users that they can switch off their own machine. A fixed
+list of conditions would not be enough, because too much can go wrong. The job's Python may be
+missing, the package index may be unreachable, the disk may be full, and the sandbox or a worker may
+fail to start.
 
 A *trial* therefore does everything that a leader does before running the script. The trial opens a
 workspace (a folder with the job's Python, packages and input files). It then starts one worker
@@ -27,6 +27,8 @@ from typing import Final, cast
 
 import trio
 
+from dht.core.backoff import Backoff
+from dht.core.bounded import BoundedTable
 from dht.core.identity import PeerId
 from dht.supervision import Nursery
 from grid.peer.job_registry import JobRegistry
@@ -65,12 +67,17 @@ class _Record:
     """The state of this machine's attempts to start one job."""
 
     answer: Prepared = PREPARING
-    pause_s: float = 0.0
+    backoff: Backoff = field(default_factory=lambda: Backoff(RETRY_S_MIN, RETRY_S_MAX))
     retry_at_s: float = -math.inf
     trial: trio.CancelScope | None = None
     """The scope of the trial that is running, if there is one."""
     interruptions: int = 0
     """The number of times that workers failed to start here while the job's script was running."""
+
+
+def _cancel_trial(job: JobId, record: _Record) -> None:
+    if record.trial is not None:
+        record.trial.cancel()
 
 
 @dataclass
@@ -81,9 +88,9 @@ class Readiness:
     jobs: JobRegistry
     nursery: Nursery
     is_leaving: Callable[[], bool]
-    _records: dict[JobId, _Record] = field(default_factory=dict, init=False)
 
     def __post_init__(self) -> None:
+        self._records = BoundedTable[JobId, _Record](limits.JOBS_KNOWN_MAX, _cancel_trial)
         self.jobs.board.listeners.append(self._forget_if_over)
 
     def declare(self, wiring: Wiring) -> None:
@@ -116,7 +123,7 @@ class Readiness:
             return unable(refusal.reason)
         if self.is_leaving():
             return unable("the machine is leaving the grid")
-        record = self._record(job)
+        record = self._records.setdefault(job, _Record())
         if (
             record.answer != READY
             and record.trial is None
@@ -133,36 +140,26 @@ class Readiness:
     def failed(self, job: JobId, reason: str) -> None:
         """Record that the job could not be started here, and postpone the next trial."""
         log.warning("job %s can't start here: %s", job.hex()[:8], reason)
-        record = self._record(job)
+        record = self._records.setdefault(job, _Record())
         record.answer = unable(reason)
         # A successful trial doesn't reset the pause. A fault may occur only in a real start, and
         # not in a trial. Two machines with that fault would each pass the trial, fail to start the
         # job, and hand it to the other. The growing pause slows that cycle down.
-        record.pause_s = min(max(2 * record.pause_s, RETRY_S_MIN), RETRY_S_MAX)
-        record.retry_at_s = trio.current_time() + record.pause_s
+        record.retry_at_s = trio.current_time() + record.backoff.take()
 
     def count_interruption(self, job: JobId) -> int:
         """Record that workers failed to start while the job's script was running on this machine.
 
         Return how often that has happened for this job.
         """
-        record = self._record(job)
+        record = self._records.setdefault(job, _Record())
         record.interruptions += 1
         return record.interruptions
-
-    def _record(self, job: JobId) -> _Record:
-        if job not in self._records and len(self._records) >= limits.JOBS_KNOWN_MAX:
-            self._forget(next(iter(self._records)))
-        return self._records.setdefault(job, _Record())
 
     def _forget_if_over(self, job: JobId) -> None:
         entry = self.jobs.board.get(job)
         if job in self._records and (entry is None or not entry.live):
-            self._forget(job)
-
-    def _forget(self, job: JobId) -> None:
-        if trial := self._records.pop(job).trial:
-            trial.cancel()
+            _cancel_trial(job, self._records.pop(job))
 
     async def _try(
         self, job: JobId, spec: JobSpec, key: bytes, record: _Record, scope: trio.CancelScope

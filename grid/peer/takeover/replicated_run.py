@@ -45,8 +45,10 @@ from grid.worker.processes.fork_server import WorkerStartError
 
 if TYPE_CHECKING:
     from grid.replication.replica import Replica
+    from grid.scheduler.helpers.helpers import Helpers
     from grid.scheduler.scheduler import Scheduler
-    from grid.worker.workspace import Workspace
+    from grid.storage.job_output import JobOutput
+    from grid.worker.workspace import Services, Workspace
 
 STARTABLE: Final = "startable"
 """The key of a note in the log. The note's value is `YES` once a machine has been able to start the
@@ -87,16 +89,9 @@ def _complaint_key(peer: PeerId) -> str:
 
 
 class ReplicatedRun(JobRun):
-    """The run of a job during one epoch (Raft term) in which this peer leads the job's log.
-
-    `LedJobs` sets `readiness`, `candidates` and `on_elected` after creating the run.
-    """
+    """The run of a job during one epoch (Raft term) in which this peer leads the job's log."""
 
     replica: Replica
-    readiness: Readiness
-    candidates: Candidates
-    on_elected: Callable[[ReplicatedRun], Awaitable[None]]
-    """A function that may pass the job on before it starts here (see `grid.peer.rest.scripts`)."""
     search: Search | None = None
     """The search for a successor while the job waits, and None otherwise."""
     _own: Prepared | None = None
@@ -109,9 +104,24 @@ class ReplicatedRun(JobRun):
     tasks.
     """
 
+    def __init__(
+        self,
+        replica: Replica,
+        term: int,
+        output: JobOutput,
+        services: Services,
+        connect: Callable[[JobRun, Workspace, trio.Nursery], Helpers],
+        readiness: Readiness,
+        candidates: Candidates,
+        on_elected: Callable[[ReplicatedRun], Awaitable[None]],
+    ) -> None:
+        """`on_elected` may pass the job on before it starts here (see `grid.peer.rest.scripts`)."""
+        super().__init__(replica.job, replica.spec, services, connect, term, replica, output)
+        self.readiness, self.candidates, self._on_elected = readiness, candidates, on_elected
+
     async def _run(self) -> Outcome:
         self._was_running = self.output.state == RUNNING
-        await self.on_elected(self)
+        await self._on_elected(self)
         async with trio.open_nursery() as nursery:
             outcome = None
             while outcome is None:

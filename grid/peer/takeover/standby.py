@@ -5,10 +5,10 @@ command returns. Copies of the job's log and files don't make that safe. A machi
 might still lack the job's version of Python, or be unable to install the job's packages. The job
 would then stall until the submitting machine is back.
 
-A voter is a voting member of the job's Raft group. Only a voter can become the job's leader and run
-its script. This module therefore asks other machines to prepare the job (see `successors.py`) until
-another voter reports that it is ready. To prepare a job, a machine installs the job's packages and
-tries to start a worker process.
+A voter is a voting member of the job's Raft group. Only a voter can become the job's leader. This
+module therefore asks other machines to prepare the job (see `successors.py`) until another voter
+reports that it is ready. To prepare a job, a machine installs the job's packages and tries to start
+a worker process.
 """
 
 from __future__ import annotations

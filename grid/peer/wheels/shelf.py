@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import hashlib
 import itertools
-import os
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
@@ -20,6 +19,7 @@ from typing import Final, TypeAlias
 from packaging.specifiers import SpecifierSet
 from packaging.utils import canonicalize_name, canonicalize_version
 
+from dht.atomic import replacing
 from grid.protocol import codec
 from grid.protocol.job import WHEEL_NAME, WheelRef
 from grid.storage.blobs.blob import BlobId
@@ -27,9 +27,7 @@ from grid.storage.blobs.store import BlobStore
 from grid.worker.processes.wheels import Pin
 
 RECORDS_MAX: Final = 4_096
-"""The number of wheels that are remembered, the oldest being dropped first. It allows for about ten
-large projects.
-"""
+"""The number of the newest wheels that are remembered. It allows for about ten large projects."""
 WHEEL_BYTES_MAX: Final = 4 << 30
 """The size of the largest wheel that is exchanged. PyTorch with CUDA has about 2.5 GiB."""
 
@@ -139,6 +137,5 @@ class Shelf:
         # If the list can't be written, the wheel is only fetched again after a restart.
         with suppress(OSError):
             self._path.parent.mkdir(parents=True, exist_ok=True)
-            temporary = self._path.with_suffix(".new")
-            temporary.write_bytes(codec.encode(self._records))
-            os.replace(temporary, self._path)
+            with replacing(self._path) as file:
+                file.write(codec.encode(self._records))
