@@ -1,5 +1,8 @@
 """Runs one job on its *leader*, the peer that runs the job's script and decides where tasks run.
 
+A *peer* is the daemon on one machine. A *stage* is the set of tasks of one `map`, or the submitted
+calls of one function. A *blob* is a stored file or object that is named by the hash of its content.
+
 This package executes tasks through `grid.worker` and writes the job's replicated log through
 `grid.replication`. It knows nothing about the daemon (`grid.peer`) that uses it. Start reading with
 `job_run.py`, and continue with `tasks/dispatcher.py` and `helpers/helpers.py`.
@@ -14,7 +17,7 @@ This package executes tasks through `grid.worker` and writes the job's replicate
 - `recorder.py` writes the job's events to its log.
 - `checkpoints.py` serves `grid.checkpoint` and `grid.resume`, and `task_checkpoints.py` does so for
   tasks.
-- `discards.py` deletes the blobs (stored files and objects) that the script has discarded.
+- `discards.py` deletes the blobs that the script has discarded.
 - `lost_blobs.py` restarts the script when a blob that it needs is lost.
 - `local_gpus.py` gives this machine's GPUs to a job that runs without a real grid.
 - `summary.py` and `waiting.py` describe a job for `grid show`, `grid jobs` and `grid explain`.

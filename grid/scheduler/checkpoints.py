@@ -1,5 +1,4 @@
-"""Serves a script's calls of `grid.resume` and `grid.checkpoint` on the job's leader, the peer that
-runs the script.
+"""Serves a script's calls of `grid.resume` and `grid.checkpoint` on the job's leader.
 
 If the leader dies, its successor runs the script again, and answers its calls with the results in
 the job's log. The log must therefore keep every result, and would grow without limit for a
@@ -10,9 +9,8 @@ checkpoint replaces everything that was recorded since its loop began. The log's
 `grid.api.checkpoints` is the script's side.
 
 - A checkpoint enters the log after all output that the script wrote before it.
-- A checkpoint may refer to blobs (stored files and objects). They can't be computed again once the
-  earlier events are gone. A majority of the log's replicas must therefore have the blobs before the
-  checkpoint is logged.
+- A checkpoint may refer to blobs. They can't be computed again once the earlier events are gone. A
+  majority of the log's replicas must therefore have the blobs before the checkpoint is logged.
 - Nothing is deleted before the checkpoint is committed. No blob is deleted while the log is
   provisional. A provisional log continues without a majority of its former replicas. Those replicas
   may have a rival version of the log. The rival version may later replace this one, and may need
@@ -82,8 +80,8 @@ class Checkpoints(Extension):
         """The number of the current loop, or -1 before the first call of `grid.resume`."""
         self._stages = RangeSet()
         self._blobs: list[bytes] = []
-        """`_stages` and `_blobs` are the stages (sets of tasks) and blobs that existed when the
-        current loop began. The loop's checkpoints keep them.
+        """`_stages` and `_blobs` are the stages and blobs that existed when the current loop began.
+        The loop's checkpoints keep them.
         """
 
     async def _serve(
@@ -92,9 +90,7 @@ class Checkpoints(Extension):
         message: wire.Resume | wire.Checkpoint,
         body: bytes,
     ) -> None:
-        """Answer a request through `post`. No answer is sent if this peer has lost the
-        leadership.
-        """
+        """Answer a request through `post`, unless this peer has lost the leadership."""
         with contextlib.suppress(NotLeadingError):
             try:
                 if isinstance(message, wire.Resume):
@@ -134,9 +130,7 @@ class Checkpoints(Extension):
         self._release([*message.blobs, *message.used])
 
     def _release(self, blobs: list[bytes]) -> None:
-        """Have all peers delete the job's blobs, except for `blobs` and those from before the
-        loop.
-        """
+        """Have all peers delete the job's blobs, except `blobs` and those from before the loop."""
         of_actors = (blob for blob, _ in self._scheduler.actors.table.blobs())
         needed = Needed([*self._blobs, *blobs, *of_actors])
         self._place.data.release(needed)

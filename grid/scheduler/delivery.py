@@ -1,9 +1,8 @@
 """Decides when the results of a stage are sent to the *reader*, the process that waits for them.
 
-A *stage* is the set of tasks of one `map`, or the submitted calls of one function. The peer that
-runs the job's script keeps one `Delivery` for each stage (see `producer.py`). An ordered stage
-delivers its results in the order of its tasks, without gaps. An unordered stage delivers them as
-they arrive. Each task is delivered once.
+The leader keeps one `Delivery` for each stage (see `producer.py`). An ordered stage delivers its
+results in the order of its tasks, without gaps. An unordered stage delivers them as they arrive.
+Each task is delivered once.
 
 The reader may be slow, so there is flow control. The credit (`CREDIT_BYTES`) limits how many bytes
 can be sent but not yet consumed. Delivery pauses at that limit. Results are sent in *items*, each
@@ -50,9 +49,7 @@ class Delivery(Generic[T]):
             self._queue.append((lo, hi, size, item))
 
     def ready(self) -> Iterator[tuple[int, int, T]]:
-        """Remove and yield each (lo, hi, item) that can be sent now, given the order and the
-        credit.
-        """
+        """Remove and yield each (lo, hi, item) that the order and the credit allow to be sent."""
         while self.underway_bytes < self._credit_bytes:
             if self._ordered:
                 entry = self._waiting.pop(self.next, None)

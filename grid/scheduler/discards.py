@@ -1,7 +1,6 @@
 """Deletes, on all peers, the blobs that a script has freed with `grid.discard`.
 
-A *blob* is a file that is named by the hash of its content, such as an object that a task has
-stored. Several peers may have copies of it. This module runs on the peer that leads the job.
+Several peers may have copies of such a blob. This module runs on the job's leader.
 """
 
 from __future__ import annotations

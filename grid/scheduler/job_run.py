@@ -75,9 +75,7 @@ if TYPE_CHECKING:
     from grid.worker.processes.pool import Child
 
 OUTCOME_COPIES_S = 120.0
-"""The time that the job's replicas get to copy the script's output files. The outcome is written
-afterwards.
-"""
+"""The time that the replicas get to copy the script's files before the outcome is written."""
 RESULT_COPIES_S = 2.0
 """A job that has failed waits this long for the pending copies of its results, so that a later job
 finds them even if this machine is gone.
@@ -87,9 +85,7 @@ EARLY_MESSAGES_MAX = 10_000
 dropped, and their senders repeat them.
 """
 LEFT_S = 600.0
-"""The time limit for storing the files of a job that is ended early. A million files take about a
-minute.
-"""
+"""The time limit for storing the files of a job that is ended early. A million take a minute."""
 LOST_MAX = 10
 """The script can be restarted to recompute blobs that no peer has any more. This is the maximum
 number of runs, including the first. Once it is reached, a task that needs a lost blob fails.
@@ -197,9 +193,7 @@ class JobRun:
         obsolete stages afterwards, but all machines must describe an ended job alike.
         """
         self._final_scope = trio.CancelScope()
-        """The shielded scope in which the files and the outcome are stored. Only `abandon` cancels
-        it.
-        """
+        """The shielded scope for storing the files and the outcome. Only `abandon` cancels it."""
         self.announce: Callable[[], None] = lambda: None
         """A function that announces the job's current state to the grid. The peer sets this
         attribute before it calls `run`.
@@ -227,9 +221,7 @@ class JobRun:
 
     @property
     def key(self) -> bytes:
-        """The key that decrypts the job's environment variables. It is empty if the job has no
-        log.
-        """
+        """The key that decrypts the job's environment variables. It is empty without a log."""
         return self.replica.key if self.replica is not None else b""
 
     @property
@@ -523,9 +515,7 @@ class JobRun:
         place: Workspace,
         nursery: trio.Nursery,
     ) -> None:
-        """Start writing events to the log. If an earlier leader has recorded events, also start
-        replaying them.
-        """
+        """Start writing events to the log, and replaying those of any earlier leaders."""
         copies = self.copies
         recorder = EventRecorder(
             self.job,
@@ -599,9 +589,7 @@ class JobRun:
         return self._execution.lost_blobs.runs_again(task, blob)
 
     async def _report_progress(self) -> None:
-        """Wake the commands that follow the job when tasks make progress, at most 20 times a
-        second.
-        """
+        """Wake the commands that follow the job when tasks progress, at most 20 times a second."""
         assert self.scheduler is not None
         while True:
             await self.scheduler.progress.park()
@@ -699,9 +687,7 @@ class JobRun:
         return await keep_output(place, root, self._services, f"outcome:{self.job.hex()}")
 
     def report_blocked(self, peer: PeerId, reason: str) -> None:
-        """Notify the user that a peer can't run the job's tasks. Each reason is reported only
-        once.
-        """
+        """Notify the user that a peer can't run the job's tasks. Each reason is reported once."""
         if self._recorder is not None:
             self._recorder.tell(
                 f"idle:{reason[:64]}", f"{self._services.name_of(peer)} can't help: {reason}"

@@ -1,10 +1,9 @@
 """Tracks which tasks of a job exist, which are finished, and which may be retried.
 
-The job's leader keeps this ledger in memory. Tasks are numbered within a *stage*, which is the set
-of tasks of one `map`, or the submitted calls of one function. A task is *declared* when the leader
-has received its arguments. It is *settled* when it is done, has failed for good, or is cancelled.
-A call that waits for futures is *reserved*: it has its number, but no arguments yet. It can be
-cancelled, but it can't run, and it is never regarded as lost.
+The job's leader keeps this ledger in memory. Tasks are numbered within a stage. A task is
+*declared* when the leader has received its arguments. It is *settled* when it is done, has failed
+for good, or is cancelled. A call that waits for futures is *reserved*: it has its number, but no
+arguments yet. It can be cancelled, but it can't run, and it is never regarded as lost.
 
 - Each task is settled only once. Later results for it are ignored.
 - A result counts only if it names the function that the stage calls.
@@ -55,9 +54,7 @@ class StageState:
     attempts: dict[int, int] = field(default_factory=dict)
     """The number of failures of each unsettled task, not counting deaths of its worker."""
     lost: dict[int, int] = field(default_factory=dict)
-    """The number of times that each unsettled task's worker has died. These deaths have their own
-    retry limit.
-    """
+    """How often each unsettled task's worker has died. These deaths have their own retry limit."""
     reruns: dict[int, int] = field(default_factory=dict)
     """The number of runs that each unsettled task has lost with their machine. It has no limit."""
 
@@ -172,8 +169,8 @@ class Ledger:
         """Declare tasks from number `first` on, and return their range [lo, hi).
 
         `pieces` describes consecutive segments, which are blocks of pickled arguments. Each is
-        given as its number of tasks, its size in bytes, and the hashes of the stored files that it
-        refers to. An unordered stage may skip tasks, which are then reserved.
+        given as its number of tasks, its size in bytes, and the hashes of the blobs that it refers
+        to. An unordered stage may skip tasks, which are then reserved.
 
         Raises RefusedError if the numbers are out of range, or if a task is neither reserved nor
         new. A closed stage takes no new tasks.

@@ -1,10 +1,10 @@
 """Recovers lost blobs that tasks had stored. It covers losses while the job's leader stays alive.
 
-A *blob* is a file that is named by the hash of its content. If all peers that had a blob are gone,
-the only way to get the blob back is to rerun the task that stored it. The leader has dropped that
-task's arguments by then, so it restarts the script. The restarted script gets its results from the
-job's log, and a finished task runs again only if its blobs are lost (`grid.scheduler.replay`). A
-task that needed the lost blob as input does not fail. It is retried after the restart.
+If all peers that had a blob are gone, the only way to get the blob back is to rerun the task that
+stored it. The leader has dropped that task's arguments by then, so it restarts the script. The
+restarted script gets its results from the job's log, and a finished task runs again only if its
+blobs are lost (`grid.scheduler.replay`). A task that needed the lost blob as input does not fail.
+It is retried after the restart.
 
 A restart normally does not recompute blobs that the script has discarded with `grid.discard`.
 However, a discarded blob may be needed to recompute a lost result. The script is then restarted
@@ -64,8 +64,7 @@ class LostBlobs:
         self._restart = restart
         self._lock = trio.Lock()
         self._gave_up = False
-        """True once the script has been restarted too often. A task that needs a lost blob then
-        fails.
+        """True once the script has restarted too often. A task that needs a lost blob then fails.
         """
         self._wanted: dict[bytes, None] = {}
         """The blobs that tasks on other peers need but could not find."""

@@ -1,11 +1,10 @@
 """Serves a process that starts tasks. That process is either the job's script, or a task that
 itself calls `map`.
 
-We call such a process a *producer*, because it produces tasks. The job's leader (the peer that runs
-the script) keeps one `Producer` object for each such process. The process sends frames
-(`grid.ipc.wire`) that define functions, open *stages* and send *pages*. A stage is the set of tasks
-of one `map`, or the submitted calls of one function. A page consists of *segments*, each of which
-holds the pickled arguments of consecutive tasks.
+We call such a process a *producer*, because it produces tasks. The job's leader keeps one
+`Producer` object for each such process. The process sends frames (`grid.ipc.wire`) that define
+functions, open stages and send *pages*. A page consists of *segments*, each of which holds the
+pickled arguments of consecutive tasks.
 
 The `Producer` translates the process's own stage numbers into the job's, passes the pages to the
 scheduler, and sends the results back.
@@ -69,15 +68,11 @@ class Producer:
         self._reuser = None if nested else scheduler.reuser
         self._functions: dict[int, Function] = {}
         self._stale: list[int] = []
-        """The functions that were defined before the script last saved its state with
-        `grid.checkpoint`.
-        """
+        """The functions that were defined before the script's last `grid.checkpoint`."""
         self._removed = -1
         """The highest stage number, in the process's numbering, that has been removed."""
         self._unopened: dict[int, wire.Stage] = {}
-        """The stages that wait for their first page during a replay. The keys are the process's own
-        stage numbers.
-        """
+        """The stages that wait for their first page in a replay, by the process's own numbers."""
         self._stages: dict[int, StageState] = {}
         """The open stages, keyed by the stage number that the process uses."""
         self._numbers: dict[int, int] = {}

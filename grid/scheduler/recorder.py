@@ -1,14 +1,13 @@
 """Writes the events of a job to its replicated log, in the order in which they happen.
 
-The recorder runs on the job's leader, the peer that runs the job's script. If the leader dies, its
-successor *replays* the log: it runs the script again, and answers the script's calls with the
-recorded results. The events are therefore the script's calls, their results, the script's output,
-its checkpoints and its end. Calls are recorded as *stages* (the tasks of one `map` or one function)
-and *segments* (the pickled arguments of consecutive tasks).
+The recorder runs on the job's leader. If the leader dies, its successor *replays* the log: it runs
+the script again, and answers the script's calls with the recorded results. The events are therefore
+the script's calls, their results, the script's output, its checkpoints and its end. Calls are
+recorded as stages and *segments* (the pickled arguments of consecutive tasks).
 
 - Small results go into the log itself, up to a budget for each job. Other results are stored in
-  *blobs* (files named by their hashes), often several results in one blob. A *pure* task may safely
-  run twice. Its result is not stored if computing it again is cheaper than copying it.
+  blobs, often several results in one blob. A *pure* task may safely run twice. Its result is not
+  stored if computing it again is cheaper than copying it.
 - Some events must wait until their bytes are stored in a blob. Such an event holds back all later
   events. The script's output thus never enters the log before the results from which it was
   computed.
@@ -70,9 +69,7 @@ if TYPE_CHECKING:
     from grid.worker.segment_store import HeldSegment
 
 INLINE_RANGE_BYTES: Final = 4 << 10
-"""The results or arguments of a range of tasks go into the log itself if they are at most this
-large.
-"""
+"""The results or arguments of a range of tasks go into the log itself up to this size."""
 INLINE_JOB_BYTES: Final = 4 << 20
 """The budget for such inline bytes in one job. Every snapshot of the log contains all of them."""
 PACK_BYTES: Final = 4 << 20
@@ -82,9 +79,7 @@ ALONE_BYTES: Final = 1 << 20
 much as the extra blob does.
 """
 GATHER_S: Final = 0.1
-"""A result waits this long for others that can share its blob, unless an urgent event follows
-it.
-"""
+"""A result waits this long for others that can share its blob, unless an urgent event follows."""
 ARGUMENTS_KEPT_BYTES_MAX: Final = 64 << 20
 """This many bytes of arguments are stored for each job, so that a replay can compare its own
 arguments with them. For further segments, only a hash is stored. If the hash of one of those
@@ -132,9 +127,7 @@ PATIENT: Final = (
     Noted,
     *get_args(ActorEvent),
 )
-"""The types of events that are not urgent. Such events may wait, and are written together with the
-next urgent event.
-"""
+"""The types of events that are not urgent. They may wait to be written with an urgent event."""
 Kept = Callable[[bytes, int, float, list[PeerId]], None]
 """A callback for each stored blob. It gets the blob's hash, its size, the seconds that computing it
 took, and the other peers that have it.
@@ -146,9 +139,7 @@ class Recorder:
     """The interface for recording events. This base class records nothing."""
 
     keeps = False
-    """True if events are really recorded, in which case the caller must compute the hashes of
-    segments.
-    """
+    """True if events are really recorded, in which case the caller must hash the segments."""
 
     async def flushed(self) -> None:
         """Wait until all events so far are on the disks of a majority of the replicas.
@@ -175,9 +166,7 @@ class Recorder:
         """
 
     def large_segment(self, stage: int, held: HeldSegment) -> None:
-        """Record a segment that has not been hashed yet. This sets `held.digest` in the
-        background.
-        """
+        """Record a segment that is not hashed yet. This sets `held.digest` in the background."""
 
     def closed(self, stage: int, total: int) -> None:
         """Record that the stage has `total` tasks and gets no more."""
@@ -201,9 +190,7 @@ class Recorder:
         """
 
     def stored(self, peer: PeerId, task: tuple[int, int], blob: bytes, size: int) -> None:
-        """Note a blob that a running task has stored on `peer`. It is recorded with the task's
-        result.
-        """
+        """Note a blob that a running task has stored on `peer`, to record it with the result."""
 
     def note(self, key: str, data: bytes, is_urgent: bool = False) -> None:
         """Record `data` for later leaders, in place of any earlier data under `key`."""
@@ -235,9 +222,7 @@ class EventRecorder(Recorder):
         spool: payloads.Spool,
         kept: Kept | None = None,
     ) -> None:
-        """`kept` is called for each blob that the log refers to, so that the blob can be
-        replicated.
-        """
+        """`kept` is called for each blob that the log refers to, so that it can be replicated."""
         self.owner = owner_of(job)
         self.length = dict(replica.job_state.output_length)
         """The number of bytes recorded for stdout (key 1) and stderr (key 2)."""
@@ -251,9 +236,7 @@ class EventRecorder(Recorder):
         self._spool = spool
         self._kept = kept or (lambda blob, size, made_s, holders: None)
         self._queue: deque[JobEvent | _Unstored | _Unhashed | _Uncopied] = deque()
-        """The events that wait for their bytes to be stored or hashed, and all events behind
-        them.
-        """
+        """The events that wait for their bytes to be stored or hashed, and all behind them."""
         self._blobs: dict[int, dict[int, list[Stored]]] = {}
         """The blobs that unfinished tasks have stored, by stage and task."""
         self._blob_count = 0
@@ -277,9 +260,7 @@ class EventRecorder(Recorder):
     def _append(
         self, event: JobEvent | _Unstored | _Unhashed | _Uncopied, is_urgent: bool = False
     ) -> None:
-        """Propose the event to the log at once. If this event or an earlier one has to wait, queue
-        the event instead.
-        """
+        """Propose the event to the log at once, or queue it if it or an earlier one must wait."""
         self._appended += 1
         if not self._queue and not isinstance(event, _WAITING):
             self._propose([event], patient=isinstance(event, PATIENT) and not is_urgent)
@@ -315,9 +296,7 @@ class EventRecorder(Recorder):
         await self._replica.committed(self._sequence, patient=True)
 
     def _inline(self, data: bytes) -> Where:
-        """Return `data` if it may go into the log itself, and charge it to the budget. Otherwise
-        return None.
-        """
+        """Charge `data` to the budget and return it if it may go into the log, or else None."""
         if len(data) > INLINE_RANGE_BYTES or self._inline_bytes + len(data) > INLINE_JOB_BYTES:
             return None
         self._inline_bytes += len(data)
@@ -582,9 +561,7 @@ class EventRecorder(Recorder):
                     await self._wake.park()
 
     def _flush(self) -> None:
-        """Propose the events at the head of the queue, up to the first one that still has to
-        wait.
-        """
+        """Propose the events at the head of the queue, up to the first that still has to wait."""
         events: list[JobEvent] = []
         while self._queue and not isinstance(self._queue[0], _WAITING):
             events.append(self._queue.popleft())  # type: ignore[arg-type]
@@ -637,9 +614,7 @@ class EventRecorder(Recorder):
             self._unstored_bytes -= item.size
 
     async def _hash(self, unhashed: _Unhashed) -> SegmentsCut:
-        """Hash a large segment and return its event. Workers may be reading the segment
-        meanwhile.
-        """
+        """Hash a large segment and return its event. Workers may be reading it meanwhile."""
         try:
             digest = await self._store.disk.run(payloads.hash_of, unhashed.body)
         finally:
@@ -651,9 +626,7 @@ class EventRecorder(Recorder):
         )
 
     async def _store_items(self, items: list[_Unstored]) -> list[Stored | None]:
-        """Store the items in one blob, and return their locations. If storing fails, all locations
-        are None.
-        """
+        """Store the items in one blob. Return their locations, which are None if that fails."""
         total = sum(item.size for item in items)
         try:
             if total > self._store.pins.room_bytes(self.owner, self._store.quota_bytes):

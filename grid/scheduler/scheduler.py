@@ -1,16 +1,15 @@
 """Connects a job's dispatcher to its workers, and serves tasks that make grid calls themselves.
 
-A `Scheduler` exists on the job's leader, which is the peer that runs the script. It inherits the
-tracking of tasks from `Dispatcher`, and adds three things:
+A `Scheduler` exists on the job's leader. It inherits the tracking of tasks from `Dispatcher`, and
+adds three things:
 
 - It implements `SchedulerLink`, through which this machine's workers report results, failures and
   printed text. Reports from helpers (the other peers that run the job's tasks) arrive through
   `grid.scheduler.helpers.helpers`.
 - It serves tasks that make grid calls of their own. Each such task's process gets a `Producer`,
   which handles the frames (messages) that the process sends.
-- It removes obsolete stages. A stage consists of the tasks of one `map` or one function. Stages
-  become obsolete when the script saves a checkpoint of its state, because a restarted script
-  resumes from that state and skips the calls that led to it.
+- It removes obsolete stages. Stages become obsolete when the script saves a checkpoint of its
+  state, because a restarted script resumes from that state and skips the calls that led to it.
 """
 
 from __future__ import annotations
@@ -82,9 +81,7 @@ class Scheduler(Dispatcher):
         self._children: dict[WorkerHandle | tuple[PeerId, int], Producer] = {}
         """The producer of each task that makes calls. See `relay_from` for the keys."""
         self._retired: dict[int, None] = {}
-        """The stages that a checkpoint has made obsolete. Each is removed when it is no longer in
-        use.
-        """
+        """The stages that a checkpoint has made obsolete. Each is removed once it is unused."""
 
     def connect(self, hooks: HelperHooks, gate: ResultGate) -> None:
         """Connect the job's helpers and its gate. Call this before the script creates any task."""

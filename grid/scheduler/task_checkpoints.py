@@ -4,9 +4,9 @@ The problem. A task that runs for hours saves its state with `grid.checkpoint`. 
 run on another machine and under another leader, while an earlier attempt is still running
 somewhere. It must find a state of this very task, and not an older one than necessary.
 
-The approach. The task's machine stores a checkpoint as a blob (a file named by its hash), and
-offers it here (`grid.worker.checkpoints`). The leader has the blob copied to a second machine,
-writes its name to the job's log, and only then deletes the checkpoint before it.
+The approach. The task's machine stores a checkpoint as a blob, and offers it here
+(`grid.worker.checkpoints`). The leader has the blob copied to a second machine, writes its name to
+the job's log, and only then deletes the checkpoint before it.
 
 The invariants.
 

@@ -4,6 +4,9 @@ A task is one function call of a job. Apart from `child/` and the sandbox's laun
 in the peer, the daemon on each machine. It runs tasks in the same way whether this peer or another
 one leads the job. Start reading at `runner.py`.
 
+A job's *leader* is the peer that runs its script. A *stage* is the set of tasks of one `map`, or
+the submitted calls of one function. A *blob* is a file that is named by the hash of its content.
+
 - `workspace.py` prepares a job's folder, packages and processes. `archive.py` unpacks its code.
 - `model_cache.py` presents the job's models as a Hugging Face cache.
 - `runner.py` gives one job's queued tasks to its worker processes.

@@ -1,8 +1,7 @@
 """Carries the checkpoints of this machine's tasks to the job's leader, and fetches them back.
 
 A worker hands each checkpoint to its peer and continues at once. The peer stores the checkpoint as
-a blob (a file named by its hash) and offers it to the leader, which is the peer that runs the
-script. `grid.scheduler.task_checkpoints` is the leader's side.
+a blob and offers it to the leader. `grid.scheduler.task_checkpoints` is the leader's side.
 
 - One checkpoint of a task travels at a time. Of those that wait, only the newest is kept, so a task
   that saves in a tight loop costs no more disk or network than any other.

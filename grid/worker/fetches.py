@@ -54,9 +54,7 @@ class Fetches:
         self._waiting[held].works.append(work)
 
     def remove(self, stage: int, lo: int, hi: int) -> None:
-        """Discard the tasks [lo, hi) of a stage, because they finished elsewhere or were
-        cancelled.
-        """
+        """Discard the tasks [lo, hi) of a stage, which finished elsewhere or were cancelled."""
         for waiting in self._waiting.values():
             waiting.remove(stage, lo, hi)
 
@@ -64,7 +62,7 @@ class Fetches:
         """Remove and return up to `count` waiting tasks, newest first, for another peer to run.
 
         That peer must already have their arguments. `can_run(stage)` says whether the peer can run
-        the tasks of a stage (one `map`, for example).
+        the tasks of a stage.
         """
         taken: list[TaskRange] = []
         for waiting in reversed(self._waiting.values()):

@@ -2,8 +2,7 @@
 
 `TaskRunner` sends tasks to workers in batches called bundles. Large bundles save messages, but
 small bundles spread the work more evenly, so a bundle aims at `limits.GRAIN_S` seconds of work.
-Each stage (one `map`, or the submitted calls of one function) has a `Pace` that estimates the
-duration of its tasks.
+Each stage has a `Pace` that estimates the duration of its tasks.
 
 - Until a stage has a measurement, a bundle normally has one task. The exception is a stage that
   calls the same function as an earlier stage. Its bundles are sized from the earlier stage's
@@ -35,9 +34,7 @@ EXPECTED_S: Final = 0.005
 turn out to be slower, the worker returns those that it has not started (see `Reporter.give_back`).
 """
 DECAY: Final = 0.7
-"""The factor by which older measurements fade. It is applied once for each `GRAIN_S` of newly
-measured work.
-"""
+"""The factor by which older measurements fade with each `GRAIN_S` of newly measured work."""
 
 
 class Pace:

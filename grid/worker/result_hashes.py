@@ -3,7 +3,7 @@
 Workers return the pickled results of consecutive tasks together, in a segment. Two peers that run
 the same tasks batch them differently, so their segments can't be compared directly. This module
 splits a segment into one segment per task and hashes each of them. The module is used both by the
-peer that ran the tasks and by the job's leader (the peer that runs the job's script).
+peer that ran the tasks and by the job's leader.
 
 This module runs in the daemon, which must not run a job's code. Unpickling can run code, so a
 segment must be split without unpickling it. To make that possible under `--verify`, a worker writes

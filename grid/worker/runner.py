@@ -1,17 +1,15 @@
 """Runs one job's tasks on this machine, by handing queued tasks to the job's worker processes.
 
-A peer (the daemon on one machine) has one `TaskRunner` for each job that it takes part in. On the
-job's leader (the peer that runs the script), the scheduler fills the runner's queue with the calls
-that the script makes. On any other peer, the queue is filled with tasks that the peer was given.
-The runner works the same way in both cases.
+A peer has one `TaskRunner` for each job that it takes part in. On the job's leader, the scheduler
+fills the runner's queue with the calls that the script makes. On any other peer, the queue is
+filled with tasks that the peer was given. The runner works the same way in both cases.
 
-Tasks are tracked as ranges [lo, hi) within a stage, which is one `map` or the submitted calls of
-one function. The machine's capacity is counted in slots, and a running task normally takes one.
-When `Slots` gives the job a turn, the runner takes a range from the queue and gives it to a worker.
-The range is then called a bundle, and should run for about `limits.GRAIN_S` seconds. The pickled
-arguments of consecutive tasks are stored together in a segment. If a range's segment is on another
-machine, the range waits in `Fetches` until the segment has been downloaded. `supervisor.py` starts
-the workers and handles their results and their deaths.
+Tasks are tracked as ranges [lo, hi) within a stage. The machine's capacity is counted in slots, and
+a running task normally takes one. When `Slots` gives the job a turn, the runner takes a range from
+the queue and gives it to a worker. The range is then called a bundle, and should run for about
+`limits.GRAIN_S` seconds. The pickled arguments of consecutive tasks are stored together in a
+segment. If a range's segment is on another machine, the range waits in `Fetches` until the segment
+has been downloaded. `supervisor.py` starts the workers and handles their results and their deaths.
 
 - Every unreported range is in one of four places: the queue, `Fetches`, a worker's bundle, or the
   supervisor's list of reruns. A rerun is a task that waits for a fresh worker to run it again.
@@ -113,7 +111,7 @@ class TaskRunner:
         self.queue.push(work, first=True)
 
     def drop(self, stage: int, lo: int, hi: int) -> None:
-        """Discard the tasks [lo, hi) of a stage, because they finished elsewhere or were cancelled.
+        """Discard the tasks [lo, hi) of a stage, which finished elsewhere or were cancelled.
 
         This can leave a bundle with no tasks to run. Such a bundle is taken back if its worker has
         not started it. If the worker is already running the bundle, the worker is killed, unless
@@ -265,9 +263,7 @@ class TaskRunner:
 
     @property
     def blocked(self) -> int:
-        """The number of workers that are waiting for nested tasks (tasks submitted by their own
-        task).
-        """
+        """The number of workers that are waiting for tasks that their own task has submitted."""
         return sum(worker.blocked for worker in self.workers)
 
     def remaining_s(self) -> float:
@@ -284,9 +280,7 @@ class TaskRunner:
         return total
 
     def fail(self, error: Exception) -> None:
-        """Close the runner and raise `error` in the job's nursery, which ends the job on this
-        peer.
-        """
+        """Close the runner and raise `error` in the job's nursery, which ends the job here."""
 
         async def end() -> None:
             raise error

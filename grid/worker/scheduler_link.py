@@ -1,8 +1,8 @@
 """The interface through which a `TaskRunner` reports results and output to its job's scheduler.
 
-A `TaskRunner` runs one job's tasks on this machine. The job's leader is the peer that runs its
-script. On the leader, the scheduler itself receives the calls of this interface. On every other
-peer, a `RemoteScheduler` receives them and forwards them to the leader over the network.
+A `TaskRunner` runs one job's tasks on this machine. On the job's leader, the scheduler itself
+receives the calls of this interface. On every other peer, a `RemoteScheduler` receives them and
+forwards them to the leader over the network.
 """
 
 from __future__ import annotations

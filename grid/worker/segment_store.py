@@ -1,9 +1,8 @@
 """Holds the functions and arguments that one job's tasks need on this machine.
 
-Tasks are grouped into stages. A stage is one `map` or the submitted calls of one function. The
-pickled arguments of consecutive tasks are stored together in a segment. The store has either a
-segment's bytes or the hash of a blob (a content-addressed file) that holds them. In the second
-case, `TaskRunner` downloads the blob before it gives the tasks to a worker.
+The pickled arguments of consecutive tasks are stored together in a segment. The store has either a
+segment's bytes or the hash of a blob that holds them. In the second case, `TaskRunner` downloads
+the blob before it gives the tasks to a worker.
 """
 
 from __future__ import annotations

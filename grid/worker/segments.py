@@ -19,7 +19,7 @@ class Segment(msgspec.Struct, frozen=True):
     count: int
     size: int
     refs: tuple[bytes, ...] = ()
-    """The hashes of the stored files (blobs) that these tasks will read."""
+    """The hashes of the blobs that these tasks will read."""
 
     @property
     def end(self) -> int:
@@ -28,7 +28,7 @@ class Segment(msgspec.Struct, frozen=True):
 
 
 class SegmentTable:
-    """The segments of one stage (one `map`, for example), sorted by their first task.
+    """The segments of one stage, sorted by their first task.
 
     Segments never overlap. There may be gaps, because a peer may hold only some of the tasks.
     """

@@ -1,8 +1,8 @@
 """Shares this machine's slots, memory and GPUs fairly between the jobs that run tasks on it.
 
 A slot is a unit of capacity. A running task takes one slot, or as many as its `cpus` option asks
-for. The peer (the daemon on this machine) has one `Slots` object, and each job registers its
-`TaskRunner` there. Any code that queues a task or frees a slot then calls `Slots.fill`.
+for. The peer has one `Slots` object, and each job registers its `TaskRunner` there. Any code that
+queues a task or frees a slot then calls `Slots.fill`.
 
 - `fill` decides which tasks start. It never blocks, and it may be called from within another call
   of `fill`. `sharing/turns.py` has the rule by which it chooses between owners and their jobs.

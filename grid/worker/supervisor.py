@@ -1,9 +1,8 @@
 """Starts one job's worker processes, handles their messages, and recovers from their deaths.
 
-This code runs in the peer, the daemon on one machine. A job's `TaskRunner` decides which tasks a
-worker gets, and sends them in batches called bundles. The supervisor handles everything that comes
-back. It passes results and failures to the job's scheduler, and it returns unfinished tasks to the
-runner's queue.
+This code runs in the peer. A job's `TaskRunner` decides which tasks a worker gets, and sends them
+in batches called bundles. The supervisor handles everything that comes back. It passes results and
+failures to the job's scheduler, and it returns unfinished tasks to the runner's queue.
 
 - Workers run untrusted code, so a worker that violates the protocol is killed.
 - When a worker dies, its running task counts as failed. If this peer killed the worker through no

@@ -1,8 +1,7 @@
 """The queue of tasks that one machine holds for one job.
 
 The machine's own workers take tasks from the head of the queue, and idle peers (thieves) steal from
-the tail. Tasks are stored as ranges of indices within a stage, which is one `map` or the submitted
-calls of one function.
+the tail. Tasks are stored as ranges of indices within a stage.
 
 - The queue is a sequence of stages. Within a stage, tasks are ordered by index.
 - A stage that receives more tasks moves to the tail, so that an endless stage can't starve the

@@ -39,7 +39,7 @@ ABORT_S: Final = 1.0
 class Bundle(msgspec.Struct):
     """The tasks [lo, hi) that a worker has received. It has reported the results of [lo, at).
 
-    All tasks belong to one stage, which is one `map` call or the submitted calls of one function.
+    All tasks belong to one stage.
     """
 
     number: int

@@ -482,8 +482,7 @@ def _exposure(spec: JobSpec, sandbox_spec: SandboxSpec | None) -> int:
 async def _give_up(error: Exception) -> None:
     """Raise `error` to close the workspace.
 
-    A short delay comes first. It lets the peer that runs the job's script receive the reports of
-    why the tasks were killed.
+    A short delay comes first. It lets the leader receive the reports of why the tasks were killed.
     """
     await trio.sleep(HEARTBEAT_S)
     raise error

@@ -1,11 +1,10 @@
 """Receives the results and failures that other peers send to a job's leader.
 
-The leader is the peer that runs the job's script. The script *declares* tasks to the leader, in
-*stages* such as one `map` call. A peer that runs tasks for the leader is a *helper*. The helper
-sends its results in signed, numbered *batches* (`Completion` messages). It repeats each batch until
-the leader acknowledges that batch. Each batch belongs to a *session*, a sequence of batches whose
-numbering starts at 1. A small result is contained in the batch. For a large result, the batch has
-only the hash of a file (a blob), which the leader fetches.
+The script *declares* tasks to the leader, in stages. A peer that runs tasks for the leader is a
+*helper*. The helper sends its results in signed, numbered *batches* (`Completion` messages). It
+repeats each batch until the leader acknowledges that batch. Each batch belongs to a *session*, a
+sequence of batches whose numbering starts at 1. A small result is contained in the batch. For a
+large result, the batch has only the hash of a blob, which the leader fetches.
 
 - Each batch counts once, however often it is sent.
 - A helper may forget its results once they are acknowledged. But a later leader of the job will

@@ -1,9 +1,9 @@
 """Handles the messages that a job's leader receives from its helpers.
 
-The *leader* is the peer that runs the job's script, and a *helper* is any other peer that runs
-tasks of the job. Work is distributed by stealing. An idle peer (the *thief*) asks for tasks and
-receives a *grant*, which is a signed list of tasks. The thief then sends heartbeats, results, and
-the text that its tasks print. The daemon passes all these messages to the job's `Helpers` object.
+A *helper* is a peer other than the leader that runs tasks of the job. Work is distributed by
+stealing. An idle peer (the *thief*) asks for tasks and receives a *grant*, which is a signed list
+of tasks. The thief then sends heartbeats, results, and the text that its tasks print. The daemon
+passes all these messages to the job's `Helpers` object.
 
 - Each leadership has a number, its *epoch*. Requests for tasks and heartbeats count only if they
   name the current epoch. A signed message counts only if its sender signed it.
@@ -90,8 +90,7 @@ class HelperPolicy:
     peer is barred from this job and from all other jobs with the same owner.
     """
     lacks_feature: Callable[[PeerId], bool] = lambda peer: False
-    """Returns True if a peer lacks a feature that the job needs. Such a peer is not allowed to hold
-    tasks.
+    """Returns True if a peer lacks a feature that the job needs. Such a peer must not hold tasks.
     """
     need: NeedHandler = allow_feature
     on_blocked: Callable[[PeerId, str], None] = lambda peer, reason: None
@@ -110,8 +109,8 @@ ALLOW_ALL = HelperPolicy()
 class _Declarations:
     """Signs each stage's declaration once.
 
-    A stage is the set of tasks of one `map` or one submitted function. Its declaration names the
-    function and the options, which a helper needs in order to run the tasks.
+    A declaration names the function and the options, which a helper needs in order to run the
+    tasks.
     """
 
     def __init__(self, scheduler: Scheduler, identity: Identity, epoch: int) -> None:
@@ -221,9 +220,7 @@ class Helpers:
         self._declarations.clear()
 
     def _is_barred(self, peer: PeerId) -> bool:
-        """Return True if the peer is quarantined, so it gets no tasks and its messages are
-        refused.
-        """
+        """Return True if the peer is quarantined: it gets no tasks, and we refuse its messages."""
         return self.scheduler.gate.has_caught(peer) or self._policy.is_barred(peer)
 
     # ---- stealing ----
@@ -276,9 +273,7 @@ class Helpers:
         )
 
     async def _share(self, thief: PeerId, steal: Steal) -> tuple[Give, list[TaskRange]] | None:
-        """Grant a peer its share of the queue. If it gets no queued tasks, grant it duplicates of
-        late tasks.
-        """
+        """Grant a peer its share of the queue, or duplicates of late tasks if it gets no share."""
         runner = self.scheduler.runner
         # The leader might still have large results to download from helpers. Suppose that those
         # downloads take longer than running the rest of the queue locally. Further results from
@@ -487,9 +482,7 @@ class Helpers:
                     yield stage, parts
 
     def _speculate(self, now_s: float) -> None:
-        """Look for tasks that are running late, and offer duplicates of them to this machine and to
-        the waiting peers.
-        """
+        """Find late tasks, and offer duplicates of them to this machine and the waiting peers."""
         if self._speculator.sweep(now_s, self._completions.sweep()):
             self._copy_here()
             self.poke()
@@ -551,9 +544,7 @@ class Helpers:
         self._calls.lose(peer)
 
     async def run(self) -> None:
-        """Run the background work for the helpers, such as finding lost and late tasks, until
-        cancelled.
-        """
+        """Do the background work, such as finding lost and late tasks, until cancelled."""
         self._nursery.start_soon(self._completions.run)
         self._nursery.start_soon(self._calls.run)
         self._nursery.start_soon(self._placement.run)

@@ -1,9 +1,9 @@
 """Remembers which peers asked a job's leader for tasks and got none.
 
-The leader is the peer that runs the job's script. It *parks* the most recent of the peers that got
-no tasks: it promises to send them a `Poke` message when new tasks arrive, so that they need not
-poll. It also counts how many peers are looking for tasks, in order to share its queue among them
-and to slow their requests down when there are many.
+The leader *parks* the most recent of the peers that got no tasks: it promises to send them a `Poke`
+message when new tasks arrive, so that they need not poll. It also counts how many peers are looking
+for tasks, in order to share its queue among them and to slow their requests down when there are
+many.
 """
 
 from __future__ import annotations
@@ -25,9 +25,7 @@ class IdlePeers:
         """The peers that had nothing to do at their last contact, whether parked or not."""
 
     def add(self, peer: PeerId) -> None:
-        """Park a peer that got no tasks. If too many are parked, unpark the one that has waited
-        longest.
-        """
+        """Park a peer that got no tasks. If too many are parked, unpark the longest waiting."""
         self.parked[peer] = None
         if len(self._seeking) < limits.SEEKING_MAX:
             self._seeking[peer] = None

@@ -1,8 +1,8 @@
 """Chooses tasks for a peer so that tasks run where their large inputs already are.
 
-The job's leader (the peer that hands out its tasks) uses this module, through `placement.py`, for
-tasks that read large blobs. A blob is a stored file or object. The method is delay scheduling
-(Zaharia et al., 2010): a peer may be left idle for a short time if another peer has the data.
+The job's leader uses this module, through `placement.py`, for tasks that read large blobs. The
+method is delay scheduling (Zaharia et al., 2010): a peer may be left idle for a short time if
+another peer has the data.
 
 - A peer first gets the tasks for which no other peer has significantly more of the input. Next, it
   gets the tasks that read little data.
@@ -12,8 +12,7 @@ tasks that read large blobs. A blob is a stored file or object. The method is de
 - This module places a task (chooses a peer for it) only once. If the task returns to the queue
   because it was lost or late, any peer may run it.
 
-Tasks are grouped in stages, such as the tasks of one `map` call. This module does no I/O, and takes
-the time as an argument.
+This module does no I/O, and takes the time as an argument.
 """
 
 from __future__ import annotations
@@ -58,9 +57,7 @@ class Choice(NamedTuple):
     lo: int
     hi: int
     move_s: float = 0.0
-    """The time that it would take to move the first task's data from the chosen peer to another
-    peer.
-    """
+    """The time needed to move the first task's data from the chosen peer to another peer."""
 
 
 class _Task(NamedTuple):

@@ -1,13 +1,11 @@
 """Sends a job's tasks to the peers that already have their large inputs.
 
-This module runs on the job's leader, the peer that hands out the tasks. It keeps track of which
-peers have which blobs (stored files and objects). It asks `locality.py` to choose tasks, both for
-the leader's own workers and for other peers that request tasks. `locality.py` may leave a peer idle
-for a while if other peers have the tasks' inputs. When that time is over, this module offers the
-tasks again.
+This module runs on the job's leader. It keeps track of which peers have which blobs. It asks
+`locality.py` to choose tasks, both for the leader's own workers and for other peers that request
+tasks. `locality.py` may leave a peer idle for a while if other peers have the tasks' inputs. When
+that time is over, this module offers the tasks again.
 
-A stage (a set of tasks, such as those of one `map` call) bypasses this module if its tasks read no
-large blob.
+A stage bypasses this module if its tasks read no large blob.
 """
 
 from __future__ import annotations
@@ -173,9 +171,7 @@ class Placement:
         return self._speculator.typical_s(stage) or local_s or 0.0
 
     def _release(self, stage: int) -> None:
-        """If the stage has no task left to place, let the queue hand out its tasks in the usual
-        order.
-        """
+        """If the stage has no task left to place, let the queue hand out its tasks as usual."""
         if stage not in self.locality:
             self._runner.queue.placed.pop(stage, None)
 

@@ -1,8 +1,8 @@
 """Lets a job's leader take queued tasks back from other peers when its own slots are idle.
 
-The *leader* is the peer that runs the job's script. A *helper* is another peer that runs the job's
-tasks, and a *slot* is the capacity to run one task. Without this module, the leader would sit idle
-near the end of a `map` while its helpers work through their queues.
+A *helper* is a peer other than the leader that runs the job's tasks, and a *slot* is the capacity
+to run one task. Without this module, the leader would sit idle near the end of a `map` while its
+helpers work through their queues.
 
 The leader asks a busy helper for tasks just as any idle peer would. The helper replies with a
 *grant*, a signed list of the tasks that it hands over. The leader checks and acknowledges the
@@ -61,9 +61,7 @@ class Reclaimer:
         """The job's claim to its share of this machine while other jobs keep all slots busy."""
 
     def look(self) -> None:
-        """Wake `run` if the leader has idle slots. Call this whenever a slot may have become
-        free.
-        """
+        """Wake `run` if the leader has idle slots. Call this whenever a slot may be free."""
         if self._wanting():
             self._wake.unpark_all()
 

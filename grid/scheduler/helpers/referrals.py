@@ -1,10 +1,9 @@
 """Chooses the busy peers to which a job's leader refers an idle peer.
 
-The leader is the peer that hands out the job's tasks. When it has no queued tasks left, it answers
-a request for tasks with the names of *holders*, which are peers that hold more tasks than they can
-run at once. If the leader always named the busiest holder, all idle peers would ask that holder at
-the same time. The leader therefore refers only about as many idle peers to a holder as that holder
-can supply with tasks.
+When the leader has no queued tasks left, it answers a request for tasks with the names of
+*holders*, which are peers that hold more tasks than they can run at once. If the leader always
+named the busiest holder, all idle peers would ask that holder at the same time. The leader
+therefore refers only about as many idle peers to a holder as that holder can supply with tasks.
 
 This module does no I/O, and takes the time as an argument.
 """
@@ -66,9 +65,7 @@ class Referrals:
     def choose(
         self, thief: PeerId, now_s: float, allowed: Callable[[PeerId], bool] = lambda peer: True
     ) -> tuple[PeerId, ...]:
-        """Return the holders that the idle peer `thief` should ask, best first. The later ones are
-        fallbacks.
-        """
+        """Return the holders that the idle peer `thief` should ask, best first, then fallbacks."""
         own = int.from_bytes(thief[-8:], "big")
         found: list[tuple[float, PeerId]] = []
         for peer, place in list(self._holders.items()):

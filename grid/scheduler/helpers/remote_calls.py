@@ -1,10 +1,8 @@
 """Serves the calls, such as `grid.map`, that tasks make while they run on other peers.
 
-The job's *leader* is the peer that runs its script, and the other peers that run its tasks are
-*helpers*. Only the leader can open a stage, which is the set of tasks of one `map` or of one
-submitted function. When a task makes a call, its helper therefore forwards the task's messages
-(frames) to the leader. Each frame is wrapped in a `Relay` message. A number called the token
-identifies the task's process.
+The peers that run a job's tasks for its leader are *helpers*. Only the leader can open a stage.
+When a task makes a call, its helper therefore forwards the task's messages (frames) to the leader.
+Each frame is wrapped in a `Relay` message. A number called the token identifies the task's process.
 
 This module runs on the leader. It passes those frames to the scheduler, and sends the scheduler's
 answers back the same way.
@@ -42,9 +40,7 @@ class RemoteCalls:
         self._relays = Relays(data, self._serve, self.end)
 
     async def run(self) -> None:
-        """Download the frame bodies that are too large to fit into a message. Run until
-        cancelled.
-        """
+        """Download the frame bodies that are too large for a message. Run until cancelled."""
         await self._relays.run()
 
     def take(self, peer: PeerId, message: Relay) -> None:

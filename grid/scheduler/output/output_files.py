@@ -1,11 +1,11 @@
 """Stores the files that a job has created or changed, so that its user can download them.
 
 The script runs in a private copy of the job's folders. When the script has ended, the peer that ran
-it calls `keep_output`. That function turns the new and changed files into durable blobs (files
-named by their hash). Up to 2,000 small files are packed into one blob, so that a million files need
-only about five hundred synchronous disk writes. The job's outcome, which is the record of how the
-job ended, lists the files. If that list is long, it is stored in blobs too
-(`grid.protocol.listing`). If some files can't be stored, the job's error says how many and why.
+it calls `keep_output`. That function turns the new and changed files into durable blobs. Up to
+2,000 small files are packed into one blob, so that a million files need only about five hundred
+synchronous disk writes. The job's outcome, which is the record of how the job ended, lists the
+files. If that list is long, it is stored in blobs too (`grid.protocol.listing`). If some files
+can't be stored, the job's error says how many and why.
 
 Other processes of the job may still be running, and could replace a folder with a symbolic link.
 The folders are therefore read only through `grid.storage.trees`, which follows no links.

@@ -1,7 +1,7 @@
 """Finds the files that a job has created or changed, and applies the limits on a job's output.
 
-The script runs in a private copy of the job's folders. The peer that runs the script compares that
-copy with the original, the *base snapshot*.
+The script runs in a private copy of the job's folders. The leader compares that copy with the
+original, the *base snapshot*.
 
 A job that exceeds a limit is warned while it runs. It is not stopped, because the files may be
 temporary and the job's other work is still useful. If the job is still over the limit when it ends,
@@ -39,9 +39,7 @@ if TYPE_CHECKING:
     from grid.worker.workspace import Workspace
 
 LOOK_S: Final = 1.0
-"""The interval between checks of the disk's free space. The files are counted at most this
-often.
-"""
+"""The interval between checks of the free disk space. The files are counted at most this often."""
 PAUSE_PER_COUNT: Final = 100
 PAUSE_PER_COUNT_NEAR: Final = 2
 """The pause after counting the files is a multiple of the time that the count took. The factor is
@@ -57,9 +55,7 @@ SORTED_AT_ONCE: Final = 20_000
 """Files are sorted in runs of this length, each of which holds the GIL for about 20 ms."""
 
 Found: TypeAlias = tuple[str, int, int, int]
-"""An output file as (path, mode, size, mtime in ns). The path is relative to the root of the job's
-folders.
-"""
+"""An output file as (path, mode, size, mtime in ns). The path is relative to the job's root."""
 
 
 @dataclass
@@ -142,9 +138,7 @@ def within_limits(found: list[Found]) -> list[Found]:
 def _cut(
     found: list[Found], budget: int, cost: Callable[[Found], int], rank: Callable[[Found], int]
 ) -> list[Found]:
-    """Keep files in order of increasing `rank` for as long as their total `cost` fits the
-    budget.
-    """
+    """Keep files in order of increasing `rank` while their total `cost` fits the budget."""
     spent: Counter[int] = Counter()
     for file in found:
         spent[rank(file)] += cost(file)

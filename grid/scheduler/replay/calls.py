@@ -7,8 +7,8 @@ A call can have two keys, for a reason that `items.py` explains.
 
 The job's log stores arguments in *segments*, each of which holds consecutive calls. If a segment
 has only one call, the segment's digest (its hash) is the key. Otherwise the keys must be computed
-from the segment's bytes, which are either in the log or in a separate file called a blob. This
-module does no I/O, so the caller must read the blobs and pass their bytes to `Arguments.supply`.
+from the segment's bytes, which are either in the log or in a blob. This module does no I/O, so the
+caller must read the blobs and pass their bytes to `Arguments.supply`.
 """
 
 from __future__ import annotations

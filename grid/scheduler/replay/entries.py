@@ -1,11 +1,10 @@
 """Reads what a job's log says about a range of tasks, for a script that is being run again.
 
-The log has a record for each stage (the tasks of one `map`, or the calls of one function). The
-record keeps results, failures and lost results in separate tables. A result is lost if all its
-copies are gone. An earlier rerun of the script may also have replaced part of a segment (the
-pickled arguments of consecutive tasks). The rest of the old segment is then in further tables,
-whose names begin with `left_`. The functions here merge all these tables into one view for
-`matching.py`. They do no I/O.
+The log has a record for each stage. The record keeps results, failures and lost results in separate
+tables. A result is lost if all its copies are gone. An earlier rerun of the script may also have
+replaced part of a segment (the pickled arguments of consecutive tasks). The rest of the old segment
+is then in further tables, whose names begin with `left_`. The functions here merge all these tables
+into one view for `matching.py`. They do no I/O.
 """
 
 from __future__ import annotations
@@ -24,9 +23,7 @@ class Entry(NamedTuple):
     lo: int
     hi: int
     turn: int
-    """The position of task `lo` in the delivery order of results, or -1 if the task has no
-    position.
-    """
+    """The position of task `lo` in the delivery order of results, or -1 if it has none."""
     what: tuple[int, Where, bytes, int] | TaskFailed | None
     """The outcome: a result as (first, result, peer, elapsed_us), a failure, or None if the result
     is lost. `result` can hold the values of several tasks, and `first` is the number of the first

@@ -1,10 +1,9 @@
 """Records a script's requests to the shared file system grid://, and replays their answers.
 
-A job's leader is the peer that runs its script. When the leader dies, the new leader runs the
-script again from the start. If the script's requests were simply repeated, it would see different
-listings, find its own lock taken, and clear a folder that its finished tasks have already filled.
-The leader therefore writes each answer to the job's log, and the restarted script gets the recorded
-answers.
+When a job's leader dies, the new leader runs the script again from the start. If the script's
+requests were simply repeated, it would see different listings, find its own lock taken, and clear a
+folder that its finished tasks have already filled. The leader therefore writes each answer to the
+job's log, and the restarted script gets the recorded answers.
 
 - Equal requests get their recorded answers in order. A recorded change is not made again.
 - A change is made only after the job's earlier events, such as task results, are committed to the

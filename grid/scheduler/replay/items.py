@@ -8,8 +8,8 @@ anyway, an item's *key* is defined as the digest (hash) of a segment that holds 
 Two properties are stored once for a whole segment, so they must be attributed to the individual
 items:
 
-- A flag says whether any item refers to blobs (stored files and objects). It doesn't say which
-  item. If the flag is set, each item therefore gets two keys, one with the flag and one without it.
+- A flag says whether any item refers to blobs. It doesn't say which item. If the flag is set, each
+  item therefore gets two keys, one with the flag and one without it.
 - A table holds the classes that any item uses. It becomes part of the key only for items that refer
   to the table.
 

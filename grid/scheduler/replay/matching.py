@@ -1,10 +1,9 @@
 """Decides which recorded results belong to the calls that a restarted script makes.
 
-A job's leader is the peer that runs its script. After a leader has died, the new leader runs the
-script again and reuses the results in the *record*, which is the job's log. The script declares its
-calls as *stages* and *segments*. A stage is the set of tasks of one `map`, or the submitted calls
-of one function. A segment holds the pickled arguments of consecutive tasks. The `Replayer` passes
-each stage and segment to `RecordMatcher`, which applies these rules:
+After a leader has died, the new leader runs the script again and reuses the results in the
+*record*, which is the job's log. The script declares its calls as stages and *segments*. A segment
+holds the pickled arguments of consecutive tasks. The `Replayer` passes each stage and segment to
+`RecordMatcher`, which applies these rules:
 
 1. A new stage *continues* (is paired with) a recorded stage that has the same function, the same
    parent task, and the same choice of ordered or unordered results. The parent is the task that
@@ -28,8 +27,8 @@ which is its position in the order of delivery. Among equal recorded calls, the 
 turn is used first.
 
 The matcher works on a copy of the record, because the job's state keeps changing. It does no I/O.
-Some recorded arguments are in blobs, which are files outside the log. `needed` lists them, and the
-caller reads them and passes their bytes to `supply`.
+Some recorded arguments are in blobs, outside the log. `needed` lists them, and the caller reads
+them and passes their bytes to `supply`.
 """
 
 from __future__ import annotations
@@ -323,9 +322,7 @@ class RecordMatcher:
     # ---- arguments ----
 
     def needed(self) -> list[Stored]:
-        """Return the parts of blobs that hold the arguments of recorded calls. Adjacent parts are
-        joined.
-        """
+        """Return the parts of blobs with the arguments of recorded calls, joining adjacent ones."""
         found: list[Stored] = []
         for record in self._stages.values():
             for piece in pieces(record) if not record.ordered else ():
@@ -344,9 +341,7 @@ class RecordMatcher:
         return found
 
     def supply(self, stored: Stored, data: bytes) -> None:
-        """Store the bytes of a part that `needed` has listed. Call this before opening any
-        stage.
-        """
+        """Store the bytes of a part that `needed` has listed. Call this before any stage opens."""
         self._arguments.supply(stored, data)
 
     # ---- matching ----

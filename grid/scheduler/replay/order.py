@@ -42,8 +42,8 @@ class Offer(NamedTuple, Generic[T]):
 class Order(Generic[T]):
     """Holds results back until it is their turn.
 
-    A task is identified by the number of its stage (such as one `map` call) and its index in that
-    stage. Both numbers refer to the current run of the script. `place` maps tasks to turns.
+    A task is identified by the number of its stage and its index in that stage. Both numbers refer
+    to the current run of the script. `place` maps tasks to turns.
     """
 
     def __init__(self, turns: RangeSet) -> None:
@@ -71,9 +71,7 @@ class Order(Generic[T]):
         return next(iter(self._expected))[0] if self._expected else -1
 
     def place(self, stage: int, lo: int, hi: int, turn: int) -> None:
-        """Give tasks [lo, hi) consecutive turns from `turn` on, replacing any turns that they
-        had.
-        """
+        """Give tasks [lo, hi) consecutive turns from `turn` on, replacing any that they had."""
         places = self._places.setdefault(stage, RangeTable())
         places.cut(lo, hi)
         # Only the table's first column is used. It holds the offset from a task's number to its
@@ -98,9 +96,7 @@ class Order(Generic[T]):
         return parts
 
     def offer(self, stage: int, lo: int, hi: int, item: T) -> list[Offer[T]]:
-        """Take the result of tasks [lo, hi), and return the results that may be delivered, in
-        order.
-        """
+        """Take the result of tasks [lo, hi), and return those that may be delivered, in order."""
         offer = Offer(stage, lo, hi, item)
         if not self._expected:
             return [offer]
@@ -130,7 +126,7 @@ class Order(Generic[T]):
         return self.ready()
 
     def ready(self) -> list[Offer[T]]:
-        """Remove and return the results that may be delivered, in order."""
+        """Remove and return those that may be delivered, in order."""
         out: list[Offer[T]] = []
         while self._waiting and (not self._expected or self._waiting[0][0] <= self.next_turn):
             _, _, offer = heappop(self._waiting)

@@ -1,15 +1,14 @@
 """Answers the calls of a restarted script with the results that an earlier leader recorded.
 
 When a job's leader dies, its successor runs the script again from the start. This is a *replay*.
-The script declares stages and segments. A *stage* consists of the tasks of one `map` or one
-submitted function. A *segment* holds the pickled arguments of consecutive tasks. The scheduler
-passes both to the replayer. `matching.py` finds them in the *record*, which is the job's log as the
-earlier leaders left it. The replayer then fetches the recorded results, and lets only the tasks
-without a recorded result run.
+The script declares stages and segments. A *segment* holds the pickled arguments of consecutive
+tasks. The scheduler passes both to the replayer. `matching.py` finds them in the *record*, which is
+the job's log as the earlier leaders left it. The replayer then fetches the recorded results, and
+lets only the tasks without a recorded result run.
 
 - A recorded task does not run again as long as its result is available. The result must be in the
-  log or in a blob (a stored file) that some peer holds. Every blob that the task stored must still
-  exist too, unless the script has discarded it.
+  log or in a blob that some peer holds. Every blob that the task stored must still exist too,
+  unless the script has discarded it.
 - An *unordered* stage normally delivers its results as they finish. In a replay, they are delivered
   in their recorded order. That order is abandoned if the script gets stuck because it is waiting
   for a result that is not next in the order.
@@ -156,9 +155,7 @@ class Replayer:
         self._seen = (-1, -1)
         self.stopped = False
         self.frames = 0
-        """The number of messages that the script's process has sent. A rising count shows
-        progress.
-        """
+        """The number of messages that the script has sent. A rising count shows progress."""
         nursery.start_soon(self._end_grace)
 
     async def prepare(self) -> None:
@@ -424,9 +421,7 @@ class Replayer:
             )
 
     def stop(self) -> None:
-        """End the replay, because the script is saving its state in a checkpoint. That state
-        replaces the record.
-        """
+        """End the replay, because the script is saving a checkpoint, which replaces the record."""
         self.stopped = True
         for offer in self._replay.order.give_up():
             self._scheduler.deliver(*offer)

@@ -1,9 +1,9 @@
 """Tracks which peers hold which tasks of a job, so that the job's leader can find lost tasks.
 
-The leader is the peer that runs the job's script. Each peer that helps with a job sends the leader
-regular heartbeats, which list all tasks that the peer holds. We say that the peer *claims* these
-tasks. Peers can pass tasks to each other without asking the leader, because their next heartbeats
-show where those tasks are. Tasks are numbered within their *stage*, such as one `map` call.
+Each peer that helps with a job sends the leader regular heartbeats, which list all tasks that the
+peer holds. We say that the peer *claims* these tasks. Peers can pass tasks to each other without
+asking the leader, because their next heartbeats show where those tasks are. Tasks are numbered
+within their stage.
 
 - Once per heartbeat, the leader looks for unclaimed tasks. This search is called a *sweep*. A task
   is queued again if it was unclaimed in `limits.CLAIM_MISSED_MAX` consecutive sweeps. A single miss
@@ -64,9 +64,7 @@ class ClaimTable:
         return self._held.get(peer, {})
 
     def silent_s(self, peer: PeerId, now_s: float) -> float:
-        """Return the seconds since the peer's last heartbeat or grant, or infinity if there was
-        none.
-        """
+        """Return the seconds since the peer's last heartbeat or grant, or infinity without one."""
         return now_s - self._heard_s.get(peer, -math.inf)
 
     def total(self, peer: PeerId) -> int:
@@ -74,9 +72,7 @@ class ClaimTable:
         return sum(ranges.count for ranges in self._held.get(peer, {}).values())
 
     def claim(self, peer: PeerId, held: StageRanges, now_s: float) -> None:
-        """Replace the peer's claims with those of its heartbeat. Raises RefusedError for a bad
-        range.
-        """
+        """Replace the peer's claims with its heartbeat's. Raises RefusedError for a bad range."""
         table: dict[int, RangeSet] = {}
         for stage, ranges in held.items():
             ranges_held = table.setdefault(stage, RangeSet())

@@ -1,11 +1,9 @@
 """Tracks the tasks of one job, from their declaration to the delivery of their results.
 
-The dispatcher runs on the job's leader, which is the peer that runs the script. A *stage* consists
-of the tasks of one `map`, or the submitted calls of one function. The script *declares* tasks by
-opening a stage and sending *pages* of arguments. A task that makes calls itself does the same. A
-page consists of *segments*, each of which holds the pickled arguments of consecutive tasks. The
-dispatcher queues these tasks for this machine's workers, and other peers (the *helpers*) take some
-of them from that queue.
+The dispatcher runs on the job's leader. The script *declares* tasks by opening a stage and sending
+*pages* of arguments. A task that makes calls itself does the same. A page consists of *segments*,
+each of which holds the pickled arguments of consecutive tasks. The dispatcher queues these tasks
+for this machine's workers, and other peers (the *helpers*) take some of them from that queue.
 
 - A task is *settled* when it is done, has failed for good, or is cancelled. The `Ledger` ensures
   that this happens only once, so the stage's *owner* (the process that opened it) gets exactly one
@@ -159,9 +157,7 @@ class HelperHooks:
     in_transit: Callable[[], list[TaskRange]] = list
     """Returns the tasks that were sent to a helper which has not yet confirmed receiving them."""
     will_read: Callable[[int, tuple[wire.Read, ...]], None] = lambda stage, reads: None
-    """Called before a stage's next tasks are queued, with the large blobs (stored files) that those
-    tasks will read.
-    """
+    """Called before a stage's next tasks are queued, with the large blobs that they will read."""
     redeclared: Callable[[int], None] = lambda stage: None
     """Called during a replay when more tasks of a stage have been declared."""
     retired: Callable[[], None] = lambda: None
@@ -210,9 +206,7 @@ class Dispatcher:
         """The owners that were asked to pause, because too many of their tasks are unsettled."""
 
     def in_transit(self) -> list[TaskRange]:
-        """Return the unsettled tasks that no queue or worker has, but that must not count as
-        lost.
-        """
+        """Return the unsettled tasks that no queue or worker has, but that are not lost."""
         return self.hooks.in_transit()
 
     def is_dropped(self, stage: int) -> bool:

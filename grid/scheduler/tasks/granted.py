@@ -8,9 +8,8 @@ The leader knows the grants that it made itself. A helper may also have got task
 helper or from an earlier leader. The helper then proves this with a chain of grants
 (`grid.protocol.grant_chain`). The job's log says which peers have been leaders.
 
-A *stage* is a group of tasks, such as one `map`. An earlier leader's grant is valid only for stages
-that were in the log when the current leader began to lead. This stops a former leader from granting
-itself tasks of later stages.
+An earlier leader's grant is valid only for stages that were in the log when the current leader
+began to lead. This stops a former leader from granting itself tasks of later stages.
 
 This module does no I/O.
 """

@@ -5,10 +5,9 @@ A job that was submitted with `--verify` has the gate of `grid.scheduler.verify.
 gate holds a result back until it has been checked. A check is a second run of the task, and the
 gate chooses the machine for it. The gate therefore also decides which peer runs which task.
 
-The gate runs on the job's *leader*, the peer that runs the script. *Helpers* are the other peers
-that run the job's tasks. They get the tasks in signed lists called *grants*. A *stage* is the set
-of tasks of one `map`, or the submitted calls of one function. The rest of the scheduler knows only
-the `ResultGate` protocol.
+The gate runs on the job's leader. *Helpers* are the other peers that run the job's tasks. They get
+the tasks in signed lists called *grants*. The rest of the scheduler knows only the `ResultGate`
+protocol.
 """
 
 from __future__ import annotations
@@ -52,9 +51,7 @@ class ResultGate(Protocol):
     allows_referrals: bool
     """True if helpers may take tasks from each other. Otherwise only the leader grants tasks."""
     shortage: str
-    """A sentence that says which kind of machine the job lacks for its checks, or "" if it lacks
-    none.
-    """
+    """A sentence that says which kind of machine the job lacks for its checks, if any."""
 
     # ---- what tasks report ----
 
@@ -79,9 +76,7 @@ class ResultGate(Protocol):
         """Return True if a task's output is a notice for the gate, and must not be shown."""
 
     def admit_call(self, peer: PeerId, stage: int) -> bool:
-        """Note that a task of `stage` makes grid calls of its own. Return whether such a task may
-        run on `peer`.
-        """
+        """Note that a task of `stage` makes grid calls. Return whether it may run on `peer`."""
 
     # ---- who runs which task ----
 

@@ -1,9 +1,8 @@
 """Finds late tasks to start a second time, so that a slow or paused peer does not hold up a job.
 
-This is speculative execution, like MapReduce's backup tasks, and it runs on the job's leader (the
-peer that hands out the tasks). A stage is the tasks of one `map` or one function, and a slot is a
-peer's capacity for one task. Copying begins when a stage has no queued tasks left. A peer with an
-idle slot then runs a copy of the task that has been late for longest.
+This is speculative execution, like MapReduce's backup tasks, and it runs on the job's leader. A
+slot is a peer's capacity for one task. Copying begins when a stage has no queued tasks left. A peer
+with an idle slot then runs a copy of the task that has been late for longest.
 
 - A task is late after twice the median duration of the stage's tasks. If a peer holds no more tasks
   than it has slots, all of its tasks are running, so each is timed separately. If the peer holds
@@ -90,9 +89,7 @@ class Speculator:
         finished no task.
         """
         self._late: list[tuple[float, PeerId, TaskRange]] = []
-        """The late tasks that any peer may copy, as (start time, current holder, tasks), oldest
-        first.
-        """
+        """The late tasks that any peer may copy, as (start time, holder, tasks), oldest first."""
         self._slow: list[tuple[float, PeerId, TaskRange]] = []
         """The tasks that only the leader is allowed to copy. There are two kinds:
 
@@ -106,9 +103,7 @@ class Speculator:
         """
 
     def finished(self, peer: PeerId, stage: int, tasks: int, elapsed_us: int) -> None:
-        """Note that a peer has run `tasks` tasks in `elapsed_us`, even if their results were
-        duplicates.
-        """
+        """Note that a peer has run `tasks` tasks in `elapsed_us`, even if they were duplicates."""
         if stage not in self._durations:
             self._durations[stage] = deque(maxlen=SAMPLES_MAX)
         self._durations[stage].append(elapsed_us / 1e6 / tasks)

@@ -1,14 +1,12 @@
 """Hands out the tasks of a job with `--verify`, and reports when no machine can check them.
 
-The job's leader is the peer that runs its script, and helpers are the other peers that run its
-tasks. In an ordinary job, helpers take tasks from each other. With verification, the leader must
-control which machine runs which task. It therefore hands out all tasks itself, in small batches
-called grants.
+Helpers are the peers that run a job's tasks for its leader. In an ordinary job, helpers take tasks
+from each other. With verification, the leader must control which machine runs which task. It
+therefore hands out all tasks itself, in small batches called grants.
 
 A check is a second run of a task. The `Validator` (see `validator.py`) decides which results are
 checked, and by which peer. A peer gets its checks before any new tasks, because finished results
-are waiting for those checks. A stage is a group of tasks: those of one `map`, or the submitted
-calls of one function.
+are waiting for those checks.
 """
 
 from __future__ import annotations
@@ -81,9 +79,7 @@ class Assignment:
         return self._validator.room(peer, stage, slots)
 
     def _choose_here(self, stage: int, count: int) -> Range | None:
-        """Choose up to `count` queued tasks of a stage for the leader's own workers, checks
-        first.
-        """
+        """Choose up to `count` queued tasks of a stage for the leader's workers, checks first."""
         queued = self._queue.of(stage)
         lo, hi = next(
             (part for each in self._validator.open[stage] for part in queued.intersect(*each)),
@@ -171,9 +167,7 @@ class Assignment:
                     count -= hi - lo
 
     def hand_out(self) -> None:
-        """Queue the checks that the leader itself must run. Notify each idle helper for which there
-        is work.
-        """
+        """Queue the leader's own checks, and notify each idle helper for which there is work."""
         runner, due = self._scheduler.runner, self._validator.due
         for stage, tasks in self._validator.disputed.items():
             if stage in runner.store.stages:

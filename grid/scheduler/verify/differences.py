@@ -67,7 +67,7 @@ def explain(right: bytes, other: bytes) -> str:
     The answer is a phrase for the user, or "" if no honest cause is found.
     """
     if right[FLAGS_AT] & HAS_REFS:
-        # The result refers to stored files by their hashes, so their contents can't be compared.
+        # The result refers to blobs by their hashes, so their contents can't be compared.
         return FILES
     try:
         ours, our_gets = _atoms(right)

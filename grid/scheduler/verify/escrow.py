@@ -7,8 +7,7 @@ has seen can't be taken back. Each result therefore waits for the checks of its 
 peer's earlier results. For a short time, it also waits for the checks of the results that the peer
 sends next.
 
-The `Validator` keeps one escrow for each peer and stage (the tasks of one `map` or one submitted
-function). This module does no I/O.
+The `Validator` keeps one escrow for each peer and stage. This module does no I/O.
 """
 
 from __future__ import annotations

@@ -5,7 +5,7 @@ a member that may invite others can invent any number of owners. Such a member t
 one owner together with everyone that it has invited, directly or indirectly.
 
 This rule does not apply to the inviters that the job has to trust anyway: admins, the job's owner,
-and the owner of the peer that runs the job's script.
+and the owner of the leader.
 
 This module does no I/O.
 """

@@ -2,10 +2,9 @@
 
 With `--verify`, a task may run on several machines so that a wrong result is noticed. Each run of a
 task becomes a vote for the hash of its result. Once the votes have decided which result is right,
-the winning vote is converted back into a result for the scheduler. The job's leader (the peer that
-runs the script) computes each hash itself, from the very bytes that it will deliver to the script.
-The peer that ran the tasks has signed its own hashes in a *receipt*. Those hashes must match the
-leader's.
+the winning vote is converted back into a result for the scheduler. The job's leader computes each
+hash itself, from the very bytes that it will deliver to the script. The peer that ran the tasks has
+signed its own hashes in a *receipt*. Those hashes must match the leader's.
 
 The only I/O in this module is reading results that are stored in files.
 """

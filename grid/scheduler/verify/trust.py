@@ -18,9 +18,7 @@ from grid.scheduler.verify.ruling import DOUBTS, FAILS, Basis, Ruling
 
 
 class Trust(msgspec.Struct, array_like=True):
-    """The standing of each peer. It is stored in the job's log, so that a new leader inherits
-    it.
-    """
+    """The standing of each peer. The job's log stores it, so that a new leader inherits it."""
 
     streaks: dict[PeerId, int] = {}
     """The number of consecutive valid results of each peer, capped at the mode's `probation`.
@@ -32,8 +30,8 @@ class Trust(msgspec.Struct, array_like=True):
     """
     watched: dict[int, list[PeerId]] = {}
     """Maps each stage to a list of peers. All further results of those peers in that stage are
-    checked. A stage is the tasks of one `map` or one submitted function. A peer is listed once its
-    result differs from other peers' results for a reason that does not suggest cheating.
+    checked. A peer is listed once its result differs from other peers' results for a reason that
+    does not suggest cheating.
     """
     quarantined: list[PeerId] = []
     """The peers that were caught lying. They get no more tasks, and their results don't count."""

@@ -60,7 +60,7 @@ vary.
 
 
 class Conditions(NamedTuple):
-    """The current state of one stage (the tasks of one `map`, say), as the caller sees it."""
+    """The current state of one stage, as the caller sees it."""
 
     able: Mapping[PeerId, bytes]
     """The peers that can run the stage's tasks, each mapped to its owner. Votes are counted by

@@ -4,9 +4,8 @@ The verifier runs on the job's leader. It turns each reported result or failure 
 gives the vote to the `Validator`, which decides whether the task must run again on another machine.
 The verifier passes a result on to the scheduler only when the validator has accepted it. The votes
 on an undecided task form its *ballot*. A peer that is caught lying is *quarantined*: it gets no
-more tasks, and its votes don't count. A *stage* is the set of tasks of one `map` or one submitted
-function, and a *helper* is a peer other than the leader that runs tasks. An *owner* is the person
-to whom a machine or a job belongs.
+more tasks, and its votes don't count. A *helper* is a peer other than the leader that runs tasks.
+An *owner* is the person to whom a machine or a job belongs.
 
 Some tasks can't be checked by comparing two runs. They run unchecked, and only on *own machines*.
 The own machines are the leader and the machines of the job's owner. The unchecked tasks are:

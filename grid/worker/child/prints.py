@@ -34,23 +34,17 @@ from grid.platform import processes
 PRINT_FLUSH_BYTES: Final = 8 << 10
 """Buffered stderr output is sent once it reaches this size."""
 TASK_PRINT_BYTES_MAX: Final = 1 << 20
-"""The maximum amount of output that is copied for one task. More would drown out the other tasks'
-output.
-"""
+"""The most output that is copied for one task. More would drown out the other tasks' output."""
 
 TOO_MUCH: Final = (
     b"\n[this task printed more than 1 MiB: the rest is dropped here; see the job's stdout]\n"
 )
 
 _BYTES_PASS: Final = ("C", "POSIX", "C.UTF-8", "C.utf8", "UTF-8")
-"""The locales in which Python's stdin and stdout pass invalid UTF-8 on, instead of raising an
-error.
-"""
+"""The locales in which Python's stdin and stdout pass invalid UTF-8 on without an error."""
 
 Tag = tuple[int, int, int]
-"""The (stage, index, attempt) that identifies the task that is printing. A stage is the set of
-tasks of one `map`, or the submitted calls of one function.
-"""
+"""The (stage, index, attempt) that identifies the task that is printing."""
 
 
 class Prints:
@@ -88,9 +82,7 @@ class Prints:
         self._base = 0
         """The offset in the stdout file of the first byte that `take` has not returned yet."""
         self._copied = 0
-        """The number of bytes of stdout that have been copied to the daemon, but not yet returned
-        by `take`.
-        """
+        """The bytes of stdout that were copied to the daemon, but not yet returned by `take`."""
         self._seen = 0
         """The value of `size` at the previous call of `tick`."""
         self.touched: Callable[[], None] = lambda: None
@@ -132,9 +124,7 @@ class Prints:
     # ---- stdout ----
 
     def write_out(self, data: bytes) -> None:
-        """Append a task's output to stdout, after any output of its subprocesses. Raises
-        OSError.
-        """
+        """Append a task's output to stdout, after that of its subprocesses. Raises OSError."""
         self._note()
         _write_all(1, data)
 
@@ -202,9 +192,7 @@ class Prints:
             return data
 
     def _cut(self, size: int) -> bytes:
-        """Take the first `size` bytes, and empty the file unless a subprocess may be writing to
-        it.
-        """
+        """Take the first `size` bytes, and empty the file unless a subprocess may write to it."""
         data = self._read(0, size)
         if self._shared and processes.may_have_children():
             self._base += size - len(self._held)

@@ -47,7 +47,7 @@ class Seeder:
         self._seed_of = seed_of
 
     def of(self, stage: int, index: int) -> int:
-        """Return the seed of task `index` in a stage (one `map`, for example)."""
+        """Return the seed of task `index` in a stage."""
         if stage != self._stage:
             self._stage, self._base = stage, stage_seed(self._job_seed, stage)
         return task_seed(self._base, index)

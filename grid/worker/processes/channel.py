@@ -61,9 +61,7 @@ class ChildChannel:
         """True if the last read emptied the socket."""
         self._ended = False
         self._stderr_closed = trio.Event()
-        """An event that is set when the stderr pipe has ended, or at once if there is no such
-        pipe.
-        """
+        """An event that is set when the stderr pipe has ended, or at once if there is none."""
         if cell is None:
             self._stderr_closed.set()
         self.printed: Callable[[wire.Print, bytes], None] = lambda message, data: None
@@ -73,13 +71,10 @@ class ChildChannel:
         self._cell = cell
         self._stages: dict[int, int] = {}
         """Maps the number of each unfinished bundle to its stage. A bundle is a batch of tasks that
-        was sent to the child. A stage is the set of tasks of one `map`, or the submitted calls of
-        one function.
+        was sent to the child.
         """
         self._finished = (-1, -1)
-        """The (number, stage) of the last finished bundle, whose output may still be in the
-        pipe.
-        """
+        """The (number, stage) of the last finished bundle, whose output may be in the pipe."""
 
     def kill(self, reason: str = "killed") -> None:
         """Kill the child. The subclass `Child` implements this method."""

@@ -251,9 +251,7 @@ class JobProcesses:
         self._pool = pool
         self._setup = setup
         self.on_exceeded: Callable[[LimitError], None] = lambda error: None
-        """A callback for when the job is killed for exceeding a limit. No process starts after
-        that.
-        """
+        """A callback for when the job is killed for exceeding a limit. No process starts then."""
         self.gpu_variables: Callable[[tuple[str, ...], bool], dict[str, str]] = lambda *_: {}
         """A callback that returns the variables which assign GPUs to a new process. It takes the
         process's leased devices, and whether the process is for tasks that have asked for a GPU.
@@ -273,9 +271,7 @@ class JobProcesses:
         self._removals = trio.CapacityLimiter(1)
         self._memory_bytes_max = memory_bytes_max
         self._servers: dict[bool, ForkServer] = {}
-        """The job's normal fork server (key False), and its GPU server (key True) if it needs
-        one.
-        """
+        """The job's normal fork server (key False), and its GPU server (key True) if it has one."""
         self._server_lock = trio.Lock()
         self._closing = trio.Event()
         self._closed = trio.Event()
@@ -314,9 +310,7 @@ class JobProcesses:
             self._closed.set()
 
     async def watch(self) -> None:
-        """Enforce the sandbox's limits until the job's processes are gone. The pool runs this
-        method.
-        """
+        """Enforce the sandbox's limits until the job's processes are gone. The pool runs this."""
 
         def exceeded(error: LimitError) -> None:
             self._exceeded = str(error)

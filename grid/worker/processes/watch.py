@@ -84,9 +84,7 @@ that forks its workers.
 KERNEL_MARGIN: Final = 17 / 16
 """The factor by which the kernel's limit on a job's memory exceeds ours."""
 PEER_BYTES: Final = 512 << 20
-"""A job is allowed to make the daemon's own memory grow by this much, plus half of the job's memory
-limit.
-"""
+"""A job may make the daemon's own memory grow by this much, plus half of the job's memory limit."""
 GROWTH_PER_BYTE_MAX: Final = 500
 """The maximum number of bytes by which the daemon's memory can grow for each byte that a job sends.
 In the worst case, two bytes of a message declare a block of task arguments, and the daemon needs

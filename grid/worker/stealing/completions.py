@@ -10,9 +10,8 @@ results and failures to a `CompletionQueue`, and sends the batches that the queu
   new leader's term (its epoch).
 - A new leader runs the script again and may give a task different inputs. Each result therefore
   identifies the function and the arguments from which it was computed.
-- Large results are stored as blobs (content-addressed files) on this peer, and only their hashes
-  are sent. After the acknowledgement, the blobs stay until the space is needed, in case a later
-  leader wants them.
+- Large results are stored as blobs on this peer, and only their hashes are sent. After the
+  acknowledgement, the blobs stay until the space is needed, in case a later leader wants them.
 """
 
 from __future__ import annotations
@@ -41,15 +40,11 @@ if TYPE_CHECKING:
     from grid.storage.job_blobs import JobData
 
 UNACKNOWLEDGED_MAX: Final = 256
-"""The maximum number of batches that may await an acknowledgement. Further results wait in the
-queue.
-"""
+"""The most batches that may await an acknowledgement. Further results wait in the queue."""
 RESULTS_MAX: Final = 4_096
 """The maximum number of ranges of results in one batch."""
 FAILURES_MAX: Final = 64
-"""The maximum number of failed tasks in one batch. The limit is low because each may include a
-traceback.
-"""
+"""The most failed tasks in one batch. The limit is low because each may include a traceback."""
 TRACED_BYTES_MIN: Final = 16 << 10
 """Smaller batches are left out of the job's trace, since their time says nothing about the link."""
 
@@ -230,9 +225,7 @@ class CompletionQueue:
         return batch.message, batch.ranges
 
     async def collect(self) -> list[Completed]:
-        """Return all unacknowledged results as batches. Call this when this peer becomes the
-        leader.
-        """
+        """Return all unacknowledged results as batches, once this peer has become the leader."""
         self.renew(self.epoch)
         collected: list[Completed] = []
         while self._to_resend or self._results or self._failures:

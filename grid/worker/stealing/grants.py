@@ -1,10 +1,10 @@
 """Hands queued tasks to another machine that has asked for work, without losing any on the way.
 
 **The problem.** An idle peer (the thief) asks other peers for a job's tasks. It may ask any peer
-with tasks in its queue, and not only the job's leader (the peer that runs the script). Tasks
-therefore move between peers without the leader's involvement. Either peer may crash during a
-transfer, and messages may be lost. The leader must still notice every task that no peer will run.
-It must also reject a result from a peer that was never given the task.
+with tasks in its queue, and not only the job's leader. Tasks therefore move between peers without
+the leader's involvement. Either peer may crash during a transfer, and messages may be lost. The
+leader must still notice every task that no peer will run. It must also reject a result from a peer
+that was never given the task.
 
 **The approach.** Tasks move in a grant, a list of task ranges that the giving peer signs. The
 transfer has three steps:
@@ -53,15 +53,15 @@ if TYPE_CHECKING:
 
 SEGMENTS_MAX = 512
 """The maximum number of segments in one grant. A segment holds the pickled arguments of consecutive
-tasks. The grant describes each segment in under 100 bytes, not counting references to stored files.
-These descriptions thus take under 50 KiB.
+tasks. The grant describes each segment in under 100 bytes, not counting references to blobs. These
+descriptions thus take under 50 KiB.
 """
 STAGE_BYTES = 512
 """The approximate size of a signed declaration. In a declaration, the leader names the function and
-options of a stage (one `map`, for example).
+options of a stage.
 """
 REF_BYTES = 40
-"""The approximate size of a reference to a stored file that a segment's tasks will read."""
+"""The approximate size of a reference to a blob that a segment's tasks will read."""
 KNOWN_RANGES_MAX = 64
 """A thief lists the stages that it already knows, as ranges. At most this many ranges are read."""
 
@@ -156,9 +156,7 @@ class Granter:
         return msgspec.structs.replace(give, chain=chain), given.works
 
     def taken(self, thief: PeerId, number: int) -> list[TaskRange]:
-        """Handle the thief's acknowledgement of grant `number`, and return the ranges it now
-        owns.
-        """
+        """Handle the thief's acknowledgement of grant `number`. Return the ranges it now owns."""
         given = self._given.get(number)
         if given is None or given.to != thief:
             return []
@@ -217,9 +215,7 @@ class Granter:
         share = min(0.5, max(1 / (1 + thieves), steal.slots / max(1, runner.queue.total)))
 
         def seconds_of(stage: int) -> float | None:
-            """Estimate the duration of a stage's tasks, or return None if the thief can't have
-            them.
-            """
+            """Return how long a stage's tasks may take, or None if the thief can't have them."""
             known = stages[stage]
             if not offer.covers(known.needs) or known.function.body is None:
                 return None

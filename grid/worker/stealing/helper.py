@@ -1,8 +1,8 @@
 """Finds work for this machine's spare capacity by stealing tasks of jobs that other machines lead.
 
-**The problem.** A job's tasks start out on its leader, the peer (daemon) that runs the script.
-Other peers differ in speed, serve several jobs, and may join or vanish at any time. The leader
-can't know in advance how much work each of them should get.
+**The problem.** A job's tasks start out on its leader. Other peers differ in speed, serve several
+jobs, and may join or vanish at any time. The leader can't know in advance how much work each of
+them should get.
 
 **The approach.** Idle peers pull work. A peer learns of running jobs from their leaders'
 announcements. When it has free slots (units of capacity), it sends a `Steal` request to a job's
@@ -297,8 +297,8 @@ class Helper:
         """Stop helping with a job that this peer will lead, and return its unacknowledged work.
 
         The job's workspace is closed. The result is a list of messages for this peer's own
-        scheduler. The first messages list the blobs (stored files) that tasks created here, and the
-        rest are signed batches of results. Large results refer to blobs in this peer's store.
+        scheduler. The first messages list the blobs that tasks created here, and the rest are
+        signed batches of results. Large results refer to blobs in this peer's store.
         """
         self.retire(job)
         helped = self.jobs.get(job)
@@ -504,9 +504,7 @@ class Helper:
         return helped
 
     async def _until_ready(self, job: JobId, helped: HelpedJob) -> None:
-        """Wait for the workspace, and keep the leader informed while packages are being
-        installed.
-        """
+        """Wait for the workspace, and keep the leader informed while packages are installed."""
         while not helped.ready.is_set():
             with trio.move_on_after(INSTALLING_REPORT_S):
                 await helped.ready.wait()
@@ -545,9 +543,7 @@ class Helper:
             self._services.slots.fill()
 
     def _report_unfit(self, job: JobId, entry: Entry) -> None:
-        """Tell the job's leader why the job can't run here, unless this leader was already
-        notified.
-        """
+        """Tell the job's leader why the job can't run here, unless this leader knows already."""
         leadership = entry.leader, entry.announcement.branch.name, entry.announcement.epoch
         if self._unfit_reported_to.get(job) != leadership:
             self._unfit_reported_to[job] = leadership

@@ -1,10 +1,9 @@
 """Checks the grants that this machine receives, and stores the functions and arguments in them.
 
 A grant is a signed list of tasks that another peer hands to this one (see `grants.py`). It comes
-with two kinds of data. A declaration, signed by the job's leader (the peer that runs the script),
-names the function and options of a stage (one `map`, for example). A segment holds the pickled
-arguments of consecutive tasks. `RemoteScheduler` passes each grant to `GrantIntake.accept` before
-it queues the tasks.
+with two kinds of data. A declaration, signed by the job's leader, names the function and options of
+a stage. A segment holds the pickled arguments of consecutive tasks. `RemoteScheduler` passes each
+grant to `GrantIntake.accept` before it queues the tasks.
 
 - Functions and segments must match the hashes that were signed.
 - A grant from a peer other than the leader must come with a chain of grants that leads back to one

@@ -1,10 +1,9 @@
 """Stands in for a job's scheduler on a helper, which is a machine that only runs the job's tasks.
 
-The real scheduler runs on the job's leader, the peer that runs the script. On a helper, the
-`TaskRunner` reports to a `RemoteScheduler` instead. This object queues the tasks that arrive in
-grants (signed lists of tasks, see `grants.py`), and sends results and printed output to the leader.
-A stage is one `map`, or the calls of one function. A task is identified by its stage and its index
-in that stage.
+The real scheduler runs on the job's leader. On a helper, the `TaskRunner` reports to a
+`RemoteScheduler` instead. This object queues the tasks that arrive in grants (signed lists of
+tasks, see `grants.py`), and sends results and printed output to the leader. A task is identified by
+its stage and its index in that stage.
 
 - Results are kept until the leader acknowledges them. They are sent again after a reconnection, or
   if no acknowledgement arrives for `RESEND_S`.
@@ -73,12 +72,10 @@ if TYPE_CHECKING:
     from grid.transport.outgoing import OutgoingQueue
 
 RESENT_MAX: Final = 4
-"""The maximum number of batches of results that are resent at once to a silent leader, oldest
-first.
-"""
+"""The most batches of results that are resent at once to a silent leader, oldest first."""
 STORED_BLOBS_MAX: Final = 4_096
-"""The maximum number of blobs (files that tasks stored here) that are reported to a new leader. If
-there are more, only the most recent ones are reported.
+"""The maximum number of blobs, stored here by tasks, that are reported to a new leader. If there
+are more, only the most recent ones are reported.
 """
 
 
@@ -361,9 +358,7 @@ class RemoteScheduler:
         return found[0] if found is not None else Nothing((self.leader,), fence=self.epoch)
 
     def handle(self, peer: PeerId, message: Message) -> None:
-        """Handle a message about this job. Raises RefusedError if `peer` is not allowed to send
-        it.
-        """
+        """Handle a message about this job. Raises RefusedError if `peer` may not send it."""
         if isinstance(message, GrantTaken):
             if message.declined:
                 self.granter.declined(peer, message.number)

@@ -4,9 +4,8 @@
 It calls `next` to learn which request to send. The policy follows these rules:
 
 - Each job has at most one request in flight for its current leader.
-- Requests go to the job's leader, the peer that runs its script. A leader with no tasks left may
-  answer with hints, which name other peers that may have some. Those peers are asked before the
-  leader is asked again.
+- Requests go to the job's leader. A leader with no tasks left may answer with hints, which name
+  other peers that may have some. Those peers are asked before the leader is asked again.
 - When no peer has tasks, the policy backs off exponentially, with jitter. The backoff ends early if
   the leader announces work, or if a peer sends a poke to say that it has tasks again.
 - Jobs take turns. The policy first asks for the job that has gone longest without providing tasks.
