@@ -64,9 +64,7 @@ from grid.worker.workspace import Workspace, fetch_segment
 STORE_SHARE = 0.9
 """The fraction of the disk's free space that the script's stored data may occupy."""
 PRESTARTED = 2
-"""The number of workers that are started early, while the script is still pickling its first
-task.
-"""
+"""The number of workers that start early, while the script is still pickling its first task."""
 EXIT_HEADER = 2
 """The exit status if the script's header is invalid. The reason is printed to stderr."""
 
@@ -85,13 +83,16 @@ class EveryTag(frozenset[str]):
 class OnlyRunner(TaskRunner):
     """A task runner that has no other machine to pass tasks to when its workers can't start."""
 
-    driver: Child
+    def __init__(self, driver: Child, *arguments: Any) -> None:
+        """`arguments` are those of `TaskRunner`."""
+        super().__init__(*arguments)
+        self._driver = driver
 
     def give_up(self, error: WorkerStartError) -> None:
         """Stop running tasks, and make the script's calls raise an error that explains why."""
         self.closed = True
         with contextlib.suppress(ChildGone):
-            self.driver.post(
+            self._driver.post(
                 wire.Broken(
                     f"{error}; to run tasks in the script's own process, set GRID_IN_PROCESS=1"
                 )
@@ -117,45 +118,18 @@ async def _serve(
 ) -> None:
     job = JobId(secrets.token_bytes(32))
     store = BlobStore(folder / "blobs", int(shutil.disk_usage(folder).free * STORE_SHARE))
-    pool = WorkerPool(keeps_spares=False)
-    slots = Slots(
-        pool,
-        int(os.environ.get("GRID_SLOTS") or capacity.cpus()),
-        memory_bytes=resources.machine_bytes()[0],
-    )
-    slots.tags = EveryTag()
-    await nursery.start(pool.run, slots.measured)
-    nursery.start_soon(slots.watch)
+    slots = await _start_slots(nursery)
     spool = payloads.Spool(folder / "spool")
     spool.folder.mkdir()
     data = JobData(job, store)
     data.exchange = spool.exchange
-    setup = wire.Setup(
-        role="worker",
-        job=job.hex(),
-        job_name=options.get("name") or Path(origin["script"]).name or "session",
-        peer=bytes(20).hex(),
-        seed=options.get("seed", secrets.randbits(63)),
-        script=origin["script"],
-        argv=tuple(origin["argv"]),
-        workdir=origin["cwd"],
-        spool=str(spool.folder),
-        name=socket.gethostname().split(".")[0],
-        inherited=bytes.fromhex(origin["inherited"]),
-        logged=False,
-        traces=True,
-        counts_ended=True,
-        resumes_tasks=True,
-    )
-    defaults = StageOptions(
-        retries=options.get("retries", 0),
-        task_timeout_s=options.get("task-timeout", 0.0),
-        cpus=options.get("cpus", 1),
-        memory_bytes=options.get("memory", 0),
-        gpus=options.get("gpus", 0.0),
-    )
+    setup = _setup(job, origin, options, spool)
     scheduler = Scheduler(
-        job, PeerId(bytes(20)), defaults, spool, functools.partial(_print, origin["terminal"])
+        job,
+        PeerId(bytes(20)),
+        _defaults(options),
+        spool,
+        functools.partial(_print, origin["terminal"]),
     )
     await _offer_gpus_on_demand(scheduler, slots, nursery)
     driver = Child("driver", connection, None)
@@ -164,7 +138,7 @@ async def _serve(
         sys.executable, origin["path"], sys.prefix, origin["flags"], origin["started_with"]
     )
     try:
-        processes = await pool.open_job(setup=setup, environment=environment)
+        processes = await slots.pool.open_job(setup=setup, environment=environment)
     except WorkerStartError as error:
         with contextlib.suppress(ChildGone):
             driver.post(wire.Broken(str(error)))
@@ -182,9 +156,8 @@ async def _serve(
 
     fetch = functools.partial(fetch_segment, data)
     runner = scheduler.runner = OnlyRunner(
-        slots, processes, spool, scheduler, nursery, fetch, data.serve, Party()
+        driver, slots, processes, spool, scheduler, nursery, fetch, data.serve, Party()
     )
-    runner.driver = driver
     place = Workspace(job, folder, spool, data, processes, runner, setup)
     extensions = start_extensions(scheduler, place, nursery)
     for extension in extensions:
@@ -209,6 +182,54 @@ async def _serve(
     await processes.aclose()
 
 
+async def _start_slots(nursery: trio.Nursery) -> Slots:
+    """Start the pool of worker processes, and return its slots."""
+    pool = WorkerPool(keeps_spares=False)
+    slots = Slots(
+        pool,
+        int(os.environ.get("GRID_SLOTS") or capacity.cpus()),
+        memory_bytes=resources.machine_bytes()[0],
+    )
+    slots.tags = EveryTag()
+    await nursery.start(pool.run, slots.measured)
+    nursery.start_soon(slots.watch)
+    return slots
+
+
+def _setup(
+    job: JobId, origin: dict[str, Any], options: dict[str, Any], spool: payloads.Spool
+) -> wire.Setup:
+    """Return the first message to a worker. `options` are those of the script's header."""
+    return wire.Setup(
+        role="worker",
+        job=job.hex(),
+        job_name=options.get("name") or Path(origin["script"]).name or "session",
+        peer=bytes(20).hex(),
+        seed=options.get("seed", secrets.randbits(63)),
+        script=origin["script"],
+        argv=tuple(origin["argv"]),
+        workdir=origin["cwd"],
+        spool=str(spool.folder),
+        name=socket.gethostname().split(".")[0],
+        inherited=bytes.fromhex(origin["inherited"]),
+        logged=False,
+        traces=True,
+        counts_ended=True,
+        resumes_tasks=True,
+    )
+
+
+def _defaults(options: dict[str, Any]) -> StageOptions:
+    """Return the options for tasks that the script's header sets."""
+    return StageOptions(
+        retries=options.get("retries", 0),
+        task_timeout_s=options.get("task-timeout", 0.0),
+        cpus=options.get("cpus", 1),
+        memory_bytes=options.get("memory", 0),
+        gpus=options.get("gpus", 0.0),
+    )
+
+
 async def _offer_gpus_on_demand(scheduler: Scheduler, slots: Slots, nursery: trio.Nursery) -> None:
     """Offer this machine's GPUs as soon as the script's header or one of its calls asks for one."""
 
@@ -228,9 +249,9 @@ async def _offer_gpus_on_demand(scheduler: Scheduler, slots: Slots, nursery: tri
 def _print(terminal: bool, peer: PeerId, stage: int, index: int, fd: int, data: bytes) -> None:
     """Write a task's printed output to stderr, with `[stage:index]` before each line.
 
-    `stage` is the number of the `map` call or submitted function that the task belongs to, and
-    `index` is the task's number within that stage. If the script runs on a terminal, a task's
-    stdout is skipped here, because the driver shows it when the task's result arrives.
+    `stage` is the number of the task's stage, and `index` is the task's number within it. If the
+    script runs on a terminal, a task's stdout is skipped here, because the driver shows it when the
+    task's result arrives.
     """
     if fd == 1 and terminal:
         return
