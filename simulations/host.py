@@ -27,7 +27,7 @@ import trio
 from dht.core.identity import Identity
 from dht.core.membership import ROLES, Membership, issue
 from dht.node import Node
-from grid.ipc.control_client import ControlError
+from grid.ipc.control_client import ControlError, plain
 from grid.peer.home import Home, JoinOptions
 from grid.peer.machine import Machine
 from grid.peer.members import membership as enrolment
@@ -67,9 +67,9 @@ class LocalCall:
         self.method = ""
         self._event = event
 
-    async def event(self, name: str, data: dict[str, Any] | None = None, body: bytes = b"") -> None:
+    async def event(self, name: str, data: object = None, body: bytes = b"") -> None:
         """See `Call.event`."""
-        self._event(name, dict(data or {}), body)
+        self._event(name, plain(data or {}), body)
         await trio.lowlevel.checkpoint()
 
     async def reply(self, result: Any = None) -> None:
@@ -421,7 +421,7 @@ class Host(Machine):
             here.set(self)
             try:
                 with scope:
-                    outcome.append(await handler(LocalCall(params, event)))
+                    outcome.append(plain(await handler(LocalCall(params, event))))
             except ControlError as error:
                 errors.append(error)
             except Exception as error:

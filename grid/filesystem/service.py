@@ -31,6 +31,7 @@ from grid.filesystem.messages import Check, Count, Health, List, Page, Row
 from grid.filesystem.node import FileNode
 from grid.filesystem.peers import each
 from grid.ipc import file_requests
+from grid.ipc.answers.files import CutOff, FileReport, Store
 from grid.ipc.control_client import ControlError
 from grid.storage.blobs.blob import StoreFull, blob_id_from_hex
 from grid.storage.exchange import Exchange
@@ -130,9 +131,9 @@ class FileService:
             case file_requests.Check(scrub, accept_loss, create):
                 if (accept_loss or create) and not job:
                     await self._go_on_without_others(accept_loss)
-                return await self._report(scrub)
+                return msgspec.to_builtins(await self._report(scrub))
             case file_requests.Unreachable():
-                return self._unreachable()
+                return msgspec.to_builtins(self._unreachable())
 
     async def _go_on_without_others(self, accept_loss: bool) -> None:
         """Create the catalogue however few members answer. With `accept_loss`, also give up a
@@ -150,13 +151,13 @@ class FileService:
         if accept_loss:
             await self._commit(Confirmed(), b"")
 
-    def _unreachable(self) -> list[dict[str, str]]:
+    def _unreachable(self) -> list[CutOff]:
         peers = self.node.peers
         rows = [
-            {"id": peer.hex(), "name": peers.members.name(peer), "why": why}
+            CutOff(peer.hex(), peers.members.name(peer), why)
             for peer, why in peers.cut_off().items()
         ]
-        return sorted(rows, key=lambda row: row["name"])
+        return sorted(rows, key=lambda row: row.name)
 
     def _check(self, outcome: Outcome) -> int:
         """Return the number of files that an operation affected, or raise OSError if it failed."""
@@ -179,7 +180,7 @@ class FileService:
         catalogue, count = self.node.catalogue, Count(cut_off=tuple(self.node.peers.cut_off()))
         return await catalogue.ask(count, Health) or Health(stale=not catalogue.is_conclusive)
 
-    async def _report(self, scrub: bool) -> dict[str, Any]:
+    async def _report(self, scrub: bool) -> FileReport:
         """Return the report for `grid fsck`. If `scrub` is true, first have all peers verify their
         copies.
         """
@@ -190,22 +191,25 @@ class FileService:
                 await trio.sleep(POLL_S)
         statuses = await peers.survey()
         rows = [
-            {"id": peer.hex(), "name": self._name(peer), "keeps_names": status.standing is not None}
-            | {
-                "used_bytes": status.used_bytes,
-                "quota_bytes": status.quota_bytes,
-                "damaged": status.damaged,
-                "cache_bytes": status.cache_bytes,
-                "cache_limit_bytes": status.cache_limit_bytes,
-            }
+            Store(
+                id=peer.hex(),
+                name=self._name(peer),
+                keeps_names=status.standing is not None,
+                used_bytes=status.used_bytes,
+                quota_bytes=status.quota_bytes,
+                damaged=status.damaged,
+                cache_bytes=status.cache_bytes,
+                cache_limit_bytes=status.cache_limit_bytes,
+            )
             for peer, status in statuses.items()
         ]
         absent = (peer for peer in peers.members.all() if peer not in statuses)
-        return msgspec.structs.asdict(await self._health()) | {
-            "peers": sorted(rows, key=lambda row: str(row["name"])),
-            "absent": sorted(map(peers.members.name, absent)),
-            "unreachable": self._unreachable(),
-        }
+        return FileReport(
+            **msgspec.structs.asdict(await self._health()),
+            peers=sorted(rows, key=lambda row: row.name),
+            absent=sorted(map(peers.members.name, absent)),
+            unreachable=self._unreachable(),
+        )
 
     async def leave(self, note: Callable[[str], Awaitable[None]], strict: bool) -> None:
         """Hand this peer's part of the file system over to other peers, and wait until that is

@@ -1,5 +1,4 @@
-"""The server of the control socket, the Unix socket through which `grid` commands reach the peer
-(this machine's daemon).
+"""The server of the control socket, the Unix socket through which `grid` commands reach the peer.
 
 The client is `grid/ipc/control_client.py`. A client sends requests. For each request, the server
 calls a handler, which may send any number of events (such as pieces of a job's output) and then one
@@ -25,6 +24,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from typing import Any
 
 import trio
+from msgspec import Struct
 
 import grid
 from dht.supervision import contained, log_fault
@@ -36,6 +36,7 @@ from grid.ipc.control_client import (
     Event,
     Reply,
     Request,
+    plain,
     request_decoder,
     socket_address,
 )
@@ -75,16 +76,14 @@ class Call:
         self.method = request.method
         self.params = Params(request.params)
 
-    async def event(
-        self, name: str, data: Mapping[str, Any] | None = None, body: bytes = b""
-    ) -> None:
+    async def event(self, name: str, data: Struct | None = None, body: bytes = b"") -> None:
         """Send an event to the client, and return once the kernel has accepted it.
 
         `body` may have up to `frames.BODY_BYTES_MAX` bytes. If this call is cancelled while it is
         sending, the connection is closed.
         """
         assert not self._answered, f"the event {name!r} follows the reply to {self.method!r}"
-        await self._client.send(Event(self._id, name, dict(data or {})), body)
+        await self._client.send(Event(self._id, name, plain(data or {})), body)
 
     async def reply(self, result: Any = None) -> None:
         """Send the reply before the handler returns. A handler that stops the peer needs this."""

@@ -21,7 +21,6 @@ job has no outcome after a restart, it is recorded as failed.
 from __future__ import annotations
 
 import contextlib
-import json
 import logging
 from collections import Counter
 from collections.abc import Callable, Iterable
@@ -31,8 +30,10 @@ from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 import msgspec
 import trio
+from msgspec.structs import replace
 
 from dht.core.identity import PeerId
+from grid.ipc.answers.jobs import Conflict, Description, JobRow
 from grid.ipc.phrases import series
 from grid.peer.archive import folders
 from grid.peer.archive.archive import KEEP_S, Archive, damaged
@@ -43,7 +44,7 @@ from grid.protocol.job import FAILED, FINAL, PENDING, RUNNING, JobId, JobSpec, O
 from grid.protocol.lineage import Lineage
 from grid.protocol.messages import Announcement
 from grid.scheduler.job_run import JobRun
-from grid.scheduler.summary import describe, peers_of, stages_of, summary
+from grid.scheduler.summary import describe, logged_progress, summary
 from grid.storage.disk import write_file
 from grid.storage.job_output import JobOutput
 
@@ -80,10 +81,8 @@ class HostedJob:
         A branch is a separate history of the job. If a majority of the replicas is lost, the
         survivors begin a new branch. The original history has the empty name.
         """
-        self.shown: dict[str, Any] | None = None
-        """The leader's final description of the job (as for `grid show`), or None if the job has
-        not ended.
-        """
+        self.shown: Description | None = None
+        """The leader's final description of the job, or None if the job has not ended."""
         self._me = me
 
     def enter(self, branch: bytes, same: tuple[int, int]) -> None:
@@ -107,22 +106,19 @@ class HostedJob:
         begun = log is not None and bool(log.stages or any(log.output_length.values()))
         return RUNNING if self.output.state == PENDING and begun else self.output.state
 
-    def describe(self) -> dict[str, Any]:
-        """Return the object that `grid show --json` prints, built from the job's log."""
-        known: dict[str, Any] = {"epoch": 0, "replicas": [self._me.hex()]}
-        if self.replica is not None:
-            known = {
-                "epoch": self.replica.term,
-                "leader": self.replica.leader.hex() if self.replica.leader is not None else "",
-                "replicas": [peer.hex() for peer in self.replica.voters],
-                "branch": self.replica.branch.name.hex(),
-                "needs": self.replica.job_state.needs,
-                "stages": stages_of(self.replica.job_state),
-                "peers": peers_of(self.replica.job_state),
-            }
-        return describe(
-            self.job, self.spec, self.state, self.output.outcome, known | (self.shown or {})
-        )
+    def describe(self) -> Description:
+        """Return the job's description, built from its log."""
+        known = Description(epoch=0, replicas=[self._me.hex()])
+        if (replica := self.replica) is not None:
+            known = logged_progress(replica.job_state)
+            known.epoch, known.leader = replica.term, (replica.leader or b"").hex()
+            known.replicas = [peer.hex() for peer in replica.voters]
+            known.branch, known.needs = replica.branch.name.hex(), list(replica.job_state.needs)
+        if (final := self.shown) is not None:
+            known = replace(
+                final, needs=final.needs or known.needs, branch=final.branch or known.branch
+            )
+        return describe(self.job, self.spec, self.state, self.output.outcome, known)
 
 
 KnownJob: TypeAlias = JobRun | ArchivedJob | HostedJob
@@ -259,26 +255,22 @@ class JobRegistry:
         """Write a job's outcome to its folder. Raises OSError."""
         write_file(self.folder / job.hex() / "outcome", codec.encode(outcome))
 
-    def archive(self, job: JobId, spec: JobSpec, outcome: Outcome, shown: dict[str, Any]) -> None:
+    def archive(self, job: JobId, spec: JobSpec, outcome: Outcome, shown: Description) -> None:
         """Move an ended job to the archive. `shown` is its final description for `grid show`."""
         run, hosted = self.led.pop(job, None), self.hosted.get(job)
         self.closed.unpark_all()
         known = self.archived.get(job)
         # If the job is already archived, its description is replaced only if this peer led the job,
         # because the leader's description is more complete.
-        if known is not None and shown.get("leader") != self.me.hex():
+        if known is not None and shown.leader != self.me.hex():
             return
-        shown = {
-            **shown,
-            "leader": shown.get("leader") or self.me.hex(),
-            "errors": self.errors(job),
-        }
+        shown = replace(shown, leader=shown.leader or self.me.hex(), errors=self.errors(job))
         folder = self.folder / job.hex()
         folder.mkdir(parents=True, exist_ok=True)
         try:
             if not (folder / "outcome").exists():
                 self.save_outcome(job, outcome)
-            write_file(folder / "shown.json", json.dumps(shown).encode())
+            write_file(folder / "shown.json", answers.write(shown))
         # The job is archived anyway, but `grid show` will know less about it after a restart.
         except OSError as error:
             log.warning("the folder of %s can't be written: %s", spec.name, error)
@@ -319,7 +311,7 @@ class JobRegistry:
             write_file(folder / END, end)
         return True
 
-    def replace(self, job: JobId, outcome: Outcome, shown: dict[str, Any]) -> ArchivedJob:
+    def replace(self, job: JobId, outcome: Outcome, shown: Description) -> ArchivedJob:
         """Replace an archived job's outcome with that of another branch, and clear its output.
 
         Raises OSError.
@@ -327,12 +319,12 @@ class JobRegistry:
         old = self.archived[job]
         self.save_outcome(job, outcome)
         folder = self.folder / job.hex()
-        write_file(folder / "shown.json", json.dumps(shown).encode())
+        write_file(folder / "shown.json", answers.write(shown))
         new = ArchivedJob(job, old.spec, outcome, folder, shown, JobOutput(folder, clear=True))
         self.archived.add(new)
         return new
 
-    def ended(self, run: JobRun, shown: dict[str, Any] | None = None) -> None:
+    def ended(self, run: JobRun, shown: Description | None = None) -> None:
         """Archive a job that was led here and has its outcome. `shown` is as for `archive`."""
         assert run.output.outcome is not None
         self.ended_here[run.output.outcome.state] += 1
@@ -358,17 +350,17 @@ class JobRegistry:
         """Return the most informative record of a job that is led, archived or hosted here."""
         return self.running(job) or self.archived.get(job) or self.hosted.get(job)
 
-    def describe(self, job: JobId) -> dict[str, Any]:
-        """Return the object that `grid show --json` prints, or {} if `get` doesn't find the job."""
+    def describe(self, job: JobId) -> Description:
+        """Return a job's description, which is empty if `get` doesn't find the job."""
         source, entry = self.get(job), self.board.get(job)
         if source is None:
-            return {}
+            return Description()
         found = source.describe()
         if source.output.outcome is not None:
-            found["kept_until_s"] = self.archived.kept_until_s(job, source.output.outcome.ended_s)
+            found.kept_until_s = self.archived.kept_until_s(job, source.output.outcome.ended_s)
         if entry is not None and entry.conflict is not None:
-            found["conflicts"] = [
-                {"branch": each.branch.hex(), "state": each.state, "leader": each.leader.hex()}
+            found.conflicts = [
+                Conflict(each.branch.hex(), each.state, each.leader.hex())
                 for each in entry.conflicts
             ]
         return found
@@ -412,22 +404,22 @@ class JobRegistry:
             else ()
         )
 
-    def known(self, also: Iterable[JobId] = ()) -> dict[JobId, dict[str, Any]]:
+    def known(self, also: Iterable[JobId] = ()) -> dict[JobId, JobRow]:
         """Return the rows of `grid jobs` by job id, newest first.
 
         The archive may be very large, so only its recent jobs and those in `also` are included.
         """
-        table: dict[JobId, dict[str, Any]] = {}
+        table: dict[JobId, JobRow] = {}
         for job, entry in self.board.entries():
             announcement = entry.announcement
             holders = max(announcement.proof.voters, entry.spec.replicas, key=len)
-            heard = {
-                "epoch": announcement.epoch,
-                "leader": entry.leader.hex(),
-                "replicas": [peer.hex() for peer in holders],
-            }
+            heard = Description(
+                epoch=announcement.epoch,
+                leader=entry.leader.hex(),
+                replicas=[peer.hex() for peer in holders],
+            )
             table[job] = summary(describe(job, entry.spec, announcement.state, None, heard))
-            table[job]["reachable"] = (
+            table[job].reachable = (
                 not entry.live or trio.current_time() - entry.heard_s <= limits.JOB_FORGET_S
             )
         table |= self.archived.rows(
@@ -439,24 +431,26 @@ class JobRegistry:
                 continue
             row = summary(source.describe())
             if source.output.outcome is not None:
-                row["kept_until_s"] = self.archived.kept_until_s(job, source.output.outcome.ended_s)
-            if not row["leader"] and row["state"] not in FINAL and job in table:
-                row.update(leader=table[job]["leader"], epoch=table[job]["epoch"], reachable=False)
+                row.kept_until_s = self.archived.kept_until_s(job, source.output.outcome.ended_s)
+            if not row.leader and row.state not in FINAL and job in table:
+                row = replace(
+                    row, leader=table[job].leader, epoch=table[job].epoch, reachable=False
+                )
             table[job] = row
         for job, row in table.items():
             known = self.board.get(job)
-            row["conflict"] = known is not None and known.conflict is not None
+            row.conflict = known is not None and known.conflict is not None
         # The rows contain values from other peers, so malformed rows are dropped.
-        sound = [(job, row) for job, row in table.items() if answers.is_row(row)]
-        return dict(sorted(sound, key=lambda item: -item[1]["submitted_s"]))
+        sound = [(job, row) for job, row in table.items() if answers.valid_row(row)]
+        return dict(sorted(sound, key=lambda item: -item[1].submitted_s))
 
     def counted(self, job: JobId) -> tuple[int, int]:
         """Return a job's numbers of finished tasks and of all tasks, or (0, 0) if unknown."""
         # We prefer the replica's record to the leader's run. Just after this peer has taken over
         # the job, the replica's log knows of more tasks than the new run does.
         known = self.hosted.get(job) or self.get(job)
-        stages = known.describe()["stages"] if known is not None else ()
-        return sum(stage["done"] for stage in stages), sum(stage["total"] for stage in stages)
+        stages = known.describe().stages if known is not None else ()
+        return sum(stage.done for stage in stages), sum(stage.total for stage in stages)
 
     def stranded(self) -> tuple[list[JobRun], list[JobRun]]:
         """Return the running jobs that no other machine could continue.

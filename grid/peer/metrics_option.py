@@ -6,9 +6,10 @@ merely remembers the address joins its grid anyway, and keeps trying to open the
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, Final, TypedDict
+from typing import TYPE_CHECKING, Final, TypedDict
 
 from dht.address import Address, parse_address_option
+from grid.ipc.answers.machines import Check
 from grid.peer.home import ConfigError
 
 if TYPE_CHECKING:
@@ -51,15 +52,14 @@ def metrics_note(status: MetricsStatus) -> str:
     return status["address"] and f"Metrics are at {_url(status)}, without authentication."
 
 
-def metrics_checks(status: MetricsStatus) -> list[dict[str, Any]]:
+def metrics_checks(status: MetricsStatus) -> list[Check]:
     """Return the line of `grid doctor`, or no line if the option is off."""
     if status["problem"]:
         hint = (
             "the peer keeps trying; to change it: grid leave, grid join -d --metrics HOST:PORT|off"
         )
-        return [{"name": "metrics", "ok": None, "text": status["problem"], "hint": hint}]
-    line = {"name": "metrics", "ok": True, "text": _url(status), "hint": ""}
-    return [line] if status["address"] else []
+        return [Check("metrics", None, status["problem"], hint)]
+    return [Check("metrics", True, _url(status))] if status["address"] else []
 
 
 def _url(status: MetricsStatus) -> str:

@@ -10,9 +10,10 @@ from typing import Annotated, Any, Final, Literal, NoReturn
 
 import msgspec
 
+from grid.ipc.answers.values import Count, Hash, Hex
 from grid.ipc.control_client import ControlError
 from grid.peer.offered import Change
-from grid.protocol.answers import Count, Hash, Hex, Leadership, Position
+from grid.protocol.answers import Leadership, Position
 from grid.protocol.codec import Time
 from grid.protocol.transcript import Span
 

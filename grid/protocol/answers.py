@@ -2,33 +2,30 @@
 
 A command such as `grid show` may concern a job on another machine. This machine's peer then sends
 that machine an `Ask` message, and passes the answer through `read` before using it. The answers are
-built by `grid.scheduler.summary`, among others.
+built by `grid.scheduler.summary`, among others. Most of their types are in `grid.ipc.answers`,
+because they are passed on to commands. This module adds those that only peers read.
 
 A faulty or hostile peer can give false information, but it must not be able to crash the command.
-So every key that a command reads has its type declared here. Later releases may add keys, so
-unknown keys are allowed, provided that their values can be re-encoded and printed.
+So every key is checked against its declared type. Later releases may add keys, so unknown keys are
+ignored, provided that they are plain JSON of a bounded size.
 """
 
 from __future__ import annotations
 
 import json
 import math
-from typing import Annotated, Any, Final, NotRequired, TypedDict
+from typing import Annotated, Any, Final
 
 import msgspec
+from msgspec import UNSET, Struct, UnsetType
 
-from grid.protocol.codec import CodecError, Time
+from grid.ipc.answers.following import Ending, File
+from grid.ipc.answers.jobs import Cancelled, Description, Explanation, JobRow, Stage
+from grid.ipc.answers.values import Count, Hash, Hex
+from grid.protocol.codec import CodecError
 
-Count = Annotated[int, msgspec.Meta(ge=0, le=1 << 62)]
 Position = Annotated[int, msgspec.Meta(ge=-1, le=1 << 62)]
-Hex = Annotated[str, msgspec.Meta(pattern=r"^([0-9a-f]{2})*\Z", max_length=128)]
-Hash = Annotated[str, msgspec.Meta(pattern=r"^[0-9a-f]{64}\Z")]
 Leadership = Annotated[str, msgspec.Meta(pattern=r"^(([0-9a-f]{2})+:[0-9]+)?\Z", max_length=128)]
-NAME_CHARS_MAX: Final = 255
-"""The maximum length of the name of a job or its owner. It equals the usual limit for a file name.
-A limit is needed because one long name would widen a whole printed table.
-"""
-Name = Annotated[str, msgspec.Meta(max_length=NAME_CHARS_MAX)]
 
 VALUES_MAX: Final = 1_000_000
 """The maximum number of JSON values in one answer, which is enough for a job with 100,000 stages. A
@@ -41,186 +38,75 @@ ROW_BYTES_MAX: Final = 8 << 10
 """The largest size of one row of `grid jobs` as JSON. A typical row has 500 bytes."""
 
 
-class Stage(TypedDict):
-    """The progress of one stage of a job, such as the tasks of one `grid.map`."""
-
-    index: Count
-    name: str
-    total: Count
-    done: Count
-    failed: Count
-    open: NotRequired[bool]
-
-
-class Failing(TypedDict):
-    """A machine on which tasks failed that succeeded on other machines, with its first error."""
-
-    peer: Hex
-    tasks: Count
-    error: Name
-
-
-class Verified(TypedDict, total=False):
-    """The statistics of a job that runs with `--verify`. See docs/use/verification.md."""
-
-    mode: Annotated[str, msgspec.Meta(max_length=32)]
-    checked: Count
-    trusted: Count
-    own: Count
-    varying: Count
-    outvoted: Count
-    runs: Count
-    quarantined: list[Hex]
-    failing: list[Failing]
-
-
-class Row(TypedDict):
-    """One row of the table that `grid jobs` prints."""
-
-    id: Hash
-    name: Name
-    state: Name
-    leader: Hex
-    submitted_s: Time
-    owner_name: NotRequired[Name]
-    epoch: NotRequired[Count]
-    done: NotRequired[Count]
-    total: NotRequired[Count]
-    failed: NotRequired[Count]
-    open: NotRequired[bool]
-    peers: NotRequired[dict[Hex, Count]]
-    files: NotRequired[Count]
-    ended_s: NotRequired[Time | None]
-    kept_until_s: NotRequired[Time]
-    removed_s: NotRequired[Time]
-    verify: NotRequired[Verified]
-    priority: NotRequired[int]
-    gpus: NotRequired[float]
-
-
-class Tally(TypedDict):
-    """The number of a job's tasks that one peer has finished."""
-
-    done: Count
-
-
-class Shown(TypedDict, total=False):
-    """The details of a job that `grid show` prints."""
-
-    id: Hex
-    state: str
-    leader: Hex
-    epoch: Count
-    stages: list[Stage]
-    peers: dict[Hex, Tally]
-    files: Count
-    submitted_s: Time
-    ended_s: Time | None
-    kept_until_s: Time
-    conflicts: list[dict[str, Name]]
-    needs: list[Name]
-    replicas: list[Hex]
-    uncopied_bytes: Count
-    verify: Verified
-    priority: int
-    gpus: float
-    branch: Hex
-    errors: dict[str, str]
-    names: dict[Hex, Name]
-
-
-class Error(TypedDict):
-    """The reason why a job failed."""
-
-    code: str
-    message: str
-    hint: str
-
-
-class Ending(TypedDict):
-    """The final state of a job, and the exit status of its script."""
-
-    state: str
-    exit_code: int | None
-    signal: Annotated[int, msgspec.Meta(ge=0, le=127)] | None
-    error: Error | None
-
-
-class Poll(TypedDict):
+class Poll(Struct):
     """A job's progress and new output since the previous poll.
 
     The output itself is in the answer's body: first stdout, then stderr, then the lines that tasks
     printed.
     """
 
-    state: str
     version: Position
-    final: bool
+    state: str
     stdout: tuple[Position, Count]
+    """The offset and the length of the body's part of stdout."""
     stderr: tuple[Position, Count]
     prints: list[tuple[int, int, int, str, Count]]
+    """The stage, index, file descriptor, machine and length of each print in the body."""
     print_next: Position
-    stages: NotRequired[list[Stage]]
-    peers: NotRequired[Count]
-    by: NotRequired[Leadership]
-    history: NotRequired[Hex]
-    held: NotRequired[str]
-    outcome: NotRequired[Ending]
+    final: bool
+    exit_code: int | UnsetType | None = UNSET
+    error: str | UnsetType = UNSET
+    history: Hex | UnsetType = UNSET
+    """The branch that the output belongs to."""
+    held: str | UnsetType = UNSET
+    """The reason why further output is held back."""
+    stages: list[Stage] | UnsetType = UNSET
+    peers: Count | UnsetType = UNSET
+    leader: str = ""
+    by: Leadership = ""
+    """The leader and its epoch, if the leader itself answers."""
+    outcome: Ending | UnsetType = UNSET
 
 
-class File(TypedDict):
-    """An output file of a job.
+class TaskLog(Struct):
+    """A task's error. The answer's body is the text that the task printed."""
 
-    Several output files may be packed into one stored file, whose hash is `blob` and whose size is
-    `whole`. This output file begins at byte `start` of that stored file.
-    """
+    error: str = ""
+    note: str | UnsetType = UNSET
+    """The reason why there is no text."""
 
-    name: str
-    size: Count
+
+class _PlacedFile(File, kw_only=True):
+    """An output file from another peer, which must say where the file's content is."""
+
     blob: Hash
     start: Count
     whole: Count
-    time_ns: NotRequired[int]
-    mode: NotRequired[Count]
-
-
-class State(TypedDict):
-    """The state of a job after a request to cancel it."""
-
-    state: str
-
-
-class Reason(TypedDict, total=False):
-    """One reason why some of a job's tasks are waiting."""
-
-    code: str
-    text: str
-
-
-class Reasons(TypedDict):
-    """All the reasons that `grid explain` prints for a job."""
-
-    reasons: list[Reason]
 
 
 _SHAPES: Final[dict[str, Any]] = {
     "jobs": list[Any],
-    "show": Shown,
-    "outcome": Shown,
+    "show": Description,
+    "outcome": Description,
     "poll": Poll,
-    "files": list[File],
+    "files": list[_PlacedFile],
     "credentials": None,
     "reusable": None,
     "forget": dict[str, Any],
     "fetched": dict[str, Any],
-    "cancel": State,
-    "explain": Reasons,
-    "task_log": dict[str, Any],
+    "cancel": Cancelled,
+    "explain": Explanation,
+    "task_log": TaskLog,
 }
 
 
+def write(answer: object) -> bytes:
+    """Return an answer as JSON. Unlike msgspec's encoder, this can write lone surrogates."""
+    return json.dumps(msgspec.to_builtins(answer)).encode()
+
+
 def read(method: str, data: bytes) -> Any:
-    """Parse and return the answer to the question `method`.
+    """Parse the answer to the question `method`, and return it as the type in `_SHAPES`.
 
     Raises CodecError if the answer has the wrong shape. Invalid rows in a list of jobs are dropped
     instead, so that one bad row does not hide the others.
@@ -228,29 +114,27 @@ def read(method: str, data: bytes) -> Any:
     if sum(map(data.count, b",[{")) > VALUES_MAX:
         raise CodecError(f"the answer to {method!r} is too large")
     try:
-        found = json.loads(data)
-        _check_plain(found)
-        msgspec.convert(found, _SHAPES[method])
+        parsed = json.loads(data)
+        _check_plain(parsed)
+        found = msgspec.convert(parsed, _SHAPES[method])
     except (ValueError, RecursionError, msgspec.MsgspecError) as error:
         raise CodecError(f"the answer to {method!r} is invalid: {error}") from None
-    if method == "poll" and found["final"] and "outcome" not in found:
+    if method == "poll" and found.final and not found.outcome:
         raise CodecError("the answer reports that the job has ended, but has no outcome")
-    return list(filter(is_row, found)) if method == "jobs" else found
+    return list(filter(None, map(valid_row, found))) if method == "jobs" else found
 
 
-def is_row(row: Any) -> bool:
-    """Return whether `row` is a valid row of `grid jobs`."""
+def valid_row(row: object) -> JobRow | None:
+    """Return a row of `grid jobs`, given as a struct or as parsed JSON, or None if invalid."""
     try:
-        msgspec.convert(row, Row)
+        plain = msgspec.to_builtins(row)
+        return msgspec.convert(plain, JobRow) if len(json.dumps(plain)) <= ROW_BYTES_MAX else None
     except (ValueError, msgspec.MsgspecError):
-        return False
-    return len(json.dumps(row)) <= ROW_BYTES_MAX
+        return None
 
 
 def _check_plain(value: Any, depth: int = 0) -> None:
-    """Raise ValueError if msgpack or a JSON parser stricter than Python's would reject the
-    value.
-    """
+    """Raise ValueError if msgpack or a stricter JSON parser than Python's would reject `value`."""
     if isinstance(value, list | dict):
         if depth >= DEPTH_MAX:
             raise ValueError(f"the JSON is nested too deeply (more than {DEPTH_MAX} levels)")

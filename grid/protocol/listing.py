@@ -1,9 +1,9 @@
 """Defines the format of long lists of a job's output files.
 
 A job's outcome (the record of how it ended) is a single entry of its replicated log, with room for
-about 10,000 file names. A longer list is cut into pages, and each page is stored as a blob (a file
-named by its hash). `Outcome.files` then holds placeholder entries, called stand-ins, instead of the
-files. There is one stand-in for each page, and one for each blob that holds the files' contents.
+about 10,000 file names. A longer list is cut into pages, and each page is stored as a blob.
+`Outcome.files` then holds placeholder entries, called stand-ins, instead of the files. There is one
+stand-in for each page, and one for each blob that holds the files' contents.
 
 Some peers predate this format. For their sake, stand-ins are ordinary `OutputFile` entries and not
 a new field. Such an old peer drops unknown fields when it stores an outcome, but it keeps every
@@ -25,6 +25,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Final
 import msgspec
 
 from grid import msgpack
+from grid.ipc.answers.following import File
 from grid.protocol import limits
 
 if TYPE_CHECKING:
@@ -52,8 +53,8 @@ def count(files: Sequence[OutputFile]) -> int:
     return min(listed, limits.OUTPUT_FILES_MAX)
 
 
-def entry_of(file: OutputFile) -> dict[str, Any]:
-    """Return a file's description in the form that commands read (`grid.protocol.answers.File`)."""
+def entry_of(file: OutputFile) -> File:
+    """Return a file's description in the form that commands read."""
     return _entry(
         file.name, (file.blob.id, file.blob.size), file.mode, file.start, file.size, file.time_ns
     )
@@ -64,11 +65,11 @@ def pack_page(files: Sequence[OutputFile]) -> bytes:
     return zlib.compress(msgpack.Encoder().encode(files))
 
 
-def unpack_page(data: bytes) -> list[dict[str, Any]]:
+def unpack_page(data: bytes) -> list[Any]:
     """Return the files on a page, each as `entry_of` describes it. Raises ValueError."""
     try:
         return [
-            _entry(*row)
+            msgspec.to_builtins(_entry(*row))
             for row in _page.decode(zlib.decompressobj().decompress(data, PAGE_BYTES_MAX))
         ]
     except zlib.error as error:
@@ -77,13 +78,13 @@ def unpack_page(data: bytes) -> list[dict[str, Any]]:
 
 def _entry(
     name: str, blob: tuple[bytes, int], mode: int, start: int, size: int, time_ns: int
-) -> dict[str, Any]:
-    return {
-        "name": name,
-        "size": size,
-        "mode": mode,
-        "time_ns": time_ns,
-        "blob": blob[0].hex(),
-        "start": start,
-        "whole": blob[1],
-    }
+) -> File:
+    return File(
+        name=name,
+        size=size,
+        mode=mode,
+        time_ns=time_ns,
+        blob=blob[0].hex(),
+        start=start,
+        whole=blob[1],
+    )

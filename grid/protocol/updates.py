@@ -15,8 +15,9 @@ from __future__ import annotations
 import re
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Any, Final
+from typing import Final
 
+from grid.ipc.answers.machines import Update
 from grid.ipc.phrases import series
 from grid.protocol.features import ABILITIES
 
@@ -50,8 +51,8 @@ class Release:
     """The machine's features, or None if they are unknown because it is not connected."""
 
 
-def updates(own: Release, others: Sequence[Release]) -> list[dict[str, Any]]:
-    """Return a JSON-ready entry for each machine that should be updated, this machine first."""
+def updates(own: Release, others: Sequence[Release]) -> list[Update]:
+    """Return an entry for each machine that should be updated, this machine first."""
     machines = [own, *sorted(others, key=lambda each: (each.name, each.id))]
     newest = max(machines, key=lambda each: each.order)
     all_features = dict.fromkeys(name for each in machines for name in each.features or ())
@@ -87,22 +88,20 @@ def updates(own: Release, others: Sequence[Release]) -> list[dict[str, Any]]:
             continue
         name = f"{machine.name} (this machine)" if machine is own else machine.name
         found.append(
-            {
-                "id": machine.id,
-                "name": machine.name,
-                "version": machine.version,
-                "missing": missing,
-                "can_talk": not unreachable,
-                "reason": reason,
-                "text": f"{name} should be updated: {reason}",
-                "hint": HINT.replace("there", "here") if machine is own else HINT,
-            }
+            Update(
+                id=machine.id,
+                name=machine.name,
+                version=machine.version,
+                missing=missing,
+                can_talk=not unreachable,
+                reason=reason,
+                text=f"{name} should be updated: {reason}",
+                hint=HINT.replace("there", "here") if machine is own else HINT,
+            )
         )
     return found
 
 
 def _ability(feature: str) -> str:
-    """Return a phrase that describes a feature. For a feature that this release doesn't know, the
-    phrase just gives the feature's name.
-    """
+    """Return a phrase that describes a feature, or names it if this release doesn't know it."""
     return ABILITIES.get(feature) or f"use the feature {re.sub(r'[^ -~]', '?', feature)!r}"

@@ -22,6 +22,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 if TYPE_CHECKING:
     from dht.core.identity import PeerId
     from grid.ipc import wire
+    from grid.ipc.answers.jobs import Description
     from grid.protocol.job import JobId, JobSpec
     from grid.protocol.messages import Message
     from grid.replication.replica import Replica
@@ -69,6 +70,5 @@ class Extension:
         """Finish after the script's exit. Return why the job fails despite status 0, or ""."""
         return ""
 
-    def describe(self) -> dict[str, Any]:
-        """Return the facts that this feature adds to the job's description."""
-        return {}
+    def describe(self, known: Description) -> None:
+        """Add this feature's facts to the job's description."""

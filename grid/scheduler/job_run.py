@@ -27,13 +27,14 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 import msgspec
 import trio
 
 from dht.core.identity import BadSignature, PeerId
 from grid.ipc import segment_hints
+from grid.ipc.answers.jobs import Description
 from grid.protocol import codec, limits
 from grid.protocol.codec import CodecError
 from grid.protocol.errors import NotLeadingError, PeerError, cause_of, in_one_line
@@ -188,7 +189,7 @@ class JobRun:
         self._connect = connect
         self._scope = trio.CancelScope()
         self._ending: _Ending | None = None
-        self._last_progress: dict[str, Any] | None = None
+        self._last_progress: Description | None = None
         """The stages and tallies as the log's last event has them. The scheduler may still remove
         obsolete stages afterwards, but all machines must describe an ended job alike.
         """
@@ -709,26 +710,18 @@ class JobRun:
         """True while the job's packages are being installed on this machine."""
         return self.job in self._services.installing
 
-    def describe(self, stages_max: int | None = None) -> dict[str, Any]:
-        """Return the object of `grid show --json`, without its schema key.
-
-        If `stages_max` is given, only that many of the latest stages are listed.
-        """
-        known: dict[str, Any] = {
-            "epoch": self.epoch,
-            "leader": self._services.me.hex(),
-            "needs": self.needs,
-        }
+    def describe(self, stages_max: int | None = None) -> Description:
+        """Return the job's description. `stages_max` limits it to that many latest stages."""
+        known = Description(epoch=self.epoch, leader=self._services.me.hex(), needs=[*self.needs])
         if self.replica is not None:
-            known["needs"] = self.replica.job_state.needs
-            known |= {
-                "replicas": [peer.hex() for peer in self.replica.voters],
-                "branch": self.replica.branch.name.hex(),
-            }
-            known["uncopied_bytes"] = self.copies.uncopied_bytes if self.copies is not None else 0
+            known.needs = [*self.replica.job_state.needs]
+            known.replicas = [peer.hex() for peer in self.replica.voters]
+            known.branch = self.replica.branch.name.hex()
+            known.uncopied_bytes = self.copies.uncopied_bytes if self.copies is not None else 0
         if self.scheduler is not None:
             last = self._last_progress if stages_max is None else None
-            known |= last or progress_of(self.scheduler, stages_max)
+            progress = last or progress_of(self.scheduler, stages_max)
+            known.stages, known.peers = progress.stages, progress.peers
         for extension in self.extensions:
-            known |= extension.describe()
+            extension.describe(known)
         return describe(self.job, self.spec, self.output.state, self.output.outcome, known)

@@ -13,10 +13,11 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, Final
+from typing import Final
 
 from dht.core.identity import PeerId
-from grid.ipc.phrases import series
+from grid.ipc.answers.jobs import Holding, Reason
+from grid.ipc.phrases import format_duration, format_limit, plural, series
 from grid.protocol.job import JobId, JobSpec
 from grid.protocol.occupancy import Holder, Occupancy
 from grid.protocol.resources import Resources
@@ -62,7 +63,7 @@ class Machines:
 
     # ---- no machine is suitable ----
 
-    def why_none(self, needs: Resources) -> list[dict[str, Any]]:
+    def why_none(self, needs: Resources) -> list[Reason]:
         """Return the reason why no machine is suitable for these needs, or [] if one is.
 
         The list is also empty if the tasks need nothing but slots.
@@ -73,7 +74,7 @@ class Machines:
         if having := self._having(needs):
             has = "has" if len(having) == 1 else "have"
             text = f"{self.names(having)} {has} {in_words(needs)}, but can't run this job"
-            return [_reason("no-machine", text)]
+            return [Reason("no-machine", text)]
         missing = [part for part in parts if not self._having(part)]
         what = (
             series(map(in_words, missing), conjunction="or")
@@ -86,8 +87,8 @@ class Machines:
                 f"no machine is known to have {what}, but {self.names(unknown)} may: a machine "
                 f"doesn't tell if it is unreachable or runs an older peergrid. {remedy}"
             )
-            return [_reason("unknown-offer", text)]
-        return [_reason("no-machine", f"no machine that runs tasks has {what}. {remedy}")]
+            return [Reason("unknown-offer", text)]
+        return [Reason("no-machine", f"no machine that runs tasks has {what}. {remedy}")]
 
     def _having(self, needs: Resources) -> list[PeerId]:
         return [
@@ -106,7 +107,7 @@ class Machines:
 
     # ---- suitable machines are taken ----
 
-    def why_taken(self, peers: Iterable[PeerId]) -> list[dict[str, Any]]:
+    def why_taken(self, peers: Iterable[PeerId]) -> list[Reason]:
         """Return the reasons why these machines start no more of the job's tasks."""
         resting: dict[str, list[PeerId]] = {}
         working, untold = [], []
@@ -128,10 +129,10 @@ class Machines:
                 f"all slots are in use on {self.names(untold)}, where peergrid is too old to tell "
                 "by whom"
             )
-            reasons.append(_reason("busy", text))
+            reasons.append(Reason("busy", text))
         for why, group in list(resting.items())[:LINES_MAX]:
             rests = "rests" if len(group) == 1 else "rest"
-            reasons.append(_reason("resting", f"{self.names(group)} {rests}: {why}"))
+            reasons.append(Reason("resting", f"{self.names(group)} {rests}: {why}"))
         return reasons
 
     def _holders(self, peers: Iterable[PeerId]) -> list[tuple[PeerId, Holder]]:
@@ -142,9 +143,9 @@ class Machines:
             for holder in account.holders
         ]
 
-    def _held(self, jobs: Mapping[bytes, Mapping[PeerId, Holder]]) -> list[dict[str, Any]]:
+    def _held(self, jobs: Mapping[bytes, Mapping[PeerId, Holder]]) -> list[Reason]:
         """Return a reason for each other job that holds resources, with the largest first."""
-        reasons = []
+        found: list[tuple[Holding, str]] = []
         for job, places in jobs.items():
             held = {peer: each for peer, each in places.items() if each.slots or each.gpus}
             if job == self.job or not held:
@@ -153,28 +154,23 @@ class Machines:
             gpus = round(sum((each.gpus for each in held.values()), 0.0), 6)
             memory_bytes = sum(each.memory_bytes for each in held.values())
             held_s = max(each.held_s for each in held.values())
-            amounts = [_count(slots, "slot")] * (slots > 0)
+            amounts = [plural(slots, "slot")] * (slots > 0)
             amounts += map(in_words, _parts(Resources(1, memory_bytes, gpus)))
             text = (
                 f"{self._title(job)} has held {series(amounts)} on {self.names(list(held))} for "
-                f"{'up to ' * (slots > 1)}{_duration(held_s)}"
+                f"{'up to ' * (slots > 1)}{format_duration(int(held_s))}"
             )
-            holder = {
-                "job": job.hex(),
-                "owner": next(iter(held.values())).owner.hex(),
-                "slots": slots,
-                "gpus": gpus,
-                "memory_bytes": memory_bytes,
-                "since_s": self.now_s - held_s,
-            }
-            reasons.append(_reason("busy", text) | {"holder": holder})
-        reasons.sort(key=lambda each: (-each["holder"]["gpus"], -each["holder"]["slots"]))
+            owner = next(iter(held.values())).owner.hex()
+            holding = Holding(job.hex(), owner, slots, gpus, memory_bytes, self.now_s - held_s)
+            found.append((holding, text))
+        found.sort(key=lambda each: (-each[0].gpus, -each[0].slots))
+        reasons = [Reason("busy", text, holder=holding) for holding, text in found]
         if (more := len(reasons) - LINES_MAX) > 0:
-            text = f"the rest is held by {_count(more, 'more job')}. See: grid jobs"
-            reasons[LINES_MAX:] = [_reason("busy", text)]
+            text = f"the rest is held by {plural(more, 'more job')}. See: grid jobs"
+            reasons[LINES_MAX:] = [Reason("busy", text)]
         return reasons
 
-    def _held_back(self, jobs: Mapping[bytes, Mapping[PeerId, Holder]]) -> list[dict[str, Any]]:
+    def _held_back(self, jobs: Mapping[bytes, Mapping[PeerId, Holder]]) -> list[Reason]:
         reasons = []
         for job, places in jobs.items():
             if peers := [peer for peer, each in places.items() if each.awaited_slots]:
@@ -183,10 +179,10 @@ class Machines:
                     f"the free slots on {self.names(peers)} are held back for a task of "
                     f"{self._title(job)}, which needs {slots} at once"
                 )
-                reasons.append(_reason("held-back", text))
+                reasons.append(Reason("held-back", text))
         return reasons[:LINES_MAX]
 
-    def _outranked(self, jobs: Mapping[bytes, Mapping[PeerId, Holder]]) -> list[dict[str, Any]]:
+    def _outranked(self, jobs: Mapping[bytes, Mapping[PeerId, Holder]]) -> list[Reason]:
         reasons = []
         for job, places in jobs.items():
             holder = next(iter(places.values()))
@@ -195,7 +191,7 @@ class Machines:
                     f"{self._title(job)} goes first, because it has the same owner and priority "
                     f"{holder.priority}, and this job has priority {self.spec.priority}"
                 )
-                reasons.append(_reason("priority", text))
+                reasons.append(Reason("priority", text))
         return reasons[:LINES_MAX]
 
     def _title(self, job: bytes) -> str:
@@ -212,9 +208,9 @@ def in_words(needs: Resources) -> str:
     """Describe needs other than slots, as in "the tag big, 2 GPUs and 512 MiB of memory"."""
     words = [f"the tag {tag}" for tag in sorted(needs.tags)]
     if needs.gpus:
-        words.append(_count(needs.gpus, "GPU"))
+        words.append(plural(needs.gpus, "GPU"))
     if needs.memory_bytes:
-        words.append(f"{needs.memory_bytes >> 20} MiB of memory")
+        words.append(f"{format_limit(needs.memory_bytes)} of memory")
     return series(words)
 
 
@@ -237,18 +233,3 @@ def _remedy(part: Resources) -> str:
     if tag.startswith(("peer:", "machine:")):
         return f"The tag {tag} belongs to one machine: start its peer, without --no-work"
     return f"On a suitable machine, type: grid set --add-tag {tag}"
-
-
-def _reason(code: str, text: str) -> dict[str, Any]:
-    return {"code": code, "text": text, "tasks": 0}
-
-
-def _count(amount: float, noun: str) -> str:
-    return f"{amount:g} {noun}{'s' * (amount != 1)}"
-
-
-def _duration(duration_s: float) -> str:
-    """Format a duration, as in "40 s", "12 min" or "3.5 h"."""
-    if duration_s < 120:
-        return f"{duration_s:.0f} s"
-    return f"{duration_s / 60:.0f} min" if duration_s < 7200 else f"{duration_s / 3600:.1f} h"

@@ -1,13 +1,8 @@
-"""Builds the JSON objects that describe a job, for `grid show`, `grid jobs` and similar commands.
+"""Builds the answers that describe a job, for `grid show`, `grid jobs` and similar commands.
 
-The facts come from the scheduler on the peer that leads the job, or from the job's replicated log
-on any other peer. This module also compresses a job's outcome and its final description for that
-log.
-
-A *stage* is the set of tasks of one `map`, or the submitted calls of one function.
-
-Users' programs read these objects, so keys may be added but never removed or renamed. Ids are
-written in full, in hexadecimal. This module does no I/O.
+The facts come from the scheduler on the job's leader, or from the job's replicated log on any other
+peer. This module also compresses a job's outcome and its final description for that log. It does no
+I/O.
 """
 
 from __future__ import annotations
@@ -15,16 +10,20 @@ from __future__ import annotations
 import json
 import zlib
 from itertools import islice
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
+
+from msgspec import UNSET, to_builtins
+from msgspec.structs import replace
 
 from dht.core.identity import PeerId
+from grid.ipc.answers.following import Ending, Problem
+from grid.ipc.answers.jobs import Description, JobRow, Stage, Tally, Verification
+from grid.ipc.answers.values import NAME_CHARS_MAX
 from grid.protocol import answers, codec, listing
 from grid.protocol.codec import CodecError
 from grid.protocol.job import JobId, JobSpec, Outcome
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
-
     from grid.replication.state.job_state import JobState
     from grid.scheduler.tasks.dispatcher import Dispatcher
 
@@ -45,69 +44,61 @@ loop may have tens of thousands of stages.
 
 
 def describe(
-    job: JobId, spec: JobSpec, state: str, outcome: Outcome | None, known: Mapping[str, Any]
-) -> dict[str, Any]:
-    """Return the object of `grid show --json`, without the key "schema" (the format's version).
+    job: JobId, spec: JobSpec, state: str, outcome: Outcome | None, known: Description
+) -> Description:
+    """Return a job's description.
 
-    `known` holds the facts from the job's leader or its log, under the same keys as in the result.
-    All keys are optional. An empty "leader" means that the job has no leader at the moment, and
-    "uncopied_bytes" is the size of the data that has no second copy yet.
+    `known` holds the facts that only the job's leader or its log has, such as the stages and the
+    replicas. Those of its fields that follow from the other arguments are ignored.
     """
-    leader, branch = known.get("leader", ""), known.get("branch", "")
-    return {
-        "id": job.hex(),
-        "name": spec.name[: answers.NAME_CHARS_MAX],
-        "owner": spec.owner.hex(),
-        "owner_name": spec.owner_name[: answers.NAME_CHARS_MAX],
-        "state": state,
-        "epoch": known.get("epoch", 1),
-        "leader": leader,
-        "replicas": known.get("replicas") or ([leader] if leader else []),
-        "recovered": bool(branch or (outcome and outcome.recovered)),
-        "needs": sorted({*spec.needs, *known.get("needs", ())}),
-        "stages": known.get("stages", []),
-        "peers": known.get("peers", {}),
-        "exit_code": outcome.exit_code if outcome else None,
-        "error": outcome.error if outcome else "",
-        "submitted_s": spec.created_s,
-        "ended_s": outcome.ended_s if outcome else None,
-        "files": listing.count(outcome.files) if outcome else 0,
-        **(
-            {"verify": {"mode": spec.options.verify, **(known.get("verify") or {})}}
-            if spec.options.verify
-            else {}
-        ),
-        **({"priority": spec.priority} if spec.priority else {}),
-        **({"gpus": spec.gpus} if spec.gpus else {}),
-        **({"branch": branch} if branch else {}),
-        **(
-            {"uncopied_bytes": known["uncopied_bytes"]}
-            if known.get("uncopied_bytes") and outcome is None
-            else {}
-        ),
-    }
-
-
-def machines_in(shown: Mapping[str, Any]) -> list[PeerId]:
-    """Return the machines that an object from `describe` refers to."""
-    verify = shown.get("verify", {})
-    found = [shown.get("leader"), *shown.get("replicas", ()), *shown.get("peers", ())]
-    found += [*verify.get("quarantined", ()), *(each["peer"] for each in verify.get("failing", ()))]
-    return [PeerId(bytes.fromhex(peer)) for peer in sorted(set(filter(None, found)))]
-
-
-def pack_shown(shown: dict[str, Any]) -> bytes:
-    """Compress an object from `describe`. An ended job stores it in the last event of its log."""
-    left_out = ("uncopied_bytes",) if shown.get("needs") else ("uncopied_bytes", "needs")
-    return zlib.compress(
-        json.dumps({name: value for name, value in shown.items() if name not in left_out}).encode()
+    mode = spec.options.verify
+    return Description(
+        id=job.hex(),
+        name=spec.name[:NAME_CHARS_MAX],
+        owner=spec.owner.hex(),
+        owner_name=spec.owner_name[:NAME_CHARS_MAX],
+        state=state,
+        epoch=known.epoch,
+        leader=known.leader,
+        replicas=known.replicas or ([known.leader] if known.leader else []),
+        recovered=bool(known.branch or (outcome and outcome.recovered)),
+        needs=sorted({*spec.needs, *known.needs}),
+        stages=known.stages,
+        peers=known.peers,
+        exit_code=outcome.exit_code if outcome else None,
+        error=outcome.error if outcome else "",
+        submitted_s=spec.created_s,
+        ended_s=outcome.ended_s if outcome else None,
+        files=listing.count(outcome.files) if outcome else 0,
+        verify=replace(known.verify or Verification(), mode=mode) if mode else UNSET,
+        priority=spec.priority or UNSET,
+        gpus=spec.gpus or UNSET,
+        branch=known.branch or UNSET,
+        uncopied_bytes=UNSET if outcome else known.uncopied_bytes or UNSET,
     )
 
 
-def unpack_shown(data: bytes) -> dict[str, Any] | None:
-    """Return the object that `pack_shown` has compressed, or None if the data is invalid."""
+def machines_in(shown: Description) -> list[PeerId]:
+    """Return the machines that a description refers to."""
+    verify = shown.verify or Verification()
+    found = {shown.leader, *shown.replicas, *shown.peers, *(verify.quarantined or ())}
+    found.update(each.peer for each in verify.failing or ())
+    return [PeerId(bytes.fromhex(peer)) for peer in sorted(found) if peer]
+
+
+def pack_shown(shown: Description) -> bytes:
+    """Compress a description. An ended job stores it in the last event of its log."""
+    stored = to_builtins(replace(shown, uncopied_bytes=UNSET))
+    # The log of a job without needs must stay as release 871222d writes it.
+    if not shown.needs:
+        del stored["needs"]
+    return zlib.compress(json.dumps(stored).encode())
+
+
+def unpack_shown(data: bytes) -> Description | None:
+    """Return the description that `pack_shown` has compressed, or None if the data is invalid."""
     try:
-        found: dict[str, Any] = answers.read(
+        found: Description = answers.read(
             "show", zlib.decompressobj().decompress(data, SHOWN_BYTES_MAX)
         )
     except (CodecError, zlib.error):
@@ -136,122 +127,90 @@ def unpack_outcome(data: bytes) -> Outcome:
         raise CodecError(f"the job's stored outcome can't be decompressed: {error}") from None
 
 
-def _dropped(first: int, done: int, failed: int) -> list[dict[str, Any]]:
+def _dropped(first: int, done: int, failed: int) -> list[Stage]:
     """Return a list with one entry that sums up all removed stages.
 
     Stages are removed when the script saves its state with `grid.checkpoint`. The list is empty if
     no stage was removed.
     """
-    stage = {
-        "index": first,
-        "name": "(checkpointed)",
-        "total": done + failed,
-        "open": False,
-        "done": done,
-        "failed": failed,
-    }
+    stage = Stage(index=first, name="(checkpointed)", total=done + failed, done=done, failed=failed)
     return [stage] if first >= 0 else []
 
 
-def stages_of(job_state: JobState) -> list[dict[str, Any]]:
-    """Return the "stages" of a job's description, computed from its log."""
+def logged_progress(job_state: JobState) -> Description:
+    """Return a description with only the stages and the peers, computed from a job's log."""
     dropped = job_state.dropped
-    return _dropped(dropped.first, dropped.done, dropped.failed) + [
-        {
-            "index": index,
-            "name": stage.name,
-            "total": stage.declared.count
-            if stage.total is None
-            else max(stage.total, stage.declared.count),
-            "open": stage.total is None,
-            "done": stage.done,
-            "failed": len(stage.failures),
-        }
+    stages = _dropped(dropped.first, dropped.done, dropped.failed) + [
+        Stage(
+            index=index,
+            name=stage.name,
+            total=max(stage.total or 0, stage.declared.count),
+            open=stage.total is None,
+            done=stage.done,
+            failed=len(stage.failures),
+        )
         for index, stage in sorted(job_state.stages.items())
     ]
+    peers = {peer.hex(): Tally(done, executed=done) for peer, done in job_state.tallies.items()}
+    return Description(stages=stages, peers=peers)
 
 
-def peers_of(job_state: JobState) -> dict[str, Any]:
-    """Return the "peers" of a job's description, computed from its log."""
-    return {
-        PeerId(peer).hex(): {"done": done, "executed": done, "stolen": 0}
-        for peer, done in job_state.tallies.items()
-    }
-
-
-def progress_of(scheduler: Dispatcher, stages_max: int | None = None) -> dict[str, Any]:
-    """Return the "stages" and "peers" of a job's description, computed from its scheduler.
+def progress_of(scheduler: Dispatcher, stages_max: int | None = None) -> Description:
+    """Return a description with only the stages and the peers, computed from a job's scheduler.
 
     If `stages_max` is given, only that many of the latest stages are listed.
     """
     latest = [*islice(reversed(scheduler.ledger.stages), stages_max)]
     stages = _dropped(*scheduler.ledger.dropped) + [
-        {
-            "index": stage.index,
-            "name": stage.name,
-            "total": stage.declared if stage.total is None else max(stage.total, stage.declared),
-            "open": stage.total is None,
-            "done": stage.done,
-            "failed": stage.failed,
-        }
+        Stage(
+            index=stage.index,
+            name=stage.name,
+            total=max(stage.total or 0, stage.declared),
+            open=stage.total is None,
+            done=stage.done,
+            failed=stage.failed,
+        )
         for stage in reversed(latest)
     ]
     peers = {
-        peer.hex(): {"done": tally.done, "executed": tally.executed, "stolen": tally.stolen}
+        peer.hex(): Tally(tally.done, tally.executed, tally.stolen)
         for peer, tally in scheduler.tallies.items()
     }
-    return {"stages": stages, "peers": peers}
+    return Description(stages=stages, peers=peers)
 
 
-def summary(shown: Mapping[str, Any]) -> dict[str, Any]:
-    """Return a job's row in `grid jobs`, computed from the object that `describe` has returned."""
-    stages, peers = (
-        shown["stages"],
-        sorted(shown["peers"].items(), key=lambda item: -item[1]["done"]),
+def summary(shown: Description) -> JobRow:
+    """Return a job's row in `grid jobs`. The caller corrects `conflict` and `reachable`."""
+    peers = sorted(shown.peers.items(), key=lambda item: -item[1].done)
+    return JobRow(
+        id=shown.id,
+        name=shown.name,
+        owner=shown.owner,
+        owner_name=shown.owner_name,
+        state=shown.state,
+        leader=shown.leader,
+        epoch=shown.epoch,
+        submitted_s=shown.submitted_s,
+        ended_s=shown.ended_s,
+        files=shown.files,
+        replicas=len(shown.replicas),
+        conflict=False,
+        total=sum(stage.total for stage in shown.stages),
+        done=sum(stage.done for stage in shown.stages),
+        failed=sum(stage.failed for stage in shown.stages),
+        open=any(stage.open for stage in shown.stages),
+        peers={peer: tally.done for peer, tally in peers[:ROW_PEERS_MAX]},
+        verify=shown.verify,
+        priority=shown.priority,
+        gpus=shown.gpus,
     )
-    same = (
-        "id",
-        "name",
-        "owner",
-        "owner_name",
-        "state",
-        "leader",
-        "epoch",
-        "submitted_s",
-        "ended_s",
-        "files",
-    )
-    return {
-        **{key: shown[key] for key in same},
-        "replicas": len(shown["replicas"]),
-        # The caller sets this flag if a network split left two runs of the job, and both runs have
-        # ended.
-        "conflict": False,
-        "done": sum(stage["done"] for stage in stages),
-        "total": sum(stage["total"] for stage in stages),
-        "failed": sum(stage["failed"] for stage in stages),
-        # The total may still grow while a stage is open.
-        "open": any(stage.get("open") for stage in stages),
-        "peers": {peer: tally["done"] for peer, tally in peers[:ROW_PEERS_MAX]},
-        **{key: shown[key] for key in ("verify", "priority", "gpus") if key in shown},
-        # The caller sets this to False if the job's leader has been silent for a while.
-        "reachable": True,
-    }
 
 
-def outcome_of(outcome: Outcome | None) -> dict[str, Any]:
-    """Return the JSON object for a job's outcome. `outcome` is None while the job is running."""
+def outcome_of(outcome: Outcome | None) -> Ending:
+    """Return a job's outcome as commands get it. `outcome` is None while the job is running."""
     if outcome is None:
-        return {"state": "running", "exit_code": None, "signal": None, "error": None}
-    error = (
-        {"code": outcome.code or "failed", "message": outcome.error, "hint": ""}
-        if outcome.error
-        else None
+        return Ending("running", None, None, None)
+    error = Problem(outcome.code or "failed", outcome.error, "") if outcome.error else None
+    return Ending(
+        outcome.state, outcome.exit_code, outcome.signal or None, error, outcome.recovered
     )
-    return {
-        "state": outcome.state,
-        "exit_code": outcome.exit_code,
-        "signal": outcome.signal or None,
-        "error": error,
-        "recovered": outcome.recovered,
-    }

@@ -1,24 +1,28 @@
 """Explains why a job's tasks are waiting, for the command `grid explain`.
 
-The peer that leads the job calls `explain`, which inspects the job's scheduler. Each reason is a
-JSON object with a "code" for programs, a "text" for the user, and the number of "tasks" that it
-affects. `obstacles.py` adds the reasons that lie with the grid's machines.
+The job's leader calls `explain`, which inspects the job's scheduler. Each reason has a code for
+programs, a text for the user, and the number of tasks that it affects. `obstacles.py` adds the
+reasons that lie with the grid's machines.
 """
 
 from __future__ import annotations
 
 from collections import Counter
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 from dht.core.identity import PeerId
+from grid.ipc.answers.jobs import Reason
 from grid.scheduler.obstacles import Machines, in_words
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable
+    from collections.abc import Callable, Iterable, Iterator
 
     from grid.protocol.resources import Lack, Resources
     from grid.replication.state.job_state import JobState
+    from grid.scheduler.helpers.helpers import Helpers
     from grid.scheduler.job_run import JobRun
+    from grid.scheduler.scheduler import Scheduler
+    from grid.worker.runner import TaskRunner
     from grid.worker.slots import Slots
 
 PEERS_MAX: Final = 64
@@ -31,7 +35,7 @@ LACKS: Final[dict[Lack, str]] = {"tags": "no-tag", "gpus": "no-gpu", "memory": "
 """The codes for tasks that need something which the leader doesn't have."""
 
 
-def leaderless(why: str, job_state: JobState | None) -> list[dict[str, Any]]:
+def leaderless(why: str, job_state: JobState | None) -> list[Reason]:
     """Return the reason to show for a job whose script is not running on any machine.
 
     If `why` is not empty, it replaces the default text. `job_state` supplies the number of tasks.
@@ -46,7 +50,7 @@ def leaderless(why: str, job_state: JobState | None) -> list[dict[str, Any]]:
         why
         or "no machine runs the job at the moment: the machines that store it are electing a leader"
     )
-    return [{"code": "no-leader", "text": text, "tasks": tasks}]
+    return [Reason("no-leader", text, tasks)]
 
 
 def why_held(
@@ -87,7 +91,7 @@ def explain(
     here: str,
     names: Callable[[Iterable[PeerId]], str],
     machines: Machines | None = None,
-) -> list[dict[str, Any]]:
+) -> list[Reason]:
     """Return the reasons why tasks are waiting in a job that this peer leads.
 
     `here` is this machine's name, and `names` returns the names of other machines. Without
@@ -98,97 +102,104 @@ def explain(
             why_held(lead, names, "the job's end becomes final")
             or f"the job was stopped on {here}, but its log does not record that yet"
         )
-        return [{"code": "ending", "text": text, "tasks": 0}]
+        return [Reason("ending", text)]
     if lead.scheduler is None or lead.place is None:
         if lead.installing:
-            return [
-                {
-                    "code": "installing",
-                    "text": f"installing the job's packages on {here}, once per machine",
-                    "tasks": 0,
-                }
-            ]
-        return [{"code": "starting", "text": f"the job is being set up on {here}", "tasks": 0}]
-    runner = lead.place.runner
-    queued = runner.queue.total
+            return [_installing(here)]
+        return [Reason("starting", f"the job is being set up on {here}")]
     held = why_held(lead, names)
-    reasons: list[dict[str, Any]] = [{"code": "held", "text": held, "tasks": 0}] if held else []
+    reasons = [Reason("held", held)] if held else []
     if lead.scheduler.is_idle:
         text = f"the script itself is running on {here}; no task is waiting"
-        return [*reasons, {"code": "driver", "text": text, "tasks": 0}]
-    installing = list(lead.helpers.installing) if lead.helpers is not None else []
-    if installing:
-        text = f"installing the job's packages on {some(installing, names)}, once per machine"
-        reasons.append({"code": "installing", "text": text, "tasks": 0})
+        return [*reasons, Reason("driver", text)]
+    helpers, runner = lead.helpers, lead.place.runner
+    if helpers is not None and helpers.installing:
+        reasons.append(_installing(some(list(helpers.installing), names)))
+    reasons += _under_way(lead.scheduler, runner, helpers, here, names)
+    reasons += _queued(runner, here, machines)
+    for peer, why in list(helpers.reasons.items())[:PEERS_MAX] if helpers is not None else ():
+        reasons.append(Reason("peer", f"{names([peer])} can't run the job: {why}"))
+    return reasons
 
-    def add(code: str, tasks: int, one: str, many: str) -> None:
-        reasons.append(
-            {
-                "code": code,
-                "text": f"1 task {one}" if tasks == 1 else f"{tasks} tasks {many}",
-                "tasks": tasks,
-            }
-        )
 
+def _installing(where: str) -> Reason:
+    return Reason("installing", f"installing the job's packages on {where}, once per machine")
+
+
+def _counted(code: str, tasks: int, one: str, many: str) -> Reason:
+    """Return a reason such as "1 task is running on desk" or "3 tasks are running on desk"."""
+    return Reason(code, f"1 task {one}" if tasks == 1 else f"{tasks} tasks {many}", tasks)
+
+
+def _under_way(
+    scheduler: Scheduler,
+    runner: TaskRunner,
+    helpers: Helpers | None,
+    here: str,
+    names: Callable[[Iterable[PeerId]], str],
+) -> Iterator[Reason]:
+    """Yield the reasons for the unfinished tasks that are not in the leader's own queue."""
     running = sum(
         bundle.hi - bundle.at for worker in runner.workers for bundle in worker.bundles.values()
     )
     if running:
-        # `add` puts the count first: "1 task is running on desk" or "3 tasks are running on desk".
-        add("running", running, f"is running on {here}", f"are running on {here}")
-    elsewhere = lead.scheduler.unsettled - queued - running
-    if reserved := sum(stage.reserved.count for stage in lead.scheduler.ledger.live):
+        yield _counted("running", running, f"is running on {here}", f"are running on {here}")
+    if reserved := sum(stage.reserved.count for stage in scheduler.ledger.live):
         what = "waiting for the results of other tasks"
-        add("dependent", reserved, f"is {what}", f"are {what}")
-    gate = lead.scheduler.gate
-    if unchecked := sum(work.size for work in gate.held()):
-        add(
-            "verifying",
-            unchecked,
-            "is done and waits for its check",
-            "are done and wait for their checks",
+        yield _counted("dependent", reserved, f"is {what}", f"are {what}")
+    if unchecked := sum(work.size for work in scheduler.gate.held()):
+        one, many = "is done and waits for its check", "are done and wait for their checks"
+        yield _counted("verifying", unchecked, one, many)
+    if scheduler.gate.shortage:
+        yield Reason("too-few-owners", scheduler.gate.shortage)
+    if (elsewhere := scheduler.unsettled - runner.queue.total - running - unchecked) > 0:
+        yield _elsewhere(elsewhere, scheduler, helpers, names)
+
+
+def _elsewhere(
+    tasks: int,
+    scheduler: Scheduler,
+    helpers: Helpers | None,
+    names: Callable[[Iterable[PeerId]], str],
+) -> Reason:
+    """Return the reason for the tasks that the leader has handed out."""
+    peers = list(filter(scheduler.claims.total, scheduler.claims.peers()))
+    if helpers is not None:
+        # A machine is granted tasks before it has found out whether it can run the job.
+        peers = [
+            peer for peer in peers if peer not in helpers.installing and helpers.is_set_up(peer)
+        ]
+    if not peers:
+        # No other peer has reported that it holds the tasks yet, or this machine is still
+        # fetching their inputs.
+        return _counted(
+            "moving", tasks, "is on its way to a machine", "are on their way to a machine"
         )
-    if gate.shortage:
-        reasons.append({"code": "too-few-owners", "text": gate.shortage, "tasks": 0})
-    elsewhere -= unchecked
-    if elsewhere > 0:
-        claims = lead.scheduler.claims
-        peers = [peer for peer in claims.peers() if claims.total(peer) and peer not in installing]
-        if lead.helpers is not None:
-            # A machine is granted tasks before it has found out whether it can run the job.
-            peers = list(filter(lead.helpers.is_set_up, peers))
-        if peers and lead.helpers is not None and all(map(lead.helpers.has_no_room, peers)):
-            where = f"waiting for room on {some(peers, names)}"
-            add("queued", elsewhere, f"is {where}", f"are {where}")
-        elif peers:
-            where = f"running or queued on {some(peers, names)}"
-            add("elsewhere", elsewhere, f"is {where}", f"are {where}")
-        else:
-            # No other peer has reported that it holds the tasks yet, or this machine is still
-            # fetching their inputs.
-            add("moving", elsewhere, "is on its way to a machine", "are on their way to a machine")
+    code, where = "elsewhere", f"running or queued on {some(peers, names)}"
+    if helpers is not None and all(map(helpers.has_no_room, peers)):
+        code, where = "queued", f"waiting for room on {some(peers, names)}"
+    return _counted(code, tasks, f"is {where}", f"are {where}")
+
+
+def _queued(runner: TaskRunner, here: str, machines: Machines | None) -> Iterator[Reason]:
+    """Yield the reasons for the tasks in the leader's queue, and those that lie with machines."""
     queues: Counter[tuple[Resources, bool]] = Counter()
     for stage in runner.queue.stages():
         needs = runner.store.stages[stage].needs._replace(cpus=1)
         queues[needs, runner.would_outlast(stage)] += runner.queue.count(stage)
     # Tasks that are counted alike share a reason, such as all that the leader could run itself.
-    counts: dict[tuple[str, str, str], int] = {}
+    counts: Counter[tuple[str, str, str]] = Counter()
     for (needs, is_too_long), tasks in queues.items():
-        wording = _waits_for(needs, is_too_long, runner.slots, here, machines)
-        counts[wording] = counts.get(wording, 0) + tasks
+        counts[_waits_for(needs, is_too_long, runner.slots, here, machines)] += tasks
     for (code, one, many), tasks in list(counts.items())[:PEERS_MAX]:
-        add(code, tasks, one, many)
+        yield _counted(code, tasks, one, many)
     if machines is not None:
         kinds = [needs for needs, _ in queues][:PEERS_MAX]
-        missing = {each["text"]: each for needs in kinds for each in machines.why_none(needs)}
+        yield from {
+            each.text: each for needs in kinds for each in machines.why_none(needs)
+        }.values()
         suitable = [peer for needs in kinds for peer in machines.suitable(needs)]
-        reasons += [*missing.values(), *machines.why_taken([*suitable, *machines.queuing()])]
-    if lead.helpers is not None:
-        for peer, reason in list(lead.helpers.reasons.items())[:PEERS_MAX]:
-            reasons.append(
-                {"code": "peer", "text": f"{names([peer])} can't run the job: {reason}", "tasks": 0}
-            )
-    return reasons
+        yield from machines.why_taken([*suitable, *machines.queuing()])
 
 
 def _waits_for(
@@ -221,12 +232,12 @@ def _waits_for(
     return code, f"is waiting for {what}", f"are waiting for {what}"
 
 
-def concerns_machines(reasons: Iterable[dict[str, Any]], for_progress: bool) -> bool:
+def concerns_machines(reasons: Iterable[Reason], for_progress: bool) -> bool:
     """Return True if asking the machines for their resources could add to these reasons.
 
     A progress line shows no reasons while any of the job's tasks are running.
     """
-    codes = {reason["code"] for reason in reasons}
+    codes = {reason.code for reason in reasons}
     if for_progress and not codes.isdisjoint(RUNNING):
         return False
     return not codes.isdisjoint({"elsewhere", "queued", "no-slot", "no-free-slot", *LACKS.values()})

@@ -23,10 +23,12 @@ from typing import Any
 
 import trio
 
+from dht.atomic import replacing
 from dht.core.identity import PeerId
 from grid.ipc.ranges import RangeSet
 from grid.platform.files import sync
 from grid.protocol import limits
+from grid.protocol.answers import Poll
 from grid.protocol.job import FINAL, PENDING, Outcome
 
 CHUNK_BYTES_MAX = 256 << 10
@@ -74,9 +76,8 @@ class JobLog:
         """
         with contextlib.suppress(OSError):
             if self._missing:
-                new = self._sidecar.with_name(self._sidecar.name + ".new")
-                new.write_text(json.dumps(list(self._missing)))
-                os.replace(new, self._sidecar)
+                with replacing(self._sidecar) as file:
+                    file.write(json.dumps(list(self._missing)).encode())
             else:
                 self._sidecar.unlink(missing_ok=True)
 
@@ -269,9 +270,8 @@ class JobOutput:
             at < self.end(fd, params) and self.log(fd).readable(at) for fd, at in positions
         )
 
-    async def poll(self, params: dict[str, Any]) -> tuple[dict[str, Any], bytes]:
-        """Wait for new output, new progress or the job's end. Return a pair: a dictionary with the
-        job's state and the output's positions, and the new bytes.
+    async def poll(self, params: dict[str, Any]) -> tuple[Poll, bytes]:
+        """Wait for new output, new progress or the job's end. Return the answer and its body.
 
         In `params`, "stdout", "stderr" and "print" are the positions from which to read, and -1
         skips that stream. "seen" is the last `version` that the follower received. "wait_s" is the
@@ -290,7 +290,7 @@ class JobOutput:
                     await self.updated.park()
         return self._answer(params)
 
-    def _answer(self, params: dict[str, Any]) -> tuple[dict[str, Any], bytes]:
+    def _answer(self, params: dict[str, Any]) -> tuple[Poll, bytes]:
         room = CHUNK_BYTES_MAX
         out_at, err_at, print_at = (
             int(params.get(name, -1)) for name in ("stdout", "stderr", "print")
@@ -302,21 +302,20 @@ class JobOutput:
             if print_at >= 0
             else ([], print_at)
         )
-        answer: dict[str, Any] = {
-            "version": self.version,
-            "state": self.state,
-            "stdout": [out_at, len(out)],
-            "stderr": [err_at, len(err)],
-            "prints": [
-                [stage, index, fd, peer.hex(), len(data)] for peer, stage, index, fd, data in lines
+        answer = Poll(
+            version=self.version,
+            state=self.state,
+            stdout=(out_at, len(out)),
+            stderr=(err_at, len(err)),
+            prints=[
+                (stage, index, fd, peer.hex(), len(data)) for peer, stage, index, fd, data in lines
             ],
-            "print_next": next_print,
-            "final": self.state in FINAL
+            print_next=next_print,
+            final=self.state in FINAL
             and out_at + len(out) >= (self.stdout.length if out_at >= 0 else -1)
             and err_at + len(err) >= (self.stderr.length if err_at >= 0 else -1)
             and (print_at < 0 or next_print >= self.prints.next),
-        }
+        )
         if self.outcome is not None:
-            answer["exit_code"] = self.outcome.exit_code
-            answer["error"] = self.outcome.error
+            answer.exit_code, answer.error = self.outcome.exit_code, self.outcome.error
         return answer, out + err + b"".join(entry[4] for entry in lines)

@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import hashlib
 import json
+import zlib
 from typing import Any
 
 import pytest
 
+from grid.ipc.answers.jobs import Description, Stage
+from grid.ipc.control_client import plain
 from grid.protocol import answers
 from grid.protocol.codec import CodecError
 from grid.protocol.job import FINISHED, BlobRef, Outcome, OutputFile
@@ -23,6 +26,8 @@ POLL: dict[str, Any] = {
     "stderr": [-1, 0],
     "prints": [[0, 1, 1, "ab", 4]],
     "print_next": 1,
+    "leader": "",
+    "by": "",
 }
 
 
@@ -39,7 +44,7 @@ POLL: dict[str, Any] = {
     ],
 )
 def test_an_answer_of_another_shape_is_none(change: dict[str, Any]) -> None:
-    assert answers.read("poll", json.dumps(POLL).encode()) == POLL
+    assert json.loads(answers.write(answers.read("poll", json.dumps(POLL).encode()))) == POLL
     with pytest.raises(CodecError):
         answers.read("poll", json.dumps(POLL | change).encode())
 
@@ -59,7 +64,7 @@ def test_a_job_that_leaves_many_files_can_tell_its_end() -> None:
     )
     outcome = Outcome(FINISHED, 0, files=files)
     data = pack_outcome(outcome)
-    assert len(data) + len(pack_shown({})) < ENTRY_BYTES_MAX
+    assert len(data) + len(pack_shown(Description())) < ENTRY_BYTES_MAX
     assert unpack_outcome(data) == outcome
     with pytest.raises(CodecError):
         unpack_outcome(b"x")
@@ -67,11 +72,42 @@ def test_a_job_that_leaves_many_files_can_tell_its_end() -> None:
 
 def test_a_job_with_many_stages_can_tell_its_end() -> None:
     """A script that calls `map` in a loop can have tens of thousands of stages."""
-    stages = [
-        {"index": at, "name": "f", "total": 1, "open": False, "done": 1, "failed": 0}
-        for at in range(50_000)
-    ]
-    shown = {"state": "finished", "stages": stages}
+    stages = [Stage(index=at, name="f", total=1, done=1, failed=0) for at in range(50_000)]
+    shown = Description(state="finished", stages=stages)
     data = pack_shown(shown)
     assert len(data) < ENTRY_BYTES_MAX // 2
     assert unpack_shown(data) == shown
+
+
+def test_a_description_of_871222d_is_passed_on_with_the_same_keys_and_values() -> None:
+    old = {
+        "id": "ab" * 32,
+        "name": "caf\udce9.py",
+        "owner": "cd" * 20,
+        "owner_name": "ann@desk",
+        "state": "finished",
+        "epoch": 2,
+        "leader": "ef" * 20,
+        "replicas": ["ef" * 20],
+        "recovered": False,
+        "stages": [{"index": 0, "name": "f", "total": 1, "open": False, "done": 1, "failed": 0}],
+        "peers": {"ef" * 20: {"done": 1, "executed": 2, "stolen": 0}},
+        "exit_code": 0,
+        "error": "",
+        "submitted_s": 1.5,
+        "ended_s": None,
+        "files": 0,
+        "verify": {"mode": "quorum:2"},
+    }
+    shown = answers.read("show", json.dumps(old | {"of a later release": [1]}).encode())
+    assert plain(shown) == old | {"needs": []}
+    assert zlib.decompress(pack_shown(shown)) == json.dumps(old).encode()
+
+
+@pytest.mark.parametrize("key", ["blob", "start", "whole"])
+def test_a_peer_must_say_where_an_output_file_is(key: str) -> None:
+    file = {"name": "a", "size": 1, "blob": "ab" * 32, "start": 0, "whole": 1}
+    assert plain(answers.read("files", json.dumps([file]).encode())) == [file]
+    del file[key]
+    with pytest.raises(CodecError):
+        answers.read("files", json.dumps([file]).encode())

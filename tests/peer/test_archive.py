@@ -105,7 +105,7 @@ async def machine(tmp_path, monkeypatch):
 async def test_job_stays_for_thirty_days_and_is_then_called_removed(machine):
     job = await machine.ends(content=b"result")
     (blob,) = machine.archive.entries[job].blobs
-    assert machine.jobs.describe(job)["kept_until_s"] == machine.now_s + 30 * DAY_S
+    assert machine.jobs.describe(job).kept_until_s == machine.now_s + 30 * DAY_S
     assert machine.after(30 * DAY_S - 1) == [job]
     machine.start()
     assert machine.after(1) == []
@@ -113,7 +113,7 @@ async def test_job_stays_for_thirty_days_and_is_then_called_removed(machine):
     assert list((machine.home / "jobs").iterdir()) == []
     machine.start()
     row = machine.jobs.known()[job]
-    assert (row["state"], row["ended_as"], row["name"], row["removed_s"]) == (
+    assert (row.state, row.ended_as, row.name, row.removed_s) == (
         "removed",
         FINISHED,
         "job1.py",
@@ -150,7 +150,7 @@ async def test_owner_who_uses_most_loses_fetched_results_first_then_the_oldest(m
     assert machine.after(FRESH_S) == [modest, old, middle, new]
     machine.retention.share_bytes = 7 * MIB // 2
     assert machine.after(0) == [modest, middle, new]
-    assert "disk space" in machine.archive.tombstone(old)["why"]
+    assert "disk space" in machine.archive.tombstone(old).why
 
 
 async def test_results_for_reuse_count_and_go_before_any_output_does(machine):
@@ -257,7 +257,7 @@ async def test_index_that_cannot_be_written_loses_nothing(machine):
     (machine.home / "jobs.index").mkdir()
     job = await machine.ends()
     machine.start()
-    assert machine.jobs.known()[job]["state"] == FINISHED
+    assert machine.jobs.known()[job].state == FINISHED
 
 
 async def test_folders_that_came_went_or_changed_while_the_peer_was_off(machine):
@@ -270,7 +270,7 @@ async def test_folders_that_came_went_or_changed_while_the_peer_was_off(machine)
     (machine.folder(changed) / "outcome").write_bytes(codec.encode(Outcome("failed", 1)))
     came = stored_job(machine.home / "jobs", 9)
     machine.start()
-    states = {job: row["state"] for job, row in machine.jobs.known().items()}
+    states = {job: row.state for job, row in machine.jobs.known().items()}
     assert states == {changed: "failed", restored: FINISHED, came: FINISHED}
     assert len(list((machine.home / "jobs").iterdir())) == 3
 

@@ -73,7 +73,7 @@ async def test_a_damaged_summary_costs_the_summary_only(shown: bytes, tmp_path: 
     whole(tmp_path / "jobs" / JOB.hex())
     (tmp_path / "jobs" / JOB.hex() / "shown.json").write_bytes(shown)
     jobs = load(tmp_path)
-    assert jobs.known()[JOB]["state"] == FINISHED
+    assert jobs.known()[JOB].state == FINISHED
     assert not (tmp_path / "aside").exists()
 
 

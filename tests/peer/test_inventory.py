@@ -107,7 +107,7 @@ def test_a_laptop_is_told_who_holds_the_tagged_machine_and_since_when(play):
         waits, (code, text) = await explain(laptop, job)
         assert waits == ("no-tag", "3 tasks are waiting for a machine with the tag big: h1")
         assert code == "busy"
-        assert re.fullmatch(r"sweep has held 2 slots on h1 for up to 3\d s", text)
+        assert re.fullmatch(r"sweep has held 2 slots on h1 for up to 3\ds", text)
         holder = (await plain.ask("explain", {"job": job}))["reasons"][1]["holder"]
         assert (holder["job"], holder["owner"]) == (first, big.identity.id.hex())
         assert began_s - 10 < holder["since_s"] < began_s
@@ -134,7 +134,7 @@ def test_a_laptop_is_told_who_holds_the_tagged_machine_and_since_when(play):
         ),
         ({"gpus": 2}, "no-gpu", "2 GPUs. On a machine with GPUs, type: grid set --gpus all"),
         ({"gpus": 1, "tags": ["ssd"]}, "no-gpu", "the tag ssd and 1 GPU together. On a suitable"),
-        ({"memory": 1 << 50}, "no-memory", "1073741824 MiB of memory. Ask for less memory"),
+        ({"memory": 1 << 50}, "no-memory", "1024 TiB of memory. Ask for less memory"),
     ],
 )
 def test_what_no_machine_has_is_named_with_a_remedy(play, options, code, told):

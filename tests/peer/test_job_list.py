@@ -7,6 +7,7 @@ from typing import Any, cast
 
 import pytest
 
+from grid.ipc.answers.jobs import JobRow
 from grid.ipc.control_client import ControlError
 from grid.peer.jobs.job_list import JobList
 
@@ -19,7 +20,10 @@ def jobs() -> JobList:
         ("2b77aa00", "2b", 3.0),
         ("a1292e06", "job.py", 4.0),
     ]
-    known = {id_: {"id": id_, "name": name, "submitted_s": at_s} for id_, name, at_s in rows}
+    known = {
+        id_: JobRow(id=id_, name=name, state="running", leader="", submitted_s=at_s)
+        for id_, name, at_s in rows
+    }
     part = SimpleNamespace(
         known=lambda also: known, contacts=list, archived=SimpleNamespace(matching=lambda *_: [])
     )

@@ -6,10 +6,12 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
 
+import msgspec
 import pytest
 import trio
 
 from dht.core.identity import PeerId
+from grid.ipc.answers.jobs import Description, Tally
 from grid.ipc.control_client import ControlError
 from grid.peer.job_registry import JobRegistry
 from grid.peer.jobs.hosted_jobs import HostedJobs
@@ -25,13 +27,7 @@ from tests.doubles.material import signed_spec, spec
 ME, OTHER = PeerId(b"m" * 20), PeerId(b"o" * 20)
 SPEC, SIGNED = spec(), signed_spec()
 JOB = job_id(SIGNED.payload)
-SHOWN = {
-    "leader": OTHER.hex(),
-    "epoch": 4,
-    "replicas": [OTHER.hex(), ME.hex()],
-    "stages": [],
-    "peers": {},
-}
+SHOWN = Description(leader=OTHER.hex(), epoch=4, replicas=[OTHER.hex(), ME.hex()])
 
 
 class Home:
@@ -100,22 +96,22 @@ async def test_outcome_is_kept_with_what_its_leader_said(home: Home) -> None:
     jobs = home.start()
     followed = home.follow(jobs)
     followed.output.write_at(1, followed.output.log(1).length, b"output")
-    jobs.archive(JOB, SPEC, Outcome(FINISHED, 0), SHOWN | {"branch": "ab"})
+    jobs.archive(JOB, SPEC, Outcome(FINISHED, 0), msgspec.structs.replace(SHOWN, branch="ab"))
     jobs.release(JOB)
     assert jobs.hosted == {}
     for life in (jobs, home.start()):
         shown = life.describe(JOB)
-        assert (shown["state"], shown["leader"], shown["epoch"], shown["branch"]) == (
+        assert (shown.state, shown.leader, shown.epoch, shown.branch) == (
             FINISHED,
             OTHER.hex(),
             4,
             "ab",
         )
-        assert shown["replicas"] == [OTHER.hex(), ME.hex()]
+        assert shown.replicas == [OTHER.hex(), ME.hex()]
         answer, body = await answer_of(life, "poll", {"stdout": 0, "stderr": 0, "print": -1})
-        assert (body, answer["final"]) == (b"output", True)
+        assert (body, answer.final) == (b"output", True)
         row = life.known()[JOB]
-        assert (row["leader"], row["epoch"], row["replicas"], row["conflict"]) == (
+        assert (row.leader, row.epoch, row.replicas, row.conflict) == (
             OTHER.hex(),
             4,
             2,
@@ -126,15 +122,13 @@ async def test_outcome_is_kept_with_what_its_leader_said(home: Home) -> None:
 async def test_who_led_the_job_knows_more_than_its_log(home: Home) -> None:
     jobs = home.start()
     jobs.archive(JOB, SPEC, Outcome(FINISHED, 0), SHOWN)
-    mine = SHOWN | {
-        "leader": ME.hex(),
-        "epoch": 5,
-        "peers": {ME.hex(): {"done": 1, "executed": 2, "stolen": 3}},
-    }
+    mine = msgspec.structs.replace(
+        SHOWN, leader=ME.hex(), epoch=5, peers={ME.hex(): Tally(1, 2, 3)}
+    )
     jobs.archive(JOB, SPEC, Outcome(FINISHED, 0), mine)
     jobs.archive(JOB, SPEC, Outcome(FINISHED, 0), SHOWN)
     shown = jobs.describe(JOB)
-    assert shown["peers"] == mine["peers"]
+    assert shown.peers == mine.peers
 
 
 async def test_prints_of_tasks_are_not_at_a_replica(home: Home) -> None:
@@ -167,9 +161,9 @@ async def test_a_follower_that_was_shown_more_than_is_here_gets_the_rest_at_the_
     async with trio.open_nursery() as nursery:
         nursery.start_soon(end)
         answer, body = await answer_of(jobs, "poll", asked)
-    assert (answer["final"], answer["history"], body) == (False, "?", b"")
+    assert (answer.final, answer.history, body) == (False, "?", b"")
     answer, body = await answer_of(jobs, "poll", asked)
-    assert (answer["final"], answer["history"], body) == (True, "", b"three")
+    assert (answer.final, answer.history, body) == (True, "", b"three")
 
 
 async def test_missing_output_that_comes_after_a_change_of_branch_is_dropped(home: Home) -> None:

@@ -10,6 +10,7 @@ import trio
 from trio.testing import MockClock
 
 from dht.core.identity import PeerId
+from grid.ipc.answers.jobs import Description
 from grid.peer.members import presence
 from grid.peer.members.names import Names
 from grid.peer.members.presence import LOOK_S, Presence
@@ -28,7 +29,7 @@ class World:
         self.leader, self.state, self.live = LAP, RUNNING, True
         board = SimpleNamespace(entries=self.entries)
         jobs = SimpleNamespace(
-            me=ME, board=board, counted=lambda job: (81, 500), describe=lambda job: {}
+            me=ME, board=board, counted=lambda job: (81, 500), describe=lambda job: Description()
         )
         node = SimpleNamespace(
             contacts=lambda: [SimpleNamespace(id=peer) for peer in self.answer],

@@ -13,15 +13,18 @@ from typing import Any, cast
 import pytest
 import trio
 import trio.testing
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from dht.core.identity import PeerId
 from dht.core.membership import ROLES
+from grid.ipc.answers.jobs import Cancelled, Conflict, Description, Reason, Stage
 from grid.ipc.control_client import ControlError
 from grid.peer.job_registry import JobRegistry
 from grid.peer.jobs.job_answers import JobAnswers
 from grid.peer.jobs.queries import GIVE_UP_S, RETRY_S, JobQueries
 from grid.protocol import limits
+from grid.protocol.answers import Poll, write
 from grid.protocol.branches import Branch, LeaderProof
 from grid.protocol.gossip.job_board import JobBoard
 from grid.protocol.job import CANCELLED, FINISHED, RUNNING, JobId, Outcome, job_id, sign_spec
@@ -60,15 +63,12 @@ class Lead:
         self.cancelled = trio.Event()
         self._peer = peer
 
-    def describe(self, stages_max: int | None = None) -> dict[str, Any]:
-        stages = [{"index": 0, "name": "f", "total": 9, "open": False, "done": 3, "failed": 0}]
+    def describe(self, stages_max: int | None = None) -> Description:
+        stages = [Stage(index=0, name="f", total=9, done=3, failed=0)]
         replicas = [peer.hex() for peer in IDS[:3]]
-        known = {
-            "epoch": self.epoch,
-            "leader": self._peer.id.hex(),
-            "stages": stages,
-            "replicas": replicas,
-        }
+        known = Description(
+            epoch=self.epoch, leader=self._peer.id.hex(), stages=stages, replicas=replicas
+        )
         return describe(JOB, SPEC, self.output.state, self.output.outcome, known)
 
     def end(self, state: str, exit_code: int | None, why: str) -> None:
@@ -126,7 +126,7 @@ class Peer:
     async def ask(self, method: str = "show", **params: Any) -> Any:
         return await self.queries.ask(JOB, method, params)
 
-    async def poll(self, stdout: int = 0, wait_s: float = 0.0) -> tuple[dict[str, Any], bytes]:
+    async def poll(self, stdout: int = 0, wait_s: float = 0.0) -> tuple[Poll, bytes]:
         params = {"stdout": stdout, "stderr": -1, "print": 0, "seen": 0, "wait_s": wait_s}
         answer, body = await self.queries.ask(JOB, "poll", params)
         return answer, body
@@ -194,7 +194,7 @@ class Mesh:
                     result, body = await other.answers.answer(
                         job, question.method, params, self._me
                     )
-                    found.append(encode(Answer(json.dumps(result).encode(), body)))
+                    found.append(encode(Answer(write(result), body)))
                 except ControlError as caught:
                     error = RemoteError(caught.code, f"{caught.message}\n{caught.hint}")
                 nursery.cancel_scope.cancel()
@@ -228,9 +228,9 @@ async def test_leader_answers_from_anywhere(
     world.tell(peers[0], 1)
     for peer in peers:
         shown, _ = await peer.ask()
-        assert (shown["leader"], shown["epoch"], shown["state"]) == (IDS[0].hex(), 1, "running")
-        assert shown["replicas"] == [peer.hex() for peer in IDS[:3]]
-        assert "branch" not in shown
+        assert (shown.leader, shown.epoch, shown.state) == (IDS[0].hex(), 1, "running")
+        assert shown.replicas == [peer.hex() for peer in IDS[:3]]
+        assert shown.branch is UNSET
 
 
 async def test_error_of_the_leader_is_the_answer(
@@ -264,7 +264,7 @@ async def test_peer_that_was_just_started_waits_for_the_news(
 
         async def asks() -> None:
             shown, _ = await second.ask()
-            assert shown["state"] == "running"
+            assert shown.state == "running"
             nursery.cancel_scope.cancel()
 
         nursery.start_soon(asks)
@@ -299,7 +299,7 @@ async def test_long_poll_goes_over_to_the_new_leader(
         nursery.start_soon(change)
         began_s = trio.current_time()
         answer, body = await peers[3].poll(4, limits.POLL_S_MAX)
-    assert (body, answer["leader"]) == (b"two", IDS[1].hex())
+    assert (body, answer.leader) == (b"two", IDS[1].hex())
     assert 5.0 <= trio.current_time() - began_s < 5.1
 
 
@@ -349,7 +349,7 @@ async def test_cancel_waits_for_the_next_leader(
 
         nursery.start_soon(change)
         answer, _ = await peers[3].ask("cancel")
-    assert answer == {"state": CANCELLED}
+    assert answer == Cancelled(CANCELLED)
 
 
 async def test_cancel_at_a_leader_that_loses_its_epoch_goes_to_the_next(
@@ -368,7 +368,7 @@ async def test_cancel_at_a_leader_that_loses_its_epoch_goes_to_the_next(
 
         nursery.start_soon(change)
         answer, _ = await peers[0].ask("cancel")
-    assert answer == {"state": CANCELLED}
+    assert answer == Cancelled(CANCELLED)
 
 
 async def test_cancel_that_is_not_final_yet_says_when_it_counts(
@@ -428,10 +428,10 @@ async def test_replica_shows_committed_output_without_a_leader(
     for asker in (peers[1], peers[3]):
         answer, body = await asker.poll(0, limits.POLL_S_MAX)
         assert body == b"committed"
-        assert (answer["state"], answer["final"], answer["by"]) == (RUNNING, False, "")
+        assert (answer.state, answer.final, answer.by) == (RUNNING, False, "")
         shown, _ = await asker.ask()
-        assert (shown["state"], shown["leader"]) == (RUNNING, "")
-        assert [stage["name"] for stage in shown["stages"]] == ["f"]
+        assert (shown.state, shown.leader) == (RUNNING, "")
+        assert [stage.name for stage in shown.stages] == ["f"]
 
 
 async def test_replica_does_not_answer_for_a_leader_that_lives(
@@ -457,7 +457,7 @@ async def test_poll_at_a_replica_never_gives_up(
         world.kill(peer)
     for _ in range(5):
         answer, body = await peers[1].poll(0, limits.POLL_S_MAX)
-        assert (answer["final"], body) == (False, b"")
+        assert (answer.final, body) == (False, b"")
     assert trio.current_time() > 5 * limits.POLL_S_MAX
 
 
@@ -470,12 +470,8 @@ async def test_explain_says_why_there_is_no_leader(
     world.kill(peers[0])
     for asker in (peers[1], peers[3]):
         answer, _ = await asker.ask("explain")
-        assert answer["reasons"] == [
-            {
-                "code": "no-leader",
-                "text": "2 of 3 replicas are gone, and it is --strict",
-                "tasks": 0,
-            }
+        assert answer.reasons == [
+            Reason("no-leader", "2 of 3 replicas are gone, and it is --strict")
         ]
 
 
@@ -519,7 +515,7 @@ async def test_output_that_a_replica_missed_comes_from_another(
 # ---- jobs that are over ----
 
 
-def archive(peer: Peer, shown: dict[str, Any]) -> None:
+def archive(peer: Peer, shown: Description) -> None:
     peer.jobs.archive(JOB, SPEC, DONE, shown)
 
 
@@ -538,12 +534,12 @@ async def test_outcome_is_to_be_had_at_each_replica(
     world.kill(peers[0])
     for asker in peers[1:]:
         answer, body = await asker.poll(0, limits.POLL_S_MAX)
-        assert (body, answer["final"], answer["outcome"]["exit_code"]) == (b"result", True, 0)
+        assert (body, answer.final, answer.outcome.exit_code) == (b"result", True, 0)
         told, _ = await asker.ask()
-        assert (told["leader"], told["epoch"], told["state"]) == (IDS[0].hex(), 3, FINISHED)
+        assert (told.leader, told.epoch, told.state) == (IDS[0].hex(), 3, FINISHED)
         assert (await asker.ask("files"))[0] == []
         assert (
-            (await asker.ask("cancel"))[0] == {"state": FINISHED} if asker is not peers[3] else True
+            (await asker.ask("cancel"))[0] == Cancelled(FINISHED) if asker is not peers[3] else True
         )
 
 
@@ -551,9 +547,9 @@ async def test_outcome_is_found_by_a_peer_that_never_heard_of_the_job(
     autojump_clock: Clock, world: World, peers: list[Peer]
 ) -> None:
     said(peers[1].follow(), b"result")
-    archive(peers[1], {"leader": IDS[0].hex(), "epoch": 2, "replicas": [IDS[1].hex()]})
+    archive(peers[1], Description(leader=IDS[0].hex(), epoch=2, replicas=[IDS[1].hex()]))
     answer, body = await peers[3].poll()
-    assert (body, answer["final"]) == (b"result", True)
+    assert (body, answer.final) == (b"result", True)
 
 
 @pytest.mark.parametrize("shows", ["nothing", "its own word", "another's lineage", "another job"])
@@ -572,7 +568,7 @@ async def test_who_never_kept_a_job_supplies_nothing_of_it(
         ),
     }[shows]
     liar.jobs.host(JOB, signed, SPEC, lineage)
-    archive(liar, {"leader": IDS[0].hex(), "epoch": 2, "replicas": [liar.id.hex()]})
+    archive(liar, Description(leader=IDS[0].hex(), epoch=2, replicas=[liar.id.hex()]))
     for ask in (
         asker.poll,
         lambda: asker.ask("files"),
@@ -597,7 +593,7 @@ async def test_outcome_that_nobody_keeps_any_more(
 def ended_everywhere(world: World, peers: list[Peer]) -> None:
     for peer in peers[:3]:
         said(peer.follow(), b"result")
-        archive(peer, {"leader": IDS[0].hex(), "epoch": 1})
+        archive(peer, Description(leader=IDS[0].hex(), epoch=1))
         peer.jobs.release(JOB)
     world.tell(peers[0], 1, 2, FINISHED)
 
@@ -640,15 +636,15 @@ async def test_ended_job_that_all_its_holders_deny_is_called_removed(
 async def test_two_outcomes_are_shown(
     autojump_clock: Clock, world: World, peers: list[Peer]
 ) -> None:
-    archive(peers[1], {"leader": IDS[1].hex(), "epoch": 4, "branch": "aa"})
+    archive(peers[1], Description(leader=IDS[1].hex(), epoch=4, branch="aa"))
     branches = Branch(b"\xaa", (b"",)), Branch(b"\xbb", (b"",))
     for branch, state in zip(branches, (FINISHED, CANCELLED), strict=True):
         announcement = Announcement(SIGNED, 4, IDS[1], ("", 0), 1, state, False, branch=branch)
         peers[1].board.hear(JOB, SPEC, announcement, 0.0)
     shown, _ = await peers[1].ask()
-    assert (shown["branch"], shown["recovered"]) == ("aa", True)
-    assert shown["conflicts"] == [{"branch": "bb", "state": CANCELLED, "leader": IDS[1].hex()}]
-    assert peers[1].jobs.known()[JOB]["conflict"] is True
+    assert (shown.branch, shown.recovered) == ("aa", True)
+    assert shown.conflicts == [Conflict("bb", CANCELLED, IDS[1].hex())]
+    assert peers[1].jobs.known()[JOB].conflict is True
 
 
 def test_keepers_are_named_once_and_never_this_peer(tmp_path: Path) -> None:

@@ -6,9 +6,13 @@ They are part of the job's spec and state. A job without needs must be encoded e
 
 from __future__ import annotations
 
+import json
+import zlib
+
 import pytest
 from msgspec.structs import replace
 
+from grid.ipc.answers.jobs import Description
 from grid.protocol import codec, features
 from grid.protocol.errors import RefusedError
 from grid.protocol.gossip import needs
@@ -45,9 +49,9 @@ def test_needs_outlast_a_checkpoint_and_a_snapshot_that_earlier_releases_refuse(
 
 def test_the_log_of_an_ended_job_mentions_needs_only_if_it_has_some():
     def logged(*names):
-        return unpack_shown(
-            pack_shown(describe(job_id(b""), spec(), "finished", None, {"needs": names}))
-        )
+        shown = describe(job_id(b""), spec(), "finished", None, Description(needs=list(names)))
+        assert unpack_shown(pack_shown(shown)) == shown
+        return json.loads(zlib.decompress(pack_shown(shown)))
 
     assert "needs" not in logged()
     assert logged("actors")["needs"] == ["actors"]

@@ -16,7 +16,7 @@ def machine(name, version="0.2.0", has=features.SUPPORTED, protocol=2):
 
 
 def reasons(own, *others):
-    return {each["name"]: each["reason"] for each in updates(own, others)}
+    return {each.name: each.reason for each in updates(own, others)}
 
 
 def test_nobody_is_named_in_a_grid_of_one_release():
@@ -38,10 +38,10 @@ def test_a_machine_without_a_feature_is_named_with_what_it_cannot_do():
 def test_this_machine_is_named_when_another_has_an_unknown_feature():
     (entry,) = updates(machine("desk"), [machine("lap", "0.3.0", (*features.SUPPORTED, "warp"))])
     assert (
-        entry["text"]
+        entry.text
         == "desk (this machine) should be updated: it runs peergrid 0.2.0 and can't use the feature 'warp'"
     )
-    assert entry["missing"] == ["warp"]
+    assert entry.missing == ["warp"]
 
 
 def test_versions_are_compared_as_numbers():
@@ -69,7 +69,7 @@ def test_nonsense_from_a_machine_makes_a_short_sentence():
 
 def test_the_status_line_of_the_first_release_is_read():
     found = read_any_info(codec.encode(("old", bytes(20), 4, 1, (), "0.1.0", "alive", "ann@old")))
-    assert (found["name"], found["state"], found["protocol"], found["slots"]["total"]) == (
+    assert (found.name, found.state, found.protocol, found.slots.total) == (
         "old",
         "incompatible",
         1,

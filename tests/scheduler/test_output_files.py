@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 import trio
 
+from grid.ipc.control_client import plain
 from grid.protocol import codec, limits, listing
 from grid.protocol.job import FINISHED, BlobRef, Outcome, OutputFile
 from grid.scheduler.output import output_files, output_search
@@ -41,6 +42,7 @@ async def keep(
     for entry in entries:
         if entry.name == listing.STAND_IN and entry.start:
             files += listing.unpack_page(await store.read(entry.blob.id, 0, entry.blob.size))
+    files = plain(files)
     for file in files:
         file["data"] = await store.read(bytes.fromhex(file["blob"]), file["start"], file["size"])
     assert listing.count(entries) == len(files)

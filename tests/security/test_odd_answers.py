@@ -25,7 +25,8 @@ from grid.filesystem.events import Content, Event, Write
 from grid.filesystem.messages import Commit, List, Page
 from grid.filesystem.peers import NoAnswer
 from grid.ipc import frames
-from grid.ipc.control_client import ControlError, Reply
+from grid.ipc.answers.jobs import Verification
+from grid.ipc.control_client import ControlError, Reply, plain
 from grid.peer.commands.job_commands import Commands
 from grid.peer.jobs.job_list import JobList
 from grid.protocol import answers, codec, messages
@@ -56,7 +57,7 @@ def job_list(*told: Any) -> JobList:
     """Return the job list of a peer that has no jobs itself, and gets `told` from other peers."""
 
     async def request(peer: bytes, *_: object) -> bytes:
-        return codec.encode(messages.Answer(json.dumps(told[peer[0]]).encode()))
+        return codec.encode(messages.Answer(answers.write(told[peer[0]])))
 
     node = SimpleNamespace(
         contacts=lambda: [SimpleNamespace(id=bytes([number])) for number in range(len(told))]
@@ -75,7 +76,11 @@ class Asker:
         self.honest, self.odd = honest, dict[str, Any]()
 
     async def ask(self, job: bytes, method: str, params: object) -> tuple[Any, bytes]:
-        return self.odd.pop(method, self.honest[method]), b""
+        told = self.odd.pop(method, self.honest[method])
+        return answers.read(method, answers.write(told)), b""
+
+    async def show(self, job: bytes) -> Any:
+        return (await self.ask(job, "show", {}))[0]
 
     def stream(self, method: str, **params: Any) -> Events:
         if method == "trace":  # Traces are not JSON answers, and the commands do without them.
@@ -88,6 +93,7 @@ class Asker:
         events.result = trio.run(
             getattr(commands, method), LocalCall(params, lambda *event: events.append(event))
         )
+        events.result = plain(events.result)
         frames.encode(Reply(1, [events.result, *events]))
         return events
 
@@ -118,7 +124,7 @@ def test_no_answer_breaks_a_command(
         "uncopied_bytes": 1,
         "branch": "ab",
     }
-    verified = dict.fromkeys(answers.Verified.__annotations__, 1) | {
+    verified = dict.fromkeys(Verification.__struct_fields__, 1) | {
         "mode": "quorum:2",
         "quarantined": [peer.id],
         "failing": [{"peer": peer.id, "tasks": 1, "error": "OSError"}],
@@ -147,7 +153,7 @@ def test_no_answer_breaks_a_command(
                         command()
                 if method == "jobs":
                     overview.overview(
-                        {"jobs": told, "peers": [{"id": peer.id, "state": "gone"}]}, 120, 50
+                        {"jobs": plain(told), "peers": [{"id": peer.id, "state": "gone"}]}, 120, 50
                     )
                 assert not HARMFUL.search("".join(capsys.readouterr()))
             except Exception as error:
@@ -158,13 +164,13 @@ def test_no_answer_breaks_a_command(
 async def test_bad_rows_and_floods_of_rows_hide_no_other_job(autojump_clock: object) -> None:
     row = {"id": "ff" * 32, "name": "job.py", "state": "running", "leader": "", "submitted_s": 1.0}
     floods = [
-        [row | {"id": f"{peer:032x}{n:032x}", "more": "x" * 7_000} for n in range(140)]
+        [row | {"id": f"{peer:032x}{n:032x}", "owner": "x" * 7_000} for n in range(140)]
         for peer in range(5)
     ]
     rows = await job_list(
         *floods, "nonsense", [row | {"id": "ee" * 32, "ended_s": 1e300}, row]
     ).rows()
-    assert [each["id"] for each in rows if "more" not in each] == [row["id"]]
+    assert [each.id for each in rows if not each.owner] == [row["id"]]
     frames.encode(Reply(1, rows))
 
 

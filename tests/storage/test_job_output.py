@@ -43,22 +43,22 @@ class Follower:
 
     async def ask(self, wait_s: float = 0.0) -> dict[str, Any]:
         answer, body = await self.output.poll({**self.at, "wait_s": wait_s})
-        (out_at, out_size), (err_at, err_size) = answer["stdout"], answer["stderr"]
+        (out_at, out_size), (err_at, err_size) = answer.stdout, answer.stderr
         assert (out_at, err_at) == (self.at["stdout"], self.at["stderr"])
         self.out += body[:out_size]
         self.err += body[out_size : out_size + err_size]
         place = out_size + err_size
-        for *_, size in answer["prints"]:
+        for *_, size in answer.prints:
             self.prints.append(body[place : place + size])
             place += size
         assert place == len(body)
         self.at = {
             "stdout": out_at + out_size,
             "stderr": err_at + err_size,
-            "print": answer["print_next"],
-            "seen": answer["version"],
+            "print": answer.print_next,
+            "seen": answer.version,
         }
-        self.final = answer["final"]
+        self.final = answer.final
         return answer
 
 
@@ -74,7 +74,7 @@ async def test_follower_gets_every_byte_once(output: JobOutput) -> None:
             output.prints.add(P, 0, number, 1, b"print %d" % number)
         if number % 7 == 0:
             answer = await follower.ask()
-            assert sum(size for _, size in (answer["stdout"], answer["stderr"])) <= CHUNK_BYTES_MAX
+            assert sum(size for _, size in (answer.stdout, answer.stderr)) <= CHUNK_BYTES_MAX
     output.finish(Outcome(FINISHED, 0))
     while not follower.final:
         await follower.ask(1.0)
@@ -87,10 +87,10 @@ async def test_answer_is_final_only_with_the_last_byte(output: JobOutput) -> Non
     output.write_at(1, output.log(1).length, b"x" * (CHUNK_BYTES_MAX + 1))
     output.finish(Outcome(FINISHED, 3))
     answer = await follower.ask()
-    assert answer["state"] == FINISHED
-    assert answer["exit_code"] == 3
-    assert not answer["final"]
-    assert (await follower.ask())["final"]
+    assert answer.state == FINISHED
+    assert answer.exit_code == 3
+    assert not answer.final
+    assert (await follower.ask()).final
 
 
 async def test_prints_too_must_be_had_before_an_answer_is_final(output: JobOutput) -> None:
@@ -98,8 +98,8 @@ async def test_prints_too_must_be_had_before_an_answer_is_final(output: JobOutpu
     for number in range(3):
         output.prints.add(P, 0, number, 1, b"x" * (CHUNK_BYTES_MAX // 2))
     output.finish(Outcome(FINISHED, 0))
-    assert not (await follower.ask())["final"]
-    assert (await follower.ask())["final"]
+    assert not (await follower.ask()).final
+    assert (await follower.ask()).final
     assert len(follower.prints) == 3
 
 
@@ -107,7 +107,7 @@ async def test_what_is_not_wanted_is_not_waited_for(output: JobOutput) -> None:
     output.write_at(1, output.log(1).length, b"x")
     output.finish(Outcome(FINISHED, 0))
     answer, body = await output.poll({})
-    assert answer["final"]
+    assert answer.final
     assert body == b""
 
 
@@ -165,7 +165,7 @@ async def test_long_poll_is_bounded(
 async def test_position_beyond_the_end(output: JobOutput) -> None:
     output.write_at(1, output.log(1).length, b"abc")
     answer, body = await output.poll({"stdout": 99, "print": 99})
-    assert answer["stdout"] == [99, 0]
+    assert answer.stdout == (99, 0)
     assert body == b""
 
 

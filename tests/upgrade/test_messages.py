@@ -10,6 +10,7 @@ import msgspec
 
 from dht.core import invite, statements
 from dht.core.membership import Chain, verify_chain
+from grid.ipc.control_client import plain
 from grid.peer.members.profile import read_info
 from grid.protocol import codec
 from tests.upgrade import snapshot
@@ -76,7 +77,7 @@ def test_a_profile_has_the_twelve_fields_of_871222d():
     info = codec.encode(
         ("desk", b"o" * 20, 4, 1, (b"j" * 32,), "0.1.0", "alive", "user", "", True, False, "all")
     )
-    row = read_info(info)
+    row = plain(read_info(info))
     assert (row["name"], row["slots"], row["version"], row["runs"]) == (
         "desk",
         {"total": 4, "busy": 1},

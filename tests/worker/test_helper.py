@@ -287,7 +287,7 @@ async def test_leader_knows_who_installs_its_packages(
             is_ending=False,
         )
         return {
-            reason["code"]: reason["text"]
+            reason.code: reason.text
             for reason in explain(cast(Any, lead), "desk", lambda peers: "lap")
         }
 

@@ -123,12 +123,12 @@ class File(Struct, kw_only=True):
     size: Count
     mode: Count | UnsetType = UNSET
     time_ns: int | UnsetType = UNSET
-    blob: Hash
+    blob: Hash = ""
     start: Count = 0
     whole: Count = 0
 
     def __post_init__(self) -> None:
-        # Release 19180a6 stores each file in a blob of its own, and sends neither number.
+        # Release 19180a6 stores each file in a blob of its own, and may not say where.
         self.whole = self.whole or self.size
 
 

@@ -27,7 +27,11 @@ from itertools import islice
 from pathlib import Path
 from typing import Any, Final
 
+import msgspec
+from msgspec.structs import replace
+
 from dht.core.identity import PeerId
+from grid.ipc.answers.jobs import Description, JobRow
 from grid.peer.archive import folders
 from grid.peer.archive.folders import ArchivedJob
 from grid.peer.archive.index import Entry, Index, name_hash
@@ -62,7 +66,17 @@ same word as its error code.
 """
 log = logging.getLogger(__name__)
 
-Record = tuple[Entry, dict[str, Any]]
+Record = tuple[Entry, object]
+
+
+class Tombstone(msgspec.Struct):
+    """The details that are kept of a removed job."""
+
+    row: JobRow | None = None
+    why: str = ""
+    """The reason for the removal."""
+    holders: list[str] = []
+    """The ids of the peers that had replicas of the job."""
 
 
 def pins_of(job: bytes) -> str:
@@ -86,8 +100,8 @@ class Archive(Mapping[JobId, ArchivedJob]):
     ) -> None:
         """Create the archive of the job folders below `folder`. Call `load` before using it.
 
-        `pin(owner, blob)` protects a blob (a stored file) from eviction by the blob store, and
-        `unpin(owner)` releases all blobs of that owner.
+        `pin(owner, blob)` protects a blob from eviction by the blob store, and `unpin(owner)`
+        releases all blobs of that owner.
         """
         self.keep_s = keep_s
         self._folder = folder
@@ -154,7 +168,7 @@ class Archive(Mapping[JobId, ArchivedJob]):
             self._pin_files(job)
         self._tidy()
 
-    def _read(self, path: str) -> tuple[JobId, JobSpec, Outcome, dict[str, Any]] | None:
+    def _read(self, path: str) -> tuple[JobId, JobSpec, Outcome, Description] | None:
         """Return the ended job in a folder, or None if it can't be read. Damage is reported."""
         try:
             return *folders.read_spec(path), *folders.read_end(path, self._me)
@@ -206,7 +220,7 @@ class Archive(Mapping[JobId, ArchivedJob]):
         now_s = time.time()
         return ended_s if abs(now_s - ended_s) < JUST_ENDED_S else now_s
 
-    def _record(self, job: JobId, spec: JobSpec, outcome: Outcome, shown: dict[str, Any]) -> Record:
+    def _record(self, job: JobId, spec: JobSpec, outcome: Outcome, shown: Description) -> Record:
         path = self._path(job)
         since_s = folders.kept_since(path, self._since_s(job, outcome.ended_s))
         row = summary(describe(job, spec, outcome.state, outcome, shown))
@@ -214,14 +228,14 @@ class Archive(Mapping[JobId, ArchivedJob]):
         reusable = folders.reusable_blobs(path)
         blobs |= reusable or {}
         entry = Entry(
-            job, spec.owner, name_hash(row["name"]), spec.created_s, since_s, folders.stamp(path)
+            job, spec.owner, name_hash(row.name), spec.created_s, since_s, folders.stamp(path)
         )
         entry.is_reusable = reusable is not None
         entry.folder_bytes = folders.disk_bytes(path)
         entry.fetched = os.access(f"{path}/{folders.FETCHED}", os.F_OK)
         entry.blobs, entry.blob_bytes = tuple(blobs), min(sum(blobs.values()), 1 << 62)
         # The row contains values from other peers, so it is stored only if it is well formed.
-        return entry, {"row": row if answers.is_row(row) else None}
+        return entry, {"row": answers.valid_row(row)}
 
     def _pin_files(self, job: JobId) -> None:
         for blob in self.entries[job].blobs:
@@ -261,17 +275,10 @@ class Archive(Mapping[JobId, ArchivedJob]):
             ended = self.get(job)
             if ended is not None and not any((self._folder / job.hex()).glob(folders.JOURNALS)):
                 shown, entry = ended.describe(), self.entries[job]
-                row = summary(shown) | {
-                    "state": REMOVED,
-                    "ended_as": shown["state"],
-                    "removed_s": now_s,
-                    "files": 0,
-                }
-                details = {
-                    "row": row if answers.is_row(row) else None,
-                    "why": why,
-                    "holders": shown["replicas"],
-                }
+                row = replace(
+                    summary(shown), state=REMOVED, ended_as=shown.state, removed_s=now_s, files=0
+                )
+                details = Tombstone(answers.valid_row(row), why, shown.replicas)
                 records.append(
                     (Entry(job, entry.owner, entry.name_hash, entry.submitted_s, now_s), details)
                 )
@@ -320,13 +327,9 @@ class Archive(Mapping[JobId, ArchivedJob]):
         """Return whether this peer remembers that it has removed the job."""
         return job in self._tombstones.entries
 
-    def tombstone(self, job: JobId) -> dict[str, Any]:
-        """Return the details of a removed job, or {} if there is no tombstone for it.
-
-        The keys are "row" (its row in `grid jobs`), "why" (the reason for the removal) and
-        "holders" (the peers that had replicas of it).
-        """
-        return self._tombstones.details([job]).get(job, {})
+    def tombstone(self, job: JobId) -> Tombstone:
+        """Return the details of a removed job. They are empty if there is no tombstone for it."""
+        return msgspec.convert(self._tombstones.details([job]).get(job, {}), Tombstone)
 
     # ---- listing ----
 
@@ -336,9 +339,7 @@ class Archive(Mapping[JobId, ArchivedJob]):
         yield from self._tombstones.entries.values()
 
     def count_listed(self, others: Iterable[str] = ()) -> int:
-        """Return the number of distinct jobs that are kept, removed, or in `others` (ids in
-        hex).
-        """
+        """Return how many distinct jobs are kept, removed, or in `others` (ids in hex)."""
         ids = (JobId(bytes.fromhex(job)) for job in others)
         return (
             len(self)
@@ -368,7 +369,7 @@ class Archive(Mapping[JobId, ArchivedJob]):
         )
         return [JobId(entry.job) for entry in found]
 
-    def rows(self, jobs: Iterable[JobId]) -> dict[JobId, dict[str, Any]]:
+    def rows(self, jobs: Iterable[JobId]) -> dict[JobId, JobRow]:
         """Return the row of `grid jobs` for each of `jobs` that is kept or has a tombstone."""
         jobs = list(jobs)
         found = self._tombstones.details(jobs) | self._index.details(jobs)
@@ -378,11 +379,13 @@ class Archive(Mapping[JobId, ArchivedJob]):
                 self.refresh(job)
             found |= self._index.details(lost)
         rows = {
-            job: found[job]["row"] for job in jobs if job in found and found[job]["row"] is not None
+            job: row
+            for job in jobs
+            if job in found and (row := answers.valid_row(found[job]["row"]))
         }
         for job, row in rows.items():
             if job in self:
-                row["kept_until_s"] = self.kept_until_s(job)
+                row.kept_until_s = self.kept_until_s(job)
         return rows
 
 

@@ -14,9 +14,10 @@ from __future__ import annotations
 import contextlib
 import os
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 from dht.core.identity import PeerId
+from grid.ipc.answers.jobs import Description
 from grid.protocol import answers, codec
 from grid.protocol.job import JobId, JobSpec, Outcome, SignedSpec, job_id
 from grid.scheduler.summary import describe
@@ -63,7 +64,7 @@ class ArchivedJob:
         spec: JobSpec,
         outcome: Outcome,
         folder: Path,
-        shown: dict[str, Any],
+        shown: Description,
         output: JobOutput | None = None,
     ) -> None:
         self.job = job
@@ -75,16 +76,16 @@ class ArchivedJob:
         self.output.outcome = outcome
         self.output.state = outcome.state
         self.shown = shown
-        """The leader's final description of the job, in the form that `grid show --json` prints."""
-        self.errors: dict[str, str] = shown.get("errors", {})
+        """The leader's final description of the job."""
+        self.errors = shown.errors or {}
         """The tracebacks of some failed tasks, by "stage:index"."""
         if output is None:
             # `prints` is a buffer of the text that tasks printed. The buffer exists only in memory,
             # so it is empty for a job that is loaded from disk.
             self.output.prints.whole = False
 
-    def describe(self) -> dict[str, Any]:
-        """Return the object that `grid show --json` prints, built from the archived data."""
+    def describe(self) -> Description:
+        """Return the job's description, built from the archived data."""
         return describe(self.job, self.spec, self.outcome.state, self.outcome, self.shown)
 
 
@@ -101,17 +102,17 @@ def read_spec(folder: str) -> tuple[JobId, JobSpec]:
     return job, codec.decode(signed.payload, JobSpec)
 
 
-def read_end(folder: str, me: PeerId) -> tuple[Outcome, dict[str, Any]]:
+def read_end(folder: str, me: PeerId) -> tuple[Outcome, Description]:
     """Return an ended job's outcome and its final description. Raises OSError, CodecError.
 
     If the description names no leader, the peer `me` is filled in.
     """
     outcome = codec.decode(read(f"{folder}/outcome"), Outcome)
-    shown: dict[str, Any] = {}
+    shown = Description()
     # The description is optional. Without it, `grid show` merely has fewer details.
     with contextlib.suppress(FileNotFoundError, codec.CodecError):
         shown = answers.read("show", read(f"{folder}/shown.json"))
-    shown["leader"] = shown.get("leader") or me.hex()
+    shown.leader = shown.leader or me.hex()
     return outcome, shown
 
 
@@ -144,9 +145,7 @@ def stamp(folder: str) -> int:
 
 
 def disk_bytes(folder: str) -> int:
-    """Estimate the folder's disk usage. To save time, only the files that can be large are
-    measured.
-    """
+    """Estimate the folder's disk usage. To save time, only files that can be large are measured."""
     size = BLOCK_BYTES
     with contextlib.suppress(OSError):
         for name in os.listdir(folder):

@@ -24,7 +24,9 @@ from typing import Any, Final
 
 import msgspec
 
+from dht.atomic import replacing
 from grid.platform.files import sync
+from grid.protocol import answers
 from grid.protocol.job import JobId
 
 OUTDATED_LINES_MIN: Final = 1_000
@@ -84,12 +86,12 @@ class Index:
                 offset += len(line)
                 self._written += 1
 
-    def put(self, records: Iterable[tuple[Entry, dict[str, Any]]], durable: bool = False) -> None:
+    def put(self, records: Iterable[tuple[Entry, object]], durable: bool = False) -> None:
         """Add or replace the entries and details of some jobs. If `durable`, also sync the file."""
         lines: dict[JobId, bytes] = {}
         for entry, details in records:
             job = JobId(entry.job)
-            text = b"%s\t%s\n" % (msgspec.json.encode(entry), json.dumps(details).encode())
+            text = b"%s\t%s\n" % (msgspec.json.encode(entry), answers.write(details))
             self.entries[job] = entry
             self._lines[job] = lines[job] = b"%08x\t%s" % (zlib.crc32(text), text)
         if not lines:
@@ -123,20 +125,15 @@ class Index:
         """Rewrite the file if most of its lines are outdated."""
         if self._written - len(self.entries) < max(OUTDATED_LINES_MIN, len(self.entries)):
             return
-        new, offsets = self._path.with_name(f"{self._path.name}.new"), dict[JobId, int | bytes]()
-        try:
-            with new.open("wb") as file:
+        offsets = dict[JobId, int | bytes]()
+        with contextlib.suppress(OSError):
+            with replacing(self._path) as file:
                 for job, line in self._read(self.entries):
                     offsets[job] = file.tell()
                     file.write(line)
                 file.flush()
                 sync(file.fileno())
-            os.replace(new, self._path)
-        except OSError:
-            with contextlib.suppress(OSError):
-                new.unlink()
-            return
-        self._lines, self._written = offsets, len(offsets)
+            self._lines, self._written = offsets, len(offsets)
 
     def _read(self, jobs: Iterable[JobId]) -> Iterator[tuple[JobId, bytes]]:
         """Yield each job with its line, skipping damaged lines.

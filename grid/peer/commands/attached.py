@@ -83,9 +83,7 @@ class AttachedJob(JobRun):
 
 
 def socket_of(connection: trio.socket.SocketType) -> Any:
-    """Detach the connection from trio and return it as a plain socket, which `Child` polls
-    itself.
-    """
+    """Detach the connection from trio, and return it as a plain socket for `Child` to poll."""
     return socket.socket(fileno=connection.detach())
 
 

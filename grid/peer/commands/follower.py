@@ -20,11 +20,14 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 import trio
+from msgspec import UNSET
 
 from dht.core.identity import PeerId
+from grid.ipc.answers.following import Ending, Note, Piece, Printed, Progress, Waiting
+from grid.ipc.answers.jobs import Reason
 from grid.ipc.control_client import ControlError
 from grid.protocol import limits
 from grid.protocol.transcript import Span, Transcript
@@ -33,6 +36,7 @@ from grid.scheduler.waiting import RUNNING
 if TYPE_CHECKING:
     from grid.peer.control import Call
     from grid.peer.jobs.queries import JobQueries
+    from grid.protocol.answers import Poll
     from grid.protocol.job import JobId
 
 QUIET_S: Final = 1.0
@@ -92,32 +96,30 @@ class Follower:
         self._last_activity_s = trio.current_time()
         self._waiting = False
 
-    async def now(self) -> dict[str, Any]:
-        """Send the output that exists so far, without waiting, and return the last answer."""
-        answer: dict[str, Any]
+    async def now(self) -> Ending | None:
+        """Send the output that exists so far, without waiting. Return the outcome, if any."""
         while True:
-            answer, body = await self._queries.ask(
-                self._job, "poll", {**self._poll_params(), "seen": -1, "wait_s": 0.0}
-            )
+            answer, body = await self._poll(-1, 0.0)
             await self._forward_output(answer, body)
             if not body:
-                return answer
+                return answer.outcome or None
 
-    async def to_end(self, timeout_s: float = math.inf) -> dict[str, Any]:
-        """Send events until the job ends or `timeout_s` has passed, and return the last answer."""
+    async def to_end(self, timeout_s: float = math.inf) -> Ending:
+        """Send events until the job ends, and return its outcome.
+
+        If `timeout_s` passes first, the result may have only the job's latest state.
+        """
         until_s = trio.current_time() + timeout_s
-        last: dict[str, Any] = {"state": "running"}
+        ending = Ending("running", None, None, None)
         while True:
             quiet_s = max(QUIET_S, QUIET_SHARE * (trio.current_time() - self._last_activity_s))
-            asked = {
-                **self._poll_params(),
-                "seen": self._progress_version,
-                "wait_s": min(quiet_s, limits.POLL_S_MAX),
-            }
             with trio.CancelScope(deadline=until_s) as scope:
-                last, body = await self._queries.ask(self._job, "poll", asked)
+                last, body = await self._poll(
+                    self._progress_version, min(quiet_s, limits.POLL_S_MAX)
+                )
             if scope.cancelled_caught:
-                return last
+                return ending
+            ending = last.outcome or Ending(last.state, None, None, None)
             moved = await self._leader_changed(last)
             at = await self._forward_output(last, body)
             # The new leader numbers its prints from 0, so the next poll must ask for them from
@@ -125,32 +127,23 @@ class Follower:
             if moved and self._print >= 0:
                 self._print = 0
                 continue
-            for stage, index, fd, peer, length in last["prints"]:
-                details = {
-                    "stage": stage,
-                    "index": index,
-                    "fd": fd,
-                    "peer": peer,
-                    "next": last["print_next"],
-                    "by": self._by,
-                }
+            for stage, index, fd, peer, length in last.prints:
+                details = Printed(stage, index, fd, peer, last.print_next, self._by)
                 await self._call.event("print", details, body[at : at + length])
                 at += length
-            self._print = last["print_next"]
-            if last["final"]:
+            self._print = last.print_next
+            if last.final:
                 await self._progress(last)
-                return last
+                return ending
             if await self._progress(last) or body:
                 self._last_activity_s = trio.current_time()
                 self._waiting = False
             else:
                 await self._explain()
 
-    async def _leader_changed(self, answer: dict[str, Any]) -> bool:
-        """Return whether the answer is from a new leader or epoch. Notify the user if the job
-        moved.
-        """
-        by, last = str(answer.get("by", "")), self._by
+    async def _leader_changed(self, answer: Poll) -> bool:
+        """Return whether the answer is from a new leader or epoch. Tell the user of a move."""
+        by, last = answer.by, self._by
         if not by or by == last:
             return False
         self._by = by
@@ -158,64 +151,50 @@ class Follower:
         old, new = last.partition(":")[0], by.partition(":")[0]
         if last and new != old:
             old, new = (self._names([PeerId(bytes.fromhex(peer))]) for peer in (old, new))
-            await self._call.event("note", {"text": f"the job moved from {old} to {new}"})
+            await self._call.event("note", Note(f"the job moved from {old} to {new}"))
         return bool(last)
 
-    def _poll_params(self) -> dict[str, Any]:
-        """Return the parameters that every poll has: the positions reached, the name of the branch,
-        and the hashes of the output shown so far.
-        """
+    async def _poll(self, seen: int, wait_s: float) -> tuple[Poll, bytes]:
+        """Ask for the output after the positions reached, and for progress after version `seen`."""
         shown = [*self._before, *(span for each in self._output.values() for span in each.spans())]
         positions = {name: each.at for name, each in self._output.items()}
-        return {**positions, "print": self._print, "history": self._history, "shown": shown}
+        params = {**positions, "print": self._print, "history": self._history, "shown": shown}
+        return await self._queries.ask(self._job, "poll", params | {"seen": seen, "wait_s": wait_s})
 
-    async def _forward_output(self, answer: dict[str, Any], body: bytes) -> int:
+    async def _forward_output(self, answer: Poll, body: bytes) -> int:
         """Send the stdout and stderr of an answer to the command. Return the offset in `body` at
         which the tasks' prints start.
         """
-        self._history = answer.get("history", self._history)
-        if bool(answer.get("held")) != self._held:
+        self._history = self._history if answer.history is UNSET else answer.history
+        if bool(answer.held) != self._held:
             self._held = not self._held
-            if self._held:
-                await self._call.event("note", {"text": answer["held"]})
+            if answer.held:
+                await self._call.event("note", Note(answer.held))
         at = 0
-        for name, transcript in self._output.items():
-            offset, length = answer[name]
+        for name, (offset, length) in (("stdout", answer.stdout), ("stderr", answer.stderr)):
             if length:
-                await self._call.event(name, {"offset": offset}, body[at : at + length])
-                transcript.add(body[at : at + length])
+                await self._call.event(name, Piece(offset), body[at : at + length])
+                self._output[name].add(body[at : at + length])
             at += length
         return at
 
-    async def _progress(self, answer: dict[str, Any]) -> bool:
+    async def _progress(self, answer: Poll) -> bool:
         """Send the job's progress if it has changed, and return whether it had."""
-        if "stages" not in answer or answer["version"] == self._progress_version:
+        if answer.stages is UNSET or answer.version == self._progress_version:
             return False
-        self._progress_version = answer["version"]
-        await self._call.event(
-            "progress", {"stages": answer["stages"], "peers": answer.get("peers", 0)}
-        )
+        self._progress_version = answer.version
+        await self._call.event("progress", Progress(answer.stages, answer.peers or 0))
         return True
 
     async def _explain(self) -> None:
-        """Send the reasons why the job is waiting. If tasks are running, clear any earlier
-        reasons.
-        """
-        reasons: list[dict[str, Any]] = []
+        """Send the reasons why the job waits. If tasks are running, clear any earlier reasons."""
+        reasons: list[Reason] = []
         with suppress(ControlError), trio.move_on_after(EXPLAIN_S):
             answer, _ = await self._queries.ask(self._job, "explain", {"for_progress": True})
-            reasons = answer["reasons"]
-        runs = any(reason.get("code") in RUNNING for reason in reasons)
-        text = (
-            ""
-            if runs
-            else "; ".join(str(reason.get("text", "")) for reason in reasons)[: limits.TEXT_MAX]
-        )
+            reasons = answer.reasons
+        runs = any(reason.code in RUNNING for reason in reasons)
+        text = "" if runs else "; ".join(reason.text for reason in reasons)[: limits.TEXT_MAX]
         if text or self._waiting:
             self._waiting = bool(text)
-            details = {
-                "text": text,
-                "code": reasons[0].get("code", "") if text else "",
-                "for_s": trio.current_time() - self._last_activity_s,
-            }
-            await self._call.event("waiting", details)
+            for_s = trio.current_time() - self._last_activity_s
+            await self._call.event("waiting", Waiting(text, reasons[0].code if text else "", for_s))

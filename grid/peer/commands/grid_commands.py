@@ -1,25 +1,31 @@
 """The peer's handlers for `grid status`, `grid trust`, `grid leave` and `grid doctor`.
 
-The command line sends these requests over the control socket. Each handler returns plain data,
-which the command line formats or prints as JSON.
+The command line sends these requests over the control socket. The handlers return the structs of
+`grid.ipc.answers`, which the command line formats or prints as JSON.
 """
 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final, TypeAlias
 
 import trio
+from msgspec import UNSET
 
 from dht.address import format_address
 from dht.core.identity import PeerId
-from dht.node import Unanswered
+from dht.node import Contact, Unanswered
+from grid.ipc.answers.following import Note
+from grid.ipc.answers.jobs import JobRow
+from grid.ipc.answers.machines import Check, Checks, Machine, Quarantined, Trust
+from grid.ipc.answers.status import Metrics, News, Refused, Status
 from grid.ipc.control_client import ControlError
 from grid.peer.archive.archive import REMOVED
 from grid.peer.control import Call
-from grid.peer.members.inventory import Inventory, status_keys
-from grid.peer.members.profile import read_info, row
+from grid.peer.members.inventory import Inventory, add_resources
+from grid.peer.members.profile import read_info
 from grid.peer.members.releases import Releases, read_any_info, update_checks
 from grid.peer.metrics_option import metrics_checks
 from grid.peer.policy import refusals
@@ -47,7 +53,7 @@ STATUS_PEERS_MAX: Final = 1_000
 STATUS_S: Final = 2.0
 """The time that other peers have to answer `grid status`. A slower peer is shown as "silent"."""
 STATUS_JOBS_MAX: Final = 100
-Note: TypeAlias = Callable[[str], Awaitable[None]]
+Tell: TypeAlias = Callable[[str], Awaitable[None]]
 
 
 @dataclass
@@ -64,11 +70,11 @@ class GridCommands:
     job_list: JobList
     members: Members
     wall_s: Callable[[], float]
-    hand_over_files: Callable[[Note, bool], Awaitable[None]]
+    hand_over_files: Callable[[Tell, bool], Awaitable[None]]
     """A function that hands this machine's part of the grid's shared file system over to other
     machines. If its second argument is true, it raises ControlError when files would be lost.
     """
-    hand_over: Callable[[Note, bool], Awaitable[None]]
+    hand_over: Callable[[Tell, bool], Awaitable[None]]
     """A function that hands the running jobs and tasks over to other machines. If its second
     argument is true, it also deletes this machine's membership.
     """
@@ -85,113 +91,111 @@ class GridCommands:
         """Handle the commands about the grid as a whole."""
         wiring.methods(self.status, self.trust, self.leave, self.doctor)
 
-    async def status(self, call: Call | None = None) -> Any:
-        """Return the data of `grid status`: all machines, the latest jobs, and recent events."""
-        me, presence = self.jobs.me, self.presence
-        contacts = [contact for contact in await self.node.crawl() if contact.id != me][
-            :STATUS_PEERS_MAX
-        ]
+    async def status(self, call: Call | None = None) -> Status:
+        """Return the answer for `grid status`: all machines, the latest jobs, and recent events."""
+        me = self.jobs.me
+        rows, accounts, jobs = await self._survey()
+        unreachable = self.links.unreachable()
+        self._add_absent(rows, unreachable)
         rows = {
-            contact.id: _unanswered(contact.id, "silent", presence)
-            | {"address": format_address(contact.address)}
-            for contact in contacts
+            peer: row
+            for peer, row in rows.items()
+            if peer not in self.members.out or row.state == "alive"
         }
-        jobs: list[dict[str, Any]] = []
+        own = read_info(self.profile.info(), me)
+        own.address = self.profile.address
+        updates = self.releases.annotate(own, rows)
+        self._add_details(rows | {me: own}, accounts, unreachable)
+        # A peer reports an ended job as removed once it has deleted its own copy of the job. We
+        # leave such jobs out instead of showing that state, which could be wrong. Only the peers
+        # that ran the jobs' scripts were asked, and another machine may still have a copy.
+        known = [row for row in jobs or self.jobs.known().values() if row.state != REMOVED]
+        now_s, wall_s = trio.current_time(), self.wall_s()
+        return Status(
+            grid=self.grid.hex(),
+            me=me.hex(),
+            peers=[own, *sorted(rows.values(), key=lambda row: (row.name, row.id))],
+            # Running jobs come first. The sort is stable, so each group stays ordered newest first.
+            jobs=sorted(known, key=lambda row: row.state in FINAL)[:STATUS_JOBS_MAX],
+            jobs_known=self.jobs.archived.count_listed({row.id for row in known}),
+            alone=self.solitude.why(),
+            updates=updates,
+            news=[News(wall_s - (now_s - at_s), text) for at_s, text in self.presence.news],
+            metrics=Metrics(**self.profile.metrics),
+            refused=Refused(**self.refused()),
+        )
+
+    async def _survey(
+        self,
+    ) -> tuple[dict[PeerId, Machine], dict[PeerId, Occupancy | None], list[JobRow]]:
+        """Return the rows, the accounts and the jobs that other machines tell within `STATUS_S`."""
+        contacts = [each for each in await self.node.crawl() if each.id != self.jobs.me]
+        rows: dict[PeerId, Machine] = {}
+        accounts: dict[PeerId, Occupancy | None] = {}
+        jobs: list[JobRow] = []
 
         async def ask_jobs() -> None:
             jobs.extend(
-                await self.job_list.rows({row["leader"] for row in self.jobs.known().values()})
+                await self.job_list.rows({row.leader for row in self.jobs.known().values()})
             )
-
-        accounts: dict[PeerId, Occupancy | None] = {}
 
         async def ask_resources() -> None:
             accounts.update(await self.inventory.survey())
 
-        async def ask(contact: Any) -> None:
-            try:
-                rows[contact.id] |= read_any_info(await self.node.ask_info(contact, STATUS_S))
-                presence.met(contact.id, rows[contact.id]["name"])
-            except (OSError, Unanswered, CodecError):
-                pass
+        async def ask(contact: Contact) -> None:
+            with suppress(OSError, Unanswered, CodecError):
+                row = read_any_info(await self.node.ask_info(contact, STATUS_S), contact.id)
+                row.address, rows[contact.id] = format_address(contact.address), row
+                self.presence.met(contact.id, row.name)
 
         with trio.move_on_after(STATUS_S):
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(ask_jobs)
                 nursery.start_soon(ask_resources)
-                for contact in contacts:
+                for contact in contacts[:STATUS_PEERS_MAX]:
+                    name, address = self.presence.name(contact.id), format_address(contact.address)
+                    rows[contact.id] = Machine(contact.id.hex(), name, address, state="silent")
                     nursery.start_soon(ask, contact)
-        unreachable = self.links.unreachable()
+        return rows, accounts, jobs
+
+    def _add_absent(self, rows: dict[PeerId, Machine], unreachable: dict[PeerId, str]) -> None:
+        """Add or correct the rows of the machines that are unreachable or gone."""
         for peer in unreachable:
-            if peer not in rows or rows[peer]["state"] == "silent":
-                rows.setdefault(peer, _unanswered(peer, "silent", presence))
-                rows[peer]["name"] = self.links.name(peer)
-        names = {row["name"] for row in rows.values()}
-        for peer, gone_s in presence.gone().items():
-            if peer in unreachable:
-                continue
+            row = rows.setdefault(peer, Machine(peer.hex(), "", state="silent"))
+            if row.state == "silent":
+                row.name = self.links.name(peer)
+        names = {row.name for row in rows.values()}
+        for peer, gone_s in self.presence.gone().items():
             # A lost machine (one that we have lost contact with) is shown as "gone", unless it has
             # just answered. A lost machine is left out if it has no row yet and another row has its
             # name. It has then probably rejoined with a new identity.
-            if (
-                rows[peer]["state"] == "silent"
-                if peer in rows
-                else presence.name(peer) not in names
-            ):
-                rows[peer] = _unanswered(peer, "gone", presence) | {
-                    "gone_s": gone_s,
-                    "left": self.node.has_left(peer),
-                }
-        rows = {
-            peer: found
-            for peer, found in rows.items()
-            if peer not in self.members.out or found["state"] == "alive"
-        }
-        own = {"id": me.hex(), "address": self.profile.address} | read_info(self.profile.info())
-        updates = self.releases.annotate(own, rows)
-        roles = self.members.directory.roles()
-        for peer, found in (*rows.items(), (me, own)):
-            found["role"] = roles.get(peer, "")
-            found |= self._link(peer, unreachable.get(peer, "")) | status_keys(accounts.get(peer))
-        for peer, address in presence.copies().items():
-            (own if peer == me else rows.get(peer, {}))["copy"] = address
+            name = self.presence.name(peer)
+            is_gone = rows[peer].state == "silent" if peer in rows else name not in names
+            if is_gone and peer not in unreachable:
+                left = self.node.has_left(peer)
+                rows[peer] = Machine(peer.hex(), name, state="gone", gone_s=gone_s, left=left)
+
+    def _add_details(
+        self,
+        rows: dict[PeerId, Machine],
+        accounts: dict[PeerId, Occupancy | None],
+        unreachable: dict[PeerId, str],
+    ) -> None:
+        """Fill in each machine's role, link, resources, copy and quarantines."""
+        roles, copies = self.members.directory.roles(), self.presence.copies()
+        for peer, row in rows.items():
+            row.role, row.copy = roles.get(peer, ""), copies.get(peer, UNSET)
+            why = row.unreachable_because = unreachable.get(peer, "")
+            row.link, relay, _ = ("unreachable", None, why) if why else self.links.of(peer)
+            if relay:
+                row.relay, row.relay_name = relay.hex(), self.links.name(relay)
+            add_resources(row, accounts.get(peer))
         for peer, owner, job, until_s in self.quarantine.findings():
-            finding = {"owner": owner.hex(), "job": job.hex(), "until_s": until_s}
-            (own if peer == me else rows.get(peer, {})).setdefault("quarantined", []).append(
-                finding
-            )
-        # A peer reports an ended job as removed once it has deleted its own copy of the job. We
-        # leave such jobs out instead of showing that state, which could be wrong. Only the peers
-        # that ran the jobs' scripts were asked, and another machine may still have a copy.
-        known = [row for row in jobs or self.jobs.known().values() if row["state"] != REMOVED]
-        now_s, wall_s = trio.current_time(), self.wall_s()
-        return {
-            "grid": self.grid.hex(),
-            "self": me.hex(),
-            "peers": [own, *sorted(rows.values(), key=lambda row: (row["name"], row["id"]))],
-            # Running jobs come first. The sort is stable, so each group stays ordered newest first.
-            "jobs": sorted(known, key=lambda row: row["state"] in FINAL)[:STATUS_JOBS_MAX],
-            "jobs_known": self.jobs.archived.count_listed({row["id"] for row in known}),
-            "alone": self.solitude.why(),
-            "refused": self.refused(),
-            "metrics": self.profile.metrics,
-            "updates": updates,
-            "news": [
-                {"at_s": wall_s - (now_s - at_s), "text": text} for at_s, text in presence.news
-            ],
-        }
+            if peer in rows:
+                finding = Quarantined(owner.hex(), job.hex(), until_s)
+                rows[peer].quarantined = [*(rows[peer].quarantined or ()), finding]
 
-    def _link(self, peer: PeerId, why: str) -> dict[str, Any]:
-        """Return a row's keys about the link to `peer`. `why` is "" unless it is unreachable."""
-        way, relay, _ = ("unreachable", None, why) if why else self.links.of(peer)
-        return {
-            "link": way,
-            "relay": relay.hex() if relay else "",
-            "relay_name": self.links.name(relay) if relay else "",
-            "unreachable_because": why,
-        }
-
-    async def trust(self, call: Call) -> Any:
+    async def trust(self, call: Call) -> Trust:
         """Change the list of machines that this peer trusts, and return the resulting list.
 
         The request's parameter "peers" names the machines to add. If the parameter "drop" is set,
@@ -206,7 +210,7 @@ class GridCommands:
 
     async def names(self) -> dict[str, str]:
         """Return the names of the grid's machines by their ids."""
-        return {peer["id"]: peer["name"] for peer in (await self.status())["peers"]}
+        return {peer.id: peer.name for peer in (await self.status()).peers}
 
     async def leave(self, call: Call) -> Any:
         """Hand this machine's work over to others, reply, and stop the peer.
@@ -216,7 +220,7 @@ class GridCommands:
         """
 
         async def note(text: str) -> None:
-            await call.event("note", {"text": text})
+            await call.event("note", Note(text))
 
         forget = bool(call.params.get("forget", False))
         alone, attached = self.jobs.stranded()
@@ -244,12 +248,10 @@ class GridCommands:
         self.stop()
         return {}
 
-    async def doctor(self, call: Call) -> Any:
+    async def doctor(self, call: Call) -> Checks:
         """Return those checks of `grid doctor` that need a running peer."""
         outdated = await self.releases.outdated()
-        incompatible = [
-            PeerId(bytes.fromhex(each["id"])) for each in outdated if not each["can_talk"]
-        ]
+        incompatible = [PeerId(bytes.fromhex(each.id)) for each in outdated if not each.can_talk]
         shares = [*(self.profile.options.shares or ()), *shares_in_environment()]
         gpus = await trio.to_thread.run_sync(
             gpu_devices.checks,
@@ -257,18 +259,13 @@ class GridCommands:
             self.profile.slots.gpus.devices,
             abandon_on_cancel=True,
         )
-        return {
-            "checks": [
+        return Checks(
+            [
                 *await self.checkup.run(incompatible),
                 *self.profile.trust.checks(shares),
-                *gpus,
+                *(Check(**each) for each in gpus),
                 refusals.check(self.refused()),
                 *metrics_checks(self.profile.metrics),
                 *update_checks(outdated),
             ]
-        }
-
-
-def _unanswered(peer: PeerId, state: str, presence: Presence) -> dict[str, Any]:
-    """Return the row of `grid status` for a machine that has not answered."""
-    return {"id": peer.hex(), "address": ""} | row(presence.name(peer), state=state)
+        )

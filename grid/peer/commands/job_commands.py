@@ -1,9 +1,8 @@
 """The handlers for commands about jobs, such as `grid submit`, `logs` and `cancel`.
 
-The command line sends these requests over a local socket to the peer, which is the grid's daemon on
-this machine. The handlers return plain data in the shapes that the commands print with `--json`.
-The commands can be run on any member of the grid. `JobQueries` forwards each question to the job's
-leader (the peer that runs its script), or to a peer that stores the job.
+The command line sends these requests over the control socket, and the handlers return the structs
+of `grid.ipc.answers`. The commands can be run on any member of the grid. `JobQueries` forwards each
+question to the job's leader, or to a peer that stores the job.
 """
 
 from __future__ import annotations
@@ -12,12 +11,34 @@ import secrets
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
+import msgspec
 import trio
 
+from grid.ipc.answers.following import (
+    Accepted,
+    Copying,
+    Ending,
+    File,
+    Logs,
+    Note,
+    PackageIndex,
+    Piece,
+    Result,
+)
+from grid.ipc.answers.jobs import (
+    Cancelled,
+    Description,
+    Explanation,
+    Forgotten,
+    JobBatch,
+    JobRow,
+    Resolved,
+)
 from grid.ipc.control_client import ControlError
 from grid.ipc.secrets import tags as own_tags
 from grid.peer.commands.follower import Follower
 from grid.peer.control import Call
+from grid.peer.params import bad_request
 from grid.peer.takeover.standby import until_standby
 from grid.protocol.errors import PeerError
 from grid.protocol.job import FAILED, JobId
@@ -81,7 +102,7 @@ class Commands:
 
     # ---- submitting ----
 
-    async def index(self, call: Call) -> Any:
+    async def index(self, call: Call) -> PackageIndex:
         """Return the fingerprint of this peer's default package index.
 
         `grid submit` sends packages with the job if they come from an index that this peer lacks.
@@ -90,7 +111,7 @@ class Commands:
 
         env = tools.uv_variables()
         found = await trio.to_thread.run_sync(indexes.configured, tools.uv_program(), env)
-        return {"fingerprint": found.fingerprint(env)}
+        return PackageIndex(found.fingerprint(env))
 
     async def submit(self, call: Call) -> Any:
         """Create a job from the script and files that `grid submit` has prepared, and stream the
@@ -115,34 +136,27 @@ class Commands:
                 error.code, f"the job was not accepted: {error}", error.hint
             ) from None
         if not call.params.get("detach"):
-            await call.event("accepted", {"job": job.hex()})
+            await call.event("accepted", Accepted(job.hex()))
             for note in self.submissions.notes(spec):
-                await call.event("note", {"text": note})
+                await call.event("note", Note(note))
             await self._follow(call, job, {})
             return {}
-        await call.event("submitted", {"job": job.hex()})
+        await call.event("submitted", Accepted(job.hex()))
 
         async def report_missing(missing: int) -> None:
-            await call.event("copying", {"missing": missing})
+            await call.event("copying", Copying(missing))
 
         warning, reasons = await self.hosted.durable(job, report_missing), list[str]()
         if not warning:
-            await call.event("preparing", {})
+            await call.event("preparing")
             warning, reasons = await until_standby(self.led.candidates, job)
         if warning:
-            await call.event("note", {"text": warning})
+            await call.event("note", Note(warning))
         copies = [] if warning else [self.presence.name(peer) for peer in self.hosted.copies(job)]
         notes = [*reasons, *self.submissions.notes(spec)]
         shown = self.hosted.jobs.describe(job)
-        failure = shown["error"] if shown.get("state") == FAILED else ""
-        accepted = {
-            "job": job.hex(),
-            "copies": copies,
-            "notes": notes,
-            "can_close": not warning,
-            "failure": failure,
-        }
-        await call.event("accepted", accepted)
+        failure = shown.error if shown.state == FAILED else ""
+        await call.event("accepted", Accepted(job.hex(), copies, notes, not warning, failure))
         return {}
 
     async def attach(self, call: Call) -> Any:
@@ -179,12 +193,12 @@ class Commands:
             by=by,
             shown=params.get("shown", ()),
         )
-        await call.event("final", (await follower.to_end())["outcome"])
+        await call.event("final", await follower.to_end())
 
     def _follower(self, call: Call, job: JobId, **positions: Any) -> Follower:
         return Follower(call, self.queries, self.presence.names, job, **positions)
 
-    async def logs(self, call: Call) -> Any:
+    async def logs(self, call: Call) -> Logs:
         """Send the script's stdout and stderr, and return the job's outcome if it has one.
 
         If "stage" and "index" name a task, send that task's printed text and its error instead.
@@ -195,52 +209,43 @@ class Commands:
             task_log, body = await self.queries.ask(
                 job, "task_log", {"stage": params["stage"], "index": params["index"]}
             )
-            await call.event("stdout", {"offset": 0}, body)
-            if error := str(task_log.get("error") or ""):
-                await call.event(
-                    "stderr", {"offset": 0}, f"{error.rstrip()}\n".encode(errors="replace")
-                )
-            elif note := str(task_log.get("note") or ""):
-                await call.event("note", {"text": note})
-            return {}
+            await call.event("stdout", Piece(0), body)
+            if error := task_log.error:
+                await call.event("stderr", Piece(0), f"{error.rstrip()}\n".encode(errors="replace"))
+            elif note := task_log.note:
+                await call.event("note", Note(note))
+            return Logs()
         follower = self._follower(call, job, stdout=0, stderr=0)
-        answer = await (follower.to_end() if params.get("follow") else follower.now())
-        return {"outcome": answer.get("outcome")}
+        return Logs(await (follower.to_end() if params.get("follow") else follower.now()))
 
-    async def wait(self, call: Call) -> Any:
+    async def wait(self, call: Call) -> Ending:
         """Wait for the job to end and return its outcome. On a timeout, return only its state."""
         timeout_s = call.params.get("timeout_s")
         follower = self._follower(call, _job(call.params))
-        answer = await follower.to_end(float("inf") if timeout_s is None else float(timeout_s))
-        return answer.get("outcome") or {
-            "state": answer["state"],
-            "exit_code": None,
-            "signal": None,
-            "error": None,
-        }
+        return await follower.to_end(float("inf") if timeout_s is None else float(timeout_s))
 
-    async def result(self, call: Call) -> Any:
+    async def result(self, call: Call) -> Result:
         """Wait for the job to end, and return its outcome with the list of its output files.
 
         If "stdout" is set, the script's stdout is streamed in the meantime.
         """
         job = _job(call.params)
-        answer = await self._follower(
+        ending = await self._follower(
             call, job, stdout=0 if call.params.get("stdout") else -1
         ).to_end()
         files = await self._files(job)
         self.owner_requests.result_sent(job, files)
-        return {**answer["outcome"], "files": files}
+        return Result(**msgspec.structs.asdict(ending), files=files)
 
-    async def output_files(self, call: Call) -> Any:
+    async def output_files(self, call: Call) -> list[File]:
         """Return the list of a job's output files. Unlike `result`, this neither waits for the job,
         nor lets it count as fetched, which would make it an early candidate for removal.
         """
         return await self._files(_job(call.params))
 
-    async def _files(self, job: JobId) -> list[dict[str, Any]]:
+    async def _files(self, job: JobId) -> list[File]:
         """Return the list of the job's output files, which may arrive in several parts."""
-        files: list[dict[str, Any]] = []
+        files: list[File] = []
         for _ in range(FILE_PARTS_MAX):
             part, state = await self.queries.ask(job, "files", {"index": len(files)})
             files = files + part if state else part
@@ -257,22 +262,28 @@ class Commands:
         entry as parameters. This handler then doesn't have to fetch the list of files again.
         """
         job, name = _job(call.params), str(call.params["name"])
-        found: dict[str, Any] | None = call.params if "blob" in call.params else None
-        if found is None:
-            found = next((file for file in await self._files(job) if file["name"] == name), None)
+        try:
+            files = (
+                [msgspec.convert(call.params, File)]
+                if "blob" in call.params
+                else await self._files(job)
+            )
+        except msgspec.ValidationError as error:
+            raise bad_request(str(error)) from None
+        found = next((file for file in files if file.name == name), None)
         if found is None:
             raise ControlError("unknown-file", f"the job has no output file {name!r}")
         holders = self.queries.holders(job)[:HOLDERS_ASKED_MAX]
         store, fetcher = self.services.store, self.services.fetcher
-        blob, start, size = bytes.fromhex(found["blob"]), int(found["start"]), int(found["size"])
+        blob, start, size = bytes.fromhex(found.blob), found.start, found.size
         owner = f"file:{secrets.token_hex(8)}"
         try:
             assert fetcher is not None
             # If the local copy is damaged, `ensure` replaces it with another machine's copy.
-            await fetcher.ensure(blob, int(found["whole"]), holders, owner=owner)  # type: ignore[arg-type]
+            await fetcher.ensure(blob, found.whole, holders, owner=owner)  # type: ignore[arg-type]
             for at in range(0, size, FILE_BYTES):
                 data = await store.read(blob, start + at, min(FILE_BYTES, size - at))  # type: ignore[arg-type]
-                await call.event("data", {"offset": at}, data)
+                await call.event("data", Piece(at), data)
         except (BlobMissing, BlobUnavailable):
             text = f"no machine that can be reached has an intact copy of the file {name!r}"
             hint = (
@@ -282,13 +293,13 @@ class Commands:
             raise ControlError("file-unavailable", text, hint) from None
         finally:
             store.unpin(owner)
-        if start + size == int(found["whole"]):
+        if start + size == found.whole:
             self.owner_requests.blob_sent(job, blob.hex())
         return {}
 
     # ---- about jobs ----
 
-    async def jobs(self, call: Call) -> Any:
+    async def jobs(self, call: Call) -> list[JobRow]:
         """Return the running and recent jobs that are known to this peer or any reachable peer.
 
         If the parameter "older" is set, this peer's older ended jobs are sent too. There can be too
@@ -297,39 +308,35 @@ class Commands:
         older = bool(call.params.get("older"))
         rows = await self.job_list.rows(older=older)
         for batch in self.job_list.rest(rows) if older else ():
-            await call.event("jobs", {"jobs": batch})
+            await call.event("jobs", JobBatch(batch))
         return rows
 
-    async def show(self, call: Call) -> Any:
+    async def show(self, call: Call) -> Description:
         """Return a job's description for `grid show`, with the names of its machines."""
-        shown = (await self.queries.ask(_job(call.params), "show", {}))[0]
+        shown = await self.queries.show(_job(call.params))
         # A machine that this one has never met keeps the name that the answering machine gave it.
-        told, names = shown.get("names", {}), {}
+        told, shown.names = shown.names or {}, {}
         for peer in machines_in(shown):
             name, id_ = self.presence.name(peer), peer.hex()
-            names[id_] = told.get(id_, name) if name == id_[:8] else name
-        return {"needs": [], **shown, "names": names}
+            shown.names[id_] = told.get(id_, name) if name == id_[:8] else name
+        return shown
 
-    async def resolve(self, call: Call) -> Any:
-        """Return a job's full id. The parameter "prefix" is the job's name or the start of its
-        id.
-        """
-        return {"id": await self.job_list.resolve(str(call.params["prefix"]))}
+    async def resolve(self, call: Call) -> Resolved:
+        """Return the full id of the job whose name, or the start of whose id, is "prefix"."""
+        return Resolved(await self.job_list.resolve(str(call.params["prefix"])))
 
-    async def explain(self, call: Call) -> Any:
+    async def explain(self, call: Call) -> Explanation:
         """Return the reasons why a job's tasks are waiting, and the outdated machines."""
         answer, _ = await self.queries.ask(_job(call.params), "explain", {})
-        return {**answer, "updates": await self.releases.outdated()}
+        return Explanation(answer.reasons, await self.releases.outdated())
 
-    async def cancel(self, call: Call) -> Any:
+    async def cancel(self, call: Call) -> Cancelled:
         """Cancel a job of this user. With "force", an admin can cancel any user's job."""
-        return (
-            await self.queries.ask(
-                _job(call.params), "cancel", {"force": bool(call.params.get("force"))}
-            )
-        )[0]
+        force = bool(call.params.get("force"))
+        found, _ = await self.queries.ask(_job(call.params), "cancel", {"force": force})
+        return Cancelled(found.state)
 
-    async def forget(self, call: Call) -> Any:
+    async def forget(self, call: Call) -> Forgotten:
         """Remove this user's ended job from all machines, and report any that still have a copy."""
         return await self.owner_requests.forget(_job(call.params))
 

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any
 import msgspec
 import trio
 
+from grid.ipc.answers.machines import Offer
 from grid.peer.home import Home, JoinOptions
 from grid.peer.offered import Change, describe, slots_of, worker_bytes_of
 from grid.platform import resources
@@ -45,7 +46,7 @@ class Settings:
         """Handle `grid set`."""
         wiring.methods(self.set)
 
-    async def set(self, call: Call) -> Any:
+    async def set(self, call: Call) -> Offer:
         """Save and apply the request's `change`, and return the values that are then in force.
 
         Raises ControlError if the change is invalid or can't be saved. Nothing changes then.
@@ -59,7 +60,7 @@ class Settings:
                 devices = await trio.to_thread.run_sync(parse_gpus, change.gpus)
             if change != Change():
                 await self._apply(change, devices)
-            return describe(self.profile.options, devices) | {"running": True, "busy": slots.busy}
+            return Offer(**describe(self.profile.options, devices), running=True, busy=slots.busy)
 
     async def _apply(self, change: Change, devices: tuple[str, ...]) -> None:
         services, slots = self.services, self.services.slots

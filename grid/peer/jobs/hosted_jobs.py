@@ -359,7 +359,7 @@ class HostedJobs:
                 answer, body = await self.queries.request(peer, job, "poll", params)
                 if output.filling != history:
                     return False
-                if body and answer.get("history", "") == history.hex():
+                if body and (answer.history or "") == history.hex():
                     output.write_at(fd, at, body)
                     return True
         return False
@@ -513,9 +513,7 @@ class HostedJobs:
         the highest-ranking announcement of each job, and that announcement's branch wins.
         """
         try:
-            while (mine := self.jobs.describe(job).get("branch", "")) and (
-                entry := self.jobs.board.get(job)
-            ):
+            while (mine := self.jobs.describe(job).branch) and (entry := self.jobs.board.get(job)):
                 history = entry.announcement.branch.name
                 if history.hex() == mine or not await self._replace_outcome(job, history):
                     return
@@ -527,10 +525,9 @@ class HostedJobs:
         for peer in self.queries.holders(job)[:HOLDERS_ASKED]:
             with suppress(ControlError, CodecError, OSError):
                 shown, data = await self.queries.request(peer, job, "outcome", {})
-                if (
-                    shown.get("branch", "") == history.hex()
-                    and (old := self.jobs.archived.get(job)) is not None
-                ):
+                if (shown.branch or "") == history.hex() and (
+                    old := self.jobs.archived.get(job)
+                ) is not None:
                     old.output.filling = None
                     known = self.jobs.replace(job, codec.decode(data, Outcome), shown)
                     self._begin_filling(job, known.output, history)
@@ -577,7 +574,7 @@ class HostedJobs:
                 continue
             assert held is not None
             held.shown = shown
-            self._ended(held, replica, outcome, bytes.fromhex(shown.get("branch", "")))
+            self._ended(held, replica, outcome, bytes.fromhex(shown.branch or ""))
             return True
         return False
 

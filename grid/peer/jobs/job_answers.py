@@ -24,13 +24,16 @@ import msgspec
 import trio
 
 from dht.core.identity import PeerId
+from grid.ipc.answers.following import File
+from grid.ipc.answers.jobs import Cancelled, Description, Explanation, Reason
 from grid.ipc.control_client import ControlError
 from grid.ipc.watching import task_notes
 from grid.peer.archive.archive import REMOVED, Archive
 from grid.peer.job_registry import HostedJob, JobRegistry, KnownJob
 from grid.peer.takeover.replicated_run import ReplicatedRun
 from grid.peer.wiring import Wiring
-from grid.protocol import codec, limits, listing
+from grid.protocol import answers, codec, limits, listing
+from grid.protocol.answers import Poll, TaskLog
 from grid.protocol.errors import RefusedError
 from grid.protocol.job import CANCELLED, FINAL, JobId, JobSpec, Outcome
 from grid.protocol.messages import Answer, Ask, Question
@@ -81,7 +84,7 @@ class JobAnswers:
     """A function that raises ControlError unless a member may cancel a job. Its last argument is
     true if the user passed `--force`.
     """
-    refusing: Callable[[JobSpec], list[dict[str, Any]]] = lambda spec: []
+    refusing: Callable[[JobSpec], list[Reason]] = lambda spec: []
     """A function that describes the machines that refuse to run a job, for `grid explain`."""
     for_owner: Callable[[JobId, str, PeerId], Awaitable[None]] | None = None
     """The handler of the methods "forget" and "fetched" (see `grid.peer.jobs.owner_requests`)."""
@@ -143,24 +146,24 @@ class JobAnswers:
                 if run is not None:
                     self.check_cancel(run, asker, bool(params.get("force")))
                     await self._cancel(run)
-                return {"state": output.state}, b""
+                return Cancelled(output.state), b""
             case "explain":
                 for_progress = bool(params.get("for_progress"))
                 if run is None or output.outcome is not None:
-                    return {"reasons": []}, b""
-                return {"reasons": await self._explain(run, for_progress)}, b""
+                    return Explanation([]), b""
+                return Explanation(await self._explain(run, for_progress)), b""
             # A replica that missed the end of the job asks for the outcome.
             case "outcome" if output.outcome is not None:
                 return source.describe(), codec.encode(output.outcome)
         raise ControlError("unknown-method", f"{method!r} is not a known question about a job")
 
-    def _show(self, job: JobId) -> dict[str, Any]:
+    def _show(self, job: JobId) -> Description:
         """Return a job's description, with names for the machines that the asker has never met."""
         shown = self.jobs.describe(job)
-        names = {peer.hex(): self.jobs.names([peer]) for peer in machines_in(shown)}
-        return {**shown, "names": names}
+        shown.names = {peer.hex(): self.jobs.names([peer]) for peer in machines_in(shown)}
+        return shown
 
-    async def _explain(self, run: JobRun, for_progress: bool) -> list[dict[str, Any]]:
+    async def _explain(self, run: JobRun, for_progress: bool) -> list[Reason]:
         if isinstance(run, ReplicatedRun) and (reasons := run.why_waiting()):
             return reasons + self.refusing(run.spec)
         here = self.jobs.names([self.jobs.me])
@@ -183,7 +186,7 @@ class JobAnswers:
         result, body = await self.answer(
             job, message.method, msgspec.structs.asdict(question), peer
         )
-        return Answer(json.dumps(result).encode(), body)
+        return Answer(answers.write(result), body)
 
     def _list(self, question: ListQuestion) -> bytes:
         """Return as many rows of `grid jobs` as fit into a message.
@@ -198,9 +201,9 @@ class JobAnswers:
         known = self.jobs.known([*wanted, *(archive.newest(LISTED_MAX) if question.older else ())])
         rows, room = [], LIST_BYTES_MAX
         for job in sorted(
-            known, key=lambda job: job not in wanted and known[job]["state"] in (*FINAL, REMOVED)
+            known, key=lambda job: job not in wanted and known[job].state in (*FINAL, REMOVED)
         ):
-            row = json.dumps(known[job], separators=(",", ":"))
+            row = json.dumps(msgspec.to_builtins(known[job]), separators=(",", ":"))
             if (room := room - len(row) - 1) < 0:
                 break
             rows.append(row)
@@ -219,24 +222,15 @@ class JobAnswers:
                 answer, body = await hosted.output.poll(
                     {**params, "print": -1, "seen": hosted.output.version}
                 )
-                answer["history"] = params.get("history", history)
-                answer |= {
-                    "state": hosted.state,
-                    "print_next": params.get("print", -1),
-                    "leader": "",
-                    "by": "",
-                }
-                answer["final"] = (
-                    answer["final"]
-                    and hosted.output.outcome is not None
-                    and "history" not in params
-                )
+                answer.history = params.get("history", history)
+                answer.state, answer.print_next = hosted.state, params.get("print", -1)
+                answer.final &= hosted.output.outcome is not None and "history" not in params
                 return _with_outcome(answer, hosted.output), body
             case "show":
                 return self._show(hosted.job), b""
             case "explain":
                 log = hosted.replica.job_state if hosted.replica is not None else None
-                return {"reasons": leaderless(self.why_leaderless(hosted.job), log)}, b""
+                return Explanation(leaderless(self.why_leaderless(hosted.job), log)), b""
             case "files":
                 return [], b""
         raise ControlError(
@@ -251,25 +245,21 @@ class JobAnswers:
             if run is not None and run is source
             else lambda _stages_max: source.describe()
         )
-        history = describe(0).get("branch", "")
+        history = describe(0).branch or ""
         params = await _verify_shown_output(source.output, history, params)
         answer, body = await source.output.poll(params)
-        answer["history"] = params.get("history", history)
+        answer.history = params.get("history", history)
         # "history" remains in the parameters if `_verify_shown_output` could not finish its check
         # yet. The follower must then poll again, so this answer is not the last.
-        answer["final"] = answer["final"] and "history" not in params
+        answer.final &= "history" not in params
         if source.output.held_from is not None and run is not None:
-            answer["held"] = why_held(run, self.jobs.names)
+            answer.held = why_held(run, self.jobs.names)
         shown = describe(STAGES_TOLD_MAX)
         if run is None or run.scheduler is not None:
-            answer["stages"] = shown["stages"][-STAGES_TOLD_MAX:]
-            answer["peers"] = sum(
-                1 for tally in shown["peers"].values() if tally.get("executed", tally["done"])
-            )
-        answer["leader"] = shown["leader"]
-        answer["by"] = (
-            f"{shown['leader']}:{shown['epoch']}" if shown["leader"] == self.jobs.me.hex() else ""
-        )
+            answer.stages = shown.stages[-STAGES_TOLD_MAX:]
+            answer.peers = sum(1 for tally in shown.peers.values() if tally.executed)
+        answer.leader = shown.leader
+        answer.by = f"{shown.leader}:{shown.epoch}" if shown.leader == self.jobs.me.hex() else ""
         return _with_outcome(answer, source.output), body
 
     def _task_log(self, source: KnownJob, stage: int, index: int) -> Reply:
@@ -280,8 +270,8 @@ class JobAnswers:
         shown, task = source.describe(), f"{stage}:{index}"
         prints, error = source.output.prints, self.jobs.error_of(source.job, stage, index)
         if printed := prints.of_task(stage, index):
-            return {"error": error}, printed
-        if shown["leader"] != self.jobs.me.hex():
+            return TaskLog(error), printed
+        if shown.leader != self.jobs.me.hex():
             text = (
                 "the tasks' output was stored only on the machine that ran the script, which "
                 "can't be reached"
@@ -290,23 +280,19 @@ class JobAnswers:
             raise ControlError(
                 "not-here", text, f"task {task} failed: {lines[-1]}" if lines else ""
             )
-        found = next((each for each in shown["stages"] if each["index"] == stage), None)
-        if found is None or index >= found["total"]:
+        found = next((each for each in shown.stages if each.index == stage), None)
+        if found is None or index >= found.total:
             what = (
                 f"no stage {stage}"
                 if found is None
-                else f"no task {task}: that stage has {found['total']} tasks"
+                else f"no task {task}: that stage has {found.total} tasks"
             )
             raise ControlError(
                 "unknown-task", f"the job has {what}", "list its stages with: grid show JOB"
             )
-        whole = prints.whole and shown["epoch"] == 1
-        return {
-            "error": error,
-            "note": f"task {task} has printed nothing"
-            if whole
-            else f"no output of task {task} is kept",
-        }, b""
+        whole = prints.whole and shown.epoch == 1
+        note = f"task {task} has printed nothing" if whole else f"no output of task {task} is kept"
+        return TaskLog(error, note), b""
 
     async def _cancel(self, run: JobRun) -> None:
         """Cancel a job, and wait until the cancellation is committed to its log.
@@ -333,18 +319,18 @@ class JobAnswers:
 def removed_error(archive: Archive, job: JobId, machine: str) -> ControlError:
     """Return the error for a job that this peer has removed. `machine` is this peer's name."""
     tombstone, text = archive.tombstone(job), f"job {job.hex()[:8]} was removed from {machine}"
-    if row := tombstone.get("row"):
-        when = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(row["removed_s"]))
+    if row := tombstone.row:
+        when = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(row.removed_s or 0))
         text = (
-            f"job {job.hex()[:8]} ({row['name']}, {row['ended_as']}) was removed from {machine} "
-            f"at {when}: {tombstone['why']}"
+            f"job {job.hex()[:8]} ({row.name}, {row.ended_as}) was removed from {machine} "
+            f"at {when}: {tombstone.why}"
         )
     return ControlError(REMOVED, text, REMOVED_HINT)
 
 
-def _with_outcome(answer: dict[str, Any], output: JobOutput) -> dict[str, Any]:
-    if answer["state"] in FINAL:
-        answer["outcome"] = outcome_of(output.outcome)
+def _with_outcome(answer: Poll, output: JobOutput) -> Poll:
+    if answer.state in FINAL:
+        answer.outcome = outcome_of(output.outcome)
     return answer
 
 
@@ -383,9 +369,7 @@ async def _verify_shown_output(
 
 
 def _check_here(output: JobOutput, params: dict[str, Any]) -> None:
-    """Raise ControlError if a requested position lies in a gap in this peer's copy of the
-    output.
-    """
+    """Raise ControlError if a requested position lies in a gap of this peer's output."""
     logs = ((output.stdout, params.get("stdout", -1)), (output.stderr, params.get("stderr", -1)))
     if any(0 <= at < each.length and not each.readable(at) for each, at in logs):
         raise ControlError("not-here", "no reachable peer has that part of the job's output")
@@ -403,11 +387,11 @@ def _files(outcome: Outcome | None, first: int) -> Reply:
     files = outcome.files if outcome else ()
     if first < 0:
         return [listing.entry_of(file) for file in files], b""
-    part: list[dict[str, Any]] = []
+    part: list[File] = []
     size = 0
     for file in files[first:]:
         if size > FILES_BYTES_MAX:
             return part, b"more"
         part.append(listing.entry_of(file))
-        size += len(json.dumps(part[-1]))
+        size += len(answers.write(part[-1]))
     return part, b"end"

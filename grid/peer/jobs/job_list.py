@@ -1,7 +1,7 @@
 """Builds the list for `grid jobs`, and finds the job that a name or a short id stands for.
 
 No single peer knows every job. This module asks other peers for their lists and merges them with
-this peer's own. If several peers report the same job, the most reliable row is used (see `_rank`).
+this peer's own. If several peers report the same job, the most reliable row is used.
 """
 
 from __future__ import annotations
@@ -9,11 +9,12 @@ from __future__ import annotations
 import json
 from collections.abc import Iterator
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import trio
 
 from dht.core.identity import PeerId
+from grid.ipc.answers.jobs import JobRow
 from grid.ipc.control_client import ControlError
 from grid.peer.archive.archive import BATCH_JOBS, REMOVED
 from grid.peer.jobs.job_answers import MATCHES_MAX
@@ -42,6 +43,30 @@ about 6,000 jobs. `JobList.rest` yields the archived jobs that do not fit.
 """
 
 
+class _Report(NamedTuple):
+    """One peer's row about a job."""
+
+    row: JobRow
+    sender: str
+    position: int = 0
+    """The row's index in the sender's list."""
+
+    def rank(self) -> tuple[bool, bool, bool, int, bool]:
+        """Return a sort key that is greater for the more reliable of two reports about one job.
+
+        The criteria are, with the most important first:
+
+        1. The sender has archived the job. Only such a peer knows when the job ended.
+        2. The sender has deleted the job from its archive.
+        3. The sender has heard that the job has ended.
+        4. The row has a later epoch (term of leadership).
+        5. The sender is the job's leader.
+        """
+        row, ended = self.row, self.row.state in FINAL
+        kept = ended and row.ended_s is not None
+        return kept, row.state == REMOVED, ended, row.epoch, row.leader == self.sender
+
+
 @dataclass
 class JobList:
     """Produces the rows that `grid jobs --json` prints."""
@@ -51,38 +76,34 @@ class JobList:
     mesh: Mesh
     presence: Presence
 
-    async def rows(
-        self, leaders: set[str] | None = None, older: bool = False
-    ) -> list[dict[str, Any]]:
+    async def rows(self, leaders: set[str] | None = None, older: bool = False) -> list[JobRow]:
         """Return a row for each running or recent job, newest first.
 
         If `leaders` is given, only the peers with those ids (in hex) are asked. If `older` is true,
         the peers are asked for as many jobs as they can send.
         """
-        table = {row["id"]: row for row in await self._elsewhere(leaders, older=older)}
-        me = self.jobs.me.hex()
-        for job, row in self.jobs.known([JobId(bytes.fromhex(job)) for job in table]).items():
-            known = table.get(job.hex())
-            if known is None or _rank(row, me) >= _rank(known, known["sender"]):
-                table[job.hex()] = row
+        table = await self._elsewhere(leaders, older=older)
+        for row in self.jobs.known([JobId(bytes.fromhex(job)) for job in table]).values():
+            own = _Report(row, self.jobs.me.hex())
+            if own.rank() >= table.get(row.id, own).rank():
+                table[row.id] = own
         gone = {peer.hex() for peer in self.presence.gone()}
         rows, room = [], ROWS_BYTES_MAX
         # Take the first row of each peer's list, then the second row, and so on. If the reply
         # fills up, one peer's long list then can't crowd out the jobs of the other peers.
-        for row in sorted(table.values(), key=lambda row: row.pop("position", 0)):
-            row.pop("sender", None)
+        for row, _, _ in sorted(table.values(), key=lambda report: report.position):
             self.name_machines(row, gone)
-            if (room := room - len(json.dumps(row))) < 0:
+            if (room := room - len(answers.write(row))) < 0:
                 break
             rows.append(row)
-        return sorted(rows, key=lambda row: -row["submitted_s"])
+        return sorted(rows, key=lambda row: -row.submitted_s)
 
-    def rest(self, listed: list[dict[str, Any]]) -> Iterator[list[dict[str, Any]]]:
+    def rest(self, listed: list[JobRow]) -> Iterator[list[JobRow]]:
         """Yield the rows of this peer's archived jobs that are not in `listed`, in batches, newest
         first.
         """
         archive, gone = self.jobs.archived, {peer.hex() for peer in self.presence.gone()}
-        seen = {row["id"] for row in listed}
+        seen = {row.id for row in listed}
         jobs = [job for job in archive.newest(archive.count_listed()) if job.hex() not in seen]
         for first in range(0, len(jobs), BATCH_JOBS):
             yield [
@@ -90,12 +111,10 @@ class JobList:
                 for row in archive.rows(jobs[first : first + BATCH_JOBS]).values()
             ]
 
-    def name_machines(self, row: dict[str, Any], gone: set[str]) -> dict[str, Any]:
-        """Add the key "machines" to a row, without those whose ids are in `gone`, and return it."""
-        machines = list(
-            dict.fromkeys((*([row["leader"]] if row["leader"] else ()), *row.get("peers", ())))
-        )[:MACHINES_MAX]
-        row["machines"] = [
+    def name_machines(self, row: JobRow, gone: set[str]) -> JobRow:
+        """Fill in the `machines` of a row, without those whose ids are in `gone`. Return it."""
+        machines = list(dict.fromkeys(filter(None, (row.leader, *row.peers))))[:MACHINES_MAX]
+        row.machines = [
             self.presence.name(PeerId(bytes.fromhex(peer))) for peer in machines if peer not in gone
         ]
         return row
@@ -114,10 +133,12 @@ class JobList:
         # of job names escapes them in the same way.
         match = text.encode(errors="backslashreplace").decode()
         for elsewhere in (False, True):
-            rows = await self._elsewhere(match=match) if elsewhere else list(here.values())
-            rows.sort(key=lambda row: -row["submitted_s"])
-            named = [row["id"] for row in rows if row["name"] == text]
-            found = named[:1] or [row["id"] for row in rows if row["id"].startswith(text.lower())]
+            rows = list(here.values())
+            if elsewhere:
+                rows = [each.row for each in (await self._elsewhere(match=match)).values()]
+            rows.sort(key=lambda row: -row.submitted_s)
+            named = [row.id for row in rows if row.name == text]
+            found = named[:1] or [row.id for row in rows if row.id.startswith(text.lower())]
             if len(found) > 1:
                 some = " or ".join(job[:12] for job in found[:4])
                 raise ControlError(
@@ -126,23 +147,22 @@ class JobList:
                     "type more of the id",
                 )
             if found:
-                return str(found[0])
+                return found[0]
         raise ControlError(
             "unknown-job", f"no job {text!r} is known to this grid", "list jobs with: grid jobs"
         )
 
     async def _elsewhere(
         self, leaders: set[str] | None = None, **question: Any
-    ) -> list[dict[str, Any]]:
-        """Ask other peers for their lists, and return the best row for each job.
+    ) -> dict[str, _Report]:
+        """Ask other peers for their lists, and return the best report for each job, by its id.
 
-        `question` holds the fields of a `ListQuestion`. Each row gets two temporary keys: "sender"
-        is the peer that sent it, and "position" is its index in that peer's list.
+        `question` holds the fields of a `ListQuestion`.
         """
         contacts = [contact for contact in self.node.contacts() if contact.id != self.jobs.me]
         if leaders is not None:
             contacts = [contact for contact in contacts if contact.id.hex() in leaders]
-        found: dict[str, dict[str, Any]] = {}
+        found: dict[str, _Report] = {}
         request = encode(
             Ask(
                 "jobs",
@@ -158,28 +178,12 @@ class JobList:
                 self.mesh.counters["malformed"] += isinstance(error, CodecError)
                 return
             for place, row in enumerate(rows):
-                known = found.get(row["id"])
-                if known is None or _rank(row, peer.hex()) > _rank(known, known["sender"]):
-                    found[row["id"]] = row | {"sender": peer.hex(), "position": place}
+                report = _Report(row, peer.hex(), place)
+                if row.id not in found or report.rank() > found[row.id].rank():
+                    found[row.id] = report
 
         with trio.move_on_after(ASK_S):
             async with trio.open_nursery() as nursery:
                 for contact in contacts[:PEERS_ASKED_MAX]:
                     nursery.start_soon(ask, contact.id)
-        return list(found.values())
-
-
-def _rank(row: dict[str, Any], sender: str) -> tuple[bool, bool, bool, int, bool]:
-    """Return a sort key that is greater for the more reliable of two rows about one job.
-
-    `sender` is the peer that reported the row. The criteria are, with the most important first:
-
-    1. The sender has archived the job. Only such a peer knows when the job ended.
-    2. The sender has deleted the job from its archive.
-    3. The sender has heard that the job has ended.
-    4. The row has a later epoch (term of leadership).
-    5. The sender is the job's leader.
-    """
-    ended = row["state"] in FINAL
-    kept = ended and row.get("ended_s") is not None
-    return kept, row["state"] == REMOVED, ended, int(row.get("epoch", 1)), row["leader"] == sender
+        return found

@@ -16,12 +16,16 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Iterable
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 import trio
 
+from dht.core.bounded import BoundedTable
 from dht.core.identity import PeerId
 from dht.core.membership import Membership, Role
+from grid.ipc.answers.following import File
+from grid.ipc.answers.jobs import Forgotten, Keeper
+from grid.ipc.answers.values import Named
 from grid.ipc.control_client import ControlError
 from grid.peer.archive.archive import REMOVED
 from grid.protocol import features
@@ -54,33 +58,31 @@ class OwnerRequests:
     queries: JobQueries
     membership: Membership
     nursery: Nursery
-    _missing: dict[JobId, set[str]] = field(default_factory=dict, init=False)
-    """Maps each job to the ids of its blobs (stored files) that are not downloaded yet. A user's
-    `grid` command downloads them.
-    """
+    _missing: dict[JobId, set[str]] = field(
+        default_factory=lambda: BoundedTable(DOWNLOADS_MAX), init=False
+    )
+    """Maps each job to the ids of its blobs that a user's command has yet to download."""
 
     # ---- asking ----
 
-    async def forget(self, job: JobId) -> dict[str, Any]:
+    async def forget(self, job: JobId) -> Forgotten:
         """Remove a job from every reachable machine. Report which machines removed it or kept it.
 
         Raises ControlError if the job is unknown, has not ended, or belongs to another owner.
         """
-        replicas: list[str] = self.jobs.archived.tombstone(job).get("holders", [])
+        replicas = self.jobs.archived.tombstone(job).holders
         try:
-            shown = (await self.queries.ask(job, "show", {}))[0]
+            shown = await self.queries.show(job)
         except ControlError as error:
             # The job is reported as removed, but we ask the machines anyway. A machine that was
             # switched off during the removal may still have the job.
             if error.code != REMOVED:
                 raise
         else:
-            self._check_owner(
-                self.jobs.me, job, str(shown.get("owner")), str(shown.get("owner_name") or "")
-            )
-            if shown.get("state") not in FINAL:
+            self._check_owner(self.jobs.me, job, shown.owner, shown.owner_name)
+            if shown.state not in FINAL:
                 raise _running(job)
-            replicas = shown.get("replicas", [])
+            replicas = shown.replicas
         known = [*(PeerId(bytes.fromhex(peer)) for peer in replicas), *self.queries.replicas(job)]
         peers = list(dict.fromkeys((self.jobs.me, *known, *self.queries.holders(job))))[
             :MACHINES_ASKED_MAX
@@ -102,13 +104,12 @@ class OwnerRequests:
         async with trio.open_nursery() as nursery:
             for peer in peers:
                 nursery.start_soon(ask, peer)
-        return {
-            "job": job.hex(),
-            "removed_from": [self._machine(peer) for peer in peers if peer in removed],
-            "kept_on": [
-                self._machine(peer) | {"reason": kept[peer]} for peer in peers if peer in kept
-            ],
-        }
+        names = self.jobs.names
+        return Forgotten(
+            job.hex(),
+            [Named(peer.hex(), names([peer])) for peer in peers if peer in removed],
+            [Keeper(peer.hex(), names([peer]), kept[peer]) for peer in peers if peer in kept],
+        )
 
     async def _forget_on(self, peer: PeerId, job: JobId) -> None:
         if peer == self.jobs.me:
@@ -122,21 +123,16 @@ class OwnerRequests:
             raise ControlError("too-old", "it runs an older release, which can't forget jobs")
         await self.queries.request_unproved(peer, job, "forget", {})
 
-    def _machine(self, peer: PeerId) -> dict[str, str]:
-        return {"id": peer.hex(), "name": self.jobs.names([peer])}
-
     def _understands(self, peer: PeerId) -> bool:
         hello = self.queries.mesh.hello(peer)
         return hello is not None and features.FORGET in hello.features
 
-    def result_sent(self, job: JobId, files: Iterable[dict[str, Any]]) -> None:
+    def result_sent(self, job: JobId, files: Iterable[File]) -> None:
         """Record that a user's `grid` command has received a job's outcome, which lists `files`.
 
         The job counts as fetched once the command has also downloaded those files.
         """
-        self._missing[job] = {file["blob"] for file in files if file["whole"]}
-        if len(self._missing) > DOWNLOADS_MAX:
-            del self._missing[next(iter(self._missing))]
+        self._missing[job] = {file.blob for file in files if file.whole}
         self.blob_sent(job, "")
 
     def blob_sent(self, job: JobId, blob: str) -> None:
@@ -184,9 +180,7 @@ class OwnerRequests:
             )
 
     def _check_owner(self, asker: PeerId, job: JobId, owner: str, owner_name: str) -> None:
-        """Raise ControlError unless `asker` is a machine of `owner` and has the role to submit
-        jobs.
-        """
+        """Raise ControlError unless `asker` is a machine of `owner` that may submit jobs."""
         certificate = self.membership.certificate
         if asker != self.jobs.me:
             if (hello := self.queries.mesh.hello(asker)) is None:

@@ -1,9 +1,9 @@
 """Finds a peer that can answer a question about a job, and retries when peers fail.
 
 A user may run `grid show`, `grid logs` or `grid cancel` on any machine, but only some peers have
-the job. These are its leader, which runs the script, and the peers that store a replica of its log.
-The leader can also change at any moment. `JobQueries.ask` hides all this from the commands. It
-tries these places in order:
+the job. These are its leader and the peers that store a replica of its log. The leader can also
+change at any moment. `JobQueries.ask` hides all this from the commands. It tries these places in
+order:
 
 1. This peer, if it leads the job or has the job's outcome.
 2. The leader named in the job's latest announcement, a status message that spreads between peers.
@@ -35,6 +35,7 @@ import trio
 
 from dht.core.identity import BadSignature, PeerId
 from dht.core.membership import ANY_TIME, MembershipError, verify_chain
+from grid.ipc.answers.jobs import Description
 from grid.ipc.control_client import ControlError
 from grid.peer.archive.archive import REMOVED
 from grid.peer.jobs.job_answers import REMOVED_HINT, JobAnswers, Reply, removed_error
@@ -115,6 +116,11 @@ class JobQueries:
         """
         return await _Question(self, job, method, params).put()
 
+    async def show(self, job: JobId) -> Description:
+        """Return a job's description. Raises ControlError, as `ask` does."""
+        shown: Description = (await self.ask(job, "show", {}))[0]
+        return shown
+
     async def request(self, peer: PeerId, job: JobId, method: str, params: dict[str, Any]) -> Reply:
         """Ask one peer, and return its answer.
 
@@ -165,9 +171,7 @@ class JobQueries:
         raise ControlError("leader-unreachable", f"{name} gave no answer")
 
     def holders(self, job: JobId) -> list[PeerId]:
-        """Return the other peers that may store data of a job: its replicas, then all connected
-        peers.
-        """
+        """Return the other peers that may have a job's data: its replicas, then all connected."""
         return list(dict.fromkeys((*self.replicas(job), *self.mesh.connected())))
 
     def replicas(self, job: JobId) -> list[PeerId]:
@@ -255,9 +259,7 @@ class _Question:
             raise ControlError("leader-unreachable", f"{text} ({self._error.message})", hint)
 
     def _removed(self, entry: Entry | None) -> ControlError | None:
-        """Return the "removed" error if the evidence suggests that the job was removed, else
-        None.
-        """
+        """Return the "removed" error if the job seems to have been removed, else None."""
         if self._jobs.archived.was_removed(self._job):
             return removed_error(self._jobs.archived, self._job, self._jobs.names([self._jobs.me]))
         if _recently_live(entry):
@@ -468,9 +470,7 @@ class _Question:
         """
         if self._method != "poll":
             return True
-        return (
-            bool(answer[1]) or answer[0]["state"] in FINAL or trio.current_time() >= self._until_s
-        )
+        return bool(answer[1]) or answer[0].state in FINAL or trio.current_time() >= self._until_s
 
 
 def _unknown(job: JobId) -> ControlError:

@@ -133,7 +133,7 @@ class Submissions:
 
     def notes(self, spec: JobSpec) -> list[str]:
         """Return notes for the submitter about machines that refuse the job or lack a sandbox."""
-        notes = [reason["text"] for reason in self.access.explain(spec)]
+        notes = [reason.text for reason in self.access.explain(spec)]
         if not self.access.own().sandbox and not self.access.refusal(spec):
             notes.append(
                 "this machine has no sandbox: here the job has all your user's rights. See: grid "
@@ -172,9 +172,9 @@ class Submissions:
             if not self.access.runners(self.mesh.connected(), spec):
                 text = "the job asks for the network, which no machine that would run it allows"
                 distrusting = [
-                    each["text"]
+                    each.text
                     for each in self.access.explain(spec)
-                    if each["code"] == Refusal.TRUST.value
+                    if each.code == Refusal.TRUST.value
                 ]
                 hint = ". ".join(
                     [f"on this machine or another one, type: {ALLOW_NETWORK}", *distrusting]

@@ -84,7 +84,7 @@ class Verification:
                 f"this grid has {count} for this job"
             )
             text += f"; in quarantine: {self.names(barred)}" if barred else ""
-            refusals = [reason["text"] for reason in access.explain(spec)]
+            refusals = [reason.text for reason in access.explain(spec)]
             raise ControlError(
                 "too-few-owners", "; ".join([text, *refusals]), "" if refusals else MORE_OWNERS
             )

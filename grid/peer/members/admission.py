@@ -18,7 +18,7 @@ import random
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 import trio
 from msgspec.structs import replace
@@ -38,6 +38,7 @@ from dht.core.membership import ROLES, Chain, Membership, MembershipError, Role
 from dht.core.rates import Buckets
 from dht.core.records import RecordError
 from dht.core.statements import Admitted, Claim, Withdrawal, signed
+from grid.ipc.answers.members import OpenInvite
 from grid.ipc.control_client import ControlError
 from grid.replication import aside
 from grid.storage.disk import write_file
@@ -177,19 +178,17 @@ class Admission:
             return False
         return len(roster.uses(grant.key, grant.terms)) < grant.uses
 
-    def rows(self) -> list[dict[str, Any]]:
+    def rows(self) -> list[OpenInvite]:
         """Return this peer's open invites as `grid invite --list --json` shows them."""
         return [
-            {
-                "id": peer_id(grant.key).hex(),
-                "role": next(name for name, roles in ROLES.items() if roles == grant.roles),
-                "same_owner": bool(grant.owner),
-                "uses": grant.uses,
-                "used_by": [
-                    each.claim.name for each in self.sync.roster.uses(grant.key, grant.terms)
-                ],
-                "expires_at_s": grant.expires_s,
-            }
+            OpenInvite(
+                id=peer_id(grant.key).hex(),
+                role=next(name for name, roles in ROLES.items() if roles == grant.roles),
+                same_owner=bool(grant.owner),
+                uses=grant.uses,
+                used_by=[each.claim.name for each in self.sync.roster.uses(grant.key, grant.terms)],
+                expires_at_s=grant.expires_s,
+            )
             for grant in self._open()
         ]
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
@@ -18,6 +18,14 @@ from dht.core import lineage
 from dht.core.identity import peer_id
 from dht.core.membership import Membership, MembershipError, Role
 from dht.core.statements import KEYS_MAX, Admitted, Revocation, signed
+from grid.ipc.answers.members import (
+    Member,
+    NewInvite,
+    OpenInvites,
+    RecoveryKey,
+    Revoked,
+    RevokedInvite,
+)
 from grid.ipc.control_client import ControlError
 from grid.peer.control import Call
 from grid.peer.members import recovery
@@ -33,10 +41,7 @@ if TYPE_CHECKING:
 
 @dataclass
 class MemberCommands:
-    """The handlers of the commands about members.
-
-    In a reply, "told" is the number of other peers that have confirmed receiving the change.
-    """
+    """The handlers of the commands about members."""
 
     membership: Membership
     node: Node
@@ -49,8 +54,8 @@ class MemberCommands:
         """Handle the commands about invites and members."""
         wiring.methods(self.invite, self.invites, self.revoke_invite, self.revoke, self.export_key)
 
-    async def invite(self, call: Call) -> Any:
-        """Make an invite, and return its text under the key "invite"."""
+    async def invite(self, call: Call) -> NewInvite:
+        """Make an invite, and return its text."""
         params = call.params
         text = await self.admission.invite(
             str(params.get("role", "member")),
@@ -60,27 +65,23 @@ class MemberCommands:
         )
         if params.get("same_owner"):
             self.trust.add_owner()
-        return {"invite": text}
+        return NewInvite(text)
 
-    async def invites(self, call: Call) -> Any:
+    async def invites(self, call: Call) -> OpenInvites:
         """Return this peer's open invites, which are those that can still be used."""
         await self.sync.catch_up()
-        return {"invites": self.admission.rows()}
+        return OpenInvites(self.admission.rows())
 
-    async def revoke_invite(self, call: Call) -> Any:
+    async def revoke_invite(self, call: Call) -> RevokedInvite:
         """Withdraw an invite, so that no further machine can join with it."""
         key, terms = (bytes.fromhex(call.params.get(name, "")) for name in ("key", "terms"))
         grant = await self.admission.find(str(call.params["id"]), key, terms)
         await self.sync.catch_up()
         with _recording():
             used_by = self.admission.withdraw(grant)
-        return {
-            "id": peer_id(grant.key).hex(),
-            "used_by": used_by,
-            "told": await self.sync.spread(),
-        }
+        return RevokedInvite(peer_id(grant.key).hex(), used_by, await self.sync.spread())
 
-    async def revoke(self, call: Call) -> Any:
+    async def revoke(self, call: Call) -> Revoked:
         """Revoke the membership of the machine that the parameter "peer" names.
 
         That machine may have admitted others, and they may be revoked with it (see
@@ -110,15 +111,12 @@ class MemberCommands:
             [member.identity.public, *spared],
             bool(params.get("with_invited")),
         )
-        answer = {
-            title: [
-                {"id": peer_id(key).hex(), "name": known[key].name, "admin": known[key].is_admin}
-                for key in keys
-            ]
-            for title, keys in (("revoked", [target, *plan.going]), ("kept", plan.staying))
-        }
+        revoked, kept = (
+            [Member(peer_id(key).hex(), known[key].name, known[key].is_admin) for key in keys]
+            for keys in ([target, *plan.going], plan.staying)
+        )
         if plan.going and params.get("ask"):
-            return answer
+            return Revoked(revoked, kept)
         # If the target founded the grid with an older release, it still has the grid's root key,
         # which can admit machines. The root key is therefore revoked with the founder.
         root = [member.grid] if target == member.chain[0].key else []
@@ -131,7 +129,7 @@ class MemberCommands:
                 signed(Revocation(member.chain, keys, tuple(plan.kept[:KEYS_MAX])), member.identity)
             )
             self._withdraw_invites_held_by(set(keys))
-        return answer | {"told": await self.sync.spread()}
+        return Revoked(revoked, kept, await self.sync.spread())
 
     def _withdraw_invites_held_by(self, keys: set[bytes]) -> None:
         """Withdraw the invites with which the machines in `keys` joined, if those invites are still
@@ -149,14 +147,14 @@ class MemberCommands:
                 if self.admission.is_open(grant):
                     self.admission.withdraw(grant)
 
-    async def export_key(self, call: Call) -> Any:
+    async def export_key(self, call: Call) -> RecoveryKey:
         """Return a new recovery key, with which any machine can be made an admin."""
         self._need_admin("export a recovery key")
         contacts = (contact.address for contact in self.node.contacts())
         addresses = list(dict.fromkeys([*self.sync.mesh.grid_addresses(), *contacts]))
         with _recording():
             key, text = recovery.export_key(self.membership, self.sync, addresses)
-        return {"id": key.hex(), "key": text, "told": await self.sync.spread()}
+        return RecoveryKey(key.hex(), text, await self.sync.spread())
 
     def _need_admin(self, verb: str) -> None:
         if not self.membership.roles & Role.ADMIN:

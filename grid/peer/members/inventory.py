@@ -15,13 +15,14 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 import trio
 from msgspec.structs import replace
 
 from dht.core.identity import PeerId
 from dht.node import Contact, Unanswered
+from grid.ipc.answers.machines import Gpu, Machine
 from grid.ipc.phrases import series
 from grid.peer.members.polling import ANSWER_S, Poll
 from grid.peer.members.releases import read_any_info
@@ -253,26 +254,18 @@ class Inventory:
         if (contact := self._far.get(peer) or await self._node.locate(peer)) is None:
             raise Unanswered(f"peer {peer.hex()[:8]} was not found in the DHT")
         row = read_any_info(await self._node.ask_info(contact))
-        slots = row["slots"]
         return Occupancy(
-            slots["total"], slots["busy"], is_shared=row["runs"] != "own", is_whole=False
+            row.slots.total, row.slots.busy, is_shared=row.runs != "own", is_whole=False
         )
 
 
-def status_keys(account: Occupancy | None) -> dict[str, Any]:
-    """Return the keys about resources in a machine's row of `grid status --json`."""
-    if account is None or not (account.is_whole or account.tags):
-        return dict.fromkeys(("tags", "memory_bytes", "gpus", "gpus_busy", "until_s"))
-    return {
-        "tags": [tag for tag in account.tags if not tag.startswith(AUTOMATIC_TAGS)],
-        "memory_bytes": account.memory_bytes,
-        "gpus": [
-            {"id": each.id, "name": each.name, "memory_bytes": each.memory_bytes}
-            for each in account.gpus
-        ],
-        "gpus_busy": round(sum((each.gpus for each in account.holders), 0.0), 6),
-        "until_s": account.until_s,
-    }
+def add_resources(row: Machine, account: Occupancy | None) -> None:
+    """Fill in the resources in a machine's row of `grid status`, if its account tells them."""
+    if account is not None and (account.is_whole or account.tags):
+        row.tags = [tag for tag in account.tags if not tag.startswith(AUTOMATIC_TAGS)]
+        row.memory_bytes, row.until_s = account.memory_bytes, account.until_s
+        row.gpus = [Gpu(each.id, each.name, each.memory_bytes) for each in account.gpus]
+        row.gpus_busy = round(sum((each.gpus for each in account.holders), 0.0), 6)
 
 
 def _devices(ids: Iterable[str]) -> tuple[Device, ...]:

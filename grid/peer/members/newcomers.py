@@ -8,13 +8,15 @@ therefore saved, and dialled whenever the grid has lost sight of the machine.
 from __future__ import annotations
 
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 import trio
 
 from dht.address import Address, format_address
 from dht.core.identity import peer_id
 from dht.core.membership import Membership, Role
+from grid.ipc.answers.following import Note
+from grid.ipc.answers.members import Newcomer
 from grid.ipc.control_client import ControlError
 from grid.peer.home import Home, parse_remote
 from grid.protocol import codec
@@ -65,7 +67,7 @@ class Newcomers:
         wiring.methods(self.admit)
         wiring.task(self.run)
 
-    async def admit(self, call: Call) -> Any:
+    async def admit(self, call: Call) -> Newcomer:
         """Admit the machine that waits at the parameter "address", and connect to its peer.
 
         The event "note" reports progress. Raises ControlError.
@@ -78,7 +80,7 @@ class Newcomers:
                 "this machine may not admit other machines",
                 "run this command on the machine that made the invite",
             )
-        await call.event("note", {"text": f"Dialling {where}"})
+        await call.event("note", Note(f"Dialling {where}"))
         try:
             hello = await admitting.admit(self._mesh, self._network, address)
         except JoinError as error:
@@ -93,7 +95,7 @@ class Newcomers:
                 "read the error on that machine, and type there: grid join -d. "
                 "This machine keeps dialling it",
             )
-        return {"id": hello.id.hex(), "name": name, "address": where, "joined": not hello.chain}
+        return Newcomer(hello.id.hex(), name, where, joined=not hello.chain)
 
     def _remember(self, key: bytes, address: Address) -> None:
         others = [

@@ -173,10 +173,10 @@ class Presence:
     def _ended(self, job: JobId, entry: Entry) -> str:
         name, state = entry.spec.name, entry.announcement.state
         shown = self._jobs.describe(job)
-        if state != FINISHED or not shown.get("ended_s"):
+        if state != FINISHED or not shown.ended_s:
             return f"{name} {'was ' * (state == CANCELLED)}{state}{self._progress(job)}"
-        tasks = sum(stage["done"] for stage in shown["stages"])
-        took_s = shown["ended_s"] - shown["submitted_s"]
+        tasks = sum(stage.done for stage in shown.stages)
+        took_s = shown.ended_s - shown.submitted_s
         return f"{name} finished in {took_s:.0f} s: {plural(tasks, 'task')}"
 
     def _progress(self, job: JobId) -> str:

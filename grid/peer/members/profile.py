@@ -11,9 +11,9 @@ from __future__ import annotations
 import getpass
 import os
 import socket
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import Any, Final, Literal, TypeAlias
+from typing import Final, Literal, TypeAlias
 
 import grid
 from dht.address import format_address, hosts_served
@@ -21,6 +21,7 @@ from dht.core.membership import Membership, Role
 from dht.core.messages import Count
 from dht.core.statements import NAME_CHARS_MAX
 from dht.network import Address
+from grid.ipc.answers.machines import Machine, SlotUse
 from grid.peer.home import JoinOptions, parse_advertised
 from grid.peer.job_registry import JobRegistry
 from grid.peer.metrics_option import MetricsStatus
@@ -148,46 +149,30 @@ class Profile:
         return "trusted" if self.trust.names else "own"
 
 
-def read_info(info: bytes) -> dict[str, Any]:
-    """Decode a peer's `Profile.info` into a row of `grid status --json`. Raises CodecError."""
-    return row(
-        *codec.decode(
+def read_info(info: bytes, peer: bytes = b"") -> Machine:
+    """Decode a peer's `Profile.info` into its row of `grid status`. Raises CodecError."""
+    name, owner, slots, busy, leads, version, state, account, idle, sandbox, network, runs = (
+        codec.decode(
             info,
             tuple[
                 str, bytes, Count, Count, tuple[bytes, ...], str, str, str, str, bool, bool, Runs
             ],
         )
     )
-
-
-def row(
-    name: str,
-    owner: bytes = b"",
-    slots: int = 0,
-    busy: int = 0,
-    leads: Sequence[bytes] = (),
-    version: str = "",
-    state: str = "",
-    user: str = "",
-    idle: str = "",
-    sandbox: bool | None = None,
-    network: bool | None = None,
-    runs: Runs | None = None,
-) -> dict[str, Any]:
-    """Return a peer's row of `grid status --json`, without its id and address."""
-    return {
-        "name": name,
-        "owner": owner.hex(),
-        "owner_name": user,
-        "state": state,
-        "slots": {"total": slots, "busy": busy},
-        "leads": [job.hex() for job in leads],
-        "version": version,
-        "idle_because": idle,
-        "sandbox": sandbox,
-        "allows_network": network,
-        "runs": runs,
-    }
+    return Machine(
+        peer.hex(),
+        name,
+        owner=owner.hex(),
+        owner_name=account,
+        state=state,
+        slots=SlotUse(slots, busy),
+        leads=[job.hex() for job in leads],
+        version=version,
+        idle_because=idle,
+        sandbox=sandbox,
+        allows_network=network,
+        runs=runs,
+    )
 
 
 def user() -> str:

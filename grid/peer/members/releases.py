@@ -18,7 +18,7 @@ asks that machine's user to update. There is no other way to show that user a me
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final
@@ -30,7 +30,8 @@ from dht.core.identity import PeerId
 from dht.core.messages import Count
 from dht.node import Contact, Unanswered
 from grid.ipc import release
-from grid.peer.members.profile import read_info, row
+from grid.ipc.answers.machines import Check, Machine, SlotUse, Update
+from grid.peer.members.profile import read_info
 from grid.protocol import codec, features
 from grid.protocol.codec import CodecError
 from grid.protocol.updates import FEATURES_MAX, HINT, WORD_CHARS_MAX, Release, updates
@@ -65,13 +66,13 @@ connection, and could otherwise flood the log.
 """
 
 
-def read_any_info(info: bytes) -> dict[str, Any]:
+def read_any_info(info: bytes, peer: bytes = b"") -> Machine:
     """Decode a machine's row of `grid status`, in our format or in that of release 19180a6.
 
     Raises CodecError if it has neither format.
     """
     try:
-        return read_info(info)
+        return read_info(info, peer)
     except CodecError:
         fields = codec.decode(
             info, tuple[str, bytes, Count, Count, tuple[bytes, ...], str, str, str]
@@ -82,9 +83,15 @@ def read_any_info(info: bytes) -> dict[str, Any]:
         # incompatible.
         if version != release.UNNUMBERED:
             raise
-        return row(name, owner, version=version, state=INCOMPATIBLE, user=user) | {
-            "protocol": FIRST_PROTOCOL
-        }
+        return Machine(
+            peer.hex(),
+            name,
+            owner=owner.hex(),
+            owner_name=user,
+            state=INCOMPATIBLE,
+            version=version,
+            protocol=FIRST_PROTOCOL,
+        )
 
 
 @dataclass
@@ -112,45 +119,39 @@ class Releases:
 
     # ---- commands ----
 
-    def annotate(
-        self, own: dict[str, Any], rows: dict[PeerId, dict[str, Any]]
-    ) -> list[dict[str, Any]]:
-        """Add "features", "protocol" and "update" to the rows of `grid status`.
+    def annotate(self, own: Machine, rows: dict[PeerId, Machine]) -> list[Update]:
+        """Fill in `features`, `protocol` and `update` in the rows of `grid status`.
 
         `own` is this machine's row. Return the machines that should be updated.
         """
         for peer, protocol in self.mesh.incompatible().items():
-            found = rows.setdefault(peer, {"id": peer.hex(), "address": ""} | row(""))
-            found |= {"state": INCOMPATIBLE, "protocol": protocol, "slots": {"total": 0, "busy": 0}}
-            if found["name"] in ("", peer.hex()[:8]):
-                found["name"] = self.name(peer)
-        own |= {"features": list(features.SUPPORTED), "protocol": PROTOCOL_VERSION}
-        for peer, found in rows.items():
+            row = rows.setdefault(peer, Machine(peer.hex(), ""))
+            row.state, row.protocol, row.slots = INCOMPATIBLE, protocol, SlotUse()
+            if row.name in ("", peer.hex()[:8]):
+                row.name = self.name(peer)
+        own.features, own.protocol = list(features.SUPPORTED), PROTOCOL_VERSION
+        for peer, row in rows.items():
             if hello := self.mesh.hello(peer):
-                announced = [name[:WORD_CHARS_MAX] for name in hello.features[:FEATURES_MAX]]
-                found |= {
-                    "features": announced,
-                    "protocol": PROTOCOL_VERSION,
-                    "version": found["version"] or hello.version,
-                }
-            found.setdefault("features", [] if found["version"] == release.UNNUMBERED else None)
-            found.setdefault("protocol", None)
-        running = [_release(found) for found in rows.values() if found["state"] != "gone"]
+                row.features = [name[:WORD_CHARS_MAX] for name in hello.features[:FEATURES_MAX]]
+                row.protocol, row.version = PROTOCOL_VERSION, row.version or hello.version
+            elif row.version == release.UNNUMBERED:
+                row.features = []
+        running = [_release(row) for row in rows.values() if row.state != "gone"]
         outdated = updates(_release(own), running)
-        reasons = {each["id"]: each["reason"] for each in outdated}
-        for found in (own, *rows.values()):
-            found["update"] = reasons.get(found["id"], "")
+        reasons = {each.id: each.reason for each in outdated}
+        for row in (own, *rows.values()):
+            row.update = reasons.get(row.id, "")
         return outdated
 
-    async def outdated(self) -> list[dict[str, Any]]:
+    async def outdated(self) -> list[Update]:
         """Return the machines that need an update. Unconnected ones are asked for their version."""
         hellos = {peer: hello for peer in self.mesh.connected() if (hello := self.mesh.hello(peer))}
-        rows = {peer: {"id": peer.hex()} | row(hello.name) for peer, hello in hellos.items()}
+        rows = {peer: Machine(peer.hex(), hello.name) for peer, hello in hellos.items()}
 
         async def ask(contact: Contact) -> None:
             with suppress(OSError, Unanswered, CodecError):
-                rows[contact.id] = {"id": contact.id.hex()} | read_any_info(
-                    await self.node.ask_info(contact, ASK_S)
+                rows[contact.id] = read_any_info(
+                    await self.node.ask_info(contact, ASK_S), contact.id
                 )
 
         async with trio.open_nursery() as nursery:
@@ -158,7 +159,7 @@ class Releases:
                 if contact.id not in hellos and contact.id != self.mesh.id:
                     nursery.start_soon(ask, contact)
         return self.annotate(
-            {"id": self.mesh.id.hex()} | row(self.profile.name, version=grid.__version__), rows
+            Machine(self.mesh.id.hex(), self.profile.name, version=grid.__version__), rows
         )
 
     # ---- machines that can't talk to this one ----
@@ -171,7 +172,7 @@ class Releases:
         for contact in [contact for contact in self.node.contacts() if contact.id == peer]:
             with suppress(OSError, Unanswered, CodecError):
                 self.presence.met(
-                    peer, read_any_info(await self.node.ask_info(contact, ASK_S))["name"]
+                    peer, read_any_info(await self.node.ask_info(contact, ASK_S)).name
                 )
         self.presence.tell(_cannot_talk(self.name(peer), protocol))
 
@@ -199,36 +200,24 @@ class Releases:
         # The old peer shows this text as our state, so "this machine" means the old one.
         state = "runs a newer release: update peergrid on this machine to talk to it"
         return codec.encode(
-            (
-                own["name"],
-                bytes.fromhex(own["owner"]),
-                0,
-                0,
-                (),
-                own["version"],
-                state,
-                own["owner_name"],
-            )
+            (own.name, bytes.fromhex(own.owner), 0, 0, (), own.version, state, own.owner_name)
         )
 
 
-def update_checks(outdated: list[dict[str, Any]]) -> list[dict[str, Any]]:
+def update_checks(outdated: list[Update]) -> list[Check]:
     """Return a line of `grid doctor` for each outdated machine.
 
     The lines are notes and not failures, because nothing is wrong with this machine.
     """
-    return [
-        {"name": "update", "ok": None, "text": each["text"], "hint": each["hint"]}
-        for each in outdated
-    ]
+    return [Check("update", None, each.text, each.hint) for each in outdated]
 
 
-def _release(found: Mapping[str, Any]) -> Release:
-    version, announced = found["version"][:WORD_CHARS_MAX], found["features"]
-    name = found["name"][:WORD_CHARS_MAX] or found["id"][:8]
-    protocol = PROTOCOL_VERSION if found["protocol"] is None else found["protocol"]
+def _release(found: Machine) -> Release:
+    version, announced = found.version[:WORD_CHARS_MAX], found.features
+    name = found.name[:WORD_CHARS_MAX] or found.id[:8]
+    protocol = PROTOCOL_VERSION if found.protocol is None else found.protocol
     return Release(
-        found["id"],
+        found.id,
         name,
         version,
         release.order(version),

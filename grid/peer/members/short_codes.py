@@ -11,7 +11,7 @@ import logging
 from collections.abc import Iterable
 from dataclasses import dataclass
 from ipaddress import ip_address
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 import trio
 
@@ -19,6 +19,7 @@ from dht.address import UNSPECIFIED, parse_address
 from dht.core.identity import peer_id
 from dht.core.invite import Grant, Invite
 from dht.core.membership import MembershipError
+from grid.ipc.answers.members import Joined, ShortCode
 from grid.ipc.control_client import ControlError
 from grid.transport.codes import nearby
 from grid.transport.codes.code import CODE_LIFETIME_S
@@ -63,7 +64,7 @@ class ShortCodes:
     admission: Admission
     profile: Profile
 
-    async def invite_short(self, call: Call) -> Any:
+    async def invite_short(self, call: Call) -> Joined:
         """Send a new code in the event "code", and return the machine that joins with it.
 
         Raises ControlError if the code ends in any other way.
@@ -96,13 +97,13 @@ class ShortCodes:
             if host in ("::", each) or (host in UNSPECIFIED and ":" not in each)
         ]
         async with nearby.announced(opened.code.number, hosts, port) as is_announced:
-            details = {
-                "code": opened.code.text,
-                "expires_s": lifetime_s,
-                "announced": is_announced,
-                "address": self.profile.address,
-                "public_address": public_address(self.profile.addresses()),
-            }
+            details = ShortCode(
+                code=opened.code.text,
+                expires_s=lifetime_s,
+                announced=is_announced,
+                address=self.profile.address,
+                public_address=public_address(self.profile.addresses()),
+            )
             await call.event("code", details)
             state = await opened.wait()
         if state is State.EXPIRED:
@@ -115,14 +116,14 @@ class ShortCodes:
                 AGAIN,
             )
 
-    async def _joined(self, grant: Grant, host: str) -> dict[str, str]:
+    async def _joined(self, grant: Grant, host: str) -> Joined:
         """Wait until a machine has joined with the invite, and return its id and name."""
         roster = self.admission.sync.roster
         with trio.move_on_after(JOIN_S):
             while not roster.uses(grant.key, grant.terms):  # noqa: ASYNC110
                 await trio.sleep(LOOK_S)
         for use in roster.uses(grant.key, grant.terms):
-            return {"peer": peer_id(use.claim.key).hex(), "name": use.claim.name}
+            return Joined(peer_id(use.claim.key).hex(), use.claim.name)
         raise ControlError(
             "code-unused",
             f"the machine at {host} typed the right code, but has not joined within "

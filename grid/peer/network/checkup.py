@@ -14,13 +14,15 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Final
 
 import trio
 
 from dht.address import format_address, parse_address
 from dht.core.identity import PeerId
 from dht.node import Unanswered
+from grid.ipc.answers.machines import Check
+from grid.ipc.phrases import format_limit
 from grid.platform import firewall
 from grid.transport.errors import TransportError
 from grid.transport.limits import CONNECT_S
@@ -47,15 +49,6 @@ REJOIN: Final = (
 )
 
 
-class Check(NamedTuple):
-    """One line of `grid doctor`. `ok` is None for a note."""
-
-    name: str
-    ok: bool | None
-    text: str
-    hint: str = ""
-
-
 @dataclass
 class Checkup:
     """Tests this peer's connectivity on request."""
@@ -68,7 +61,7 @@ class Checkup:
     relays: Relays
     profile: Profile
 
-    async def run(self, incompatible: Iterable[PeerId]) -> list[dict[str, Any]]:
+    async def run(self, incompatible: Iterable[PeerId]) -> list[Check]:
         """Return the lines of `grid doctor`.
 
         Members with another protocol version, which `incompatible` lists, can't be connected to.
@@ -96,8 +89,7 @@ class Checkup:
                 checks.append(self._inbound(found, is_near, command))
         if self.mesh.connected() and not answers:
             checks.append(Check("inbound", None, "not tested, because no member could dial back"))
-        checks += [*self._udp(command), *self._nat(), *self._relays()]
-        return [check._asdict() for check in checks]
+        return [*checks, *self._udp(command), *self._nat(), *self._relays()]
 
     # ---- testing ----
 
@@ -222,5 +214,5 @@ class Checkup:
         if self.profile.options.relay is False:
             yield Check("relay", None, "this machine relays for nobody, because of --no-relay")
         elif rate := self.profile.options.relay_bytes_per_s:
-            text = f"this machine relays at most {rate / 1024:,.0f} KiB/s, because of --relay-rate"
+            text = f"this machine relays at most {format_limit(rate)}/s, because of --relay-rate"
             yield Check("relay", True, text)

@@ -19,12 +19,13 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple
+from typing import TYPE_CHECKING, Final, Literal, NamedTuple
 
 import trio
 
 from dht.core.identity import PeerId
 from dht.node import Contact, Unanswered
+from grid.ipc.answers.jobs import Reason
 from grid.ipc.phrases import series
 from grid.protocol import features
 from grid.transport.errors import PeerUnreachable
@@ -160,18 +161,15 @@ class Links:
         names = sorted(map(self.name, peers[:NAMED_MAX]))
         return series(names + [""] * (len(peers) - NAMED_MAX), NAMED_MAX)
 
-    def explain(self) -> list[dict[str, Any]]:
+    def explain(self) -> list[Reason]:
         """Return the lines of `grid explain` for a job that this peer leads."""
         here = self.name(self._mesh.id)
         return [
-            {
-                "code": "unreachable",
-                "text": (
-                    f"{self.names(peers)} can't be reached from {here}, and so can't work on the "
-                    f"job: {obstacle.why}. On {here}, see: grid doctor"
-                ),
-                "tasks": 0,
-            }
+            Reason(
+                "unreachable",
+                f"{self.names(peers)} can't be reached from {here}, and so can't work on the "
+                f"job: {obstacle.why}. On {here}, see: grid doctor",
+            )
             for obstacle, peers in self.obstacles().items()
         ]
 

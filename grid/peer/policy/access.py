@@ -23,6 +23,7 @@ from dht.core.identity import PeerId
 from dht.core.membership import Certificate, Membership, Role
 from grid.filesystem.group import CATALOGUE
 from grid.filesystem.peers import NoAnswer
+from grid.ipc.answers.jobs import Reason
 from grid.ipc.control_client import ControlError
 from grid.protocol import codec, limits, messages, policy
 from grid.protocol.errors import RefusedError
@@ -192,7 +193,7 @@ class Access:
         """Return those of `peers` that may run the job."""
         return [peer for peer in peers if self.runs(peer, spec)]
 
-    def explain(self, spec: JobSpec) -> list[dict[str, Any]]:
+    def explain(self, spec: JobSpec) -> list[Reason]:
         """Return the lines of `grid explain` that say which machines won't run a job, and why.
 
         A machine is named only if its user can fix the cause, by changing a setting or by updating.
@@ -212,11 +213,9 @@ class Access:
             )
             for why, peers in refusing.items()
         }
-        return [
-            {"code": why.value, "text": text, "tasks": 0} for why, text in texts.items()
-        ] + self._left_out(spec)
+        return [Reason(why.value, text) for why, text in texts.items()] + self._left_out(spec)
 
-    def _left_out(self, spec: JobSpec) -> list[dict[str, Any]]:
+    def _left_out(self, spec: JobSpec) -> list[Reason]:
         """Return the lines of `grid explain` about machines that lack a feature the job needs."""
         lacking: dict[tuple[str, ...], list[PeerId]] = {}
         for peer in (self.jobs.me, *sorted(self.mesh.connected())):
@@ -235,7 +234,7 @@ class Access:
             text = (
                 f"{who} can't run the job, which needs {in_words(missing)}: update peergrid there"
             )
-            reasons.append({"code": Refusal.FEATURE.value, "text": text, "tasks": 0})
+            reasons.append(Reason(Refusal.FEATURE.value, text))
         return reasons
 
     # ---- who may send what ----

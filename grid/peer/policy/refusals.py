@@ -9,7 +9,9 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping
-from typing import Any, Final
+from typing import Final
+
+from grid.ipc.answers.machines import Check
 
 ORDINARY: Final = frozenset(
     {"received", "sent", "late", "no_token", "own", "store_unanswered"}
@@ -38,18 +40,13 @@ def refusals(**layers: Mapping[str, int]) -> dict[str, dict[str, int]]:
     }
 
 
-def check(refused: Mapping[str, Mapping[str, int]]) -> dict[str, Any]:
+def check(refused: Mapping[str, Mapping[str, int]]) -> Check:
     """Return the line of `grid doctor` for these counts. It warns only if the port was flooded."""
     counts = ", ".join(f"{layer}: {sum(reasons.values()):,}" for layer, reasons in refused.items())
     if any(reason in reasons for reasons in refused.values() for reason in FLOODS):
         hint = "let only the grid's machines through the firewall; for details: grid status --json"
-        return {
-            "name": "refused",
-            "ok": None,
-            "text": f"this peer's port was flooded ({counts})",
-            "hint": hint,
-        }
-    return {"name": "refused", "ok": True, "text": counts, "hint": ""}
+        return Check("refused", None, f"this peer's port was flooded ({counts})", hint)
+    return Check("refused", True, counts)
 
 
 def _snake_case(name: str) -> str:

@@ -19,11 +19,12 @@ import json
 import re
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 import msgspec
 
 from dht.core.membership import Membership
+from grid.ipc.answers.machines import Check, Trust, Trusted
 from grid.ipc.control_client import ControlError
 from grid.protocol.policy import ALLOW_NETWORK, ID_CHARS, TRUSTED_MAX, Policy
 from grid.replication import aside
@@ -39,9 +40,7 @@ _ID: Final = re.compile(r"[0-9a-f]{40}")
 
 
 class TrustList:
-    """The saved trust list of one peer. `names` maps each trusted id or group to its display
-    name.
-    """
+    """The saved trust list of one peer. `names` maps each trusted id or group to its name."""
 
     def __init__(
         self,
@@ -149,32 +148,23 @@ class TrustList:
             and f"no sandbox ({why}): this machine runs {self.whose}, with all your user's rights"
         )
 
-    def checks(self, shares: Sequence[str]) -> list[dict[str, Any]]:
+    def checks(self, shares: Sequence[str]) -> list[Check]:
         """Return the lines of `grid doctor` about what jobs may do here."""
-        sandbox: dict[str, Any] = {
-            "ok": True,
-            "text": f"jobs run in bubblewrap ({self._sandbox.bwrap})",
-        }
+        sandbox = Check("sandbox", True, f"jobs run in bubblewrap ({self._sandbox.bwrap})")
         if shares:
-            sandbox["text"] += f" and can see these shared paths: {', '.join(shares)}"
+            sandbox.text += f" and can see these shared paths: {', '.join(shares)}"
         if self.warning:
-            sandbox = {
-                "ok": None,
-                "text": self.warning,
-                "hint": f"{self._sandbox.hint}; or: grid trust PEER",
-            }
+            hint = f"{self._sandbox.hint}; or: grid trust PEER"
+            sandbox = Check("sandbox", None, self.warning, hint)
         network = (
             "may use it" if self._network else f"don't run here (to allow them: {ALLOW_NETWORK})"
         )
-        return [
-            {"name": "sandbox", **sandbox},
-            {"name": "network", "ok": True, "text": f"jobs that ask for the network {network}"},
-        ]
+        return [sandbox, Check("network", True, f"jobs that ask for the network {network}")]
 
-    def describe(self) -> dict[str, Any]:
-        """Return the object of `grid trust --json`."""
-        trusted = [{"id": key, "name": name} for key, name in self.names.items()]
-        return {"sandbox": self.policy.sandbox, "trusted": trusted, "warning": self.warning}
+    def describe(self) -> Trust:
+        """Return the answer for `grid trust`."""
+        trusted = [Trusted(key, name) for key, name in self.names.items()]
+        return Trust(self.policy.sandbox, trusted, self.warning)
 
 
 def _find(word: str, names: Mapping[str, str], listing: str) -> str:

@@ -15,6 +15,7 @@ import trio
 
 from dht.core.identity import PeerId
 from dht.supervision import Overseer
+from grid.ipc.answers.machines import Rest
 from grid.peer.control import Call
 from grid.peer.rest.departure import Departure, Leave
 from grid.peer.rest.neighbours import Neighbours
@@ -140,7 +141,7 @@ class Manners:
         wiring.on_up.append(lambda peer, hello: self.neighbours.up(peer))
         wiring.on_down.append(self.neighbours.note)
 
-    async def pause(self, call: Call) -> Any:
+    async def pause(self, call: Call) -> Rest:
         """Rest until the Unix time "until_s", or until `resume`. With "finish", tasks may end."""
         self._set_pause(Pause(call.params.get("until_s"), bool(call.params.get("finish"))))
         freed = trio.lowlevel.ParkingLot()
@@ -157,7 +158,7 @@ class Manners:
             self._slots.on_free.remove(wake)
         return self._describe()
 
-    async def resume(self, call: Call) -> Any:
+    async def resume(self, call: Call) -> Rest:
         """End the pause. The machine may still have other reasons to rest."""
         self._set_pause(None)
         return self._describe()
@@ -174,11 +175,7 @@ class Manners:
         finally:
             self._update()
 
-    def _describe(self) -> dict[str, Any]:
+    def _describe(self) -> Rest:
         pause = self._reasons.pause
-        return {
-            "paused": pause is not None,
-            "until_s": pause and pause.until_s,
-            "rests_because": self._reason.text,
-            "busy": self._slots.busy,
-        }
+        until_s = pause.until_s if pause else None
+        return Rest(pause is not None, until_s, self._reason.text, self._slots.busy)

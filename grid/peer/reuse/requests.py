@@ -126,20 +126,20 @@ class ReuseRequests:
     async def _holders(self, job: JobId, spec: JobSpec) -> list[PeerId]:
         """Return the machines that may keep the job, if it is an ended job of the same owner."""
         try:
-            shown = (await self.queries.ask(job, "show", {}))[0]
+            shown = await self.queries.show(job)
         except ControlError as error:
             hint = WITHOUT if error.code == REMOVED else error.hint
             raise ControlError(error.code, error.message, hint) from None
         name = job.hex()[:8]
-        if shown.get("owner") != spec.owner.hex():
+        if shown.owner != spec.owner.hex():
             raise _foreign(job)
-        if shown.get("state") not in FINAL:
+        if shown.state not in FINAL:
             raise ControlError(
                 "running",
                 f"job {name} is still running, and only an ended job can be reused",
                 f"wait for it with: grid wait {name}. To stop it: grid cancel {name}",
             )
-        replicas = [PeerId(bytes.fromhex(peer)) for peer in shown.get("replicas", ())]
+        replicas = [PeerId(bytes.fromhex(peer)) for peer in shown.replicas]
         here = [self.jobs.me] if self.jobs.get(job) is not None else []
         others = [peer for peer in (*replicas, *self.queries.replicas(job)) if peer != self.jobs.me]
         connected = self.queries.mesh.connected()

@@ -1,9 +1,9 @@
 """Runs a submitted job on its leader, and hands the job over if this machine can't start it.
 
-A job's leader is the peer that leads the job's Raft log. Raft elects a replica by the state of its
-log, and knows nothing about Python versions, packages or policies. Excluding unsuitable replicas
-from elections would not work, because a replica never votes for a candidate whose log is behind its
-own. If an unsuitable replica had the longest log, the group might be unable to elect anyone.
+Raft elects a job's leader by the state of its log, and knows nothing about Python versions,
+packages or policies. Excluding unsuitable replicas from elections would not work, because a replica
+never votes for a candidate whose log is behind its own. If an unsuitable replica had the longest
+log, the group might be unable to elect anyone.
 
 Any replica may therefore become the leader. If the leader can't start the job, or its policy
 forbids the job, the leader *waits*. It leads the log, answers questions, obeys `grid cancel` and
@@ -26,11 +26,12 @@ from __future__ import annotations
 import time
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 import trio
 
 from dht.core.identity import PeerId
+from grid.ipc.answers.jobs import Description, Reason
 from grid.peer.takeover.detach_wait import DURABLE_S
 from grid.peer.takeover.readiness import PREPARING, READY, REASON_CHARS_MAX, Readiness, unable
 from grid.peer.takeover.successors import Candidates, Search
@@ -39,7 +40,7 @@ from grid.protocol.job import FAILED, RUNNING, Outcome
 from grid.protocol.messages import Claims, Completed, Message, Prepared
 from grid.replication.state.events import Noted
 from grid.scheduler.job_run import Execution, JobRun, reason_for
-from grid.scheduler.summary import peers_of, stages_of
+from grid.scheduler.summary import logged_progress
 from grid.scheduler.waiting import leaderless
 from grid.worker.processes.fork_server import WorkerStartError
 
@@ -51,9 +52,7 @@ if TYPE_CHECKING:
     from grid.worker.workspace import Services, Workspace
 
 STARTABLE: Final = "startable"
-"""The key of a note in the log. The note's value is `YES` once a machine has been able to start the
-job.
-"""
+"""The key of a note in the log, whose value is `YES` once a machine was able to start the job."""
 YES: Final = b"yes"
 NO: Final = b""
 INTERRUPTIONS_MAX: Final = 3
@@ -100,9 +99,7 @@ class ReplicatedRun(JobRun):
     """True if, before this run began, an earlier leader had announced the job as running."""
     _has_timer = False
     _has_opened = False
-    """True if a failed attempt in this epoch had already written to the log and handed out
-    tasks.
-    """
+    """True if a failed attempt in this epoch has written to the log and handed out tasks."""
 
     def __init__(
         self,
@@ -186,9 +183,7 @@ class ReplicatedRun(JobRun):
         )
 
     async def _undo_start(self, was_startable: bool) -> None:
-        """Undo an attempt that failed after it had opened the workspace and begun writing the
-        log.
-        """
+        """Undo an attempt that failed after opening the workspace and beginning the log."""
         if self._recorder is not None:
             self._recorder.lose()
         self._has_opened = True
@@ -253,8 +248,7 @@ class ReplicatedRun(JobRun):
             await search.pause()
 
     async def hand_over(self, voters: list[PeerId]) -> None:
-        """Resign in favour of those `voters` that have the whole log. If there are none, do
-        nothing.
+        """Resign in favour of those `voters` that have the whole log. There may be none.
 
         Voters are the members of the job's Raft group that can be elected.
         """
@@ -273,7 +267,7 @@ class ReplicatedRun(JobRun):
         if successors := [peer for peer in voters if peer in current]:
             replica.resign(successors)
 
-    def _failure(self, search: Search, reasons: list[dict[str, Any]]) -> str:
+    def _failure(self, search: Search, reasons: list[Reason]) -> str:
         """Return the error message for a job that no machine could start.
 
         If all machines gave the same reason, the message states it only once.
@@ -282,7 +276,7 @@ class ReplicatedRun(JobRun):
             answer in (None, self._own) for answer in search.answers.values()
         ):
             return self._own.reason
-        return "; ".join(reason["text"] for reason in reasons)
+        return "; ".join(reason.text for reason in reasons)
 
     # ---- helpers (the peers that run the job's tasks) ----
 
@@ -316,7 +310,7 @@ class ReplicatedRun(JobRun):
 
     # ---- reporting ----
 
-    def why_waiting(self) -> list[dict[str, Any]]:
+    def why_waiting(self) -> list[Reason]:
         """Return the reasons for `grid explain` if the job is waiting for a machine, else []."""
         if self.search is None or self.is_ending:
             return []
@@ -324,15 +318,10 @@ class ReplicatedRun(JobRun):
             "the job waits for a machine that can run it", self.replica.job_state
         ) + self.search.explain(self._own)
 
-    def describe(self, stages_max: int | None = None) -> dict[str, Any]:
-        """Return the object that `grid show --json` prints.
-
-        While the job waits, its progress is read from its log.
-        """
+    def describe(self, stages_max: int | None = None) -> Description:
+        """Return the job's description. While the job waits, its progress is read from its log."""
         shown = super().describe(stages_max)
         if self.search is not None:
-            shown |= {
-                "stages": stages_of(self.replica.job_state),
-                "peers": peers_of(self.replica.job_state),
-            }
+            logged = logged_progress(self.replica.job_state)
+            shown.stages, shown.peers = logged.stages, logged.peers
         return shown

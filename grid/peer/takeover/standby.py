@@ -57,7 +57,7 @@ async def until_standby(candidates: Candidates, job: JobId) -> tuple[str, list[s
             await search.pause()
     if held.output.outcome is not None:
         return "", []
-    reasons = [reason["text"] for reason in search.explain()]
+    reasons = [reason.text for reason in search.explain()]
     if untested := search.untested_voters:
         names = candidates.jobs.names(untested)
         reasons.append(

@@ -1,9 +1,9 @@
 """Searches for another machine that can take a job over.
 
-A job's leader is the peer that runs its script. The leader searches if it can't start the job.
-`grid submit -d` leaves a job running in the background. The user may then switch off the submitting
-machine, so that command also searches before it returns. A search repeatedly asks other peers to
-prepare the job (see `grid.peer.takeover.readiness`) until one is ready.
+A job's leader searches if it can't start the job. `grid submit -d` leaves a job running in the
+background. The user may then switch off the submitting machine, so that command also searches
+before it returns. A search repeatedly asks other peers to prepare the job (see
+`grid.peer.takeover.readiness`) until one is ready.
 
 A *voter* is a voting member of the job's Raft group. Only a voter can become the leader, so the
 voters are asked first. If none of them can run the job, the other connected peers (the *outsiders*)
@@ -20,11 +20,12 @@ import math
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 import trio
 
 from dht.core.identity import PeerId
+from grid.ipc.answers.jobs import Reason
 from grid.peer.takeover.readiness import PREPARING, READY, REASON_CHARS_MAX
 from grid.protocol import features, limits
 from grid.protocol.codec import CodecError
@@ -110,9 +111,7 @@ class Search:
         is known about that peer.
         """
         self.answers: dict[PeerId, Prepared | None] = {}
-        """The latest answer of each peer that was asked, or None if the peer is silent or
-        untested.
-        """
+        """The latest answer of each peer that was asked, or None if it is silent or untested."""
         self._candidates = candidates
         self._replica = replica
         self._observed = observed
@@ -171,7 +170,7 @@ class Search:
             await self._candidates.connect_widely()
             self._widened_s = trio.current_time()
 
-    def explain(self, own: Prepared | None = None) -> list[dict[str, Any]]:
+    def explain(self, own: Prepared | None = None) -> list[Reason]:
         """Return entries for `grid explain` about the machines that are not ready.
 
         Such a machine is still preparing the job, or can't start it.
@@ -187,16 +186,10 @@ class Search:
         for answer, peers in list(by_answer.items())[:REASONS_MAX]:
             who, why = some(peers, jobs.names), " ".join(answer.reason[:REASON_CHARS_MAX].split())
             if answer.state == "unable":
-                reasons.append(
-                    {
-                        "code": "cannot-start",
-                        "text": f"{who} can't start the job: {why}",
-                        "tasks": 0,
-                    }
-                )
+                reasons.append(Reason("cannot-start", f"{who} can't start the job: {why}"))
             else:
                 text = f"the job's Python and packages are being prepared on {who}"
-                reasons.append({"code": "preparing", "text": text, "tasks": 0})
+                reasons.append(Reason("preparing", text))
         return reasons
 
     @property

@@ -9,10 +9,11 @@ their copies. It prefers a machine's own answer, and otherwise uses the most rec
 from __future__ import annotations
 
 import itertools
+from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 import trio
 from msgspec.structs import replace
@@ -20,6 +21,7 @@ from msgspec.structs import replace
 from dht.core.identity import PeerId, peer_id
 from dht.core.statements import NAME_CHARS_MAX
 from dht.network import Address
+from grid.ipc.answers.usage import Hours, OwnerUsage, Uncounted, Usage
 from grid.peer.home import Home
 from grid.peer.members.profile import user
 from grid.peer.usage.books import Books
@@ -148,7 +150,7 @@ class Accounts:
 
     # ---- the command ----
 
-    async def usage(self, call: Call) -> Any:
+    async def usage(self, call: Call) -> Usage:
         """Return the data of `grid usage` for the last `period_s` seconds."""
         now_s = self.wall_s()
         period_s = min(call.params["period_s"], usage.AGE_S_MAX, now_s)
@@ -167,16 +169,16 @@ class Accounts:
         }
         names |= {peer: each.name for peer, each in ledgers.items() if each.entries}
         missing = [
-            {
-                "id": peer.hex(),
-                "name": name or peer.hex()[:8],
-                "reason": "outdated" if peer in outdated else "silent",
-                "counted_until_s": ledgers[peer].at_s if peer in ledgers else None,
-            }
+            Uncounted(
+                peer.hex(),
+                name or peer.hex()[:8],
+                "outdated" if peer in outdated else "silent",
+                ledgers[peer].at_s if peer in ledgers else None,
+            )
             for peer, name in sorted(names.items(), key=lambda pair: pair[::-1])
             if peer not in answers
         ]
-        return {"since_s": since_s, "owners": _by_owner(ledgers.values()), "missing": missing}
+        return Usage(since_s, _by_owner(ledgers.values()), missing)
 
     async def _ask_all(self, since_s: float) -> tuple[dict[PeerId, Sequence[Ledger]], set[PeerId]]:
         """Return the machines' answers, and the machines whose release is too old to answer."""
@@ -203,24 +205,25 @@ class Accounts:
         return answers, outdated
 
 
-def _by_owner(ledgers: Iterable[Ledger]) -> list[dict[str, Any]]:
+def _by_owner(ledgers: Iterable[Ledger]) -> list[OwnerUsage]:
     """Return a row for each owner who has given or used anything, with the heaviest user first."""
-    rows: dict[bytes, dict[str, Any]] = {}
+    given, used = defaultdict[bytes, Hours](Hours), defaultdict[bytes, Hours](Hours)
     names: dict[bytes, str] = {}
     machines: dict[bytes, set[str]] = {}
     for ledger in ledgers:
         names |= dict(ledger.names)
         machines.setdefault(ledger.owner, set()).add(ledger.name or ledger.machine.hex()[:8])
         for entry in ledger.entries:
-            for owner, side in ((ledger.owner, "given"), (entry.owner, "used")):
-                row = rows.setdefault(
-                    owner, {key: {"core_hours": 0.0, "gpu_hours": 0.0} for key in ("given", "used")}
-                )
-                row[side]["core_hours"] += entry.core_s / HOUR_S
-                row[side]["gpu_hours"] += entry.gpu_s / HOUR_S
+            for hours in (given[ledger.owner], used[entry.owner]):
+                hours.core_hours += entry.core_s / HOUR_S
+                hours.gpu_hours += entry.gpu_s / HOUR_S
     return [
-        {"owner": owner.hex(), "owner_name": names.get(owner, "")}
-        | rows[owner]
-        | {"machines": sorted(machines.get(owner, ()))}
-        for owner in sorted(rows, key=lambda owner: (-rows[owner]["used"]["core_hours"], owner))
+        OwnerUsage(
+            owner.hex(),
+            names.get(owner, ""),
+            sorted(machines.get(owner, ())),
+            given[owner],
+            used[owner],
+        )
+        for owner in sorted(given | used, key=lambda owner: (-used[owner].core_hours, owner))
     ]

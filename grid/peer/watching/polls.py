@@ -10,11 +10,15 @@ import math
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 import trio
+from msgspec import UNSET
 from msgspec.structs import asdict
 
+from grid.ipc.answers.jobs import JobRow
+from grid.ipc.answers.machines import SlotUse
+from grid.ipc.answers.watching import MachineChange, MachineLoad, Pulse, Tail
 from grid.ipc.control_client import ControlError
 from grid.protocol import answers
 from grid.protocol.job import JobId
@@ -51,7 +55,7 @@ class Polls:
         """Handle the requests that clients repeat."""
         wiring.methods(self.pulse, self.tail)
 
-    async def pulse(self, call: Call) -> Any:
+    async def pulse(self, call: Call) -> Pulse:
         """Return the machines' loads, and those parts of `grid status` that change quickly.
 
         The client describes its list of jobs by "unfinished", the ids of those that had not ended,
@@ -64,15 +68,15 @@ class Polls:
             for job, entry in self.jobs.board.entries()
             if entry.live or job.hex() in unfinished or entry.spec.created_s > newest_s
         ]
-        rows: list[dict[str, Any]] = []
+        rows: list[JobRow] = []
         gone = {peer.hex() for peer in self.job_list.presence.gone()}
 
         async def ask(job: JobId) -> None:
-            # A faulty peer's description may lack keys. The job's row then stays as it was.
-            with trio.move_on_after(JOB_S), suppress(ControlError, LookupError, TypeError):
-                row = summary((await self.queries.ask(job, "show", {}))[0])
-                if answers.is_row(row) and row["id"] == job.hex():
-                    del row["conflict"]  # Only the full list of jobs tells that.
+            # A faulty peer's description may make no valid row. The job's row then stays as it was.
+            with trio.move_on_after(JOB_S), suppress(ControlError):
+                row = summary(await self.queries.show(job))
+                if answers.valid_row(row) and row.id == job.hex():
+                    row.conflict = UNSET  # Only the full list of jobs tells that.
                     rows.append(self.job_list.name_machines(row, gone))
 
         async with trio.open_nursery() as nursery:
@@ -80,19 +84,17 @@ class Polls:
                 nursery.start_soon(ask, job)
             accounts = await self.inventory.survey(REQUESTS_PER_S)
         loaded = {peer.hex(): each for peer, each in accounts.items() if each and each.load}
-        return {
-            "loads": {peer: asdict(each.load) for peer, each in loaded.items() if each.load},
-            "peers": {
-                peer: {
-                    "slots": {"total": 0 if each.rests_because else each.slots, "busy": each.busy}
-                }
+        return Pulse(
+            {peer: MachineLoad(**asdict(each.load)) for peer, each in loaded.items() if each.load},
+            {
+                peer: MachineChange(SlotUse(0 if each.rests_because else each.slots, each.busy))
                 for peer, each in loaded.items()
             },
-            "jobs": rows,
-            "paused": self.is_paused(),
-        }
+            rows,
+            self.is_paused(),
+        )
 
-    async def tail(self, call: Call) -> Any:
+    async def tail(self, call: Call) -> Tail:
         """Return the last "size" bytes of a job's "stream" (stdout or stderr), and their offset.
 
         The client has the stream up to the offset "start", and those bytes are left out.
@@ -106,7 +108,7 @@ class Polls:
         length = await length_of(read, known)
         offset = max(length - size, known if known <= length else 0)
         data = await read(offset) if offset < length else b""
-        return {"offset": offset, "data": data[: length - offset]}
+        return Tail(offset, data[: length - offset])
 
 
 async def length_of(read: Callable[[int], Awaitable[bytes]], guess: int) -> int:

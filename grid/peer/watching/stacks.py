@@ -9,11 +9,13 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 import trio
 
 from dht.core.identity import PeerId
+from grid.ipc.answers.jobs import Description, Tally
+from grid.ipc.answers.watching import Place, Stacked, Unstacked
 from grid.protocol import codec, features, messages
 from grid.protocol.codec import CodecError
 from grid.protocol.job import FINAL, JobId
@@ -85,19 +87,19 @@ class Stacks:
             run is not None and run.caller is not None,
         )
 
-    async def command(self, call: Call) -> Any:
+    async def command(self, call: Call) -> Stacked:
         """Send each machine's stacks as an event. Return the job's state and its missing machines.
 
         Raises ControlError if the job is unknown.
         """
         job = JobId(bytes.fromhex(str(call.params["job"])))
         shown = await self._describe(job)
-        result = {"name": shown["name"], "state": shown["state"], "missing": []}
-        if shown["state"] in FINAL:
+        result = Stacked(shown.name, shown.state, [])
+        if shown.state in FINAL:
             return result
-        leader = PeerId(bytes.fromhex(shown["leader"]))
+        leader = PeerId(bytes.fromhex(shown.leader))
         # The job's description also lists machines that have long left, so it is the second choice.
-        involved = [PeerId(bytes.fromhex(peer)) for peer in shown["peers"]]
+        involved = [PeerId(bytes.fromhex(peer)) for peer in shown.peers]
         answers: dict[PeerId, MachineStacks | str] = {}
 
         def ask_all(peers: Iterable[PeerId]) -> None:
@@ -117,26 +119,26 @@ class Stacks:
             async with trio.open_nursery() as nursery:
                 ask_all([leader, self._jobs.me, *self._mesh.connected()])
         for peer, answer in answers.items():
-            about = {"peer": peer.hex(), "machine": self._jobs.names([peer])}
+            name = self._jobs.names([peer])
             if isinstance(answer, MachineStacks):
-                await call.event("stacks", about, codec.encode(answer))
+                await call.event("stacks", Place(peer.hex(), name), codec.encode(answer))
             elif peer == leader or peer in involved:
-                result["missing"].append(about | {"reason": answer, "leads": peer == leader})
+                result.missing.append(Unstacked(peer.hex(), name, answer, peer == leader))
         return result
 
-    async def _describe(self, job: JobId) -> dict[str, Any]:
-        """Return a job's name, state, leader and peers, as in `grid show --json`."""
+    async def _describe(self, job: JobId) -> Description:
+        """Return a description with at least the job's name, state, leader and peers."""
         entry = self._jobs.board.get(job)
         if entry is None:
-            return dict((await self._queries.ask(job, "show", {}))[0])
+            return await self._queries.show(job)
         with trio.move_on_after(DESCRIBE_S):
-            return dict((await self._queries.ask(job, "show", {}))[0])
-        return {
-            "name": entry.spec.name,
-            "state": entry.announcement.state,
-            "leader": entry.leader.hex(),
-            "peers": [peer.hex() for peer in sorted(entry.helpers)],
-        }
+            return await self._queries.show(job)
+        return Description(
+            name=entry.spec.name,
+            state=entry.announcement.state,
+            leader=entry.leader.hex(),
+            peers={peer.hex(): Tally(0) for peer in sorted(entry.helpers)},
+        )
 
     async def _ask(self, peer: PeerId, job: JobId) -> MachineStacks | str:
         """Return a machine's stacks, or the reason why it gave none."""

@@ -17,16 +17,18 @@ After the job's end, each replica pulls a last time and stores the trace beside 
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection
 from contextlib import suppress
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 import trio
 from msgspec.structs import replace
 
 from dht.core.identity import PeerId
 from dht.supervision import Nursery
+from grid.ipc.answers.jobs import Description
+from grid.ipc.answers.watching import Traced
 from grid.peer.archive import folders
 from grid.protocol import codec, features, messages
 from grid.protocol.codec import CodecError
@@ -80,13 +82,13 @@ class _Sources(NamedTuple):
     has_ended: bool
 
     @classmethod
-    def of(cls, shown: Mapping[str, Any]) -> _Sources:
-        """Return the sources that the object of `grid show --json` names."""
+    def of(cls, shown: Description) -> _Sources:
+        """Return the sources that a job's description names."""
         return cls(
-            PeerId(bytes.fromhex(shown["leader"])) if shown.get("leader") else None,
-            [PeerId(bytes.fromhex(peer)) for peer in shown.get("replicas", ())],
-            [PeerId(bytes.fromhex(peer)) for peer in shown.get("peers", ())],
-            shown.get("state") in FINAL,
+            PeerId(bytes.fromhex(shown.leader)) if shown.leader else None,
+            [PeerId(bytes.fromhex(peer)) for peer in shown.replicas],
+            [PeerId(bytes.fromhex(peer)) for peer in shown.peers],
+            shown.state in FINAL,
         )
 
 
@@ -284,14 +286,14 @@ class Traces:
         part = [lane for lane in lanes if (room := room - len(lane.data)) >= 0]
         return TracePart(self._wall_s(), part, len(part) < len(lanes), trace.is_final)
 
-    async def command(self, call: Call) -> Any:
+    async def command(self, call: Call) -> Traced:
         """Send the lanes of a job that are newer than the client's `known`, each as an event.
 
         Return the job's description, and those of its machines whose release records no trace.
         With `within_s`, the answer waits only that long for other machines.
         """
         job = JobId(bytes.fromhex(str(call.params["job"])))
-        shown = (await self._queries.ask(job, "show", {}))[0]
+        shown = await self._queries.show(job)
         sources = self._sources(job) or _Sources.of(shown)
         refreshed = trio.Event()
 
@@ -307,14 +309,11 @@ class Traces:
             await refreshed.wait()
         known = {(peer, number): version for peer, number, version in call.params.get("known", ())}
         for lane in self._load(job).trace.newer_than(known):
-            await call.event("lane", {}, codec.encode(lane))
+            await call.event("lane", body=codec.encode(lane))
         if all(peer != sources.leader for peer, _ in self._load(job).trace.lanes):
             # A leader of an older release records no failures, but the job's log has them.
-            shown = {**shown, "errors": self._jobs.errors(job)}
+            shown.errors = self._jobs.errors(job)
         machines = sorted({*sources.replicas, *sources.helpers, *filter(None, [sources.leader])})
-        names = {peer.hex(): self._jobs.names([peer]) for peer in machines}
+        shown.names = {peer.hex(): self._jobs.names([peer]) for peer in machines}
         outdated = [peer for peer in machines if self._mesh.hello(peer) and not self._can_ask(peer)]
-        return {
-            "job": {"needs": [], **shown, "names": names},
-            "outdated": [peer.hex() for peer in outdated],
-        }
+        return Traced(shown, [peer.hex() for peer in outdated])

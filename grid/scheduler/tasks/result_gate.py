@@ -13,8 +13,9 @@ protocol.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping
-from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
+from typing import TYPE_CHECKING, NamedTuple, Protocol
 
+from grid.ipc.answers.jobs import Verification
 from grid.ipc.ranges import TaskRange
 from grid.protocol.messages import Give, Steal
 
@@ -109,7 +110,7 @@ class ResultGate(Protocol):
         `installing` is True while a helper installs packages.
         """
 
-    def describe(self) -> dict[str, Any]:
+    def describe(self) -> Verification:
         """Return the counts that `grid show --json` has under the key "verify"."""
 
 
@@ -167,5 +168,5 @@ class OpenGate(ResultGate):
     def sweep(self, now_s: float, installing: bool) -> None:
         pass
 
-    def describe(self) -> dict[str, Any]:
-        return {}
+    def describe(self) -> Verification:
+        return Verification()

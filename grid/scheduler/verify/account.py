@@ -14,11 +14,12 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 import msgspec
 
 from dht.core.identity import PeerId
+from grid.ipc.answers.jobs import Failing, Verification
 from grid.protocol import codec
 from grid.replication.state.events import Noted
 from grid.scheduler.verify.ruling import DOUBTS, Basis, Vote
@@ -224,18 +225,20 @@ class Account:
                 f"{what}. Submit the job again; to keep a machine out for good: grid revoke NAME"
             )
 
-    def describe(self) -> dict[str, Any]:
-        """Return the "verify" object of `grid show --json`, except for its key "mode"."""
-        counts = {
-            key: self.counts[key]
-            for key in ("checked", "trusted", "own", "varying", "outvoted", "runs")
-        }
+    def describe(self) -> Verification:
+        """Return the statistics of `grid show`, without their `mode`."""
+        counts = self.counts
         failing = [
-            {"peer": key.removeprefix(FAILING), "tasks": self.counts[key], "error": error}
-            for key, error in sorted(self._errors.items(), key=lambda item: -self.counts[item[0]])
+            Failing(key.removeprefix(FAILING), counts[key], error)
+            for key, error in sorted(self._errors.items(), key=lambda item: -counts[item[0]])
         ]
-        return {
-            **counts,
-            "quarantined": [peer.hex() for peer in self.trust.quarantined],
-            **({"failing": failing[:FAILING_SHOWN_MAX]} if failing else {}),
-        }
+        return Verification(
+            checked=counts["checked"],
+            trusted=counts["trusted"],
+            own=counts["own"],
+            varying=counts["varying"],
+            outvoted=counts["outvoted"],
+            runs=counts["runs"],
+            quarantined=[peer.hex() for peer in self.trust.quarantined],
+            failing=failing[:FAILING_SHOWN_MAX] or msgspec.UNSET,
+        )

@@ -13,8 +13,9 @@ task.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
+from grid.ipc.answers.jobs import Description, Verification
 from grid.ipc.ranges import TaskRange
 from grid.ipc.verification import LEFT_BEHIND, Mode, parse_mode
 from grid.protocol.job import FAILED
@@ -81,8 +82,8 @@ class VerifyReport(Extension):
     def __init__(self, gate: Callable[[], ResultGate]) -> None:
         self._gate = gate
 
-    def describe(self) -> dict[str, Any]:
-        return {"verify": self._gate().describe()}
+    def describe(self, known: Description) -> None:
+        known.verify = self._gate().describe()
 
 
 class _VerifyingGate:
@@ -145,5 +146,5 @@ class _VerifyingGate:
     def sweep(self, now_s: float, installing: bool) -> None:
         self.shortage = self._assignment.sweep(now_s, installing)
 
-    def describe(self) -> dict[str, Any]:
+    def describe(self) -> Verification:
         return self._account.describe()

@@ -33,6 +33,9 @@ from grid import msgpack
 from grid.filesystem import catalogue
 from grid.filesystem.events import Event
 from grid.ipc import control_client, frames
+from grid.ipc.answers.jobs import Description, JobRow
+from grid.ipc.answers.values import Hash
+from grid.ipc.control_client import plain
 from grid.peer.members.profile import Runs, read_info
 from grid.peer.network.locations import Location
 from grid.protocol import answers, codec, messages
@@ -76,7 +79,7 @@ def _of(kind: Any) -> Callable[[Inputs], bytes]:
 
 
 def _json(kind: Any) -> Callable[[Inputs], bytes]:
-    return lambda inputs: json.dumps(inputs.message(kind), default=repr).encode()
+    return lambda inputs: json.dumps(plain(inputs.message(kind)), default=repr).encode()
 
 
 def _terminal(data: bytes) -> None:
@@ -174,7 +177,7 @@ def parsers(folder: Path) -> dict[str, Parser]:
                 found[f"{module.__name__}.{name}"] = Parser(
                     _of(value._type), value.decode, ValueError
                 )
-    for method, shape in (answers._SHAPES | {"jobs": list[answers.Row]}).items():
+    for method, shape in (answers._SHAPES | {"jobs": list[JobRow]}).items():
         found[f"answer {method}"] = Parser(
             _json(shape), lambda data, method=method: codec.encode(answers.read(method, data))
         )
@@ -245,16 +248,14 @@ def parsers(folder: Path) -> dict[str, Parser]:
         "path note": Parser(_of(paths.Note), partial(codec.decode, type_=paths.Note)),
         "location": Parser(_of(Location), lambda data: codec.decode(data, Location).checked()),
         "manifest": Parser(
-            _json(list[tuple[str, int, answers.Hash, int, tuple[int, float]]]), manifest, ValueError
+            _json(list[tuple[str, int, Hash, int, tuple[int, float]]]), manifest, ValueError
         ),
         "archive": Parser(_archive, partial(_unpack, folder), (RefusedError, OSError)),
         "chunk": Parser(
             lambda _: zlib.compress(bytes(9_999)), partial(compression.decompress, length=999), ()
         ),
         "outcome": Parser(lambda inputs: zlib.compress(inputs.encoded(Outcome)), unpack_outcome),
-        "shown": Parser(
-            lambda inputs: zlib.compress(_json(answers.Shown)(inputs)), unpack_shown, ()
-        ),
+        "shown": Parser(lambda inputs: zlib.compress(_json(Description)(inputs)), unpack_shown, ()),
         "terminal": Parser(
             lambda _: f"{ESCAPES}\x1b[1;31mü\x1b[A\x1bP$q\x1b\\\x1b(0\x1b[6n".encode(),
             _terminal,

@@ -56,7 +56,7 @@ async def test_a_flood_of_datagrams_is_dropped_unchecked_and_members_at_its_addr
         node.expect(grid.membership(2).chain)
         await grid.start(2)
         await grid.complete()
-        assert "flooded" in refusals.check(refusals.refusals(datagrams=node.counters))["text"]
+        assert "flooded" in refusals.check(refusals.refusals(datagrams=node.counters)).text
         nursery.cancel_scope.cancel()
 
 
