@@ -40,9 +40,7 @@ release writes the file if the home's path is too long for a socket address.
 CONNECT_TIMEOUT_S = 5.0
 """The timeout for connecting, which takes only microseconds unless the peer is stopped or hung."""
 ANSWER_TIMEOUT_S = 60.0
-"""The time that `Client.call` waits for the peer to start answering. `Client.stream` has no
-timeout.
-"""
+"""The time that `Client.call` waits for an answer to begin. `Client.stream` has no timeout."""
 REQUEST_BYTES_MAX = 1 << 20
 """The largest request. Large data is written to files, and the request gives their paths."""
 

@@ -47,13 +47,9 @@ from grid.platform.sockets import peer_uid
 CLIENTS_MAX = 64
 """The number of clients that are served at once. Each may hold one frame in the peer's memory."""
 REQUESTS_PER_CLIENT_MAX = 16
-"""The maximum number of unanswered requests that one client is allowed. Our own commands need only
-one.
-"""
+"""The most unanswered requests that one client may have. Our own commands need only one."""
 DISMISS_TIMEOUT_S = 1.0
-"""The time that a rejected client is given to read why it was rejected. Our own clients take
-microseconds.
-"""
+"""The time that a rejected client has to read the reason. Our own clients take microseconds."""
 RECEIVE_BYTES = 64 << 10
 UNREACHABLE = (trio.BrokenResourceError, trio.ClosedResourceError, trio.BusyResourceError)
 """The errors that mean that nothing can be sent to the client. Either the client has disconnected,

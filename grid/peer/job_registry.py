@@ -60,9 +60,7 @@ The most recently submitted jobs are chosen. Older jobs are listed only on reque
 ERRORS_KEPT_MAX: Final = 100
 """The tracebacks of at most this many failed tasks are kept after a job has ended."""
 ERROR_CHARS_MAX: Final = 4_096
-"""A stored traceback is cut to this many characters. The last characters are kept, because they
-name the error.
-"""
+"""A stored traceback is cut to this many characters. Its end is kept, since it names the error."""
 log = logging.getLogger(__name__)
 
 
@@ -294,9 +292,7 @@ class JobRegistry:
             self.archived.refresh(job)
 
     def _write_end(self, job: JobId) -> bool:
-        """Save an ended job's final announcement. Return True if it differs from the one saved
-        before.
-        """
+        """Save an ended job's final announcement. Return True if it differs from the saved one."""
         entry, folder = self.board.get(job), self.folder / job.hex()
         if (
             entry is None

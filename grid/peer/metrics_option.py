@@ -6,23 +6,17 @@ merely remembers the address joins its grid anyway, and keeps trying to open the
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Final, TypedDict
+from typing import TYPE_CHECKING, Final
 
 from dht.address import Address, parse_address_option
 from grid.ipc.answers.machines import Check
+from grid.ipc.answers.status import Metrics
 from grid.peer.home import ConfigError
 
 if TYPE_CHECKING:
     from dht.network import Listener, Network
 
 OFF: Final = "off"
-
-
-class MetricsStatus(TypedDict):
-    """The key "metrics" of `grid status --json`. Both values are "" if the option is off."""
-
-    address: str
-    problem: str
 
 
 def parse_metrics(text: str) -> Address:
@@ -45,22 +39,22 @@ async def open_listener(text: str, network: Network) -> Listener:
         raise ConfigError("port-taken", f"can't serve metrics at {text}: {why}", hint) from None
 
 
-def metrics_note(status: MetricsStatus) -> str:
+def metrics_note(status: Metrics) -> str:
     """Return a sentence for the user who has started the peer, or "" if the option is off."""
-    if status["problem"]:
-        return f"This peer {status['problem']}. It keeps trying. See: grid doctor"
-    return status["address"] and f"Metrics are at {_url(status)}, without authentication."
+    if status.problem:
+        return f"This peer {status.problem}. It keeps trying. See: grid doctor"
+    return status.address and f"Metrics are at {_url(status)}, without authentication."
 
 
-def metrics_checks(status: MetricsStatus) -> list[Check]:
+def metrics_checks(status: Metrics) -> list[Check]:
     """Return the line of `grid doctor`, or no line if the option is off."""
-    if status["problem"]:
+    if status.problem:
         hint = (
             "the peer keeps trying; to change it: grid leave, grid join -d --metrics HOST:PORT|off"
         )
-        return [Check("metrics", None, status["problem"], hint)]
-    return [Check("metrics", True, _url(status))] if status["address"] else []
+        return [Check("metrics", None, status.problem, hint)]
+    return [Check("metrics", True, _url(status))] if status.address else []
 
 
-def _url(status: MetricsStatus) -> str:
-    return f"http://{status['address']}/metrics"
+def _url(status: Metrics) -> str:
+    return f"http://{status.address}/metrics"

@@ -13,7 +13,7 @@ from typing import Any, Final, TypeAlias
 import trio
 
 from dht.node import Node
-from grid.ipc.control_client import ControlError
+from grid.ipc.control_client import ControlError, plain
 from grid.peer.home import JoinOptions
 from grid.peer.members.admission import Admission
 from grid.peer.members.membership import ALONE_NOTE, COMPANY_S
@@ -71,7 +71,7 @@ class Reports:
                 "grid": profile.membership.grid.hex(),
                 "peer": profile.membership.identity.id.hex(),
                 "address": profile.address,
-                "metrics": profile.metrics,
+                "metrics": plain(profile.metrics),
                 "invite": invite,
                 "warning": profile.trust.warning,
                 "alone": alone,

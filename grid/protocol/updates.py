@@ -24,13 +24,9 @@ from grid.protocol.features import ABILITIES
 WORD_CHARS_MAX: Final = 64
 """A name, version or feature that another machine reports is cut to this length."""
 FEATURES_MAX: Final = 64
-"""The maximum number of features that are read from another machine's report. Each release adds
-only a few.
-"""
+"""The most features that are read from another machine's report. Each release adds only a few."""
 NAMED_MAX: Final = 8
-"""The maximum number of machines or features that one sentence lists by name. The rest are only
-counted.
-"""
+"""The most machines or features that one sentence lists by name. The rest are only counted."""
 HINT: Final = (
     "install the newest peergrid there, then restart its peer: grid leave, then grid join -d"
 )

@@ -28,9 +28,7 @@ if TYPE_CHECKING:
     from grid.scheduler.tasks.dispatcher import Dispatcher
 
 ROW_PEERS_MAX: Final = 8
-"""The maximum number of machines in a job's row of `grid jobs`. Those that ran the most tasks are
-listed.
-"""
+"""The most machines in a job's row of `grid jobs`. Those that ran the most tasks are listed."""
 SHOWN_BYTES_MAX: Final = 16 << 20
 """`unpack_shown` decompresses at most this many bytes, because the data comes from another peer."""
 OUTCOME_BYTES_MAX: Final = 4 << 20

@@ -34,9 +34,7 @@ from grid.protocol.job import FINAL, PENDING, Outcome
 CHUNK_BYTES_MAX = 256 << 10
 """The amount of output that one answer to a poll may carry."""
 PRINT_ENTRY_BYTES = 64
-"""The overhead that is counted for each print, so that the size limit also bounds many tiny
-prints.
-"""
+"""The overhead that is counted for each print, so that the size limit bounds tiny prints too."""
 PROGRESS_S = 0.2
 """If only the job's progress has changed, a poll waits at least this long. Progress can change
 thousands of times a second.
@@ -106,9 +104,7 @@ class JobLog:
         self.length = max(self.length, at + len(data))
 
     def expect(self, length: int) -> None:
-        """Record that the stream has at least `length` bytes. Any bytes beyond the current end
-        become a gap.
-        """
+        """Record that the stream has at least `length` bytes. Those beyond its end become a gap."""
         if length > self.length:
             self._missing.add(self.length, length)
             self._save_missing()
@@ -220,9 +216,7 @@ class JobOutput:
         self.updated.unpark_all()
 
     def write_at(self, fd: int, at: int, data: bytes) -> None:
-        """Store bytes that the script wrote at position `at` of its stdout (`fd` 1) or stderr (`fd`
-        2). Raises OSError.
-        """
+        """Store bytes at position `at` of stdout (`fd` 1) or stderr (`fd` 2). Raises OSError."""
         self.log(fd).write_at(at, data)
         self.updated.unpark_all()
 

@@ -99,7 +99,7 @@ class Ending(Struct):
     signal: Annotated[int, Meta(ge=0, le=127)] | None
     """The signal that ended the script."""
     error: Problem | None
-    """Why the grid failed the job. The code is `timeout`, `killed`, `disk`, `verify`,
+    """Why the grid failed the job. Its `code` is `timeout`, `killed`, `disk`, `verify`,
     `leader-stopped` or `failed`.
     """
     recovered: bool | Later = UNSET

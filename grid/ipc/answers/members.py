@@ -47,28 +47,33 @@ class RevokedInvite(Struct):
     """How many other machines have confirmed the revocation."""
 
 
-class ShortCode(Struct):
-    """The event "code" of the request "invite_short"."""
+class ShownCode(Struct):
+    """The keys of a short code that `--json` prints."""
 
     code: str
-    """The short code. It is a secret."""
+    """First object: the short code. It is a secret."""
     expires_s: float
-    """For how many seconds it is valid."""
+    """First object: for how many seconds it is valid."""
     announced: bool
-    """True if the code's number is announced on the local network."""
+    """First object: true if the code's number is announced on the local network."""
     address: str
-    """This peer's likeliest `HOST:PORT`, for `grid join --via`."""
+    """First object: this peer's likeliest `HOST:PORT`, for `grid join --via`."""
+
+
+class ShortCode(ShownCode):
+    """The event "code" of the request "invite_short"."""
+
     public_address: str = ""
-    """A `HOST:PORT` of this peer that is not in a private network, or `""`."""
+    """A `HOST:PORT` of this peer that may work from another network, or ""."""
 
 
 class Joined(Struct):
     """The answer to "invite_short"."""
 
     peer: str
-    """The new machine's id."""
+    """Second object: the new machine's id."""
     name: str
-    """Its name."""
+    """Second object: its name."""
 
 
 class Newcomer(Named):

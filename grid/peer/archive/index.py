@@ -41,9 +41,7 @@ class Entry(msgspec.Struct, array_like=True, gc=False):
     name_hash: int
     submitted_s: float
     since_s: float
-    """The Unix time at which the job was archived. For a removed job, it is the time of the
-    removal.
-    """
+    """The Unix time at which the job was archived, or at which it was removed if it was."""
     stamp: int = 0
     """The fingerprint (`folders.stamp`) that the job's folder had when this entry was made."""
     folder_bytes: int = 0

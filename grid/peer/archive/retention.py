@@ -6,10 +6,10 @@ less space. Among the chosen owner's jobs, those whose results were already fetc
 evicted first, and then the oldest.
 Before any job is evicted, that owner's jobs lose the results that they keep for `--reuse`.
 
-A job's output files are blobs in the peer's content-addressed store. They are pinned (protected
-from the store's own eviction) while the job is kept, so only this module can free their space. The
-store may use half of the available disk space, and ended jobs normally get only a quarter
-(`DISK_SHARE`). This leaves room in the store for running jobs.
+A job's output files are blobs. They are pinned (protected from the store's own eviction) while the
+job is kept, so only this module can free their space. The store may use half of the available disk
+space, and ended jobs normally get only a quarter (`DISK_SHARE`). This leaves room in the store for
+running jobs.
 """
 
 from __future__ import annotations

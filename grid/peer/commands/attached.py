@@ -55,7 +55,9 @@ class AttachedJob(JobRun):
         assert self.caller is not None
         for _ in range(min(2, self._services.slots.free)):
             place.runner.start_worker()
-        driver = self._attached_driver = Child("driver", socket_of(self.stream.socket), None)
+        # `Child` polls its socket itself, so the connection is detached from trio.
+        connection = socket.socket(fileno=self.stream.socket.detach())
+        driver = self._attached_driver = Child("driver", connection, None)
         nursery.start_soon(driver.write)
         # The field `base_snapshot` of the setup message normally names the folder with the job's
         # submitted files. For an attached driver, it holds the path of the job's working folder
@@ -80,11 +82,6 @@ class AttachedJob(JobRun):
                 self._attached_driver.post(
                     wire.Printed(stage, index, self.scheduler.made_by(stage)), data
                 )
-
-
-def socket_of(connection: trio.socket.SocketType) -> Any:
-    """Detach the connection from trio, and return it as a plain socket for `Child` to poll."""
-    return socket.socket(fileno=connection.detach())
 
 
 async def run_attached(

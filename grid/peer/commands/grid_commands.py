@@ -20,13 +20,13 @@ from dht.node import Contact, Unanswered
 from grid.ipc.answers.following import Note
 from grid.ipc.answers.jobs import JobRow
 from grid.ipc.answers.machines import Check, Checks, Machine, Quarantined, Trust
-from grid.ipc.answers.status import Metrics, News, Refused, Status
+from grid.ipc.answers.status import News, Refused, Status
 from grid.ipc.control_client import ControlError
 from grid.peer.archive.archive import REMOVED
 from grid.peer.control import Call
 from grid.peer.members.inventory import Inventory, add_resources
 from grid.peer.members.profile import read_info
-from grid.peer.members.releases import Releases, read_any_info, update_checks
+from grid.peer.members.releases import Releases, read_any_info
 from grid.peer.metrics_option import metrics_checks
 from grid.peer.policy import refusals
 from grid.peer.policy.shares import shares_in_environment
@@ -121,7 +121,7 @@ class GridCommands:
             alone=self.solitude.why(),
             updates=updates,
             news=[News(wall_s - (now_s - at_s), text) for at_s, text in self.presence.news],
-            metrics=Metrics(**self.profile.metrics),
+            metrics=self.profile.metrics,
             refused=Refused(**self.refused()),
         )
 
@@ -266,6 +266,7 @@ class GridCommands:
                 *(Check(**each) for each in gpus),
                 refusals.check(self.refused()),
                 *metrics_checks(self.profile.metrics),
-                *update_checks(outdated),
+                # These are notes and not failures, because nothing is wrong with this machine.
+                *(Check("update", None, each.text, each.hint) for each in outdated),
             ]
         )

@@ -181,16 +181,13 @@ class Commands:
         its "prints" is false, the text that tasks print is omitted. The parameters "by" and "shown"
         are described in the class `Follower`.
         """
-        stdout, stderr = int(params.get("from_stdout", 0)), int(params.get("from_stderr", 0))
-        prints = int(params.get("from_print", 0)) if params.get("prints", True) else -1
-        by = str(params.get("by", ""))
         follower = self._follower(
             call,
             job,
-            stdout=stdout,
-            stderr=stderr,
-            prints=prints,
-            by=by,
+            stdout=params.get("from_stdout", 0),
+            stderr=params.get("from_stderr", 0),
+            prints=params.get("from_print", 0) if params.get("prints", True) else -1,
+            by=params.get("by", ""),
             shown=params.get("shown", ()),
         )
         await call.event("final", await follower.to_end())

@@ -49,9 +49,7 @@ CANCEL_S: Final = 8.0
 asking peer's timeout, so that the asker still gets an answer.
 """
 FILES_BYTES_MAX: Final = 512 << 10
-"""A long list of output files is sent in parts of about this size, which is half of what fits into
-a message.
-"""
+"""A long list of output files is sent in parts of about this size, which is half a message."""
 LIST_BYTES_MAX: Final = 1 << 20
 """The size limit of a list of jobs for another peer, which must fit into one message."""
 LISTED_MAX: Final = 2_000

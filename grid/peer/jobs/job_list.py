@@ -34,9 +34,7 @@ ASK_S: Final = 2.0
 PEERS_ASKED_MAX: Final = 32
 ID_CHARS: Final = 64
 MACHINES_MAX: Final = 9
-"""The maximum number of machines in a job's row. The row lists the job's leader and the busiest
-other peers.
-"""
+"""The most machines in a job's row, which lists the job's leader and the busiest other peers."""
 ROWS_BYTES_MAX: Final = 3 << 20
 """The maximum size of the list, chosen so that the list fits into one reply. This is enough for
 about 6,000 jobs. `JobList.rest` yields the archived jobs that do not fit.
@@ -99,9 +97,7 @@ class JobList:
         return sorted(rows, key=lambda row: -row.submitted_s)
 
     def rest(self, listed: list[JobRow]) -> Iterator[list[JobRow]]:
-        """Yield the rows of this peer's archived jobs that are not in `listed`, in batches, newest
-        first.
-        """
+        """Yield the rows of the archived jobs that `listed` lacks, in batches, newest first."""
         archive, gone = self.jobs.archived, {peer.hex() for peer in self.presence.gone()}
         seen = {row.id for row in listed}
         jobs = [job for job in archive.newest(archive.count_listed()) if job.hex() not in seen]

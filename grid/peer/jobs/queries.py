@@ -60,13 +60,9 @@ replicas to elect a new one.
 RETRY_S: Final = 1.0
 """The pause between two attempts if no new announcement arrives."""
 RETRY_LEADER_S: Final = 5.0
-"""The pause before an unreachable leader is asked again. It is longer than `RETRY_S`, because
-connecting is slow.
-"""
+"""The pause before an unreachable leader is asked again. Connecting is slow, so it is long."""
 HOLDERS_ASKED: Final = 8
-"""The number of peers that are asked at once if the leader doesn't answer. Jobs rarely have more
-replicas.
-"""
+"""The number of peers asked at once if the leader doesn't answer. Few jobs have more replicas."""
 HOLDER_POLL_S: Final = 2.0
 """The longest time that a poll waits at another peer's replica. It is short, so that polling soon
 moves to the new leader once there is one.
@@ -342,9 +338,7 @@ class _Question:
         return await self._holders(self._queries.replicas(self._job)[:HOLDERS_ASKED])
 
     async def _unannounced(self) -> Reply | None:
-        """Ask the connected peers that are not known to be replicas. This is skipped if the job is
-        running and was announced recently.
-        """
+        """Ask the connected peers that are not known replicas, unless the job was recently live."""
         entry, known = self._jobs.board.get(self._job), self._queries.replicas(self._job)
         if _recently_live(entry):
             return None

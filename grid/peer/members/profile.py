@@ -22,9 +22,9 @@ from dht.core.messages import Count
 from dht.core.statements import NAME_CHARS_MAX
 from dht.network import Address
 from grid.ipc.answers.machines import Machine, SlotUse
+from grid.ipc.answers.status import Metrics
 from grid.peer.home import JoinOptions, parse_advertised
 from grid.peer.job_registry import JobRegistry
-from grid.peer.metrics_option import MetricsStatus
 from grid.peer.policy.trust import TrustList
 from grid.protocol import codec, features
 from grid.protocol.job import FINAL
@@ -39,9 +39,7 @@ IDLE_CHARS_MAX: Final = 200
 so that the info fits into a datagram.
 """
 Runs: TypeAlias = Literal["all", "trusted", "own"]
-"""The setting that says whose jobs a peer runs: those of all members, those of trusted members, or
-only its own.
-"""
+"""The setting that says whose jobs a peer runs: all members', trusted members', or its own."""
 
 
 @dataclass
@@ -62,7 +60,7 @@ class Profile:
     """A function that returns the addresses from which members see this machine through a NAT."""
     leaving: bool = False
     idle_because: Callable[[], str] = field(default=lambda: "")
-    metrics: MetricsStatus = field(default_factory=lambda: MetricsStatus(address="", problem=""))
+    metrics: Metrics = field(default_factory=Metrics)
 
     @property
     def name(self) -> str:

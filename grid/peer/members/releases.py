@@ -30,7 +30,7 @@ from dht.core.identity import PeerId
 from dht.core.messages import Count
 from dht.node import Contact, Unanswered
 from grid.ipc import release
-from grid.ipc.answers.machines import Check, Machine, SlotUse, Update
+from grid.ipc.answers.machines import Machine, SlotUse, Update
 from grid.peer.members.profile import read_info
 from grid.protocol import codec, features
 from grid.protocol.codec import CodecError
@@ -49,13 +49,9 @@ INCOMPATIBLE: Final = "incompatible"
 """The state in `grid status` of a running machine whose protocol version differs from ours."""
 FIRST_PROTOCOL: Final = 1
 ASK_S: Final = 1.0
-"""The timeout for asking an unconnected machine for its version. It is short because a user is
-waiting.
-"""
+"""The time that an unconnected machine has to tell its version. It is short, as a user waits."""
 ASKED_MAX: Final = 1_000
-"""The maximum number of machines that are asked for their versions. `grid status` lists no more
-than this.
-"""
+"""The most machines that are asked for their versions. `grid status` lists no more than this."""
 REPORT_AGAIN_S: Final = 3600.0
 """The shortest time between two log messages about the same incompatible machine."""
 MEMBERS_REPORTED_MAX: Final = 256
@@ -107,9 +103,7 @@ class Releases:
     _members_reported: dict[PeerId, float] = field(default_factory=dict)
     """The time, on trio's clock, at which each incompatible member was last logged."""
     _callers_reported: dict[str, float] = field(default_factory=dict)
-    """Maps each address to the time when this peer last logged an incompatible connection from that
-    address.
-    """
+    """The time at which an incompatible connection from each address was last logged."""
 
     def declare(self, wiring: Wiring) -> None:
         """Register the callbacks for failed handshakes, and for answering release 19180a6."""
@@ -202,14 +196,6 @@ class Releases:
         return codec.encode(
             (own.name, bytes.fromhex(own.owner), 0, 0, (), own.version, state, own.owner_name)
         )
-
-
-def update_checks(outdated: list[Update]) -> list[Check]:
-    """Return a line of `grid doctor` for each outdated machine.
-
-    The lines are notes and not failures, because nothing is wrong with this machine.
-    """
-    return [Check("update", None, each.text, each.hint) for each in outdated]
 
 
 def _release(found: Machine) -> Release:

@@ -30,9 +30,7 @@ if TYPE_CHECKING:
     from grid.scheduler.verify.validator import Decision
 
 COUNTS, TRUST, RELIED = "verify counts", "verify trust", "verify relied "
-"""The keys of the account's notes in the log. `RELIED` is a prefix, followed by a group's
-number.
-"""
+"""The keys of the account's notes in the log. `RELIED` is followed by a group's number."""
 FAILING: Final = "verify failing "
 """This prefix and a peer's id form the key of the note with that peer's first error. The same key
 in `Account.counts` counts the tasks that failed on the peer and succeeded on another.
@@ -161,8 +159,7 @@ class Account:
         used: Sequence[PeerId],
         basis: Basis,
     ) -> None:
-        """Report that `peer` disagrees with the peers in `used`, although `peer` is not a proven
-        liar.
+        """Report that `peer` disagrees with the peers in `used`, although it is no proven liar.
 
         `used` lists the peers whose result was accepted. `cause` is a possible honest explanation
         of the difference, or "" if none was found. `DOUBTS` contains "" and the explanations that
@@ -209,9 +206,7 @@ class Account:
         self._fail(why)
 
     def save(self) -> None:
-        """Log any change in which peers are trusted. Fail the job if the job has relied on
-        liars.
-        """
+        """Log any change in which peers are trusted. Fail the job if it has relied on liars."""
         if (data := msgspec.msgpack.encode(self.trust)) != self._saved:
             self._saved = data
             self._recorder.again(Noted(TRUST, data))

@@ -11,7 +11,8 @@ from trio.abc import Stream
 from trio.testing import MockClock
 
 from dht.network import Network
-from grid.peer.metrics_option import MetricsStatus, metrics_checks, metrics_note
+from grid.ipc.answers.status import Metrics
+from grid.peer.metrics_option import metrics_checks, metrics_note
 from grid.peer.watching.metrics.endpoint import (
     CONNECTION_S,
     CONNECTIONS_MAX,
@@ -32,8 +33,8 @@ def host() -> Network:
 
 
 @asynccontextmanager
-async def serving(host: Network, text: str = "lab:9743") -> AsyncIterator[MetricsStatus]:
-    status = MetricsStatus(address="", problem="")
+async def serving(host: Network, text: str = "lab:9743") -> AsyncIterator[Metrics]:
+    status = Metrics()
     async with trio.open_nursery() as nursery:
         await nursery.start(Endpoint(status, lambda: b"up 1.0\n").run, text, host)
         yield status
@@ -107,10 +108,10 @@ async def test_port_is_opened_once_it_is_free(host: Network, autojump_clock: Moc
     other = await host.listen_stream(ADDRESS)
     async with serving(host) as status:
         assert "can't serve metrics at lab:9743" in metrics_note(status)
-        assert [check["ok"] for check in metrics_checks(status)] == [None]
+        assert [check.ok for check in metrics_checks(status)] == [None]
         await other.aclose()
         await trio.sleep(REOPEN_S + 1)
-        assert status == {"address": "lab:9743", "problem": ""}
+        assert status == Metrics("lab:9743", "")
         assert (await ask(host)).endswith(b"up 1.0\n")
 
 
@@ -118,4 +119,4 @@ async def test_damaged_setting_is_reported_and_stops_nothing(
     host: Network, autojump_clock: MockClock
 ) -> None:
     async with serving(host, "a:b:c") as status:
-        assert status["problem"] == "--metrics 'a:b:c' is not an address with a port"
+        assert status.problem == "--metrics 'a:b:c' is not an address with a port"

@@ -24,8 +24,9 @@ from trio.abc import Stream
 from dht.address import format_address
 from dht.network import Listener, Network
 from dht.supervision import Overseer
+from grid.ipc.answers.status import Metrics
 from grid.peer.home import ConfigError
-from grid.peer.metrics_option import MetricsStatus, open_listener
+from grid.peer.metrics_option import open_listener
 
 CONNECTIONS_MAX: Final = 16
 """The most open connections. A site has one or two scrapers, and each needs one for a moment."""
@@ -45,7 +46,7 @@ log = logging.getLogger(__name__)
 class Endpoint:
     """The HTTP server. It keeps `status` up to date, and calls `render` for each scrape."""
 
-    def __init__(self, status: MetricsStatus, render: Callable[[], bytes]) -> None:
+    def __init__(self, status: Metrics, render: Callable[[], bytes]) -> None:
         self._status = status
         self._render = render
         self._turn = trio.Lock()
@@ -74,9 +75,9 @@ class Endpoint:
         try:
             listener = await open_listener(address, network)
         except ConfigError as error:
-            self._status["problem"] = error.message
+            self._status.problem = error.message
             return None
-        self._status.update({"address": format_address(listener.address), "problem": ""})
+        self._status.address, self._status.problem = format_address(listener.address), ""
         return listener
 
     async def _serve(self, stream: Stream) -> None:
