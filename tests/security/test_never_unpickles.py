@@ -17,7 +17,7 @@ from pathlib import Path
 import pytest
 
 from tests.e2e.grids import Grid, runs
-from tests.examples.harness import INSTALL_S
+from tests.examples.harness import INSTALL_S, share_environments
 from tests.program import ROOT
 
 pytestmark = pytest.mark.long
@@ -155,6 +155,8 @@ def test_an_audit_hook_sees_no_unpickling(tmp_path: Path, monkeypatch: pytest.Mo
         monkeypatch.setattr("tests.e2e.grids.PROGRAM", [sys.executable, "-c", WATCHED])
         leader = grid.home().start("--no-work")
         helper = grid.home().start(leader.ready["invite"])
+        for peer in (leader, helper):
+            share_environments(peer)
         runs(leader.job(JOB), "ZeroDivisionError Fraction 1\n")
         assert helper("result", "job.py", "-o", ".").status == 0
         assert leader("put", leader.script("n\n1\n", "t.csv"), "grid://").status == 0

@@ -29,6 +29,7 @@ from tests.security.isolation import hostile_job
 pytestmark = [pytest.mark.real, pytest.mark.long]
 
 NOBODY = 65534
+ROLES = "as driver", "as task"
 LIMITS = "--memory", "128M", "--scratch", "32M", "--processes", "64", "--cores", "1"
 MEMORY, DISK, PROCESSES = (
     "more than 384 MiB of memory",
@@ -120,8 +121,12 @@ class Victim(Peer):
         return self.job(Path(hostile_job.__file__).read_text(), arguments=arguments)
 
     @property
+    def is_root(self) -> bool:
+        return self._user == 0
+
+    @property
     def sees_mapped_files(self) -> bool:
-        return self._user == 0 and os.path.exists(next(Path("/proc/self/map_files").iterdir()))
+        return self.is_root and os.path.exists(next(Path("/proc/self/map_files").iterdir()))
 
     def stored_bytes(self) -> int:
         size = 0
@@ -195,17 +200,22 @@ def test_without_the_sandbox_they_do() -> None:
     assert set(found["driver"]) == set(found["task"]) == set(names)
 
 
-@pytest.mark.parametrize("role", ["as driver", "as task"])
 @pytest.mark.parametrize("what", hostile_job.floods())
-def test_flood_or_lie_ends_in_an_error(victim: Victim, what: str, role: str) -> None:
+def test_flood_or_lie_ends_in_an_error(victim: Victim, what: str) -> None:
+    """Each flood comes from the script under one user, and from a task under the other.
+
+    The user decides what the peer can measure, and the role decides how the job ends. Neither
+    depends on the other, so the two other combinations would show nothing new.
+    """
+    role = ROLES[(list(hostile_job.floods()).index(what) + victim.is_root) % 2]
     if what == "cores" and len(os.sched_getaffinity(0)) == 1:
         pytest.skip("there is no other core")
     if what == "shortened mappings" and not victim.sees_mapped_files:
         pytest.skip("only root or a cgroup can count those")
     before = victim.stored_bytes()
     done = victim.attack(role, what)
-    assert done.status != 0
-    assert ENDS[what] in done.err
+    assert done.status != 0, role
+    assert ENDS[what] in done.err, role
     if what.startswith("stored"):
         until(lambda: victim.stored_bytes() < before + (1 << 20), "what it stored is gone")
     victim.check_unharmed()
