@@ -27,6 +27,21 @@ INSTALL_S = 600.0
 """The timeout for a job. It is long because the first job that needs scikit-learn installs 100
 MB.
 """
+EXTRA_PACKAGES = {
+    "digits.py": "optuna",
+    "gridsearch.py": "optuna",
+    "parameter_server.py": "optuna",
+    "terasort.py": "matplotlib",
+    "thumbnails.py": "matplotlib",
+}
+"""A package that the example doesn't use, but with which it has the same packages as another
+example. Building an environment takes longer than running an example, so the two then share one.
+"""
+
+
+def extra_options(example: str) -> list[str]:
+    """Return the options with which a file of examples/ runs in a shared environment."""
+    return ["--with", EXTRA_PACKAGES[example]] if example in EXTRA_PACKAGES else []
 
 
 def share_environments(peer: Peer) -> None:
@@ -92,6 +107,7 @@ class ThreePeers:
         indent = lines[at].removesuffix(lines[at].lstrip())
         lines.insert(at, f"{indent}if {when}: import gated; gated.gate()")
         self.peers[0].script(GATE, "gated.py")
+        options += (*extra_options(example),)
         return self.script_survives("\n".join(lines), *options, file=example, arguments=arguments)
 
     def script_survives(

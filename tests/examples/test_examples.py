@@ -15,7 +15,7 @@ import pytest
 
 from cli.commands.run import python_for
 from tests.e2e.grids import Grid, Peer
-from tests.examples.harness import share_environments
+from tests.examples.harness import extra_options, share_environments
 from tests.program import PROGRAM, ROOT, Program
 
 pytestmark = [pytest.mark.real, pytest.mark.long]
@@ -52,6 +52,7 @@ def peer(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Peer]:
 @pytest.mark.parametrize("example", EXAMPLES)
 def test_example_means_the_same_everywhere(peer: Peer, tmp_path: Path, example: str) -> None:
     script = f"{example}.py"
+    options = extra_options(script)
 
     def run(name: str, *command: str) -> tuple[str, dict[str, bytes]]:
         folder = tmp_path / name
@@ -66,12 +67,12 @@ def test_example_means_the_same_everywhere(peer: Peer, tmp_path: Path, example: 
     shim = tmp_path / "shim"
     shim.mkdir()
     (shim / "grid.py").write_text(PLAIN)
-    python = python_for(ROOT / "examples" / script, [])  # It has the example's packages.
+    python = python_for(ROOT / "examples" / script, options[1:])  # It has the example's packages.
     # `Program` would start another template process if it were given this PYTHONPATH itself.
     plain = run("plain", "env", f"PYTHONPATH={shim}", python, script)
     assert plain[0]
-    assert run("python", *PROGRAM, "run", script) == plain
-    assert run("submit", *PROGRAM, "submit", script) == plain
+    assert run("python", *PROGRAM, "run", *options, script) == plain
+    assert run("submit", *PROGRAM, "submit", *options, script) == plain
 
 
 def left(folder: Path) -> dict[str, bytes]:
