@@ -17,6 +17,8 @@ from pathlib import Path
 from cli.trace.reading import JobTrace, PlacedLane
 from cli.ui.job_view import job_view
 from cli.ui.report import report_html
+from grid.ipc.answers.jobs import Description
+from grid.ipc.control_client import typed
 from grid.protocol.reports import trace
 from grid.protocol.reports.lane_recorder import SLOWEST_MAX, SPANS_MAX, LaneRecorder
 from grid.protocol.reports.trace import PackedLane, Span, Task
@@ -71,7 +73,7 @@ def report_of(packed: list[PackedLane], tasks: int) -> str:
     stage = {"index": 0, "name": "all", "total": tasks, "done": tasks, "failed": 0, "open": False}
     job = {"id": "0" * 40, "name": "million.py", "state": "finished", "owner_name": "you@laptop"}
     job |= {"submitted_s": time.time(), "leader": lanes[0].peer, "peers": {}, "stages": [stage]}
-    view = job_view(JobTrace(job, lanes, []))
+    view = job_view(JobTrace(typed(Description, job), lanes, []))
     return report_html(view, {"stdout": "", "stderr": ""}, {"files": [], "total": 0})
 
 

@@ -11,6 +11,8 @@ daemon that `grid join` runs on each machine, and they print the answer.
 - `options.py` declares shared options, and `option_types.py` makes parsing them fast.
 - `submit_options.py` declares the options of `grid submit`, and `command_jobs.py` has its parts
   for programs and shell scripts.
+- `records.py` declares the keys of `--json` that are not part of the peer's answers. Those answers
+  are declared in `grid.ipc.answers`.
 - `errors.py` maps errors to exit statuses, and `interrupts.py` handles signals.
 - `reuse.py` checks `--reuse`, and offers it after a failed job.
 - `follow.py` shows a submitted job until it ends.

@@ -12,13 +12,13 @@ import shlex
 import shutil
 import stat
 import sys
-from collections.abc import Callable, Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 from cli.display.console import console, is_terminal
 from cli.errors import UsageError
 from cli.follow import Follower
+from grid.ipc.answers.following import Printed
 from grid.ipc.control_client import Client
 from grid.ipc.errors import PackError
 
@@ -179,26 +179,21 @@ class CommandFollower(Follower):
         self._ahead = {"stdout": bytearray(), "stderr": bytearray()}
         """The bytes that were shown live, and have not yet arrived as the job's output."""
 
-    def _show(
-        self, name: str, data: Mapping[str, Any], body: bytes, on_accepted: Callable[[str], None]
-    ) -> None:
-        if name != "print":
-            super()._show(name, data, body, on_accepted)
-            return
+    def _show_print(self, event: Printed, body: bytes) -> None:
         if not self._is_live:
             body = b""
-        elif data.get("fd") != 1:
+        elif event.fd != 1:
             self._ahead["stderr"] += body
             console.raw_stderr(body)
             body = b""
         elif is_terminal(sys.stdout):
             self._ahead["stdout"] += body
             console.raw(body)
-        super()._show(name, data, body, on_accepted)
+        super()._show_print(event, body)
 
-    def _unseen(self, name: str, data: Mapping[str, Any], body: bytes) -> bytes:
+    def _unseen(self, name: str, offset: int, body: bytes) -> bytes:
         self._is_live = False
-        new, ahead = super()._unseen(name, data, body), self._ahead[name]
+        new, ahead = super()._unseen(name, offset, body), self._ahead[name]
         same = min(len(new), len(ahead))
         if new[:same] != ahead[:same]:
             ahead.clear()

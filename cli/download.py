@@ -15,14 +15,17 @@ import os
 import posixpath
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import Any, TypeAlias
+from typing import Any
+
+from msgspec.structs import replace
 
 from cli.destination import Destination, has_content, home_folder, lies_within, new_folder
 from cli.display.console import console
 from cli.display.text import clean, files_line, listed
 from cli.errors import GRID_FAILED, Failure
 from cli.project_files import ProjectFiles
-from grid.ipc.control_client import Client
+from grid.ipc.answers.following import File
+from grid.ipc.control_client import Client, typed
 from grid.ipc.phrases import bar, plural
 from grid.protocol import limits, listing
 
@@ -33,9 +36,6 @@ packs of at most half this size.
 """
 FILES_BETWEEN_UPDATES = 5_000
 """The number of files between redraws of the progress line, or about half a second's work."""
-
-Entry: TypeAlias = Mapping[str, Any]
-"""The description of one output file, with the fields of `grid.protocol.answers.File`."""
 
 
 class FileList:
@@ -49,32 +49,32 @@ class FileList:
     The constructor raises Failure if the list is damaged, or is larger than a job may produce.
     """
 
-    def __init__(self, client: Client, job: str, entries: Sequence[Entry]) -> None:
-        self._named = [entry for entry in entries if entry["name"] != listing.STAND_IN]
+    def __init__(self, client: Client, job: str, entries: Sequence[File]) -> None:
+        self._named = [entry for entry in entries if entry.name != listing.STAND_IN]
         self._pages: list[bytes] = []
         self.names: list[str] = []
         self.size = self._name_chars = 0
         self._count(self._named)
         packs = Packs(client, job)
         for entry in entries:
-            # For a page's placeholder, "start" is the page's number of files and "whole" is its
-            # size in bytes. A placeholder whose "start" is 0 only keeps a blob of file contents
+            # For a page's placeholder, `start` is the page's number of files and `whole` is its
+            # size in bytes. A placeholder whose `start` is 0 only keeps a blob of file contents
             # from being deleted. We skip it, because the pages list those files.
-            if entry["name"] == listing.STAND_IN and entry["start"]:
-                if entry["whole"] > listing.PAGE_BYTES_MAX:
-                    raise _damaged(f"one of its pages is too large ({entry['whole']} bytes)")
+            if entry.name == listing.STAND_IN and entry.start:
+                if entry.whole > listing.PAGE_BYTES_MAX:
+                    raise _damaged(f"one of its pages is too large ({entry.whole} bytes)")
                 self._pages.append(
-                    b"".join(packs.bodies({**entry, "start": 0, "size": entry["whole"]}))
+                    b"".join(packs.bodies(replace(entry, start=0, size=entry.whole)))
                 )
                 try:
-                    self._count(listing.unpack_page(self._pages[-1]))
+                    self._count(typed(list[File], listing.unpack_page(self._pages[-1])))
                 except ValueError as error:
                     raise _damaged(error) from None
 
-    def _count(self, files: Sequence[Entry]) -> None:
-        self.names += [str(file["name"]) for file in files]
-        self.size += sum(abs(int(file.get("size") or 0)) for file in files)
-        self._name_chars += sum(len(str(file["name"]).lstrip("./")) for file in files)
+    def _count(self, files: Sequence[File]) -> None:
+        self.names += [file.name for file in files]
+        self.size += sum(file.size for file in files)
+        self._name_chars += sum(len(file.name.lstrip("./")) for file in files)
         if self.size > limits.OUTPUT_FILE_BYTES_MAX:
             raise Failure(
                 "output",
@@ -87,10 +87,10 @@ class FileList:
         ):
             raise _damaged("it is longer than the limit for one job")
 
-    def __iter__(self) -> Iterator[Entry]:
+    def __iter__(self) -> Iterator[File]:
         yield from self._named
         for page in self._pages:
-            yield from listing.unpack_page(page)
+            yield from typed(list[File], listing.unpack_page(page))
 
 
 def _damaged(why: object) -> Failure:
@@ -100,7 +100,7 @@ def _damaged(why: object) -> Failure:
 
 
 def fetch_in_place(
-    client: Client, job: str, entries: Sequence[Entry], script: Path, arguments: Sequence[str]
+    client: Client, job: str, entries: Sequence[File], script: Path, arguments: Sequence[str]
 ) -> None:
     """Download each file to where `script` would have written it if it had run here.
 
@@ -143,7 +143,7 @@ def fetch_in_place(
 def fetch(
     client: Client,
     job: str,
-    entries: Sequence[Entry],
+    entries: Sequence[File],
     into: Path,
     prefix: str = "",
     script: Path | None = None,
@@ -195,7 +195,7 @@ def _fetch(
     written: list[str] = []
     refused: list[str] = []
     startup: list[str] = []
-    aside: dict[str, Entry] = {}
+    aside: dict[str, File] = {}
     size = 0
     try:
         projects = ProjectFiles(into, () if fresh else names, starts)
@@ -210,7 +210,7 @@ def _fetch(
                 startup.append(clean(name))
             elif _place(destination, path, file, packs):
                 written.append(name)
-                size += int(file.get("size") or 0)
+                size += file.size
             else:
                 refused.append(clean(name))
             if done % FILES_BETWEEN_UPDATES == 0:
@@ -254,7 +254,7 @@ def _fetch(
         )
 
 
-def _set_aside(files: Mapping[str, Entry], folder: str, packs: Packs) -> list[str]:
+def _set_aside(files: Mapping[str, File], folder: str, packs: Packs) -> list[str]:
     """Write project files into a new folder, say so, and return the names that were refused."""
     destination = Destination(folder, lambda name: folder)
     written: list[str] = []
@@ -272,12 +272,12 @@ def _set_aside(files: Mapping[str, Entry], folder: str, packs: Packs) -> list[st
     return refused
 
 
-def _place(destination: Destination, path: str, file: Entry, packs: Packs) -> bool:
-    return destination.place(path, _mode(file), int(file.get("time_ns") or 0), packs.bodies(file))
+def _place(destination: Destination, path: str, file: File, packs: Packs) -> bool:
+    return destination.place(path, _mode(file), file.time_ns or 0, packs.bodies(file))
 
 
-def _mode(file: Entry) -> int:
-    return int(file.get("mode") or 0o666)
+def _mode(file: File) -> int:
+    return file.mode or 0o666
 
 
 class Packs:
@@ -293,19 +293,15 @@ class Packs:
         self._blob = ""
         self._data = b""
 
-    def bodies(self, file: Entry) -> Iterable[bytes]:
+    def bodies(self, file: File) -> Iterable[bytes]:
         """Return the file's content as an iterable of chunks."""
-        if "blob" not in file:
-            return self._fetch(name=file["name"])
-        blob, start, size, whole = (
-            str(file["blob"]),
-            int(file["start"]),
-            int(file["size"]),
-            int(file["whole"]),
-        )
+        # A peer of release 19180a6 tells only the file's name and size.
+        if not file.blob:
+            return self._fetch(name=file.name)
+        blob, start, size, whole = file.blob, file.start, file.size, file.whole
         if not size:
             return []
-        place = {"name": file["name"], "blob": blob, "start": 0, "whole": whole}
+        place = {"name": file.name, "blob": blob, "start": 0, "whole": whole}
         if size == whole or whole > PACK_BYTES_MAX:
             return self._fetch(**place | {"start": start}, size=size)
         if self._blob != blob:

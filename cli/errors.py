@@ -8,9 +8,7 @@ with 2 for incorrect usage.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from typing import Any
-
+from grid.ipc.answers.following import Ending
 from grid.ipc.control_client import ControlError
 from grid.ipc.errors import CodedError, PackError
 
@@ -50,19 +48,14 @@ def status_of(error: CodedError, command: str) -> int:
     return NO_PEER if error.code in ("no-peer", "peer-lost", "twin", "not-a-member") else FAILED
 
 
-def status_of_outcome(outcome: Mapping[str, Any]) -> int:
-    """Return the exit status for a finished job.
-
-    `outcome` is the peer's report of how the job ended, with the keys "state", "exit_code",
-    "signal" and "error".
-    """
-    error = outcome.get("error") or {}
-    if error.get("code") == "timeout":
+def status_of_outcome(outcome: Ending) -> int:
+    """Return the exit status for a job that has ended."""
+    if outcome.error and outcome.error.code == "timeout":
         return TIMED_OUT
-    if outcome.get("state") == "cancelled":
+    if outcome.state == "cancelled":
         return DETACHED
-    if outcome.get("signal"):
-        return 128 + int(outcome["signal"])
-    if outcome.get("exit_code") is not None:
-        return int(outcome["exit_code"]) & 0xFF
-    return 0 if outcome.get("state") == "finished" and not error else GRID_FAILED
+    if outcome.signal:
+        return 128 + outcome.signal
+    if outcome.exit_code is not None:
+        return outcome.exit_code & 0xFF
+    return 0 if outcome.state == "finished" and not outcome.error else GRID_FAILED

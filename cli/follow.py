@@ -14,16 +14,24 @@ from __future__ import annotations
 import signal
 import sys
 import time
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable
 from pathlib import Path
-from typing import Any
 
 from cli.display.console import StdoutClosed, console
 from cli.display.progress import Prints, Progress
 from cli.display.text import short
 from cli.errors import GRID_FAILED, Failure
 from cli.interrupts import handled
-from grid.ipc.control_client import Client, ConnectionLost, ControlError, NoPeer, NotAMember, Stream
+from grid.ipc.answers.following import Accepted, Ending, Piece, Printed
+from grid.ipc.control_client import (
+    Client,
+    ConnectionLost,
+    ControlError,
+    NoPeer,
+    NotAMember,
+    Stream,
+    typed,
+)
 from grid.protocol.transcript import Transcript
 
 RECONNECT_S = 15.0
@@ -44,27 +52,25 @@ class Follower:
         self.client = client
         self.job = ""
         self._shown = {"stdout": Transcript(1), "stderr": Transcript(2)}
-        self._print_at: dict[str, Any] = {"from_print": 0, "by": ""}
-        self._outcome: dict[str, Any] | None = None
+        self._print_at = {"from_print": 0, "by": ""}
+        self._outcome: Ending | None = None
         self._progress = Progress(console)
         self._prints = Prints(console, "")
 
-    def run(self, stream: Stream, on_accepted: Callable[[str], None]) -> dict[str, Any]:
+    def run(self, stream: Stream, on_accepted: Callable[[str], None]) -> Ending:
         """Show the events of a `submit` or `follow` request, and return the job's outcome.
 
-        The outcome has the keys "state", "exit_code", "signal" and "error". `on_accepted` is called
-        with the job's id when the peer accepts the job. Raises Detached if the user stops watching,
-        and ControlError if the request fails.
+        `on_accepted` is called with the job's id when the peer accepts the job. Raises Detached if
+        the user stops watching, and ControlError if the request fails.
         """
         try:
-            events: Iterable[tuple[str, dict[str, Any], bytes]] = stream
             while True:
                 try:
-                    for name, data, body in events:
+                    for name, data, body in stream:
                         self._show(name, data, body, on_accepted)
                     break
                 except ConnectionLost:
-                    events = self._reconnect()
+                    stream = self._reconnect()
         except (KeyboardInterrupt, StdoutClosed):
             # A second Ctrl-C must not suppress the message about what happens to the job.
             with handled(signal.SIG_IGN):
@@ -80,36 +86,33 @@ class Follower:
         return self._outcome
 
     def _show(
-        self, name: str, data: Mapping[str, Any], body: bytes, on_accepted: Callable[[str], None]
+        self, name: str, data: object, body: bytes, on_accepted: Callable[[str], None]
     ) -> None:
         if name in ("stdout", "stderr"):
-            body = self._unseen(name, data, body)
-            if name == "stdout":
-                console.raw(body)
-            else:
-                console.raw_stderr(body)
+            write = console.raw if name == "stdout" else console.raw_stderr
+            write(self._unseen(name, typed(Piece, data).offset, body))
         elif name == "print":
-            # Text that a task writes to stdout is also sent with the task's result, and then
-            # appears in the script's stdout. On a terminal, showing this event too would print the
-            # text twice.
-            if data.get("fd") != 1 or not sys.stdout.isatty():
-                self._prints.show(int(data["stage"]), int(data["index"]), body)
-            self._print_at = {"from_print": int(data.get("next", 0)), "by": str(data.get("by", ""))}
-        elif name == "note":
-            console.say(str(data.get("text", "")), "dim")
+            self._show_print(typed(Printed, data), body)
         elif name == "accepted":
-            self.job = str(data["job"])
+            self.job = typed(Accepted, data).job
             self._prints = Prints(console, self.job)
             on_accepted(self.job)
         elif name == "final":
-            self._outcome = dict(data)
+            self._outcome = typed(Ending, data)
         else:
             self._progress.take(name, data)
 
-    def _unseen(self, name: str, data: Mapping[str, Any], body: bytes) -> bytes:
+    def _show_print(self, event: Printed, body: bytes) -> None:
+        # Text that a task writes to stdout is also sent with the task's result, and then appears in
+        # the script's stdout. On a terminal, showing this event too would print the text twice.
+        if event.fd != 1 or not sys.stdout.isatty():
+            self._prints.show(event.stage, event.index, body)
+        self._print_at = {"from_print": event.next, "by": event.by}
+
+    def _unseen(self, name: str, offset: int, body: bytes) -> bytes:
         """Return the part of an output event's `body` that has not been shown yet."""
         transcript = self._shown[name]
-        new = body[max(transcript.at - int(data.get("offset", transcript.at)), 0) :]
+        new = body[max(transcript.at - offset, 0) :]
         transcript.add(new)
         return new
 

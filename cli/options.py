@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import inspect
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Annotated, Any, TypeVar
 
 import typer
@@ -15,6 +15,7 @@ import typer
 from cli.display.console import console
 from cli.display.text import clean, short
 from cli.errors import Failure
+from grid.ipc.answers.jobs import JobRow, Resolved
 from grid.ipc.control_client import Client, ControlError
 from grid.peer.home import Home
 
@@ -96,14 +97,10 @@ def _complete_job(incomplete: str) -> list[tuple[str, str]]:
         _home, client = open_client()
         with client:
             found: dict[str, str] = {"last": "the newest job submitted from this machine"}
-            for job in client.call("jobs"):
-                name, id_, about = (
-                    str(job.get("name", "")),
-                    short(str(job["id"])),
-                    str(job.get("state", "")),
-                )
+            for job in client.ask(list[JobRow], "jobs"):
+                name, id_ = job.name, short(job.id)
                 by_id = " " in name or name in found or (incomplete and id_.startswith(incomplete))
-                found[id_ if by_id else name] = f"{clean(name)}, {about}"
+                found[id_ if by_id else name] = f"{clean(name)}, {job.state}"
             return [(text, about) for text, about in found.items() if text.startswith(incomplete)]
     return []
 
@@ -133,7 +130,7 @@ def open_client() -> tuple[Home, Client]:
 
 
 def call_peer(method: str, **params: Any) -> Any:
-    """Send one request to this machine's peer, and return its answer. Raises as `open_client`."""
+    """Send one request to this machine's peer, and return its answer as it arrived."""
     _home, client = open_client()
     with client:
         return client.call(method, **params)
@@ -146,12 +143,19 @@ def resolve_job(home: Home, client: Client, text: str, *, own: bool = False) -> 
     job, unless `own` is true. Raises ControlError if the job is unknown or ambiguous.
     """
     if text == "last":
-        return home.last_job or _job_of_grid([] if own else client.call("jobs"))
-    result = client.call("resolve", prefix=text)
-    return str(result["id"] if isinstance(result, dict) else result)
+        return home.last_job or _job_of_grid([] if own else client.ask(list[JobRow], "jobs"))
+    return client.ask(Resolved, "resolve", prefix=text).id
 
 
-def _job_of_grid(jobs: Sequence[Mapping[str, Any]]) -> str:
+@contextlib.contextmanager
+def open_job(text: str, *, own: bool = False) -> Iterator[tuple[Home, Client, str]]:
+    """Yield the home, a connection to the peer, and the id of a job (see `resolve_job`)."""
+    home, client = open_client()
+    with client:
+        yield home, client, resolve_job(home, client, text, own=own)
+
+
+def _job_of_grid(jobs: Sequence[JobRow]) -> str:
     """Return the id of the newest unfinished job, or of the newest job if all have finished. Tell
     the user which job was chosen.
     """
@@ -164,11 +168,11 @@ def _job_of_grid(jobs: Sequence[Mapping[str, Any]]) -> str:
             "list all jobs: grid jobs",
         )
     job = in_order(jobs)[0]
-    what = f"{job.get('name')} ({short(str(job['id']))}, {job.get('state')})"
+    what = f"{job.name} ({short(job.id)}, {job.state})"
     console.say_line(
         [(f"No job was submitted from this machine. Using the grid's latest job: {what}", "dim")]
     )
-    return str(job["id"])
+    return job.id
 
 
 def parse_task(text: str) -> tuple[int, int]:

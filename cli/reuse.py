@@ -7,11 +7,12 @@ import os
 import shlex
 from collections.abc import Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from cli.display.console import console
 from cli.display.text import short
 from cli.errors import UsageError
+from grid.ipc.answers.jobs import Description, Stage
 from grid.ipc.control_client import Client, ControlError
 from grid.storage.disk import write_file
 
@@ -104,12 +105,12 @@ def offer(home: Home, client: Client, job: str) -> None:
     Nothing is printed if the job has no finished task, or was submitted on another machine.
     """
     saved = _offers(home).get(job)
-    stages: list[dict[str, Any]] = []
+    stages: list[Stage] = []
     with suppress(ControlError):
-        stages = client.call("show", job=job).get("stages", []) if saved else []
-    if saved is None or not any(stage["done"] for stage in stages):
+        stages = client.ask(Description, "show", job=job).stages if saved else []
+    if saved is None or not any(stage.done for stage in stages):
         return
-    failed = [stage["name"] for stage in stages if stage["failed"] and stage["done"]]
+    failed = [stage.name for stage in stages if stage.failed and stage.done]
     if failed and not saved.is_command:
         console.say(
             f"If you change {failed[0]} and its finished results stay good, "

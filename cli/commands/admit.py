@@ -9,6 +9,9 @@ import typer
 from cli.display.console import console
 from cli.display.text import clean, short
 from cli.options import Debug, Json, open_client
+from grid.ipc.answers.following import Note
+from grid.ipc.answers.members import Newcomer
+from grid.ipc.control_client import typed
 from grid.peer.home import parse_remote
 
 
@@ -33,10 +36,10 @@ def admit(
     with client:
         for _name, data, _body in (stream := client.stream("admit", address=address)):
             if not json:
-                console.say(str(data.get("text", "")), "dim")
-    done = stream.result
+                console.say(typed(Note, data).text, "dim")
     if json:
-        console.record(done)
+        console.record(stream.result)
         return
-    what = "has joined the grid" if done["joined"] else "is a member already, and is connected"
-    console.say(f"{clean(done['name'])} ({short(done['id'])}) {what}")
+    done = typed(Newcomer, stream.result)
+    what = "has joined the grid" if done.joined else "is a member already, and is connected"
+    console.say(f"{clean(done.name)} ({short(done.id)}) {what}")

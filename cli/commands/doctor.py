@@ -12,7 +12,6 @@ import shutil
 import sys
 import time
 from collections.abc import Iterator
-from typing import NamedTuple
 
 import typer
 
@@ -20,10 +19,12 @@ from cli.display.console import console
 from cli.errors import FAILED
 from cli.options import Debug, Json
 from cli.peer_process import unreadable
+from cli.records import Diagnosis
 from grid.ipc import release
-from grid.ipc.control_client import Client, ControlError, NoPeer
+from grid.ipc.answers.machines import Check, Checks
+from grid.ipc.control_client import Client, ControlError, NoPeer, typed
 from grid.ipc.phrases import format_size
-from grid.peer.home import Home
+from grid.peer.home import ConfigError, Home, JoinOptions
 from grid.platform import features
 from grid.platform.memory import has_memfd
 
@@ -31,15 +32,6 @@ DISK_FREE_BYTES_MIN = 1 << 30
 """The free space that the disk check requires. With less, a modest job's results fill the disk."""
 YEAR_2025_S = 1_735_689_600
 """The Unix time of 1 January 2025. A clock that shows an earlier time is certainly wrong."""
-
-
-class Check(NamedTuple):
-    """The result of one check. `ok` is None for a note that is neither a success nor a failure."""
-
-    name: str
-    ok: bool | None
-    text: str
-    hint: str = ""
 
 
 def doctor(json: Json = False, debug: Debug = False) -> None:
@@ -52,7 +44,7 @@ def doctor(json: Json = False, debug: Debug = False) -> None:
             _show(check)
     failed = any(check.ok is False for check in checks)
     if json:
-        console.record({"ok": not failed, "checks": [check._asdict() for check in checks]})
+        console.record(Diagnosis(checks, ok=not failed))
     if failed:
         raise typer.Exit(FAILED)
 
@@ -144,13 +136,7 @@ def _peer(home: Home) -> Iterator[Check]:
             yield Check("peer", True, "runs")
             if difference := release.difference(client.peer_version()):
                 yield Check("update", None, *difference)
-            for found in client.call("doctor").get("checks", ()):
-                yield Check(
-                    str(found["name"]),
-                    found.get("ok"),
-                    str(found.get("text", "")),
-                    str(found.get("hint", "")),
-                )
+            yield from client.ask(Checks, "doctor").checks
     except NoPeer as error:
         yield Check("peer", None, error.message, error.hint)
         yield _ports(home)
@@ -174,10 +160,9 @@ def _sandbox() -> Check:
 
 
 def _gpus(home: Home) -> list[Check]:
-    from grid.peer.home import JoinOptions
     from grid.worker.gpu_devices import checks
 
-    return [Check(**found) for found in checks(home.settle(JoinOptions(), save=False).gpus)]
+    return typed(list[Check], checks(home.settle(JoinOptions(), save=False).gpus))
 
 
 def _ports(home: Home) -> Check:
@@ -185,7 +170,6 @@ def _ports(home: Home) -> Check:
 
     from dht.address import format_address
     from dht.network import RealNetwork
-    from grid.peer.home import ConfigError, JoinOptions
     from grid.peer.network.listening import free_address
 
     try:

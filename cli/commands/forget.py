@@ -6,8 +6,7 @@ removed the job and those that still keep it.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from typing import Annotated, Any
+from typing import Annotated
 
 import typer
 
@@ -15,7 +14,9 @@ from cli.display.console import console
 from cli.display.text import clean, listed, short
 from cli.errors import FAILED
 from cli.options import JOB_HELP, Debug, Json, open_client, resolve_job
-from grid.ipc.control_client import ConnectionLost, ControlError
+from cli.records import Refusal, Removals
+from grid.ipc.answers.jobs import Forgotten
+from grid.ipc.control_client import ConnectionLost, ControlError, typed
 
 
 def forget(
@@ -25,8 +26,7 @@ def forget(
 ) -> None:
     """Remove your ended jobs, with their output and files, from all machines."""
     home, client = open_client()
-    done: list[dict[str, Any]] = []
-    refused: list[dict[str, str]] = []
+    done, refused = [], []
     with client:
         # All names are looked up first, so that a typing error removes nothing.
         for job in dict.fromkeys([resolve_job(home, client, text, own=True) for text in jobs]):
@@ -35,29 +35,29 @@ def forget(
             except ControlError as error:
                 if len(jobs) == 1 or isinstance(error, ConnectionLost):
                     raise
-                refused.append(
-                    {"job": job, "code": error.code, "message": error.message, "hint": error.hint}
-                )
+                refused.append(Refusal(error.code, error.message, error.hint, job))
                 if not json:
                     console.fail(error)
             else:
                 if not json:
-                    _report(done[-1])
+                    _report(typed(Forgotten, done[-1]))
     if json:
-        console.record({"jobs": done, "refused": refused})
-    if refused or any(each["kept_on"] and not each["removed_from"] for each in done):
+        console.record(Removals(done, refused))
+    if refused or any(
+        each.kept_on and not each.removed_from for each in typed(list[Forgotten], done)
+    ):
         raise typer.Exit(FAILED)
 
 
-def _report(result: Mapping[str, Any]) -> None:
-    job = short(result["job"])
-    if names := [clean(machine["name"]) for machine in result["removed_from"]]:
+def _report(result: Forgotten) -> None:
+    job = short(result.job)
+    if names := [clean(machine.name) for machine in result.removed_from]:
         console.say(f"job {job} is removed from {listed(names, len(names))}")
-    elif not result["kept_on"]:
+    elif not result.kept_on:
         console.say(f"job {job} has already been removed")
-    for machine in result["kept_on"]:
+    for machine in result.kept_on:
         console.say(
-            f"{clean(machine['name'])} still keeps job {job}: {clean(machine['reason'])}", "yellow"
+            f"{clean(machine.name)} still keeps job {job}: {clean(machine.reason)}", "yellow"
         )
-    if result["kept_on"]:
+    if result.kept_on:
         console.say(f"To try again later, type: grid forget {job}")

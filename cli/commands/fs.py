@@ -10,7 +10,7 @@ from __future__ import annotations
 import errno
 import posixpath
 from contextlib import suppress
-from typing import Annotated, Any
+from typing import Annotated
 
 import typer
 
@@ -18,9 +18,11 @@ from cli.display.console import console
 from cli.display.text import clean, format_age, listed, table
 from cli.errors import FAILED, UsageError
 from cli.options import Debug, Json
+from cli.records import Changed, Entries, Entry
 from grid.api.remote_files import fs, fs_link
 from grid.ipc import file_requests
-from grid.ipc.control_client import ControlError
+from grid.ipc.answers.files import CutOff, FileReport, Store
+from grid.ipc.control_client import ControlError, typed
 from grid.ipc.patterns import has_magic, matcher
 from grid.ipc.phrases import format_size, plural
 
@@ -88,13 +90,13 @@ def name_unreachable() -> None:
     """Warn the user of the machines that are running but can't be reached, if there are any."""
     # A peer of an earlier release doesn't know this request.
     with suppress(OSError):
-        _say_unreachable(fs_link.ask(file_requests.Unreachable()))
+        _say_unreachable(typed(list[CutOff], fs_link.ask(file_requests.Unreachable())))
 
 
-def _say_unreachable(machines: list[dict[str, str]]) -> None:
+def _say_unreachable(machines: list[CutOff]) -> None:
     for each in machines:
         console.say(
-            clean(f"{each['name']} is running but can't be reached from here: {each['why']}"),
+            clean(f"{each.name} is running but can't be reached from here: {each.why}"),
             "yellow",
         )
     if machines:
@@ -129,7 +131,7 @@ def ls(
             for info in (files if recursive or files[0].path == top else [fs.Info(top)])
         ]
     if json:
-        console.record({"files": [_record(info) for info in found]})
+        console.record(Entries([_entry(info) for info in found]))
     elif not found and stale:
         console.say("The machines within reach know of no files. See: grid fsck")
     elif not found:
@@ -140,19 +142,12 @@ def ls(
         console.data("\n".join(clean(info.url) + "/" * info.is_dir for info in found))
 
 
-def _record(info: fs.Info) -> dict[str, object]:
-    named: dict[str, object] = {
-        "path": info.url,
-        "type": "directory" if info.is_dir else "file",
-        "size": info.size,
-    }
-    of_file = {
-        "modified_s": info.modified_s,
-        "copies": info.copies,
-        "holders": info.holders,
-        "blake3": info.blob,
-    }
-    return named if info.is_dir else named | of_file
+def _entry(info: fs.Info) -> Entry:
+    if info.is_dir:
+        return Entry(info.url, "directory", info.size)
+    return Entry(
+        info.url, "file", info.size, info.modified_s, info.copies, [*info.holders], info.blob
+    )
 
 
 def _cells(info: fs.Info) -> tuple[str, ...]:
@@ -234,7 +229,7 @@ def mv(
 
 def _report(files: int, what: str) -> None:
     if console.json:
-        console.record({"files": files})
+        console.record(Changed(files))
     else:
         console.say(f"{plural(files, 'file')} {what}")
 
@@ -268,56 +263,55 @@ def fsck(
     The command fails if a file can't be read.
     """
     console.busy("checking")
-    report = fs_link.ask(file_requests.Check(scrub, accept_loss, create))
+    answer = fs_link.ask(file_requests.Check(scrub, accept_loss, create))
+    report = typed(FileReport, answer)
     if json:
-        console.record(report)
+        console.record(answer)
     else:
         rows = [
             (
-                clean(peer["name"]),
-                format_size(peer["used_bytes"]),
-                format_size(peer["quota_bytes"]),
-                str(peer["damaged"]),
+                clean(peer.name),
+                format_size(peer.used_bytes),
+                format_size(peer.quota_bytes),
+                str(peer.damaged),
                 _cache_use(peer),
             )
-            for peer in report["peers"]
+            for peer in report.peers
         ]
         console.lines(table(("machine", "used", "quota", "damaged", "read cache"), rows))
-        console.data(f"{plural(report['files'], 'file')}, {format_size(report['bytes'])}")
-        if few := report["under_replicated"]:
+        console.data(f"{plural(report.files, 'file')}, {format_size(report.bytes)}")
+        if few := report.under_replicated:
             console.data(
-                f"{plural(few, 'file')} with fewer than {report['wanted']} copies: "
+                f"{plural(few, 'file')} with fewer than {report.wanted} copies: "
                 "more copies will be made on machines that have free space"
             )
-        if lost := report["unavailable"]:
-            names = listed([f"grid://{clean(path)}" for path in report["examples"][:3]])
+        if lost := report.unavailable:
+            names = listed([f"grid://{clean(path)}" for path in report.examples[:3]])
             console.data(
                 f"{plural(lost, 'file')} without a good copy on any reachable machine, "
                 f"such as {names}"
             )
         _explain_absence(report)
-    if report["unavailable"]:
+    if report.unavailable:
         raise typer.Exit(FAILED)
 
 
-def _cache_use(peer: dict[str, Any]) -> str:
+def _cache_use(peer: Store) -> str:
     """Describe a machine's cache of the files that it has read. Earlier releases report none."""
-    used, limit = peer.get("cache_bytes"), peer.get("cache_limit_bytes")
+    used, limit = peer.cache_bytes, peer.cache_limit_bytes
     return "-" if used is None or limit is None else f"{format_size(used)} of {format_size(limit)}"
 
 
-def _explain_absence(report: dict[str, Any]) -> None:
+def _explain_absence(report: FileReport) -> None:
     """Name the machines that a report of `grid fsck` lacks, and say what to do about them."""
-    # A peer of an earlier release reports neither list.
-    absent, unreachable = report.get("absent"), report.get("unreachable", [])
-    if report["stale"]:
+    if report.stale:
         console.say(f"{fs.STALE}, and no space is freed.", "yellow")
-    _say_unreachable(unreachable)
-    if unreachable:
+    _say_unreachable(report.unreachable)
+    if report.unreachable:
         return
-    if absent and (report["stale"] or report["unavailable"]):
-        console.say(clean(f"There is no answer from {listed(absent)}."), "yellow")
-    if report["stale"] and any(peer["keeps_names"] for peer in report["peers"]):
+    if report.absent and (report.stale or report.unavailable):
+        console.say(clean(f"There is no answer from {listed(report.absent)}."), "yellow")
+    if report.stale and any(peer.keeps_names for peer in report.peers):
         console.say("If those machines are permanently lost: grid fsck --accept-loss", "yellow")
-    elif report["stale"]:
+    elif report.stale:
         console.say("To begin grid:// without them: grid fsck --create", "yellow")

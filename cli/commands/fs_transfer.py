@@ -17,11 +17,13 @@ from pathlib import Path
 from typing import IO, Annotated
 
 import typer
+from msgspec import UNSET, UnsetType
 
 from cli.commands.fs import NoClobber, Urls, is_folder, matches, name_unreachable, remote
 from cli.display.console import console
 from cli.errors import UsageError
 from cli.options import Debug, Json
+from cli.records import Transferred
 from grid.api.remote_files import fs
 from grid.ipc.phrases import bar, format_size, plural
 from grid.peer.home import Home
@@ -48,10 +50,10 @@ class _Progress:
         )
         console.live([[(f"{bar(self.bytes, self._all_bytes or 1, 20)} {text}", "")]])
 
-    def end(self, where: str, **more: int) -> None:
+    def end(self, where: str, copies: int | UnsetType = UNSET) -> None:
         console.live([])
         if console.json:
-            console.record({"files": self.files, "bytes": self.bytes, **more})
+            console.record(Transferred(self.files, self.bytes, copies))
         else:
             console.say(f"{plural(self.files, 'file')} ({format_size(self.bytes)}) {where}")
 

@@ -359,13 +359,13 @@ def _start(place: Home, options: JoinOptions, flags: JoinFlags) -> None:
     if flags.service:
         from cli.peer_process.service import install
 
-        background.report_started(
+        foreground.announce(
             install(place, options),
             " in the background, and again after each reboot. Stop it: grid leave",
         )
     elif flags.detach:
         until = f" until {in_words(options.until_s, time.time())}" if options.until_s else ""
-        background.report_started(
+        foreground.announce(
             background.detach(place, options),
             f" in the background{until} (log: {place.log}). Stop it: grid leave",
         )

@@ -14,13 +14,16 @@ from pathlib import Path
 from typing import Annotated
 
 import typer
+from msgspec import UNSET
 
 from cli.display.console import console
 from cli.display.text import short
 from cli.errors import UsageError
 from cli.options import Debug, Json, open_client
 from cli.peer_process.migrating import open_migrated
-from grid.ipc.control_client import ControlError
+from cli.records import Imported, KeyFile
+from grid.ipc.answers.members import RecoveryKey
+from grid.ipc.control_client import ControlError, typed
 
 KEY_BYTES_MAX = 1 << 20
 """The maximum number of bytes that are read from a key file. A real key file stays below this
@@ -68,7 +71,7 @@ def _export(file: str) -> None:
     _home, client = open_client()
     with client:
         if file == "-":
-            made = client.call("export_key")
+            made = typed(RecoveryKey, answer := client.call("export_key"))
             # If stdout is redirected to a file, the shell may have made that file readable by other
             # users. The key is a secret, so restrict the file to its owner.
             if stat.S_ISREG(os.fstat(1).st_mode):
@@ -76,24 +79,26 @@ def _export(file: str) -> None:
         else:
             with os.fdopen(os.open(file, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "w") as out:
                 try:
-                    made = client.call("export_key") | {"file": file}
-                    out.write(made.pop("key"))
+                    made = typed(RecoveryKey, answer := client.call("export_key"))
+                    out.write(made.key)
                     out.flush()
                     os.fsync(out.fileno())
                 except BaseException:
                     os.unlink(file)
                     raise
     if console.json:
-        console.record(made)
+        if file != "-":
+            del answer["key"]
+        console.record(answer, KeyFile(UNSET if file == "-" else file))
         return
     if file == "-":
-        console.raw(made["key"].encode())
+        console.raw(made.key.encode())
     console.say(
         "Store this recovery key somewhere safe, not on this machine. "
         "Anyone who has the key is an admin of the grid."
     )
     console.say(
-        f"To use the key: grid keys import FILE. If it is lost: grid revoke {short(made['id'])}",
+        f"To use the key: grid keys import FILE. If it is lost: grid revoke {short(made.id)}",
         "dim",
     )
 
@@ -107,7 +112,7 @@ def _import(file: str) -> None:
     with home.lock():
         admin = import_key(home, text)
     if console.json:
-        console.record({"grid": admin.grid.hex(), "peer": admin.identity.id.hex(), "role": "admin"})
+        console.record(Imported(admin.grid.hex(), admin.identity.id.hex(), "admin"))
     else:
         console.say(
             f"This machine is an admin of grid {short(admin.grid.hex())}. Start it: grid join -d"

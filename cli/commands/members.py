@@ -10,16 +10,20 @@ import contextlib
 import enum
 import sys
 import time
-from typing import Annotated, Any
+from typing import Annotated
 
 import typer
+from msgspec import UNSET, UnsetType
 
 from cli.commands.short_invite import offer_code
 from cli.display.console import console, is_terminal
 from cli.display.text import clean, listed, short, table
 from cli.errors import UsageError
 from cli.options import Debug, Json, call_peer
-from grid.ipc.control_client import Client, NoPeer
+from cli.records import InviteTerms, Left
+from grid.ipc.answers.following import Note
+from grid.ipc.answers.members import Member, NewInvite, OpenInvites, Revoked, RevokedInvite
+from grid.ipc.control_client import Client, NoPeer, plain, typed
 from grid.ipc.phrases import format_duration, plural
 from grid.peer.home import ConfigError, Home, parse_duration
 
@@ -106,8 +110,8 @@ def _make_invite(uses: int, expires: str, role: RoleName, same_owner: bool) -> N
 
     asked_s = parse_duration(expires)
     expires_s = float(min(max(int(asked_s), 1), INVITE_LIFETIME_S_MAX))
-    terms = {"uses": min(uses, USES_MAX), "expires_s": expires_s, "role": role.value}
-    text = call_peer("invite", **terms, same_owner=same_owner)["invite"]
+    terms = InviteTerms(min(uses, USES_MAX), expires_s, role.value)
+    made = typed(NewInvite, call_peer("invite", **plain(terms), same_owner=same_owner))
     if uses > USES_MAX:
         console.say(
             f"This invite admits {USES_MAX} machines, not {uses:,}: that is the limit. "
@@ -120,12 +124,12 @@ def _make_invite(uses: int, expires: str, role: RoleName, same_owner: bool) -> N
             "Run grid invite again when it has expired."
         )
     if console.json:
-        console.record({"invite": text, **terms})
+        console.record(made, terms)
     elif is_terminal(sys.stdout):
         console.say("On the other machine, paste:", "dim")
-        console.data(f"grid join - <<<{text}")
+        console.data(f"grid join - <<<{made.invite}")
     else:
-        console.data(text)
+        console.data(made.invite)
 
 
 def _invite_short(uses: int, expires: str, role: RoleName, same_owner: bool) -> None:
@@ -149,13 +153,13 @@ def _list_invites() -> None:
     found = call_peer("invites")
     rows = [
         [
-            short(each["id"]),
-            each["role"] + ", same owner" * each["same_owner"],
-            f"{len(each['used_by'])}/{each['uses']}",
-            format_duration(max(0, int(each["expires_at_s"] - time.time()))),
-            clean(", ".join(each["used_by"])),
+            short(each.id),
+            each.role + ", same owner" * each.same_owner,
+            f"{len(each.used_by)}/{each.uses}",
+            format_duration(max(0, int(each.expires_at_s - time.time()))),
+            clean(", ".join(each.used_by)),
         ]
-        for each in found["invites"]
+        for each in typed(OpenInvites, found).invites
     ]
     if console.json:
         console.record(found)
@@ -180,15 +184,16 @@ def _revoke_invite(text: str) -> None:
             "key": whole.key.public.hex(),
             "terms": whole.terms.hex(),
         }
-    done = call_peer("revoke_invite", **params)
+    answer = call_peer("revoke_invite", **params)
     if console.json:
-        console.record(done)
+        console.record(answer)
         return
-    console.say(f"Invite {short(done['id'])} is revoked. {_confirmations(done['told'])}")
-    if done["used_by"]:
+    done = typed(RevokedInvite, answer)
+    console.say(f"Invite {short(done.id)} is revoked. {_confirmations(done.told)}")
+    if done.used_by:
         console.say(
             "These machines have already joined with the invite: "
-            f"{clean(listed(done['used_by'], NAMED_MAX))}. To remove a machine: "
+            f"{clean(listed(done.used_by, NAMED_MAX))}. To remove a machine: "
             "grid revoke NAME"
         )
 
@@ -217,40 +222,38 @@ def revoke(
     Its jobs are cancelled and its invites become invalid. The machines that it invited stay.
     """
     params = {"peer": peer, "with_invited": with_invited, "keep": keep or []}
-    done = call_peer("revoke", **params, ask=not json and sys.stdin.isatty())
+    answer = call_peer("revoke", **params, ask=not json and sys.stdin.isatty())
+    if json:
+        console.record(answer)
+        return
+    done = typed(Revoked, answer)
     # A reply without "told" (the number of machines notified) is only a preview. Nothing has been
     # revoked yet, and the user must confirm first.
-    if "told" not in done:
+    if done.told is UNSET:
         console.say(
             "These machines joined through the machine being revoked, and would be revoked too  "
             "(use --keep PEER to keep one): "
-            f"{_machines(done['revoked'][1:])}"
+            f"{_machines(done.revoked[1:])}"
         )
         typer.confirm("Revoke them all?", abort=True, err=True)
-        done = call_peer("revoke", **params)
-    if json:
-        console.record(done)
-        return
-    console.say(f"Revoked {_machines(done['revoked'])}. {_confirmations(done['told'])}")
-    if done["kept"]:
+        done = typed(Revoked, call_peer("revoke", **params))
+    console.say(f"Revoked {_machines(done.revoked)}. {_confirmations(done.told)}")
+    if done.kept:
         console.say(
             "These machines joined through a revoked machine and remain members: "
-            f"{_machines(done['kept'])}. "
+            f"{_machines(done.kept)}. "
             "Revoke any that you don't know."
         )
 
 
-def _machines(machines: list[dict[str, Any]]) -> str:
+def _machines(machines: list[Member]) -> str:
     return listed(
-        [
-            f"{clean(each['name'])} ({short(each['id'])}{', admin' * each['admin']})"
-            for each in machines
-        ],
+        [f"{clean(each.name)} ({short(each.id)}{', admin' * each.admin})" for each in machines],
         NAMED_MAX,
     )
 
 
-def _confirmations(count: int) -> str:
+def _confirmations(count: int | UnsetType) -> str:
     """Return a sentence that says that `count` other machines have confirmed a revocation."""
     if not count:
         return "Other machines will learn of the revocation when they connect to this machine."
@@ -299,18 +302,18 @@ def leave(
             if home.joined:
                 raise
             service.remove(home)
-            _report_left({"forgotten": True}, "To come back, ask for an invite")
+            _report_left(True, "To come back, ask for an invite")
             return
         if forget or not service.remove(home):
             raise
         console.say("The peer was not running. Its service has been removed")
         return
     with client:
-        for name, data, _body in (
-            stream := client.stream("leave", forget=forget, **({"force": True} if force else {}))
+        for name, data, _body in client.stream(
+            "leave", forget=forget, **({"force": True} if force else {})
         ):
             if name == "note":
-                console.say(str(data.get("text", "")), "dim")
+                console.say(typed(Note, data).text, "dim")
     _wait_until_free(home)
     had_service = service.remove(home)
     back = (
@@ -318,12 +321,12 @@ def leave(
         if forget
         else f"To come back: grid join {'--service' if had_service else '-d'}"
     )
-    _report_left({"forgotten": forget, **(stream.result or {})}, back)
+    _report_left(forget, back)
 
 
-def _report_left(result: dict[str, Any], back: str) -> None:
+def _report_left(forgotten: bool, back: str) -> None:
     if console.json:
-        console.record({"left": True, **result})
+        console.record(Left(True, forgotten))
     else:
         console.say(f"This machine has left the grid. {back}")
 

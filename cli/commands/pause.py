@@ -12,6 +12,8 @@ import typer
 
 from cli.display.console import console
 from cli.options import Debug, Json, call_peer
+from grid.ipc.answers.machines import Rest
+from grid.ipc.control_client import typed
 from grid.ipc.phrases import plural
 from grid.peer.rest.times import in_words, parse_end
 
@@ -41,7 +43,8 @@ def pause(
         console.record(found)
         return
     when = "" if until_s is None else f" until {in_words(until_s, time.time())}"
-    busy = f" Tasks are ending in {plural(found['busy'], 'slot')}." if found["busy"] else ""
+    slots = typed(Rest, found).busy
+    busy = f" Tasks are ending in {plural(slots, 'slot')}." if slots else ""
     console.say(f"This machine is paused{when}.{busy} To continue: grid resume")
 
 
@@ -50,7 +53,7 @@ def resume(json: Json = False, debug: Debug = False) -> None:
     found = call_peer("resume")
     if json:
         console.record(found)
-    elif found["rests_because"]:
-        console.say(f"This machine is not paused, but it rests: {found['rests_because']}")
+    elif why := typed(Rest, found).rests_because:
+        console.say(f"This machine is not paused, but it rests: {why}")
     else:
         console.say("This machine is not paused any more")

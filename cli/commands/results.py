@@ -7,7 +7,6 @@ The commands get their data from this machine's peer. `grid submit` and `grid sq
 from __future__ import annotations
 
 import signal
-from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import Annotated, Any
@@ -19,9 +18,19 @@ from cli.display.progress import Progress
 from cli.display.text import Line, files_line, short
 from cli.display.verify import checks_of
 from cli.errors import DETACHED, TIMED_OUT, Failure, status_of_outcome
-from cli.options import Debug, Json, LastJob, Overwrite, open_client, parse_task, resolve_job
+from cli.options import (
+    Debug,
+    Json,
+    LastJob,
+    Overwrite,
+    open_job,
+    parse_task,
+)
+from cli.records import LogPiece, NamedFile, OfJob, Output
 from cli.reuse import offer
-from grid.ipc.control_client import Client, ControlError, Stream
+from grid.ipc.answers.following import Ending, Logs, Piece, Result
+from grid.ipc.answers.jobs import Description
+from grid.ipc.control_client import Client, ControlError, Stream, typed
 from grid.ipc.phrases import format_duration, plural
 from grid.peer.home import parse_duration
 
@@ -42,19 +51,16 @@ def logs(
 ) -> None:
     """Print the output of a job's script, or of one of its tasks."""
     stage, index = parse_task(task) if task else (None, None)
-    home, client = open_client()
-    with client:
-        full = resolve_job(home, client, job)
-        outcome = _watch(
-            client.stream("logs", job=full, follow=follow, stage=stage, index=index), full
-        ).get("outcome")
-        if outcome and not json and (follow or outcome["state"] == "failed"):
+    with open_job(job) as (home, client, full):
+        stream = client.stream("logs", job=full, follow=follow, stage=stage, index=index)
+        outcome = typed(Logs, _watch(stream, full)).outcome
+        if outcome and not json and (follow or outcome.state == "failed"):
             report_end(client, full, outcome)
             if status_of_outcome(outcome):
                 offer(home, client, full)
 
 
-def _watch(stream: Stream, job: str, text: bytearray | None = None) -> dict[str, Any]:
+def _watch(stream: Stream, job: str, text: bytearray | None = None) -> Any:
     """Show the output and progress that arrive in `stream`, and return the peer's final reply.
 
     If `text` is given, the output is appended to it instead of being printed.
@@ -63,9 +69,7 @@ def _watch(stream: Stream, job: str, text: bytearray | None = None) -> dict[str,
     try:
         for name, data, body in stream:
             if name in ("stdout", "stderr"):
-                _log(name, data, body, text)
-            elif name == "note":
-                console.say(str(data.get("text", "")), "dim")
+                _log(name, typed(Piece, data), body, text)
             else:
                 progress.take(name, data)
     except KeyboardInterrupt:
@@ -74,20 +78,14 @@ def _watch(stream: Stream, job: str, text: bytearray | None = None) -> dict[str,
         raise typer.Exit(DETACHED) from None
     finally:
         progress.close()
-    return dict(stream.result or {})
+    return stream.result
 
 
-def _log(name: str, data: Mapping[str, Any], body: bytes, text: bytearray | None) -> None:
+def _log(name: str, piece: Piece, body: bytes, text: bytearray | None) -> None:
     if text is not None:
         text += body
     elif console.json:
-        console.record(
-            {
-                "stream": name,
-                "offset": data.get("offset"),
-                "text": body.decode("utf-8", "surrogateescape"),
-            }
-        )
+        console.record(LogPiece(name, piece.offset, body.decode("utf-8", "surrogateescape")))
     elif name == "stdout":
         console.raw(body)
     else:
@@ -104,17 +102,16 @@ def wait(
 ) -> None:
     """Wait until a job ends, and exit with its script's exit status."""
     timeout_s = parse_duration(timeout) if timeout else None
-    home, client = open_client()
-    with client:
-        full = resolve_job(home, client, job)
-        outcome = _watch(client.stream("wait", job=full, timeout_s=timeout_s), full)
-        if outcome.get("state") in ("pending", "running"):
-            text = f"job {short(full)} is still {outcome['state']} after {timeout}"
+    with open_job(job) as (home, client, full):
+        answer = _watch(client.stream("wait", job=full, timeout_s=timeout_s), full)
+        outcome = typed(Ending, answer)
+        if outcome.state in ("pending", "running"):
+            text = f"job {short(full)} is still {outcome.state} after {timeout}"
             raise Failure(
                 "wait-timeout", text, f"continue with: grid wait {short(full)}", status=TIMED_OUT
             )
         if json:
-            console.record({"job": full, **outcome})
+            console.record(OfJob(full), answer)
         else:
             report_end(client, full, outcome, output=True)
             if status_of_outcome(outcome):
@@ -135,27 +132,17 @@ def result(
     """Print a job's output, and download its files if -o is given."""
     from cli.download import FileList, fetch
 
-    home, client = open_client()
-    with client:
-        full = resolve_job(home, client, job)
+    with open_job(job) as (home, client, full):
         text = bytearray() if json else None
-        outcome = _watch(client.stream("result", job=full, stdout=True), full, text)
-        files = list(outcome.pop("files", None) or [])
+        answer = _watch(client.stream("result", job=full, stdout=True), full, text)
+        outcome = typed(Result, answer)
+        files, status = outcome.files, status_of_outcome(outcome)
         if text is not None:
-            named = [
-                {"name": file["name"], "size": file.get("size")}
-                for file in FileList(client, full, files)
-            ]
-            console.record(
-                {
-                    "job": full,
-                    **outcome,
-                    "files": named,
-                    "stdout": text.decode("utf-8", "surrogateescape"),
-                }
-            )
+            named = [NamedFile(file.name, file.size) for file in FileList(client, full, files)]
+            stdout = text.decode("utf-8", "surrogateescape")
+            console.record(OfJob(full), answer, Output(named, stdout))
         else:
-            if status_of_outcome(outcome) or outcome.get("error"):
+            if status or outcome.error:
                 report_end(client, full, outcome)
             if files and output is None:
                 left = FileList(client, full, files)
@@ -164,7 +151,6 @@ def result(
                         left.names, left.size, hint=f". To download: grid result {short(full)} -o ."
                     )
                 )
-        status = status_of_outcome(outcome)
         if output is not None:
             fetch(client, full, files, output)
             if not files:
@@ -177,55 +163,46 @@ def result(
 # ---- reporting how a job ended ----
 
 
-def report_end(
-    client: Client, job: str, outcome: Mapping[str, Any], *, output: bool = False
-) -> None:
+def report_end(client: Client, job: str, outcome: Ending, *, output: bool = False) -> None:
     """Print one line that says how the job ended and how many tasks it ran.
 
     If `output` is true, also print the command that fetches the job's output and files.
     """
-    error = outcome.get("error")
-    if error:
-        console.fail(
-            ControlError(
-                str(error.get("code")), str(error.get("message")), str(error.get("hint") or "")
-            )
-        )
+    if error := outcome.error:
+        console.fail(ControlError(error.code, error.message, error.hint))
         return
-    shown: dict[str, Any] = {}
+    shown = Description()
     # The reply to "show" only adds details, so the outcome is reported even if this request fails.
     with suppress(ControlError):
-        shown = client.call("show", job=job)
-    name = str(shown.get("name") or f"job {short(job)}")
-    console.say_line(end_line(name, outcome, shown))
+        shown = client.ask(Description, "show", job=job)
+    console.say_line(end_line(shown.name or f"job {short(job)}", outcome, shown))
     if output:
-        files = f" -o .  ({plural(int(shown['files']), 'file')})" if shown.get("files") else ""
+        files = f" -o .  ({plural(shown.files, 'file')})" if shown.files else ""
         console.say(
             f"  get its output{' and files' if files else ''}:  grid result {short(job)}{files}"
         )
 
 
-def end_line(name: str, outcome: Mapping[str, Any], shown: Mapping[str, Any]) -> Line:
-    """Return the line that says how a job ended. `shown` is the peer's reply to `show`."""
-    took = ""
-    if shown.get("ended_s") and shown.get("submitted_s"):
-        took = format_duration(float(shown["ended_s"]) - float(shown["submitted_s"]))
-    state, status = outcome.get("state"), status_of_outcome(outcome)
-    if state == "cancelled":
-        return [(f"{name} was cancelled", "yellow"), (f" after {took}" * bool(took), "")]
-    if number := outcome.get("signal"):
-        with suppress(ValueError):
-            number = signal.Signals(int(number)).name
-        return [(f"{name} was killed by {number}", "red"), (f" after {took}" * bool(took), "")]
-    if status:
-        return [
-            (f"{name} failed with exit status {status}", "red"),
-            (f" after {took}" * bool(took), ""),
-        ]
-    tasks = sum(int(stage.get("done") or 0) for stage in shown.get("stages", ()))
-    machines = sum(bool(tally.get("done")) for tally in dict(shown.get("peers") or {}).values())
+def end_line(name: str, outcome: Ending, shown: Description) -> Line:
+    """Return the line that says how a job ended."""
+    took = time_taken(shown)
+    after = f" after {took}" * bool(took), ""
+    if outcome.state == "cancelled":
+        return [(f"{name} was cancelled", "yellow"), after]
+    if outcome.signal:
+        by = {each.value: each.name for each in signal.Signals}.get(outcome.signal, outcome.signal)
+        return [(f"{name} was killed by {by}", "red"), after]
+    if status := status_of_outcome(outcome):
+        return [(f"{name} failed with exit status {status}", "red"), after]
+    tasks = sum(stage.done for stage in shown.stages)
+    machines = sum(bool(tally.done) for tally in shown.peers.values())
     did = (
         f": {plural(tasks, 'task')} on {plural(machines, 'machine')}" if tasks and machines else ""
     )
-    did += f"; {checks_of(shown)}" * ("verify" in shown)
+    did += f"; {checks_of(shown)}" * bool(shown.verify)
     return [(f"{name} finished", "green"), (f" in {took}" * bool(took) + did, "")]
+
+
+def time_taken(job: Description) -> str:
+    """Format the time from a job's submission to its end, or return "" if it is not known."""
+    return format_duration(job.ended_s - job.submitted_s) if job.ended_s and job.submitted_s else ""

@@ -7,11 +7,13 @@ code.
 from __future__ import annotations
 
 import sys
-from typing import Any
 
 from cli.display.console import console, is_terminal
 from cli.display.text import clean, short
 from cli.options import open_client
+from cli.records import CodeStep
+from grid.ipc.answers.members import Joined, ShortCode
+from grid.ipc.control_client import typed
 from grid.ipc.phrases import format_duration
 
 
@@ -23,36 +25,36 @@ def offer_code(role: str, same_owner: bool, expires_s: float) -> None:
             "invite_short", role=role, same_owner=same_owner, expires_s=expires_s
         )
         for name, data, _body in stream:
-            public = data.pop("public_address", "")
             if name == "code" and console.json:
-                console.record({"event": "code", **data, "role": role})
+                data.pop("public_address", "")
+                console.record(CodeStep("code", role), data)
             elif name == "code":
-                _show(data, public)
-    joined = stream.result
+                _show(typed(ShortCode, data))
     if console.json:
-        console.record({"event": "joined", **joined})
+        console.record(CodeStep("joined"), stream.result)
     else:
-        console.say(f"{clean(joined['name'])} ({short(joined['peer'])}) has joined the grid")
+        joined = typed(Joined, stream.result)
+        console.say(f"{clean(joined.name)} ({short(joined.peer)}) has joined the grid")
 
 
-def _show(offer: dict[str, Any], public: str) -> None:
-    via = f"--via {offer['address']}"
+def _show(offer: ShortCode) -> None:
+    via = f"--via {offer.address}"
     if is_terminal(sys.stdout):
         console.say("On the other machine, type:", "dim")
-        console.data(f"grid join {offer['code']}" + ("" if offer["announced"] else f" {via}"))
+        console.data(f"grid join {offer.code}" + ("" if offer.announced else f" {via}"))
     else:
-        console.data(offer["code"])
+        console.data(offer.code)
     advice = (
-        f"From another network, add --via {public or 'PUBLIC_ADDRESS'}, if this machine can be "
-        "dialled from outside. If it can't, use an ordinary invite: grid invite here, and "
-        "grid join --wait there."
+        f"From another network, add --via {offer.public_address or 'PUBLIC_ADDRESS'}, if this "
+        "machine can be dialled from outside. If it can't, use an ordinary invite: grid invite "
+        "here, and grid join --wait there."
     )
-    if not offer["announced"]:
+    if not offer.announced:
         advice = (
             f"This peer is not announced on the local network, so grid join needs {via}.\n{advice}"
         )
     console.say(
         f"{advice}\nWaiting. The code admits one machine. It ends after "
-        f"{format_duration(offer['expires_s'])}, after one wrong guess, or on Ctrl-C.",
+        f"{format_duration(offer.expires_s)}, after one wrong guess, or on Ctrl-C.",
         "dim",
     )

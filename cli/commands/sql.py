@@ -33,6 +33,7 @@ from cli.options import Debug
 from grid.api.remote_files import fs
 from grid.data.sql import PARTITIONS_VARIABLE, formats, text
 from grid.data.sql.errors import SqlError
+from grid.ipc.answers.following import Result
 from grid.ipc.control_client import Client, NoPeer
 from grid.ipc.errors import PackError
 from grid.ipc.temporary import TemporaryFolder
@@ -247,10 +248,10 @@ def _run_on_grid(
             )
         status = status_of_outcome(outcome)
         if status == 0:
-            left = follower.client.call("result", job=follower.job, stdout=False)["files"]
+            left = follower.client.ask(Result, "result", job=follower.job, stdout=False).files
             _deliver(
                 Packs(follower.client, follower.job).bodies(
-                    next(file for file in left if file["name"] == result)
+                    next(file for file in left if file.name == result)
                 ),
                 output,
             )

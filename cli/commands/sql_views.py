@@ -21,6 +21,7 @@ from cli.display.console import console
 from cli.errors import FAILED, Failure, UsageError
 from cli.interrupts import termination_raises
 from cli.options import Debug, Json
+from cli.records import DroppedView, NamedView, ViewList
 from grid.api.remote_files import fs
 from grid.data.sql import text
 from grid.data.sql.errors import SqlError
@@ -97,14 +98,14 @@ def _all(kept: Views, but: str = "") -> dict[str, View]:
     return views
 
 
-def _record(name: str, found: View) -> dict[str, object]:
-    return {"name": name, "query": found.query, "tables": found.tables}
+def _record(name: str, found: View) -> NamedView:
+    return NamedView(name, found.query, found.tables)
 
 
 def _list(kept: Views) -> None:
     found = _all(kept)
     if console.json:
-        console.record({"views": [_record(*each) for each in found.items()]})
+        console.record(ViewList([_record(*each) for each in found.items()]))
         return
     for name, each in found.items():
         console.data(f"{name.ljust(max(map(len, found)))}  {' '.join(each.query.split())}")
@@ -186,7 +187,7 @@ def _drop(kept: Views, name: str) -> None:
     if found is not None:
         _remove_copies(found)
     if console.json:
-        console.record({"dropped": name})
+        console.record(DroppedView(name))
 
 
 def _remove_copies(found: View) -> None:

@@ -6,7 +6,7 @@ import contextlib
 import sys
 import time
 from collections.abc import Callable, Mapping
-from typing import Annotated, Any
+from typing import Annotated
 
 import typer
 
@@ -15,7 +15,8 @@ from cli.display.keys import closed_by_q
 from cli.display.links import alone_warning
 from cli.display.overview import in_order, overview, plain_jobs, plain_machines
 from cli.options import Debug, Json, open_client
-from grid.ipc.control_client import Client
+from grid.ipc.answers.status import Status
+from grid.ipc.control_client import Client, typed
 
 WATCH_INTERVAL_S = 1.0
 WATCH_FOOTER = "q closes this view; everything keeps running"
@@ -42,21 +43,23 @@ def status(
                 sleep(WATCH_INTERVAL_S)
 
 
-def show(found: Mapping[str, Any]) -> None:
+def show(answer: Mapping[str, object]) -> None:
     """Print a reply to the `status` request. On a terminal, it is shortened to fit the screen."""
     if console.json:
-        console.record(found)
-    elif is_terminal(sys.stdout):
+        console.record(answer)
+        return
+    found = typed(Status, answer)
+    if is_terminal(sys.stdout):
         width, height = size()
         # Two lines are left for the shell's prompts before and after the output.
         console.lines(overview(found, width, height - 2))
     else:
-        jobs = in_order(found.get("jobs", ()))
+        jobs = in_order(found.jobs)
         console.lines(
             [*plain_jobs(jobs), [], *plain_machines(found)] if jobs else plain_machines(found)
         )
-        if found.get("alone"):
-            console.say(f"warning: {alone_warning(found['alone'])}. See: grid doctor", "yellow")
+        if found.alone:
+            console.say(f"warning: {alone_warning(found.alone)}. See: grid doctor", "yellow")
 
 
 def _watch_on_screen(client: Client, sleep: Callable[[float], None]) -> None:
@@ -64,7 +67,7 @@ def _watch_on_screen(client: Client, sleep: Callable[[float], None]) -> None:
     rate = Rate()
     with console.whole_screen():
         while True:
-            found = client.call("status")
+            found = client.ask(Status, "status")
             width, height = size()
             console.frame(
                 overview(found, width, height, rate=rate.update(found), footer=WATCH_FOOTER)
@@ -78,9 +81,9 @@ class Rate:
     def __init__(self) -> None:
         self._samples: list[tuple[float, dict[str, int]]] = []
 
-    def update(self, found: Mapping[str, Any], now_s: float | None = None) -> float:
+    def update(self, found: Status, now_s: float | None = None) -> float:
         """Record the status reply `found` from the monotonic time `now_s`, and return the rate."""
-        done = {str(job.get("id", "")): int(job.get("done") or 0) for job in found.get("jobs", ())}
+        done = {job.id: job.done for job in found.jobs}
         self._samples = [*self._samples[-4:], (time.monotonic() if now_s is None else now_s, done)]
         (first_s, before), (last_s, _) = self._samples[0], self._samples[-1]
         gained = sum(max(count - before.get(job, 0), 0) for job, count in done.items())

@@ -22,7 +22,7 @@ import stat
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
@@ -43,8 +43,10 @@ from cli.options import (
     collected_in,
     resolve_job,
 )
+from cli.records import Submitted
 from cli.submit_options import SubmitFlags
-from grid.ipc.control_client import Client, ControlError, NoPeer, Stream
+from grid.ipc.answers.following import Accepted, Copying, Note, PackageIndex, Result
+from grid.ipc.control_client import Client, ControlError, NoPeer, Stream, plain, typed
 from grid.ipc.phrases import format_duration, format_size
 from grid.peer.home import Home
 from grid.protocol import features
@@ -230,7 +232,7 @@ def _run(job: Job, home: Home, client: Client, staging: Path) -> int:
 def _peers_index(client: Client) -> str:
     """Return the fingerprint of the peer's default index, or "" if the peer is too old to tell."""
     try:
-        return str(client.call("index")["fingerprint"])
+        return client.ask(PackageIndex, "index").fingerprint
     except ControlError:
         return ""
 
@@ -258,11 +260,11 @@ def _detached(job: Job, home: Home, stream: Stream) -> int:
         for name, data, _body in stream:
             if name == "submitted":
                 console.busy(f"Copying {job.called} to other machines")
-                submitted = str(data["job"])
+                submitted = typed(Accepted, data).job
                 home.remember_job(submitted)
                 job.remember(home, submitted)
             elif name == "copying":
-                samples = [*samples[:1], (time.monotonic(), int(data["missing"]))]
+                samples = [*samples[:1], (time.monotonic(), typed(Copying, data).missing)]
                 console.busy(f"Copying {job.called} to other machines: {_remaining(samples)}")
             elif name == "preparing":
                 console.busy(
@@ -270,11 +272,12 @@ def _detached(job: Job, home: Home, stream: Stream) -> int:
                     f"{job.called}"
                 )
             elif name == "note":
-                warning = str(data.get("text", ""))
+                warning = typed(Note, data).text
             elif name == "accepted":
-                home.remember_job(str(data["job"]))
-                job.notes.extend(data.get("notes", ()))
-                _report_detached(job, data, warning)
+                accepted = typed(Accepted, data)
+                home.remember_job(accepted.job)
+                job.notes.extend(accepted.notes or ())
+                _report_detached(job, accepted, warning)
                 return 0
     except KeyboardInterrupt:
         if not submitted:
@@ -303,12 +306,10 @@ def _remaining(samples: Sequence[tuple[float, int]]) -> str:
     )
 
 
-def _report_detached(job: Job, accepted: Mapping[str, Any], warning: str) -> None:
-    id_, copies = str(accepted["job"]), [str(name) for name in accepted.get("copies", ())]
-    # "can_close" says whether this machine can be switched off. A peer of an earlier release does
-    # not send that key, so missing keys are skipped.
+def _report_detached(job: Job, accepted: Accepted, warning: str) -> None:
+    id_, copies = accepted.job, accepted.copies
     if console.json:
-        console.record({key: accepted[key] for key in ("job", "can_close") if key in accepted})
+        console.record(Submitted(id_, accepted.can_close))
         if warning:
             console.say(f"warning: {warning}", "yellow")
         return
@@ -322,7 +323,7 @@ def _report_detached(job: Job, accepted: Mapping[str, Any], warning: str) -> Non
             f" {'Copies are' if len(copies) > 1 else 'A copy is'} on {listed(copies)}: "
             "you can close this machine."
         )
-    if failure := accepted.get("failure"):
+    if failure := accepted.failure:
         console.say(f"{job.called} has failed ({short(id_)}): {failure}", "red")
     elif for_people or close:
         # For a running job, the peer reports either the machines that have copies or a warning. If
@@ -399,7 +400,7 @@ def _download_files(follower: Follower, job: Job, output: Path | None, status: i
     from cli.download import OUTPUT_PREFIX, fetch, fetch_in_place
 
     try:
-        files = follower.client.call("result", job=follower.job, stdout=False).get("files") or []
+        files = follower.client.ask(Result, "result", job=follower.job, stdout=False).files
         # A program that is not sent counts as lying in the working folder.
         script = Path(job.command.program.file or "program") if job.command else job.script
         if output is None:
@@ -454,9 +455,7 @@ def pack_job(job: Job, staging: Path, peers_index: Callable[[], str] | None = No
 
         submission.env.update(urls.for_submission())
     job.notes.extend(submission.notes)
-    import msgspec
-
-    return msgspec.to_builtins(submission, builtin_types=(bytes,)) | {"locale": locale.variables()}
+    return plain(submission) | {"locale": locale.variables()}
 
 
 def _is_given_input(job: Job) -> bool:

@@ -12,7 +12,9 @@ import typer
 
 from cli.display.console import console
 from cli.errors import UsageError
-from cli.options import Debug, Json, open_client
+from cli.options import Debug, Json, call_peer
+from grid.ipc.answers.machines import Trust
+from grid.ipc.control_client import typed
 
 PEERS = (
     "A machine's name or id, 'all', or 'owner' for the machines invited with --same-owner. "
@@ -37,19 +39,18 @@ def trust(
     """
     if drop and not peers:
         raise UsageError("--drop needs a machine", "grid trust --drop PEER")
-    _home, client = open_client()
-    with client:
-        found = client.call("trust", peers=peers or [], drop=drop)
+    answer = call_peer("trust", peers=peers or [], drop=drop)
     if json:
-        console.record(found)
+        console.record(answer)
         return
+    found = typed(Trust, answer)
     # For example: "This machine has no sandbox. It runs only its own jobs".
-    whose = "its own jobs and jobs from these machines:" if found["trusted"] else "its own jobs"
+    whose = "its own jobs and jobs from these machines:" if found.trusted else "its own jobs"
     what = (
         "runs all jobs in a sandbox. Its secrets can be read only by"
-        if found["sandbox"]
+        if found.sandbox
         else "has no sandbox. It runs only"
     )
     console.say(f"This machine {what} {whose}")
-    if found["trusted"]:
-        console.lines([[(f"{each['id']}  {each['name']}", "")] for each in found["trusted"]])
+    if found.trusted:
+        console.lines([[(f"{each.id}  {each.name}", "")] for each in found.trusted])

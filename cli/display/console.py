@@ -19,7 +19,9 @@ import sys
 import threading
 import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from typing import Any, BinaryIO, TextIO
+from typing import BinaryIO, TextIO
+
+from msgspec import Struct, to_builtins
 
 from cli.display.terminal import Filter, Screen
 from cli.display.text import Line, clean, fit_line, one_line, unfolded, wrap_line
@@ -99,9 +101,15 @@ class Console:
         self._at_line_start = data.endswith(b"\n")
         self._draw()
 
-    def record(self, value: Mapping[str, Any]) -> None:
-        """Print one JSON object on a line of its own."""
-        self.data(json.dumps({"schema": SCHEMA, **value}, separators=(",", ":"), default=_plain))
+    def record(self, *parts: Struct | Mapping[str, object]) -> None:
+        """Print the keys of all `parts` as one JSON object, on a line of its own.
+
+        A part is a struct of `cli.records`, or an answer of the peer as it arrived.
+        """
+        merged = {"schema": SCHEMA}
+        for part in parts:
+            merged |= to_builtins(part, builtin_types=(bytes,))
+        self.data(json.dumps(merged, separators=(",", ":"), default=bytes.hex))
 
     def lines(self, lines: Iterable[Line]) -> None:
         """Print styled lines, such as a table, to stdout."""
@@ -147,8 +155,11 @@ class Console:
         self.live([])
         message, hint = one_line(error.message), one_line(error.hint)
         if self.json:
+            from cli.records import Failed
+            from grid.ipc.answers.following import Problem
+
             with contextlib.suppress(StdoutClosed):
-                self.record({"error": {"code": error.code, "message": message, "hint": hint}})
+                self.record(Failed(Problem(error.code, message, hint)))
             return
         if hint:
             advice = f"Try: {hint}" if hint.startswith(_PROGRAMS) else hint[:1].upper() + hint[1:]
@@ -274,7 +285,3 @@ def _painted(text: str, code: str) -> str:
     if (at := text.find(EMPTY)) >= 0:
         return _painted(text[:at], code) + f"\x1b[{_EMPTY_STYLE}m{text[at:]}\x1b[0m"
     return f"\x1b[{code}m{text}\x1b[0m" if code and text else text
-
-
-def _plain(value: object) -> Any:
-    return value.hex() if isinstance(value, bytes) else str(value)

@@ -9,26 +9,24 @@ from __future__ import annotations
 import json
 import re
 from collections import Counter
-from collections.abc import Mapping, Sequence
-from typing import Any
+from collections.abc import Sequence
 
 from cli.display.text import clean, fit
+from grid.ipc.answers.machines import Machine
 
 UNKNOWN = "?"
 GIB = 1 << 30
 
 
-def columns(
-    peers: Sequence[Mapping[str, Any]], *, models: bool, chars_max: int
-) -> dict[str, list[str]]:
+def columns(peers: Sequence[Machine], *, models: bool, chars_max: int) -> dict[str, list[str]]:
     """Return each column's cells by its title, with one cell for each machine.
 
     With `models`, the GPUs are named as well as counted. No cell is wider than `chars_max`.
     """
     found = {
-        "memory": [_size(int(peer.get("memory_bytes") or 0)) for peer in peers],
+        "memory": [_size(peer.memory_bytes or 0) for peer in peers],
         "gpus": [_gpus(peer, models) for peer in peers],
-        "tags": [",".join(map(quoted_tag, peer.get("tags") or ())) for peer in peers],
+        "tags": [",".join(map(quoted_tag, peer.tags or ())) for peer in peers],
     }
     return {
         title: [
@@ -45,21 +43,19 @@ def quoted_tag(tag: str) -> str:
     return json.dumps(tag, ensure_ascii=False) if re.search(r'[,\s"]', tag) else tag
 
 
-def _is_unknown(peer: Mapping[str, Any]) -> bool:
-    return peer.get("tags") is None and peer.get("state") != "gone"
+def _is_unknown(peer: Machine) -> bool:
+    return peer.tags is None and peer.state != "gone"
 
 
-def _gpus(peer: Mapping[str, Any], models: bool) -> str:
+def _gpus(peer: Machine, models: bool) -> str:
     """Return the busy and the offered GPUs, as in "0.5/2" or "0.5/2 RTX 4090 24G"."""
-    if not (devices := peer.get("gpus")):
+    if not (devices := peer.gpus):
         return ""
     kinds = Counter(
-        f"{_model(str(each['name']))} {_size(int(each['memory_bytes']))}".strip()
-        for each in devices
-        if models
+        f"{_model(each.name)} {_size(each.memory_bytes)}".strip() for each in devices if models
     )
     named = " + ".join(filter(None, kinds))
-    return f"{round(float(peer.get('gpus_busy') or 0), 2):g}/{len(devices)} {named}".strip()
+    return f"{round(peer.gpus_busy or 0, 2):g}/{len(devices)} {named}".strip()
 
 
 def _model(name: str) -> str:

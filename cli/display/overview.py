@@ -1,7 +1,7 @@
 """Builds the overview of jobs, machines and recent events for `grid status`, `jobs` and `join`.
 
-The input is the peer's reply to a `status` request. In that reply, "peers" lists the grid's
-machines and "news" lists recent events. The functions return styled lines and print nothing.
+The input is the peer's reply to a `status` request. The functions return styled lines and print
+nothing.
 
 The overview adapts to the terminal's size. If there are too many machines for one line each, they
 are arranged in columns. If some jobs or machines still don't fit, a last line counts them. That
@@ -12,9 +12,9 @@ from __future__ import annotations
 
 import time
 from collections import Counter
-from collections.abc import Mapping, Sequence
-from typing import Any
+from collections.abc import Sequence
 
+from msgspec import UNSET
 from rich.cells import cell_len, set_cell_size
 
 from cli.display import links, offers
@@ -33,6 +33,10 @@ from cli.display.text import (
     table,
     wrap_line,
 )
+from grid.ipc.answers.jobs import Description, JobRow
+from grid.ipc.answers.machines import Machine, Update
+from grid.ipc.answers.status import Status
+from grid.ipc.answers.usage import OwnerUsage
 from grid.ipc.phrases import bar, format_duration, format_rate, plural
 from grid.peer.rest.times import in_words
 
@@ -56,7 +60,7 @@ OFFER_CHARS_MAX = 14
 
 
 def overview(
-    status: Mapping[str, Any],
+    status: Status,
     width: int,
     height: int,
     *,
@@ -69,19 +73,16 @@ def overview(
     `rate` is the number of tasks per second, if the caller has measured it. `news` selects whether
     recent events are shown.
     """
-    peers, jobs = list(status.get("peers", ())), in_order(status.get("jobs", ()))
+    peers, jobs = status.peers, in_order(status.jobs)
     tail = []
-    if height >= SMALL or status.get("alone"):
+    if height >= SMALL or status.alone:
         tail += links.warning_lines(status, width, height // 4)
     if height >= SMALL:
-        tail += _updates(status.get("updates", ()), width, height // 4)
-    if news and height >= SMALL and (latest := list(status.get("news", ()))[-NEWS_MOST:]):
+        tail += _updates(status.updates, width, height // 4)
+    if news and height >= SMALL and (latest := status.news[-NEWS_MOST:]):
         tail += [
             [],
-            *(
-                news_line(float(item["at_s"]), str(item["text"]))
-                for item in latest[-max(height // 10, 1) :]
-            ),
+            *(news_line(item.at_s, item.text) for item in latest[-max(height // 10, 1) :]),
         ]
     if footer and height >= SMALL:
         tail += [[], [(footer, "dim")]]
@@ -89,22 +90,20 @@ def overview(
     room = height - 2 - len(tail)
     # The table of jobs needs two more lines, for its titles and a blank line.
     jobs_room = min(len(jobs), JOBS_LEAST) + 2 if jobs else 0
-    machines = _machines(peers, jobs, str(status.get("self", "")), width, max(room - jobs_room, 2))
+    machines = _machines(peers, jobs, status.me, width, max(room - jobs_room, 2))
     lines = [_head(peers, jobs, rate), []]
     if jobs:
-        known = int(status.get("jobs_known") or len(jobs))
-        lines += [*job_lines(jobs, width, max(room - len(machines) - 1, 2), known=known), []]
+        jobs_height = max(room - len(machines) - 1, 2)
+        lines += [*job_lines(jobs, width, jobs_height, known=status.jobs_known), []]
     return [fit_line(line, width) for line in [*lines, *machines, *tail][:height]]
 
 
-def _head(
-    peers: Sequence[Mapping[str, Any]], jobs: Sequence[Mapping[str, Any]], rate: float | None
-) -> Line:
-    alive = [peer for peer in peers if peer.get("state") != "gone"]
-    unreachable = sum(peer.get("link") == "unreachable" for peer in alive)
-    alive = [peer for peer in alive if peer.get("link") != "unreachable"]
+def _head(peers: Sequence[Machine], jobs: Sequence[JobRow], rate: float | None) -> Line:
+    alive = [peer for peer in peers if peer.state != "gone"]
+    unreachable = sum(peer.link == "unreachable" for peer in alive)
+    alive = [peer for peer in alive if peer.link != "unreachable"]
     busy, total = (sum(_cores(peer)[index] for peer in alive) for index in (0, 1))
-    running = sum(job.get("state") in LIVE_STATES for job in jobs)
+    running = sum(job.state in LIVE_STATES for job in jobs)
     words = [f"{busy} of {plural(total, 'core')} busy"]
     if running:
         words.append(f"{plural(running, 'job')} running")
@@ -117,14 +116,14 @@ def _head(
     ]
 
 
-def _updates(updates: Sequence[Mapping[str, Any]], width: int, room: int) -> list[Line]:
+def _updates(updates: Sequence[Update], width: int, room: int) -> list[Line]:
     """Return a blank line, followed by up to `room` lines that say why machines need an update."""
     if not updates:
         return []
     lines = [
         line
         for each in updates[:UPDATES_MOST]
-        for line in wrap_line([(one_line(str(each["text"])), "yellow")], width)
+        for line in wrap_line([(one_line(each.text), "yellow")], width)
     ]
     return [
         [],
@@ -144,29 +143,29 @@ def news_line(at_s: float, text: str) -> Line:
     ]
 
 
-def plain_jobs(jobs: Sequence[Mapping[str, Any]]) -> list[Line]:
+def plain_jobs(jobs: Sequence[JobRow]) -> list[Line]:
     """Return a table with one untruncated line per job, suitable for `grep` and `awk`."""
     return table(
         ["job", "id", "state", "done", "failed", "submitted", "by", "where"],
         [
             [
-                str(job.get("name", "")),
-                short(str(job.get("id", ""))),
+                job.name,
+                short(job.id),
                 job_state(job),
-                f"{job.get('done') or 0}/{job.get('total') or 0}",
-                str(job.get("failed") or 0),
-                format_age(job.get("submitted_s")),
+                f"{job.done}/{job.total}",
+                str(job.failed),
+                format_age(job.submitted_s),
                 owner_of(job),
-                _where(job, short(str(job.get("id", "")))),
+                _where(job, short(job.id)),
             ]
             for job in jobs
         ],
     )
 
 
-def plain_machines(status: Mapping[str, Any]) -> list[Line]:
+def plain_machines(status: Status) -> list[Line]:
     """Return a table with one untruncated line per machine, suitable for `grep` and `awk`."""
-    jobs, peers = list(status.get("jobs", ())), list(status.get("peers", ()))
+    jobs, peers = status.jobs, status.peers
     offered = offers.columns(peers, models=True, chars_max=CELL_CHARS_MAX)
     return table(
         [
@@ -176,15 +175,15 @@ def plain_machines(status: Mapping[str, Any]) -> list[Line]:
         ],
         [
             [
-                str(peer.get("name", "")) + " (this)" * (peer.get("id") == status.get("self")),
-                short(str(peer.get("id", ""))),
-                str(peer.get("state", "")),
+                peer.name + " (this)" * (peer.id == status.me),
+                short(peer.id),
+                peer.state,
                 "{}/{}".format(*_cores(peer)),
-                str(peer.get("address", "")),
+                peer.address,
                 owner,
-                str(peer.get("role", "")),
-                str(peer.get("version", "")),
-                str(peer.get("link") or ""),
+                peer.role,
+                peer.version,
+                peer.link or "",
                 *cells,
                 _whole_note(peer, jobs),
             ]
@@ -198,16 +197,16 @@ def plain_machines(status: Mapping[str, Any]) -> list[Line]:
 # ---- jobs ----
 
 
-def in_order(jobs: Sequence[Mapping[str, Any]]) -> list[Mapping[str, Any]]:
+def in_order(jobs: Sequence[JobRow]) -> list[JobRow]:
     """Return the jobs sorted with unfinished jobs first, and newest first within each group."""
     return sorted(
         jobs,
-        key=lambda job: (job.get("state") not in LIVE_STATES, -float(job.get("submitted_s") or 0)),
+        key=lambda job: (job.state not in LIVE_STATES, -job.submitted_s),
     )
 
 
 def job_lines(
-    jobs: Sequence[Mapping[str, Any]], width: int, height: int, *, ids: bool = False, known: int = 0
+    jobs: Sequence[JobRow], width: int, height: int, *, ids: bool = False, known: int = 0
 ) -> list[Line]:
     """Return a table of jobs with progress bars, and a count of the jobs that don't fit.
 
@@ -216,15 +215,15 @@ def job_lines(
     """
     known = max(known, len(jobs))
     shown = jobs if known < height else jobs[: height - 2]
-    named = Counter(str(job.get("name", "")) for job in jobs)
+    named = Counter(job.name for job in jobs)
     wide = width >= WIDE
     rows: list[dict[str, str | Cell]] = []
     for job in shown:
-        done, total = int(job.get("done") or 0), int(job.get("total") or 0)
-        id_, name = short(str(job.get("id", ""))), clean(str(job.get("name", "")))
+        done, total = job.done, job.total
+        id_, name = short(job.id), clean(job.name)
         call = name if named[name] == 1 and " " not in name else id_
-        style = ENDED_STYLES.get(str(job.get("state", "")), "cyan")
-        whole = job.get("state") == "finished" and done >= total
+        style = ENDED_STYLES.get(job.state, "cyan")
+        whole = job.state == "finished" and done >= total
         row: dict[str, str | Cell] = {
             "job": name if named[name] == 1 or ids or wide else f"{fit(name, COLUMN_LEAST)} {id_}"
         }
@@ -236,7 +235,7 @@ def job_lines(
         row["left"] = _left(job, done, total)
         if wide:
             row |= {
-                "submitted": format_age(job.get("submitted_s")),
+                "submitted": format_age(job.submitted_s),
                 "by": fit(owner_of(job), OWNER_CHARS_MAX),
             }
         rows.append({**row, "where": _where(job, call)})
@@ -246,37 +245,35 @@ def job_lines(
     return lines
 
 
-def job_state(job: Mapping[str, Any]) -> str:
+def job_state(job: JobRow) -> str:
     """Return a job's state as text.
 
     The state is "silent" if the machine that coordinates the job has not been heard from for a
     while. "two outcomes" is appended if the job continued on both sides of a network split and
     ended on both.
     """
-    state = "silent" if job.get("reachable") is False else str(job.get("state", ""))
-    return f"{state}, two outcomes" if job.get("conflict") else state
+    state = job.state if job.reachable else "silent"
+    return f"{state}, two outcomes" if job.conflict else state
 
 
-def owner_of(row: Mapping[str, Any]) -> str:
+def owner_of(row: Description | JobRow | Machine | OwnerUsage) -> str:
     """Return the user name of a machine's or job's owner, or else the owner's short id."""
-    return clean(
-        str(row.get("owner_name") or "").partition("@")[0] or short(str(row.get("owner", "")))
-    )
+    return clean(row.owner_name.partition("@")[0] or short(row.owner))
 
 
-def owner_names(peers: Sequence[Mapping[str, Any]]) -> list[str]:
+def owner_names(peers: Sequence[Machine | OwnerUsage]) -> list[str]:
     """Return the name of each machine's owner. An id is added if two owners have the same name."""
-    owners = [(owner_of(peer), str(peer.get("owner", ""))) for peer in peers]
+    owners = [(owner_of(peer), peer.owner) for peer in peers]
     counts = Counter(name for name, _ in set(owners))
     return [f"{name}/{short(id_)}" if counts[name] > 1 else name for name, id_ in owners]
 
 
-def _left(job: Mapping[str, Any], done: int, total: int) -> Cell:
+def _left(job: JobRow, done: int, total: int) -> Cell:
     """Return the cell with a running job's estimated remaining time, or else with its state."""
     state = job_state(job)
     if state == "running":
-        elapsed_s = time.time() - float(job.get("submitted_s") or 0)
-        known = 0 < done < total and not job.get("open")
+        elapsed_s = time.time() - job.submitted_s
+        known = 0 < done < total and not job.open
         return format_duration(elapsed_s / done * (total - done)) if known else "", ""
     if state == "pending":
         return "starting", "cyan"
@@ -284,32 +281,31 @@ def _left(job: Mapping[str, Any], done: int, total: int) -> Cell:
     return text, ENDED_STYLES.get(state, "yellow")
 
 
-def _where(job: Mapping[str, Any], call: str) -> str:
-    checked = job.get("verify", {}).get("checked")
-    remarks = [] if checked is None else [f"{checked:,} checked"]
-    if job.get("state") in LIVE_STATES:
-        if priority := job.get("priority"):
+def _where(job: JobRow, call: str) -> str:
+    checked = job.verify.checked if job.verify else UNSET
+    remarks = [] if checked is UNSET else [f"{checked:,} checked"]
+    if job.state in LIVE_STATES:
+        if priority := job.priority:
             remarks.append(f"priority {priority}")
-        if gpus := job.get("gpus"):
+        if gpus := job.gpus:
             remarks.append(f"{plural(gpus, 'GPU')} per task")
     return _place(job, call) + (f" ({', '.join(remarks)})" if remarks else "")
 
 
-def _place(job: Mapping[str, Any], call: str) -> str:
+def _place(job: JobRow, call: str) -> str:
     """Return the text for the column "where".
 
     For a running job, the text lists its machines. For an ended job, it is a command that shows the
     error or the files, or else lists the machines too. `call` is the name or id by which that
     command refers to the job.
     """
-    state, files = str(job.get("state", "")), int(job.get("files") or 0)
-    machines = ", ".join(map(str, job.get("machines", ())))
+    state, files = job.state, job.files
+    machines = ", ".join(job.machines or ())
     if state in LIVE_STATES:
-        failed = int(job.get("failed") or 0)
-        return machines + (f" ({plural(failed, 'task')} failed)" if failed else "")
+        return machines + (f" ({plural(job.failed, 'task')} failed)" if job.failed else "")
     if state == "removed":
-        return f"removed {format_age(job.get('removed_s'))}"
-    if job.get("conflict"):
+        return f"removed {format_age(job.removed_s or None)}"
+    if job.conflict:
         return f"ended twice: grid show {call}"
     if state == "failed":
         return f"why: grid logs {call}"
@@ -320,8 +316,8 @@ def _place(job: Mapping[str, Any], call: str) -> str:
 
 
 def _machines(
-    peers: Sequence[Mapping[str, Any]],
-    jobs: Sequence[Mapping[str, Any]],
+    peers: Sequence[Machine],
+    jobs: Sequence[JobRow],
     own: str,
     width: int,
     height: int,
@@ -331,14 +327,12 @@ def _machines(
     Otherwise this machine (`own`) and the machines that have a remark (see `_note`) come first, and
     the rest are arranged in columns.
     """
-    names = short_names([str(peer.get("name") or short(str(peer.get("id", "")))) for peer in peers])
-    names = [
-        name + " (this)" * (peer.get("id") == own) for name, peer in zip(names, peers, strict=True)
-    ]
+    names = short_names([peer.name or short(peer.id) for peer in peers])
+    names = [name + " (this)" * (peer.id == own) for name, peer in zip(names, peers, strict=True)]
     rows = [(name, peer, _note(peer, jobs)) for name, peer in zip(names, peers, strict=True)]
     if len(rows) < height:
         return _machine_table(rows, width, height)
-    notable = [row for row in rows if row[2][0] or row[1].get("id") == own][: max(height // 3, 1)]
+    notable = [row for row in rows if row[2][0] or row[1].id == own][: max(height // 3, 1)]
     lines = _machine_table(notable, width, height // 2)
     others = [row for row in rows if row not in notable]
     names_width = max(cell_len(name) for name, _, _ in others)
@@ -372,7 +366,7 @@ def _machines(
 
 
 def _machine_table(
-    rows: Sequence[tuple[str, Mapping[str, Any], Cell]], width: int, height: int
+    rows: Sequence[tuple[str, Machine, Cell]], width: int, height: int
 ) -> list[Line]:
     """Return a table of machines. If it has no room for the reasons why machines are idle, these
     follow it, as far as they fit into `height` lines.
@@ -383,7 +377,7 @@ def _machine_table(
         offered.pop("memory", None)
     # A link is nearly always direct, so its column is the first to give way to GPUs and tags.
     has_room = width >= NARROW and not {"gpus", "tags"}.intersection(offered)
-    has_links = has_room and any(peer.get("link") for peer in peers)
+    has_links = has_room and any(peer.link for peer in peers)
     lines = table(
         [
             *("machine", "cores", ""),
@@ -400,9 +394,9 @@ def _machine_table(
                 *cells,
                 *(
                     [
-                        str(peer.get("address", "")),
+                        peer.address,
                         fit(owner, OWNER_CHARS_MAX),
-                        str(peer.get("role", "")),
+                        peer.role,
                     ]
                     if wide
                     else []
@@ -417,7 +411,7 @@ def _machine_table(
     )
     cut: dict[str, list[str]] = {}
     for (name, peer, _), line in zip(rows, lines[1:], strict=True):
-        reason = one_line(str(peer.get("idle_because") or ""))
+        reason = one_line(peer.idle_because)
         if reason not in "".join(text for text, _ in line):
             cut.setdefault(reason, []).append(name)
     below = [
@@ -428,98 +422,92 @@ def _machine_table(
     return lines + below[: max(height - len(lines), 0)]
 
 
-def _link_and_note(peer: Mapping[str, Any], note: Cell, has_column: bool) -> list[Cell]:
+def _link_and_note(peer: Machine, note: Cell, has_column: bool) -> list[Cell]:
     """Return the last cells of a machine's row. Without a column for the link, a relay is named in
     the remark, unless the machine has another remark.
     """
     link = links.link_cell(peer)
     if has_column:
         return [link, ("", "") if note == link else note]
-    return [link if peer.get("link") == "relayed" and not note[0] else note]
+    return [link if peer.link == "relayed" and not note[0] else note]
 
 
-def _note(peer: Mapping[str, Any], jobs: Sequence[Mapping[str, Any]]) -> Cell:
+def _note(peer: Machine, jobs: Sequence[JobRow]) -> Cell:
     """Return the remark that a terminal shows beside a machine.
 
     The remark doesn't say why a machine needs an update. `_updates` shows that below the table.
     """
     text, style = _condition(peer, jobs)
     text = "; ".join(filter(None, [text, _departure(peer)]))
-    if not peer.get("update"):
+    if not peer.update:
         return text, style
     return "; ".join(filter(None, ["update it", text])), "red" if style == "red" else "yellow"
 
 
-def _whole_note(peer: Mapping[str, Any], jobs: Sequence[Mapping[str, Any]]) -> str:
-    update = f"update it: {peer['update']}" if peer.get("update") else ""
-    relayed = links.relayed(peer, CELL_CHARS_MAX) if peer.get("link") == "relayed" else ""
-    condition = peer.get("unreachable_because") or _condition(peer, jobs)[0]
+def _whole_note(peer: Machine, jobs: Sequence[JobRow]) -> str:
+    update = f"update it: {peer.update}" if peer.update else ""
+    relayed = links.relayed(peer, CELL_CHARS_MAX) if peer.link == "relayed" else ""
+    condition = peer.unreachable_because or _condition(peer, jobs)[0]
     return "; ".join(filter(None, [relayed, condition, _departure(peer), update]))
 
 
-def _departure(peer: Mapping[str, Any]) -> str:
+def _departure(peer: Machine) -> str:
     """Return a remark on when a borrowed machine leaves, unless its reason for resting says so."""
-    if not peer.get("until_s"):
+    if not peer.until_s:
         return ""
-    text = f"leaves by {in_words(peer['until_s'], time.time())}"
-    return "" if text in str(peer.get("idle_because")) else text
+    text = f"leaves by {in_words(peer.until_s, time.time())}"
+    return "" if text in peer.idle_because else text
 
 
-def _condition(peer: Mapping[str, Any], jobs: Sequence[Mapping[str, Any]]) -> Cell:
+def _condition(peer: Machine, jobs: Sequence[JobRow]) -> Cell:
     """Return a remark on a machine's state, such as "does not answer". It may be empty."""
-    state = str(peer.get("state", ""))
+    state = peer.state
     if state == "gone":
-        done = sum(
-            dict(job.get("peers") or {}).get(peer.get("id"), 0)
-            for job in jobs
-            if job.get("state") in LIVE_STATES
-        )
+        done = sum(job.peers.get(peer.id, 0) for job in jobs if job.state in LIVE_STATES)
         kept = f"; its {plural(done, 'finished task')} are kept" if done else ""
-        how, style = ("left", "dim") if peer.get("left") else ("gone", "red")
-        return f"{how} {format_age(time.time() - float(peer.get('gone_s') or 0))}{kept}", style
-    if peer.get("link") == "unreachable":
+        how, style = ("left", "dim") if peer.left else ("gone", "red")
+        return f"{how} {format_age(time.time() - (peer.gone_s or 0))}{kept}", style
+    if peer.link == "unreachable":
         return links.link_cell(peer)
     if state == "silent":
         return "does not answer", "red"
     if state == "incompatible":
-        why = "" if peer.get("update") else ", because this machine is too old"
+        why = "" if peer.update else ", because this machine is too old"
         return f"can't talk to this machine{why}", "red"
     if state == "leaving":
         return "is leaving", "yellow"
-    if findings := peer.get("quarantined"):
-        job_id = short(findings[0]["job"])
+    if findings := peer.quarantined:
+        job_id = short(findings[0].job)
         return f"quarantined by the owner of job {job_id} for a wrong result", "red"
     if any(
-        peer.get("id") in job.get("verify", {}).get("quarantined", ())
+        peer.id in (job.verify.quarantined or ())
         for job in jobs
-        if job.get("state") in LIVE_STATES
+        if job.verify and job.state in LIVE_STATES
     ):
         return "quarantined from a running job for a wrong result", "red"
-    if copy := peer.get("copy"):
+    if copy := peer.copy:
         return f"a duplicate of this peer at {copy} was refused", "yellow"
-    if reason := peer.get("idle_because"):
-        return one_line(str(reason)), "yellow"
+    if reason := peer.idle_because:
+        return one_line(reason), "yellow"
     whose = {"own": "only its own jobs", "trusted": "only trusted machines' jobs"}.get(
-        str(peer.get("runs"))
+        peer.runs or ""
     )
-    if peer.get("sandbox") is False:
+    if peer.sandbox is False:
         return f"no sandbox: runs {whose or 'all jobs'}", "yellow"
     if whose:
         return f"runs {whose}", "dim"
     return ("", "") if _cores(peer)[1] else ("runs no tasks", "dim")
 
 
-def _cores(peer: Mapping[str, Any]) -> tuple[int, int]:
+def _cores(peer: Machine) -> tuple[int, int]:
     """Return the numbers of busy cores and of all cores that a machine offers.
 
     A machine that rests offers none. While it lets its tasks finish, their cores count as offered.
     """
-    slots = peer.get("slots") or {}
-    busy = int(slots.get("busy") or 0)
-    return busy, int(slots.get("total") or busy)
+    return peer.slots.busy, peer.slots.total or peer.slots.busy
 
 
-def _cores_of(peer: Mapping[str, Any]) -> str:
+def _cores_of(peer: Machine) -> str:
     busy, total = _cores(peer)
     return f"{busy}/{total}" if total else ""
 

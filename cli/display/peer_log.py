@@ -11,7 +11,6 @@ import logging
 import time
 from collections import Counter
 from collections.abc import Callable, Mapping
-from typing import Any
 
 from cli.display.console import console
 from dht.core.rates import Buckets
@@ -35,7 +34,9 @@ class LogHandler(logging.Handler):
     """A logging handler that applies the limits and passes each entry to the callback `report`."""
 
     def __init__(
-        self, report: Callable[[Mapping[str, Any]], None], now: Callable[[], float] = time.monotonic
+        self,
+        report: Callable[[Mapping[str, object]], None],
+        now: Callable[[], float] = time.monotonic,
     ) -> None:
         super().__init__(logging.DEBUG if console.debug else logging.INFO)
         self.setFormatter(logging.Formatter("%(message)s"))

@@ -12,11 +12,13 @@ from __future__ import annotations
 
 import sys
 import time
-from collections.abc import Callable, Mapping
-from typing import Any
+from collections.abc import Callable
 
 from cli.display.console import Console, is_terminal
 from cli.display.text import Line, one_line
+from grid.ipc.answers import following
+from grid.ipc.answers.jobs import Stage
+from grid.ipc.control_client import typed
 from grid.ipc.phrases import bar, format_duration, plural, progress_words
 from grid.ipc.wire import ACTOR_PREFIX
 
@@ -60,38 +62,36 @@ class Progress:
         self._ended: set[int] = set()
         self._next_s = 0.0
         self._next_line_s = now() + LINE_INTERVAL_S
-        self._stages: list[Mapping[str, Any]] = []
+        self._stages: list[Stage] = []
         self._machines = 0
 
-    def take(self, name: str, data: Mapping[str, Any]) -> None:
-        """Handle a "progress" or "waiting" event of the job. Ignore other events."""
+    def take(self, name: str, data: object) -> None:
+        """Handle a "progress", "waiting" or "note" event of the job. Ignore other events."""
         if name == "progress":
-            self._update(list(data.get("stages", ())), int(data.get("peers") or 0))
+            self._update(typed(following.Progress, data))
         elif name == "waiting":
-            self._wait(
-                str(data.get("text", "")),
-                float(data.get("for_s") or 0),
-                "dim" if data.get("code") in USUAL else "yellow",
-            )
+            self._wait(typed(following.Waiting, data))
+        elif name == "note":
+            self._console.say(typed(following.Note, data).text, "dim")
 
     def close(self) -> None:
         """Remove the progress bars from the terminal."""
         self._console.live([])
 
-    def _update(self, stages: list[Mapping[str, Any]], machines: int) -> None:
+    def _update(self, event: following.Progress) -> None:
         now_s = self._now()
         # An actor's one task lasts as long as the job, so it has no progress to show.
-        stages = [each for each in stages if not str(each.get("name")).startswith(ACTOR_PREFIX)]
-        self._stages, self._machines = stages, machines
+        stages = [each for each in event.stages if not each.name.startswith(ACTOR_PREFIX)]
+        self._stages, self._machines = stages, event.peers
         # A long-running job can create stages indefinitely, so forget the stages that the latest
         # progress event does not list.
         if len(self._began) > 2 * len(stages) + STAGES_SHOWN:
-            listed = {int(stage["index"]) for stage in stages}
+            listed = {stage.index for stage in stages}
             self._began = {index: began for index, began in self._began.items() if index in listed}
             self._ended &= listed
         for stage in stages:
-            index = int(stage["index"])
-            started_s, _ = self._began.setdefault(index, (now_s, int(stage.get("done") or 0)))
+            index = stage.index
+            started_s, _ = self._began.setdefault(index, (now_s, stage.done))
             if _complete(stage) and index not in self._ended:
                 self._ended.add(index)
                 if self._lasting and now_s - started_s >= LONG_S:
@@ -103,13 +103,12 @@ class Progress:
         elif self._time_for_a_line(now_s):
             self._console.say_line(*[self._line(stage, now_s) for stage in self._running()])
 
-    def _wait(self, text: str, for_s: float, style: str) -> None:
+    def _wait(self, event: following.Waiting) -> None:
         lines = [self._line(stage, self._now()) for stage in self._running()]
-        if text:
-            text = one_line(text)
-            lines.append(
-                [(f"{text[:1].upper()}{text[1:]} … {format_duration(max(round(for_s), 1))}", style)]
-            )
+        if text := one_line(event.text):
+            waited = format_duration(max(round(event.for_s), 1))
+            style = "dim" if event.code in USUAL else "yellow"
+            lines.append([(f"{text[:1].upper()}{text[1:]} … {waited}", style)])
         self._console.live(lines)
         if text and not is_terminal(sys.stderr) and self._time_for_a_line(self._now()):
             self._console.say_line(lines[-1])
@@ -120,32 +119,26 @@ class Progress:
         self._next_line_s = now_s + LINE_INTERVAL_S
         return True
 
-    def _running(self) -> list[Mapping[str, Any]]:
-        return [stage for stage in self._stages if int(stage["index"]) not in self._ended][
-            -STAGES_SHOWN:
-        ]
+    def _running(self) -> list[Stage]:
+        return [stage for stage in self._stages if stage.index not in self._ended][-STAGES_SHOWN:]
 
-    def _line(self, stage: Mapping[str, Any], now_s: float) -> Line:
-        done, total, failed = (
-            int(stage.get("done") or 0),
-            stage.get("total"),
-            int(stage.get("failed") or 0),
-        )
-        started_s, before = self._began[int(stage["index"])]
+    def _line(self, stage: Stage, now_s: float) -> Line:
+        done, total, failed = stage.done, stage.total, stage.failed
+        started_s, before = self._began[stage.index]
         elapsed_s = now_s - started_s
         where = [f"on {plural(self._machines, 'machine')}"] * bool(self._machines)
-        name = f"{stage.get('name') or 'tasks'}"
-        if sum(each.get("name") == stage.get("name") for each in self._stages) > 1:
-            name += f" (stage {stage['index']})"
+        name = stage.name or "tasks"
+        if sum(each.name == stage.name for each in self._stages) > 1:
+            name += f" (stage {stage.index})"
         failures = [(f"  {failed:,} failed", "red")] if failed else []
         if _complete(stage):
             words = [name, plural(done, "task"), f"in {format_duration(elapsed_s)}", *where]
             return [("  ".join(words), "dim"), *failures]
         rate = (done - before) / elapsed_s if elapsed_s > 0.2 else 0.0
-        words = progress_words(done, total, rate, is_open=bool(stage.get("open")))
+        words = progress_words(done, total, rate, is_open=stage.open)
         return [
             (f"{name}  ", ""),
-            (bar(done, total or 0, BAR_CHARS), "cyan"),
+            (bar(done, total, BAR_CHARS), "cyan"),
             ("  ".join(["", *words, *where]), ""),
             *failures,
         ]
@@ -193,8 +186,5 @@ class Prints:
             self._left_out = 0
 
 
-def _complete(stage: Mapping[str, Any]) -> bool:
-    total = stage.get("total")
-    if total is None or stage.get("open"):
-        return False
-    return int(stage.get("done") or 0) + int(stage.get("failed") or 0) >= int(total)
+def _complete(stage: Stage) -> bool:
+    return not stage.open and stage.done + stage.failed >= stage.total

@@ -6,20 +6,13 @@ person, to detect wrong results.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from typing import Any
+from msgspec import UNSET
 
 from cli.display.text import short
 from cli.errors import UsageError
+from grid.ipc.answers.jobs import Description, Verification
 from grid.ipc.phrases import plural
 from grid.ipc.verification import parse_mode
-
-_COUNTS = {
-    "trusted": "taken on trust",
-    "own": "not checked because they ran on your machines or the one that ran the script",
-    "varying": "not verified because their results vary",
-    "outvoted": "disputed",
-}
 
 
 def checked_mode(text: str | None) -> str | None:
@@ -33,22 +26,28 @@ def checked_mode(text: str | None) -> str | None:
     return text
 
 
-def checks_of(job: Mapping[str, Any]) -> str:
-    """Return a one-line summary of the verification, or "" if the job has none.
+def name_in(job: Description, peer: str) -> str:
+    """Return the name of one of a job's machines, or else its short id."""
+    return (job.names or {}).get(peer) or short(peer)
 
-    `job` is the peer's reply to the `show` request.
-    """
-    found, names = job.get("verify", {}), job.get("names") or {}
-    if "checked" not in found:
-        return str(found.get("mode", ""))
-    parts = [f"{found['checked']:,} checked ({found.get('mode')})"]
-    parts += [f"{found[key]:,} {words}" for key, words in _COUNTS.items() if found.get(key)]
+
+def checks_of(job: Description) -> str:
+    """Return a one-line summary of the verification, or "" if the job has none."""
+    found = job.verify or Verification()
+    if found.checked is UNSET:
+        return found.mode
+    counts = {
+        "taken on trust": found.trusted,
+        "not checked because they ran on your machines or the one that ran the script": found.own,
+        "not verified because their results vary": found.varying,
+        "disputed": found.outvoted,
+    }
+    parts = [f"{found.checked:,} checked ({found.mode})"]
+    parts += [f"{count:,} {words}" for words, count in counts.items() if count]
+    parts += [f"{name_in(job, peer)} quarantined" for peer in found.quarantined or ()]
     parts += [
-        f"{names.get(peer) or short(peer)} quarantined" for peer in found.get("quarantined", ())
-    ]
-    parts += [
-        f"{names.get(each['peer']) or short(each['peer'])} failed {plural(each['tasks'], 'task')} "
-        f"that succeeded elsewhere ({each['error']})"
-        for each in found.get("failing", ())
+        f"{name_in(job, each.peer)} failed {plural(each.tasks, 'task')} "
+        f"that succeeded elsewhere ({each.error})"
+        for each in found.failing or ()
     ]
     return ", ".join(parts)

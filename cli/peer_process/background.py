@@ -3,20 +3,17 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Mapping
-from typing import Any
 
-from cli.display.console import console
-from cli.peer_process.foreground import announce
 from cli.peer_process.join_options import as_arguments
 from cli.peer_process.spawn import start_peer, wait_ready
+from cli.records import Ready
 from grid.peer.home import Home, JoinOptions
 
 LOG_BYTES_MAX = 8 << 20
 """A log above this size is rotated when a detached peer starts. One old log is kept."""
 
 
-def detach(home: Home, options: JoinOptions) -> dict[str, Any]:
+def detach(home: Home, options: JoinOptions) -> Ready:
     """Start the peer as a background process, and return its "ready" event."""
     # If a peer is already running, taking the home's lock fails here with a clear message.
     with home.lock():
@@ -38,11 +35,3 @@ def detach(home: Home, options: JoinOptions) -> dict[str, Any]:
             process.kill()
         process.wait()
         raise
-
-
-def report_started(ready: Mapping[str, Any], how: str) -> None:
-    """Print the "ready" event of a background peer. `how` continues the line with its address."""
-    if console.json:
-        console.record(ready)
-    else:
-        announce(ready, how)

@@ -20,7 +20,9 @@ from cli.display.console import StdoutClosed, console, is_terminal, size
 from cli.display.links import alone_warning
 from cli.display.overview import news_line, overview
 from cli.display.peer_log import LogHandler
-from grid.ipc.control_client import ControlError
+from cli.records import Ready
+from grid.ipc.answers.status import Status
+from grid.ipc.control_client import Client, ControlError, typed
 from grid.peer.home import Home, JoinOptions
 from grid.storage import trees
 
@@ -45,19 +47,25 @@ LOG_LINES_LEAST = 6
 """The number of terminal lines above the overview that are reserved for the peer's log."""
 
 
-def announce(ready: Mapping[str, Any], how: str = "") -> None:
-    """Print the peer's address, and the command with which the next machine can join."""
-    console.say(f"Serving at {ready.get('address', '')}{how}")
-    if ready.get("note"):
-        console.say(ready["note"])
-    if ready.get("alone"):
-        text = f"warning: {alone_warning(ready['alone'])}. It keeps trying. See: grid doctor"
+def announce(ready: Ready, how: str = "") -> None:
+    """Print the peer's address, and the command with which the next machine can join.
+
+    `how` continues the line with the address.
+    """
+    if console.json:
+        console.record(ready)
+        return
+    console.say(f"Serving at {ready.address}{how}")
+    if ready.note:
+        console.say(ready.note)
+    if ready.alone:
+        text = f"warning: {alone_warning(ready.alone)}. It keeps trying. See: grid doctor"
         console.say(text, "yellow")
-    if ready.get("warning"):
-        console.say(f"warning: {ready['warning']}. See: grid doctor, grid trust", "yellow")
-    if ready.get("invite"):
+    if ready.warning:
+        console.say(f"warning: {ready.warning}. See: grid doctor, grid trust", "yellow")
+    if ready.invite:
         console.say("On the next machine, paste:", "dim")
-        console.data(f"grid join - <<<{ready['invite']}")
+        console.data(f"grid join - <<<{ready.invite}")
 
 
 class Report:
@@ -70,18 +78,15 @@ class Report:
     def __init__(self, live: bool) -> None:
         self._live = live
 
-    def __call__(self, event: Mapping[str, Any]) -> None:
+    def __call__(self, event: Mapping[str, object]) -> None:
         # The command that started a background peer exits after reading the first line of stdout,
         # so later writes to stdout may fail.
         with contextlib.suppress(StdoutClosed):
             self._report(event)
 
-    def _report(self, event: Mapping[str, Any]) -> None:
+    def _report(self, event: Mapping[str, object]) -> None:
         if event.get("event") == "ready":
-            if console.json:
-                console.record(event)
-            else:
-                announce(event)
+            announce(typed(Ready, event))
         elif event.get("event") == "invite" and not console.json:
             console.say("That invite was used. On the next machine, paste:", "dim")
             console.data(f"grid join - <<<{event['invite']}")
@@ -102,7 +107,7 @@ class Report:
         while self._live:
             # The request fails while the peer is starting or stopping.
             with contained("the view of the grid"), contextlib.suppress(ControlError):
-                found = await _ask(home, "status")
+                found = typed(Status, await _ask(home, "status"))
                 width, height = size()
                 console.live(
                     [
@@ -138,7 +143,7 @@ def run_peer(home: Home, options: JoinOptions, *, invites: bool) -> None:
     report = Report(live)
     settled = home.settle(options, save=False)
 
-    def on_event(event: Mapping[str, Any]) -> None:
+    def on_event(event: Mapping[str, object]) -> None:
         if event.get("event") == "ready" and not options.throwaway:
             # Save the options for the next start only when the peer is ready. That way, options
             # that make the start fail are never saved.
@@ -211,13 +216,11 @@ async def _stop_on_signal(scope: trio.CancelScope, home: Home, options: JoinOpti
     scope.cancel()
 
 
-async def _ask(home: Home, method: str) -> Any:
+async def _ask(home: Home, method: str) -> object:
     """Send a request to the peer that runs in this process. Raises ControlError."""
     import trio
 
-    from grid.ipc.control_client import Client
-
-    def ask() -> Any:
+    def ask() -> object:
         with Client.open(home.path) as client:
             return client.call(method)
 

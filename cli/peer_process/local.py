@@ -20,6 +20,7 @@ from types import TracebackType
 
 from cli.interrupts import handled, interrupted_later
 from cli.peer_process.spawn import start_peer, wait_ready
+from grid.ipc.answers.members import NewInvite
 from grid.ipc.control_client import Client
 from grid.ipc.temporary import TemporaryFolder
 from grid.platform import capacity
@@ -82,13 +83,14 @@ class LocalGrid:
         if self._peers == 1:
             return
         with Client.open(self.home) as client:
-            invite = client.call(
+            invite = client.ask(
+                NewInvite,
                 "invite",
                 uses=self._peers - 1,
                 expires_s=INVITE_LIFETIME_S,
                 role="member",
                 same_owner=True,
-            )["invite"]
+            ).invite
         for index in range(1, self._peers):
             self._start(index, invite)
         for index in range(1, self._peers):

@@ -20,10 +20,13 @@ import subprocess
 import sys
 import time
 from pathlib import Path
-from typing import Any
 
 from cli.display.console import console
-from grid.ipc.control_client import Client, ControlError, NoPeer
+from cli.records import Ready
+from grid.ipc.answers.machines import Trust
+from grid.ipc.answers.members import NewInvite
+from grid.ipc.answers.status import Status
+from grid.ipc.control_client import Client, ControlError, NoPeer, plain
 from grid.peer.home import Home, JoinOptions
 from grid.peer.metrics_option import metrics_note
 from grid.platform import loader, proxies
@@ -127,7 +130,7 @@ def check_available() -> None:
     _systemctl("show-environment")
 
 
-def install(home: Home, options: JoinOptions) -> dict[str, Any]:
+def install(home: Home, options: JoinOptions) -> Ready:
     """Join the grid, install the unit, start it, and wait until the peer is ready.
 
     Return a "ready" event like the one that a peer prints, with its address and an invite. Raises
@@ -167,10 +170,11 @@ def install(home: Home, options: JoinOptions) -> dict[str, Any]:
         )
     ready = _ready(home, unit, options.trust)
     notes = [port_note(home.settle(options, save=False), home.last_port)]
-    notes.append(metrics_note(ready["metrics"]))
+    notes.append(metrics_note(plain(ready.metrics)))
     if options.wait and not _has_company(home, COMPANY_S):
         notes.append(ALONE_NOTE)
-    return ready | {"note": "\n".join(filter(None, notes))}
+    ready.note = "\n".join(filter(None, notes))
+    return ready
 
 
 def remove(home: Home) -> bool:
@@ -186,19 +190,24 @@ def remove(home: Home) -> bool:
     return True
 
 
-def _ready(home: Home, unit: Path, trust: tuple[str, ...]) -> dict[str, Any]:
+def _ready(home: Home, unit: Path, trust: tuple[str, ...]) -> Ready:
     deadline = time.monotonic() + START_S_MAX
     while time.monotonic() < deadline:
         with contextlib.suppress(NoPeer), Client.open(home.path) as client:
-            warning = client.call("trust", peers=trust)["warning"]
-            status = client.call("status")
-            own = status["peers"][0]
-            invite = ""
+            warning = client.ask(Trust, "trust", peers=trust).warning
+            status = client.ask(Status, "status")
+            own = status.peers[0]
+            ready = Ready(
+                event="ready",
+                peer=own.id,
+                address=own.address,
+                metrics=status.metrics,
+                warning=warning,
+            )
             # The error is ignored, because this machine's role might not permit creating invites.
             with contextlib.suppress(ControlError):
-                invite = client.call("invite")["invite"]
-            ready = {"schema": 1, "event": "ready", "peer": own["id"], "address": own["address"]}
-            return ready | {"invite": invite, "warning": warning, "metrics": status["metrics"]}
+                ready.invite = client.ask(NewInvite, "invite").invite
+            return ready
         time.sleep(POLL_S)
     raise ControlError(
         "peer-failed", "the service did not start", f"see: journalctl --user -u {unit.name}"
@@ -209,7 +218,7 @@ def _has_company(home: Home, within_s: float) -> bool:
     """Wait until the running peer sees another member. Return False if it doesn't in time."""
     deadline = time.monotonic() + within_s
     with Client.open(home.path) as client:
-        while len(client.call("status")["peers"]) < 2:
+        while len(client.ask(Status, "status").peers) < 2:
             if time.monotonic() > deadline:
                 return False
             time.sleep(POLL_S)

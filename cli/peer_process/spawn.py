@@ -6,6 +6,7 @@ one line of JSON to stdout, which is either a "ready" event or an error.
 
 from __future__ import annotations
 
+import contextlib
 import json
 import os
 import selectors
@@ -14,8 +15,11 @@ import sys
 import time
 from collections.abc import Sequence
 from pathlib import Path
-from typing import IO, Any
+from typing import IO
 
+import msgspec
+
+from cli.records import Failed, Ready
 from grid.ipc.control_client import ControlError
 
 READY_TIMEOUT_S = 60.0
@@ -50,24 +54,19 @@ def start_peer(
 
 def wait_ready(
     process: subprocess.Popen[bytes], log: Path, timeout_s: float = READY_TIMEOUT_S
-) -> dict[str, Any]:
+) -> Ready:
     """Wait for the peer's "ready" event and return it.
 
     Raises ControlError with the error that the peer printed. If the peer exits silently or times
     out, the error quotes the last line of `log`.
     """
     line = _read_line(process, timeout_s)
-    try:
-        found = json.loads(line) if line else {}
-    except ValueError:
-        found = {}
-    if isinstance(found, dict) and found.get("event") == "ready":
-        return found
-    error = found.get("error") if isinstance(found, dict) else None
-    if isinstance(error, dict):
-        raise ControlError(
-            str(error.get("code")), str(error.get("message")), str(error.get("hint", ""))
-        )
+    # Unlike msgspec, `json` accepts the lone surrogates that a path in a message may contain.
+    with contextlib.suppress(ValueError, msgspec.ValidationError):
+        found = json.loads(line)
+        if error := msgspec.convert(found, Failed).error:
+            raise ControlError(error.code, error.message, error.hint)
+        return msgspec.convert(found, Ready)
     status = process.poll()
     what = (
         f"was not ready within {timeout_s:.0f} s"

@@ -15,6 +15,7 @@ import trio
 
 from cli.display.console import console
 from cli.display.text import clean
+from cli.records import WaitingToJoin
 from dht.address import DEFAULT_PORT, Address, format_address, hosts_served
 from dht.network import Listener, Network, RealNetwork
 from grid.peer.home import Home, JoinOptions, parse_advertised
@@ -84,7 +85,7 @@ def _own_addresses(listening: Address, options: JoinOptions, network: Network) -
 def _announce(reason: str, addresses: list[Address], until_expiry: bool) -> None:
     if console.json:
         offered = [format_address(address) for address in addresses]
-        console.record({"event": "waiting", "reason": reason, "addresses": offered})
+        console.record(WaitingToJoin("waiting", reason, offered))
         return
     first, *others = (
         host if port == DEFAULT_PORT else format_address((host, port)) for host, port in addresses

@@ -19,9 +19,12 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from decimal import Decimal
 from itertools import accumulate, chain, starmap
-from typing import Any, Final, NamedTuple
+from typing import Final
+
+from msgspec.structs import replace
 
 from cli.display.text import fit, listed, one_line, short
+from cli.records import Advice, TaskRun
 from cli.trace.growth import growths
 from cli.trace.reading import LOST, JobTrace, PlacedLane
 from cli.trace.speeds import slow_machines
@@ -56,17 +59,6 @@ _Spans = Iterable[tuple[PlacedLane, Span]]
 _Transfers = list[tuple[PlacedLane, Span]]
 
 
-class Advice(NamedTuple):
-    """A sentence for the user, with the machine and the task that it is about, if any."""
-
-    code: str
-    """One of "slow_task", "serial_script", "slow_link", "slow_machine", "memory" and "install"."""
-    text: str
-    peer: str | None = None
-    task: tuple[int, int] | None = None
-    """The task's stage and index."""
-
-
 def advice(trace: JobTrace) -> Advice | None:
     """Return the main reason why a job is slow, or None if its trace shows no such reason."""
     job = _Job(trace)
@@ -74,7 +66,7 @@ def advice(trace: JobTrace) -> Advice | None:
     if found is None and job.seconds >= WAIT_MIN_S:
         waits = [*_script(job), *_slow_task(job), *_links(job), *_install(job)]
         found = max(waits, key=lambda wait: wait[0])[1] if waits else _slow_machine(job)
-    return found and found._replace(text=one_line(found.text))
+    return found and replace(found, text=one_line(found.text))
 
 
 class _Job:
@@ -135,14 +127,10 @@ class _Job:
 
     def call(self, peer: str, task: tuple[int, int], function: str) -> str:
         """Describe a task, as in "task 0:17, render(17), on laptop"."""
-        texts = (row["arguments"] for row in self.tasks if _key(row) == task)
+        texts = (row.arguments for row in self.tasks if row.key == task)
         arguments = max(texts, default="")
         call = fit(function + arguments, CALL_WIDTH_MAX)
         return f"task {task[0]}:{task[1]}, {call}, on {self.name(peer)}"
-
-
-def _key(row: dict[str, Any]) -> tuple[int, int]:
-    return row["stage"], row["index"]
 
 
 def _script(job: _Job) -> Iterator[tuple[float, Advice]]:
@@ -172,19 +160,17 @@ def _slow_task(job: _Job) -> Iterator[tuple[float, Advice]]:
     # A task may have run several times. The run that finished, or else the longest one that is
     # still going on, says how long the task takes.
     ranked = sorted(
-        (row for row in job.tasks if not row["function"].startswith(ACTOR_PREFIX)),
-        key=lambda row: (row["state"] == kinds.DONE, row["state"] != LOST, row["seconds"]),
+        (row for row in job.tasks if not row.function.startswith(ACTOR_PREFIX)),
+        key=lambda row: (row.state == kinds.DONE, row.state != LOST, row.seconds),
     )
-    runs = sorted({_key(row): row for row in ranked}.values(), key=lambda row: -row["seconds"])
+    runs = sorted({row.key: row for row in ranked}.values(), key=lambda row: -row.seconds)
     if not runs or not _has_comparison(job, slowest := runs[0]):
         return
-    if len(runs) > 1 and slowest["seconds"] < OUTLIER_RATIO * runs[1]["seconds"]:
+    if len(runs) > 1 and slowest.seconds < OUTLIER_RATIO * runs[1].seconds:
         return
-    task = _key(slowest)
+    task = slowest.key
     periods = [
-        (row["start_s"], row["start_s"] + row["seconds"], 1.0)
-        for row in job.tasks
-        if _key(row) == task
+        (row.start_s, row.start_s + row.seconds, 1.0) for row in job.tasks if row.key == task
     ]
     periods += [
         (*lane.period(span), 1.0)
@@ -194,27 +180,27 @@ def _slow_task(job: _Job) -> Iterator[tuple[float, Advice]]:
     own = job.profile_of(periods)
     alone_s = job.total(own, unless=(max(0, a - b) for a, b in zip(job.working, own, strict=True)))
     if job.matters(alone_s):
-        took = "has taken" if slowest["state"] == kinds.RUNNING else "took"
-        call = job.call(slowest["peer"], task, slowest["function"])
-        task_s, repeats = slowest["seconds"], ""
+        took = "has taken" if slowest.state == kinds.RUNNING else "took"
+        call = job.call(slowest.peer, task, slowest.function)
+        task_s, repeats = slowest.seconds, ""
         if alone_s > task_s + 1:
             task_s, repeats = job.total(own), ", in several runs"
         text = f"one task {took} {job.share(task_s)}{repeats}: {call}"
-        yield alone_s, Advice("slow_task", text, slowest["peer"], task)
+        yield alone_s, Advice("slow_task", text, slowest.peer, task)
 
 
-def _has_comparison(job: _Job, row: dict[str, Any]) -> bool:
+def _has_comparison(job: _Job, row: TaskRun) -> bool:
     """Return True if a task that compares with this one has finished.
 
     The first of several equal tasks would otherwise count as slow, and so would a job's only task.
     """
-    is_done: bool = row["state"] == kinds.DONE
-    stage = next((each for each in job.trace.job["stages"] if each["index"] == row["stage"]), None)
+    is_done = row.state == kinds.DONE
+    stage = next((each for each in job.trace.job.stages if each.index == row.stage), None)
     sums = [function for lane in job.trace.lanes for function in lane.lane.functions]
-    if stage is not None and stage["total"] > 1:
-        if stage["done"] <= is_done:
+    if stage is not None and stage.total > 1:
+        if stage.done <= is_done:
             return False
-        sums = [function for function in sums if function.name == row["function"]]
+        sums = [function for function in sums if function.name == row.function]
     return sum(function.tasks for function in sums) > is_done
 
 
@@ -342,7 +328,7 @@ def _install(job: _Job) -> Iterator[tuple[float, Advice]]:
 
 def _memory(job: _Job) -> Advice | None:
     """Name the largest growth of memory, or else a task that ran out of memory."""
-    ended = {_key(row): row for row in job.tasks if _OUT_OF_MEMORY.search(row["error"])}
+    ended = {row.key: row for row in job.tasks if _OUT_OF_MEMORY.search(row.error)}
     fate = "ran out of memory"
     found = max(growths(job.trace, SHARE_MIN), key=lambda each: each.to_bytes, default=None)
     if found is not None:
@@ -355,9 +341,9 @@ def _memory(job: _Job) -> Advice | None:
         call = job.call(found.peer, found.task, found.function)
         return Advice("memory", f"one task {grew}: {call}", found.peer, found.task)
     for task, row in ended.items():
-        peak = f", at {format_size(row['peak_bytes'])}" if row["peak_bytes"] else ""
-        call = job.call(row["peer"], task, row["function"])
-        return Advice("memory", f"a task {fate}{peak}: {call}", row["peer"], task)
+        peak = f", at {format_size(row.peak_bytes)}" if row.peak_bytes else ""
+        call = job.call(row.peer, task, row.function)
+        return Advice("memory", f"a task {fate}{peak}: {call}", row.peer, task)
     return None
 
 

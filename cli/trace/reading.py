@@ -10,10 +10,13 @@ import re
 from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from cli.display.text import listed, short
-from grid.ipc.control_client import Client
+from cli.records import TaskRun, Untraced
+from grid.ipc.answers.jobs import Description
+from grid.ipc.answers.watching import Traced
+from grid.ipc.control_client import Client, typed
 from grid.ipc.phrases import plural
 from grid.protocol import codec
 from grid.protocol.job import FINAL
@@ -58,8 +61,8 @@ _NO_LANE: Final = PlacedLane("", 0.0, Lane("", 0, [], [], [], []))
 class JobTrace:
     """A job's trace. Its times are seconds since the job's first leader began to start the job."""
 
-    job: dict[str, Any]
-    """The object of `grid show --json`. It has "errors" if the leader has recorded no lane."""
+    job: Description
+    """The job's description. It has `errors` if the leader has recorded no lane."""
     lanes: list[PlacedLane]
     """The lanes in the order of their beginning. A machine that has restarted has several."""
     outdated: list[str]
@@ -78,29 +81,29 @@ class JobTrace:
     def names(self) -> dict[str, str]:
         """The names of the job's machines by their ids, including machines that have left."""
         recorded = {each.peer: each.lane.name for each in self.lanes if each.lane.name}
-        return dict(self.job.get("names", {})) | recorded
+        return (self.job.names or {}) | recorded
 
     def spans(self, *kinds: str) -> Iterator[tuple[PlacedLane, Span]]:
         """Yield the spans of these kinds, each with its lane."""
         for each in self.lanes:
             yield from ((each, span) for span in each.lane.spans if span.kind in kinds)
 
-    def tasks(self) -> list[dict[str, Any]]:
+    def tasks(self) -> list[TaskRun]:
         """Return the recorded runs of tasks as `grid tasks --json` lists them, in order of task."""
         names, rows = self.names, []
         newest_s = max((each.until_s for each in self.lanes), default=0.0)
         for each in self.lanes:
-            is_live = self.job["state"] not in FINAL and each.until_s > newest_s - STALE_S
+            is_live = self.job.state not in FINAL and each.until_s > newest_s - STALE_S
             rows += [_row(each, task, is_live, names) for task in each.lane.tasks]
-        rows = sorted(_joined(rows), key=lambda row: (row["stage"], row["index"], row["start_s"]))
+        rows = sorted(_joined(rows), key=lambda row: (*row.key, row.start_s))
         return self._with_final_failures(rows)
 
-    def _with_final_failures(self, rows: list[dict[str, Any]]) -> list[dict[str, Any]]:
+    def _with_final_failures(self, rows: list[TaskRun]) -> list[TaskRun]:
         """Mark or add the final failures that are known only from the job's log."""
-        last = {(row["stage"], row["index"]): row for row in rows}
-        recorded = {(row["stage"], row["index"]) for row in rows if row["state"] == trace.FAILED}
-        functions = {stage["index"]: stage["name"] for stage in self.job["stages"]}
-        for name, error in self.job.get("errors", {}).items():
+        last = {row.key: row for row in rows}
+        recorded = {row.key for row in rows if row.state == trace.FAILED}
+        functions = {stage.index: stage.name for stage in self.job.stages}
+        for name, error in (self.job.errors or {}).items():
             if (match := _TASK_NAME.fullmatch(name)) is None:
                 continue
             if (key := (int(match[1]), int(match[2]))) in recorded:
@@ -109,22 +112,22 @@ class JobTrace:
                 task = Task(*key, functions.get(key[0], ""), trace.FAILED, 0, 0)
                 last[key] = _row(_NO_LANE, task, False, {})
                 rows.append(last[key])
-            last[key].update(state=trace.FAILED, error=error or last[key]["error"])
-        return sorted(rows, key=lambda row: (row["stage"], row["index"]))
+            last[key].state, last[key].error = trace.FAILED, error or last[key].error
+        return sorted(rows, key=lambda row: row.key)
 
-    def missing(self) -> list[dict[str, Any]]:
+    def missing(self) -> list[Untraced]:
         """Return the machines that worked on the job, but whose lane is not in the trace."""
         traced, names = {each.peer for each in self.lanes}, self.names
-        done = {peer: tally["done"] for peer, tally in self.job["peers"].items() if tally["done"]}
-        if self.job["leader"] and self.job["state"] != "pending":
-            done.setdefault(self.job["leader"], 0)
+        done = {peer: tally.done for peer, tally in self.job.peers.items() if tally.done}
+        if self.job.leader and self.job.state != "pending":
+            done.setdefault(self.job.leader, 0)
         return [
-            {
-                "peer": peer,
-                "name": names.get(peer) or short(peer),
-                "tasks": tasks,
-                "reason": "outdated" if peer in self.outdated else "unknown",
-            }
+            Untraced(
+                peer,
+                names.get(peer) or short(peer),
+                tasks,
+                "outdated" if peer in self.outdated else "unknown",
+            )
             for peer, tasks in done.items()
             if peer not in traced
         ]
@@ -133,10 +136,10 @@ class JobTrace:
         """Return a sentence about the machines in `missing`, or "" if there are none."""
         if not (missing := self.missing()):
             return ""
-        names = [each["name"] for each in missing]
-        tasks = sum(each["tasks"] for each in missing)
+        names = [each.name for each in missing]
+        tasks = sum(each.tasks for each in missing)
         why = "an older release of peergrid records none"
-        if any(each["reason"] != "outdated" for each in missing):
+        if any(each.reason != "outdated" for each in missing):
             why = "the machine went away before it sent one, or ran an older release"
         finished = f", which finished {plural(tasks, 'task')}" if tasks else ""
         return f"there is no trace of {listed(names)}{finished}: {why}"
@@ -167,38 +170,40 @@ class TraceReader:
             PlacedLane(each.key[0].hex(), each.began_s - found[0][0].began_s, lane)
             for each, lane in found
         ]
-        return JobTrace(stream.result["job"], lanes, stream.result["outdated"])
+        answer = typed(Traced, stream.result)
+        return JobTrace(answer.job, lanes, answer.outdated)
 
 
-def _row(lane: PlacedLane, task: Task, is_live: bool, names: dict[str, str]) -> dict[str, Any]:
+def _row(lane: PlacedLane, task: Task, is_live: bool, names: dict[str, str]) -> TaskRun:
     peer = task.peer.hex() or lane.peer
-    return {
-        "stage": task.stage,
-        "index": task.index,
-        "function": task.function,
-        "state": LOST if task.state == trace.RUNNING and not is_live else task.state,
-        "peer": peer,
-        "machine": names.get(peer) or short(peer),
-        "row": task.row if task.row >= 0 else None,
-        "start_s": round(lane.offset_s + task.start_us / 1e6, 6),
-        "seconds": task.elapsed_us / 1e6,
-        "cpu_s": task.cpu_us / 1e6 or None,
-        "start_bytes": task.start_bytes or None,
-        "peak_bytes": task.peak_bytes or None,
-        "arguments": task.arguments,
-        "error": task.error,
-    }
+    return TaskRun(
+        stage=task.stage,
+        index=task.index,
+        function=task.function,
+        state=LOST if task.state == trace.RUNNING and not is_live else task.state,
+        peer=peer,
+        machine=names.get(peer) or short(peer),
+        row=task.row if task.row >= 0 else None,
+        start_s=round(lane.offset_s + task.start_us / 1e6, 6),
+        seconds=task.elapsed_us / 1e6,
+        cpu_s=task.cpu_us / 1e6 or None,
+        start_bytes=task.start_bytes or None,
+        peak_bytes=task.peak_bytes or None,
+        arguments=task.arguments,
+        error=task.error,
+    )
 
 
-def _joined(rows: list[dict[str, Any]]) -> list[dict[str, Any]]:
+def _joined(rows: list[TaskRun]) -> list[TaskRun]:
     """Combine the records of each failure into one row.
 
     The machine that ran a task knows its time, memory and arguments. The leader knows its traceback
     and whether it ran again. Each later leader repeats the record of a final failure.
     """
-    joined: dict[object, dict[str, Any]] = {}
-    for row in sorted(rows, key=lambda row: (row["state"] == trace.FAILED, row["state"])):
-        is_failure = row["state"] in (trace.RAISED, trace.RETRIED, trace.FAILED)
-        key = (row["stage"], row["index"], row["peer"]) if is_failure else len(joined)
-        joined.setdefault(key, row).update(state=row["state"], error=row["error"])
+    joined: dict[object, TaskRun] = {}
+    for row in sorted(rows, key=lambda row: (row.state == trace.FAILED, row.state)):
+        is_failure = row.state in (trace.RAISED, trace.RETRIED, trace.FAILED)
+        key = (*row.key, row.peer) if is_failure else len(joined)
+        first = joined.setdefault(key, row)
+        first.state, first.error = row.state, row.error
     return list(joined.values())

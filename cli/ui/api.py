@@ -23,10 +23,12 @@ from starlette.requests import Request
 from starlette.responses import Response, StreamingResponse
 from starlette.routing import Route, Router
 
-from cli.download import Entry, Packs
+from cli.download import Packs
 from cli.ui.guard import DOWNLOAD_PATH, NEW_LINK, SESSION_PATH, Guard, json_response
 from cli.ui.passes import Passes
 from cli.ui.readers import GridReader, JobReader
+from grid.ipc.answers.following import File
+from grid.ipc.answers.members import NewInvite
 from grid.ipc.control_client import Client, ConnectionLost, ControlError
 
 T = TypeVar("T")
@@ -61,7 +63,7 @@ class Api:
         self._home = home
         self.codes: Passes[bool] = Passes(CODE_S, single_use=True)
         self._tokens: Passes[bool] = Passes()
-        self._tickets: Passes[tuple[str, Entry]] = Passes(TICKET_S, single_use=True)
+        self._tickets: Passes[tuple[str, File]] = Passes(TICKET_S, single_use=True)
         self._requests = trio.Semaphore(REQUESTS_MAX)
         self._grid = GridReader()
         self._reader = functools.lru_cache(JOBS_REMEMBERED_MAX)(JobReader)
@@ -105,9 +107,11 @@ class Api:
     async def invite(self, request: Request) -> Response:
         """Make the invite that `grid invite` makes without options."""
         terms = {"uses": 1, "expires_s": INVITE_HOURS * 3600.0, "role": "member"}
-        found = await self._with_peer(request, lambda client: client.call("invite", **terms))
+        found = await self._with_peer(
+            request, lambda client: client.ask(NewInvite, "invite", **terms)
+        )
         note = f"The invite admits one machine, and expires in {INVITE_HOURS} hours."
-        return json_response({"command": f"grid join - <<<{found['invite']}", "note": note})
+        return json_response({"command": f"grid join - <<<{found.invite}", "note": note})
 
     async def cancel(self, request: Request) -> Response:
         job = _job(request)
@@ -184,18 +188,16 @@ def _field(request: Request, name: str, kind: type[T]) -> T:
     return value
 
 
-def _attachment(client: Client, job: str, file: Entry) -> Response:
+def _attachment(client: Client, job: str, file: File) -> Response:
     """Return a response that streams a job's file, and that a browser saves but never displays."""
     chunks = iter(Packs(client, job).bodies(file))
     # If no machine has the file, this raises an error while a status can still be sent.
     first = next(chunks, b"")
     # A job chooses the name. It must not name a folder, a hidden file, or a header of its own.
-    name = re.sub(
-        r"[^\w.,+=()@ -]|^\.", "_", posixpath.basename(file["name"])[-FILE_NAME_CHARS_MAX:]
-    )
+    name = re.sub(r"[^\w.,+=()@ -]|^\.", "_", posixpath.basename(file.name)[-FILE_NAME_CHARS_MAX:])
     headers = {
         "Content-Disposition": f"attachment; filename*=UTF-8''{quote(name or 'file')}",
-        "Content-Length": str(file["size"]),
+        "Content-Length": str(file.size),
     }
     body = itertools.chain([first], chunks)
     return StreamingResponse(body, headers=headers, media_type="application/octet-stream")

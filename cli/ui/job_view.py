@@ -6,11 +6,12 @@ passed on as they were recorded, and `page/trace.js` arranges them in the browse
 
 from __future__ import annotations
 
-from typing import Any, Final
+from typing import Final
 
 import msgspec
 
 from cli.display.text import short
+from cli.records import TaskRun
 from cli.trace.advice import SHARE_MIN, advice
 from cli.trace.growth import growths
 from cli.trace.reading import STALE_S, JobTrace, PlacedLane
@@ -21,15 +22,15 @@ TASKS_MAX: Final = 100
 """The most tasks in each state that the page lists. A trace may hold that many for each machine."""
 
 
-def job_view(trace: JobTrace) -> dict[str, Any]:
+def job_view(trace: JobTrace) -> dict[str, object]:
     """Return all that the page shows about a job, apart from its output and its files."""
     names, found = trace.names, advice(trace)
-    by_state: dict[str, list[dict[str, Any]]] = {}
+    by_state: dict[str, list[TaskRun]] = {}
     for task in trace.tasks():
-        by_state.setdefault(task["state"], []).append(task)
-    by_state.get(DONE, []).sort(key=lambda task: -task["seconds"])
+        by_state.setdefault(task.state, []).append(task)
+    by_state.get(DONE, []).sort(key=lambda task: -task.seconds)
     return {
-        "job": trace.job,
+        "job": msgspec.to_builtins(trace.job),
         "advice": found.text if found else "",
         "cause": {"code": found.code, "peer": found.peer, "task": found.task} if found else {},
         "missing": trace.missing_text(),
@@ -42,11 +43,13 @@ def job_view(trace: JobTrace) -> dict[str, Any]:
             for each in (slow_machines(trace) if found else ())
         ],
         "lanes": [_lane(each, names) for each in trace.lanes],
-        "tasks": [task for tasks in by_state.values() for task in tasks[:TASKS_MAX]],
+        "tasks": [
+            msgspec.to_builtins(task) for tasks in by_state.values() for task in tasks[:TASKS_MAX]
+        ],
     }
 
 
-def _lane(placed: PlacedLane, names: dict[str, str]) -> dict[str, Any]:
+def _lane(placed: PlacedLane, names: dict[str, str]) -> dict[str, object]:
     peers = [peer.hex() for peer in placed.lane.peers]
     return {
         "peer": placed.peer,

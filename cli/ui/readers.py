@@ -11,12 +11,19 @@ import stat
 import threading
 import time
 from collections.abc import Iterator
-from typing import Any, Final
+from typing import Final
 
-from cli.download import Entry, FileList
-from cli.trace.reading import TraceReader
+from msgspec import UNSET
+from msgspec.structs import asdict, replace
+
+from cli.download import FileList
+from cli.trace.reading import JobTrace, TraceReader
 from cli.ui.job_view import job_view
-from grid.ipc.control_client import Client, ControlError
+from grid.ipc.answers.following import File
+from grid.ipc.answers.jobs import JobRow
+from grid.ipc.answers.status import Status
+from grid.ipc.answers.watching import Pulse, Tail
+from grid.ipc.control_client import Client, ControlError, plain
 from grid.protocol.job import FINAL
 
 STATUS_S: Final = 3.0
@@ -36,39 +43,45 @@ class GridReader:
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        self._status: dict[str, Any] = {}
+        self._status = Status("", "")
         self._expires_s = -math.inf
 
     def expire(self) -> None:
         """Make the next `read` fetch everything, because something is known to have changed."""
         self._expires_s = -math.inf
 
-    def read(self, client: Client) -> dict[str, Any]:
+    def read(self, client: Client) -> dict[str, object]:
         """Return the answer to GET /api/grid."""
         with self._lock:
             if time.monotonic() >= self._expires_s:
-                self._status = client.call("status")
+                self._status = client.ask(Status, "status")
                 self._expires_s = time.monotonic() + STATUS_S
-                self._expires_s += STATUS_S_PER_MACHINE * len(self._status["peers"])
-                self._expires_s += STATUS_S_PER_JOB * len(self._status["jobs"])
-            jobs = {row["id"]: row for row in self._status["jobs"]}
-            pulse = client.call(
+                self._expires_s += STATUS_S_PER_MACHINE * len(self._status.peers)
+                self._expires_s += STATUS_S_PER_JOB * len(self._status.jobs)
+            jobs = {row.id: row for row in self._status.jobs}
+            pulse = client.ask(
+                Pulse,
                 "pulse",
-                unfinished=[job for job, row in jobs.items() if row["state"] not in FINAL],
-                newest_s=max((row["submitted_s"] for row in jobs.values()), default=0.0),
+                unfinished=[job for job, row in jobs.items() if row.state not in FINAL],
+                newest_s=max((row.submitted_s for row in jobs.values()), default=0.0),
             )
-            jobs |= {row["id"]: jobs.get(row["id"], {}) | row for row in pulse["jobs"]}
-            rows = sorted(
-                jobs.values(), key=lambda row: (row["state"] in FINAL, -row["submitted_s"])
-            )
-            peers = [row | pulse["peers"].get(row["id"], {}) for row in self._status["peers"]]
-            self._status = self._status | {"jobs": rows[:JOBS_LISTED_MAX], "peers": peers}
+            jobs |= {row.id: _updated(jobs.get(row.id, row), row) for row in pulse.jobs}
+            rows = sorted(jobs.values(), key=lambda row: (row.state in FINAL, -row.submitted_s))
+            self._status.jobs = rows[:JOBS_LISTED_MAX]
+            for machine in self._status.peers:
+                machine.slots = pulse.peers.get(machine.id, machine).slots
+            status, loads = plain(self._status), plain(pulse.loads)
             return {
-                "status": self._status,
-                "jobs": self._status["jobs"],
-                "loads": pulse["loads"],
-                "paused": pulse["paused"],
+                "status": status,
+                "jobs": status["jobs"],
+                "loads": loads,
+                "paused": pulse.paused,
             }
+
+
+def _updated(old: JobRow, new: JobRow) -> JobRow:
+    """Return `new`, with the values of `old` for the keys that it lacks."""
+    return replace(old, **{key: value for key, value in asdict(new).items() if value is not UNSET})
 
 
 class JobReader:
@@ -82,40 +95,45 @@ class JobReader:
         """The length of each stream, and its last bytes."""
         self._files: FileList | None = None
 
-    def view(self, client: Client) -> dict[str, Any]:
-        """Return the job's description, advice, lanes and tasks."""
+    def trace(self, client: Client) -> JobTrace:
+        """Return the job's trace as it is now."""
         with self._trace_lock:
-            trace = self._trace.read(client)
-        return job_view(trace)
+            return self._trace.read(client)
 
-    def output(self, client: Client) -> dict[str, Any]:
+    def view(self, client: Client) -> dict[str, object]:
+        """Return the job's description, advice, lanes and tasks."""
+        return job_view(self.trace(client))
+
+    def output(self, client: Client) -> dict[str, object]:
         """Return the ends of the script's stdout and stderr, and the bytes skipped before them."""
-        found: dict[str, Any] = {}
+        found: dict[str, object] = {}
         for name, (known, data) in list(self._tails.items()):
-            new = client.call("tail", job=self._job, stream=name, start=known, size=TAIL_BYTES)
-            data = ((data if new["offset"] == known else b"") + new["data"])[-TAIL_BYTES:]
-            length = new["offset"] + len(new["data"])
+            new = client.ask(Tail, "tail", job=self._job, stream=name, start=known, size=TAIL_BYTES)
+            data = ((data if new.offset == known else b"") + new.data)[-TAIL_BYTES:]
+            length = new.offset + len(new.data)
             self._tails[name] = length, data
             found |= {name: data.decode(errors="replace"), f"{name}_skipped": length - len(data)}
         return found
 
-    def files(self, client: Client) -> dict[str, Any]:
+    def files(self, client: Client) -> dict[str, object]:
         """Return the first of the job's files, and their total number. A running job has none."""
-        listed: list[dict[str, Any]] = []
+        listed: list[dict[str, object]] = []
         total = 0
         for total, file in enumerate(self._entries(client), 1):
             if total <= FILES_LISTED_MAX:
-                listed.append({"name": file["name"], "size": file["size"]})
+                listed.append({"name": file.name, "size": file.size})
         return {"files": listed, "total": total}
 
-    def file(self, client: Client, name: str) -> Entry:
+    def file(self, client: Client, name: str) -> File:
         """Return the description of the job's file `name`."""
         for file in self._entries(client):
-            if file["name"] == name:
+            if file.name == name:
                 return file
         raise ControlError("unknown-file", f"the job has no output file {name!r}")
 
-    def _entries(self, client: Client) -> Iterator[Entry]:
-        if self._files is None and (entries := client.call("output_files", job=self._job)):
+    def _entries(self, client: Client) -> Iterator[File]:
+        if self._files is None and (
+            entries := client.ask(list[File], "output_files", job=self._job)
+        ):
             self._files = FileList(client, self._job, entries)
-        return (file for file in self._files or () if not stat.S_ISDIR(file.get("mode", 0)))
+        return (file for file in self._files or () if not stat.S_ISDIR(file.mode or 0))

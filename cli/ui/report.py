@@ -11,7 +11,7 @@ import hashlib
 import json
 import re
 from importlib.resources import files as package_files
-from typing import Any, Final
+from typing import Final
 
 _PAGE: Final = package_files("cli.ui") / "page"
 _STYLE_OR_SCRIPT: Final = re.compile(
@@ -19,7 +19,7 @@ _STYLE_OR_SCRIPT: Final = re.compile(
 )
 
 
-def report_html(view: dict[str, Any], output: dict[str, Any], files: dict[str, Any]) -> str:
+def report_html(view: object, output: object, files: object) -> str:
     """Return the report, given the server's answers about a job, its output and its files."""
     hashes: dict[str, list[str]] = {"style": [], "script": []}
 

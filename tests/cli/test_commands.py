@@ -332,7 +332,13 @@ def test_cancel_wants_force_for_others(peer: Grid) -> None:
         ({"state": "finished", "exit_code": 0}, 0),
         ({"state": "failed", "exit_code": 3}, 3),
         ({"state": "failed", "exit_code": None, "signal": 9}, 137),
-        ({"state": "failed", "error": {"code": "timeout", "message": "over its time"}}, 124),
+        (
+            {
+                "state": "failed",
+                "error": {"code": "timeout", "message": "over its time", "hint": ""},
+            },
+            124,
+        ),
         (
             {
                 "state": "failed",

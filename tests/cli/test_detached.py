@@ -122,7 +122,10 @@ def test_peer_that_comes_back_is_asked_from_where_the_output_stopped(
     made._show("stdout", {"offset": 0}, b"five\n", lambda job: None)
     made._show("stderr", {"offset": 0}, b"seven!\n", lambda job: None)
     made._show(
-        "print", {"stage": 0, "index": 1, "next": 9, "by": "cc:2"}, b"line\n", lambda job: None
+        "print",
+        {"stage": 0, "index": 1, "fd": 2, "peer": "cc", "next": 9, "by": "cc:2"},
+        b"line\n",
+        lambda job: None,
     )
     made._reconnect()
     shown = [(1, 0, 5, digest(b"five\n")), (2, 0, 7, digest(b"seven!\n"))]

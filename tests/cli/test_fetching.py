@@ -15,6 +15,7 @@ import pytest
 
 from cli import download
 from cli.errors import Failure
+from grid.ipc.answers.following import File
 from grid.protocol import limits, listing
 from grid.protocol.job import BlobRef, OutputFile
 
@@ -22,7 +23,7 @@ PACK = BlobRef(b"p" * 32, 10)
 PAGE = b"l" * 32
 
 
-def peer_with(page: bytes) -> tuple[Any, str, list[dict[str, Any]]]:
+def peer_with(page: bytes) -> tuple[Any, str, list[File]]:
     """Return the first arguments of `fetch`, for a job whose file list is stored in `page`.
 
     The contents of the listed files are slices of b"0123456789".

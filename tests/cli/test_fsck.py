@@ -20,8 +20,12 @@ CUT_OFF = [{"id": "00", "name": "attic", "why": "no member reaches both"}]
 def test_loss_is_suggested_only_for_a_catalogue_whose_machines_may_be_gone(
     monkeypatch: pytest.MonkeyPatch, capsys, unreachable: list, keeps_names: bool, advice: str
 ) -> None:
-    here = {"name": "desk", "used_bytes": 0, "quota_bytes": 1, "damaged": 0}
-    report = dict.fromkeys(("files", "bytes", "under_replicated", "unavailable"), 0) | {
+    here = {"id": "01", "name": "desk", "used_bytes": 0, "quota_bytes": 1, "damaged": 0}
+    report = dict.fromkeys(
+        ("files", "bytes", "under_replicated", "unavailable", "only_here"), 0
+    ) | {
+        "wanted": 3,
+        "examples": [],
         "stale": True,
         "peers": [here | {"keeps_names": keeps_names}],
         "absent": ["attic"],

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import pytest
 
+from cli.display.console import console
 from cli.display.overview import overview, plain_machines
 from cli.display.text import Line
 from cli.peer_process.foreground import announce
-from tests.cli.test_terminal import machine
+from cli.records import Ready
+from tests.cli.test_terminal import machine, status_of
 
 WHY = "neither machine can dial the other, and vm does not relay"
 PEERS = [
@@ -23,7 +25,7 @@ def texts(lines: list[Line]) -> list[str]:
 
 @pytest.mark.parametrize("width", [45, 80, 120])
 def test_terminal_names_the_relay_and_says_why_a_machine_is_unreachable(width: int) -> None:
-    lines = texts(overview({"peers": PEERS}, width, 24))
+    lines = texts(overview(status_of(peers=PEERS), width, 24))
     rows = {line.split()[0]: line for line in lines if line}
     assert lines[0].startswith("2 machines   1 unreachable")
     assert "relayed through vm" in rows["lap"]
@@ -35,18 +37,23 @@ def test_terminal_names_the_relay_and_says_why_a_machine_is_unreachable(width: i
 
 def test_unreachable_machine_stands_out_in_a_large_grid() -> None:
     peers = [*(machine(number, link="direct") for number in range(4, 99)), PEERS[2]]
-    lines = texts(overview({"peers": peers}, 80, 24))
+    lines = texts(overview(status_of(peers=peers), 80, 24))
     assert any(line.split()[:1] == ["pi"] and "unreachable" in line for line in lines)
 
 
 def test_plain_table_has_one_word_for_the_link() -> None:
-    rows = [[text.strip() for text, _ in line[-2:]] for line in plain_machines({"peers": PEERS})]
+    rows = [
+        [text.strip() for text, _ in line[-2:]] for line in plain_machines(status_of(peers=PEERS))
+    ]
     assert rows[1:] == [["direct", ""], ["relayed", "relayed through vm"], ["unreachable", WHY]]
 
 
-def test_machine_that_is_alone_says_so(capfd: pytest.CaptureFixture[str]) -> None:
+def test_machine_that_is_alone_says_so(
+    capfd: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(console, "json", False)
     warning = "this machine reaches no other member of its grid yet: no member answers"
-    status = {"peers": [machine(1)], "alone": "no member answers"}
+    status = status_of(peers=[machine(1)], alone="no member answers")
     assert warning in texts(overview(status, 80, 8))
-    announce({"address": "10.0.0.1:4743", "alone": "no member answers"})
+    announce(Ready(event="ready", peer="01", address="10.0.0.1:4743", alone="no member answers"))
     assert warning in capfd.readouterr().err

@@ -23,7 +23,8 @@ from cli.display.console import Console, render
 from cli.display.overview import overview, plain_machines
 from cli.display.progress import Prints, Progress
 from cli.display.text import clean, table, wrap_line
-from grid.ipc.control_client import ControlError
+from grid.ipc.answers.status import Status
+from grid.ipc.control_client import ControlError, typed
 from grid.ipc.phrases import bar, format_duration, format_size
 from tests import PATIENCE_S
 from tests.cli.conftest import FINISHED, PROGRAM, Grid
@@ -188,7 +189,7 @@ def test_progress_numbers_only_stages_of_the_same_function(
     progress = Progress(Console(), lambda: clock[0])
     for done in (0, 1):
         stages = [
-            {"index": index, "name": name, "total": 1, "done": done}
+            {"index": index, "name": name, "total": 1, "done": done, "failed": 0}
             for index, name in enumerate(["slots", "step", "step"])
         ]
         progress.take("progress", {"stages": stages})
@@ -304,7 +305,12 @@ def test_reason_to_wait_is_told_now_and_then_in_a_file(capsys: pytest.CaptureFix
     progress = Progress(Console(), now=lambda: now_s)
     for now_s in range(25):
         progress.take(
-            "waiting", {"text": "1 task needs a machine that joined with --tag gpu", "for_s": now_s}
+            "waiting",
+            {
+                "text": "1 task needs a machine that joined with --tag gpu",
+                "code": "no-tag",
+                "for_s": now_s,
+            },
         )
     first, second = capsys.readouterr().err.splitlines()
     assert (first, second) == tuple(
@@ -339,8 +345,12 @@ def test_prints_left_out_are_counted(capsys: pytest.CaptureFixture[str]) -> None
 def test_throughput_is_measured_between_looks() -> None:
     rate = Rate()
     for second in range(1, 4):
-        per_s = rate.update({"jobs": [{"id": "ab", "done": second * second * 100}]}, float(second))
+        per_s = rate.update(status_of(jobs=[job(1, done=second * second * 100)]), float(second))
     assert per_s == 400.0
+
+
+def status_of(**keys: object) -> Status:
+    return typed(Status, {"grid": "", "self": "", **keys})
 
 
 def machine(number: int, **more: object) -> dict[str, object]:
@@ -358,6 +368,7 @@ def job(number: int, **more: object) -> dict[str, object]:
         "id": f"{number:064x}",
         "name": f"job{number}.py",
         "state": "finished",
+        "leader": "",
         "done": 12_000,
         "total": 12_000,
     }
@@ -383,12 +394,12 @@ def test_view_fits_any_terminal(size: tuple[int, int], machines: int, jobs: int)
         open=False,
     )
     gone = machine(machines, state="gone", gone_s=20.0, slots={"total": 0, "busy": 0})
-    status = {
-        "self": f"{0:040x}",
-        "peers": [*map(machine, range(machines)), gone],
-        "jobs": [running, *map(job, range(1, jobs))][:jobs],
-        "news": [{"at_s": 1e9, "text": "lap is gone; pi.py (81/500) continues here"}] * 9,
-    }
+    status = status_of(
+        self=f"{0:040x}",
+        peers=[*map(machine, range(machines)), gone],
+        jobs=[running, *map(job, range(1, jobs))][:jobs],
+        news=[{"at_s": 1e9, "text": "lap is gone; pi.py (81/500) continues here"}] * 9,
+    )
     lines = [
         "".join(text for text, _ in line)
         for line in overview(status, *size, rate=8.0, footer="Ctrl-C closes this view")
@@ -431,13 +442,17 @@ def test_words_on_a_terminal_are_broken_at_spaces() -> None:
 
 
 def test_machine_that_left_is_not_shown_as_lost() -> None:
-    status = {"peers": [machine(1, state="gone", gone_s=60.0, left=left) for left in (True, False)]}
+    status = status_of(
+        peers=[machine(1, state="gone", gone_s=60.0, left=left) for left in (True, False)]
+    )
     notes = [line[-1][0] for line in plain_machines(status)[1:]]
     assert [note.split()[0] for note in notes] == ["left", "gone"]
 
 
 def test_resting_machine_shows_the_cores_of_the_tasks_that_it_lets_finish() -> None:
-    status = {"peers": [machine(1, slots={"total": 0, "busy": 2}, idle_because="rests: paused")]}
+    status = status_of(
+        peers=[machine(1, slots={"total": 0, "busy": 2}, idle_because="rests: paused")]
+    )
     assert "2/2" in "".join(text for text, _ in plain_machines(status)[1])
 
 
@@ -447,14 +462,15 @@ def test_owners_of_one_name_are_told_apart() -> None:
         machine(2, owner="b" * 40),
         *[machine(3, owner="c" * 40, owner_name="bo")] * 2,
     ]
-    words = {text.strip() for line in plain_machines({"peers": peers}) for text, _ in line}
+    words = {text.strip() for line in plain_machines(status_of(peers=peers)) for text, _ in line}
     assert {"ana/aaaaaaaa", "ana/bbbbbbbb", "bo"} <= words
 
 
 def test_job_is_called_by_its_id_where_names_repeat() -> None:
     same = [job(number, name="pi.py", files=2) for number in (1, 2)]
     text = "\n".join(
-        "".join(text for text, _ in line) for line in overview({"peers": [], "jobs": same}, 100, 24)
+        "".join(text for text, _ in line)
+        for line in overview(status_of(peers=[], jobs=same), 100, 24)
     )
     assert "grid result 00000000 -o ." in text
     assert "pi.py 00000000" in text
@@ -466,11 +482,11 @@ def test_names_move_no_cursor_and_are_no_markup(
     name = "[red]a\x1b[2Jb\rc\x08\x9b1A\udce9"
     monkeypatch.setattr("cli.display.console.is_terminal", lambda stream: True)
     peer = machine(1, name=name, state=name, address=name, owner_name=name, idle_because=name)
-    status = {
-        "peers": [peer],
-        "jobs": [job(1, name=name, state=name, machines=[name])],
-        "news": [{"at_s": 1, "text": name}],
-    }
+    status = status_of(
+        peers=[peer],
+        jobs=[job(1, name=name, state=name, machines=[name])],
+        news=[{"at_s": 1, "text": name}],
+    )
     console = Console()
     console.lines(overview(status, 200, 40, footer=name))
     console.say(name, "dim")
@@ -497,10 +513,10 @@ def test_status_shows_offers_and_the_whole_reason_for_a_rest_in_80_columns() -> 
     card = {"id": "0", "name": "NVIDIA GeForce RTX 4090", "memory_bytes": 24 << 30}
     why = "works only from 19:00 to 07:00, and somebody is using it"
     large = plain | {"tags": ["big", "ssd"], "gpus": [card] * 2, "gpus_busy": 0.5}
-    status = {
-        "peers": [machine(1, **plain), machine(2, **large, idle_because=why), machine(3)],
-        "jobs": [job(1, state="running", priority=5, gpus=0.5)],
-    }
+    status = status_of(
+        peers=[machine(1, **plain), machine(2, **large, idle_because=why), machine(3)],
+        jobs=[job(1, state="running", priority=5, gpus=0.5)],
+    )
 
     def words(lines: list[list[tuple[str, str]]]) -> list[str]:
         return [" ".join("".join(text for text, _ in line).split()) for line in lines]
@@ -513,5 +529,5 @@ def test_status_shows_offers_and_the_whole_reason_for_a_rest_in_80_columns() -> 
     assert old.endswith("3/8 ? ? ?")
     assert reason == f"ws02: {why}"
     assert f"0.5/2 RTX 4090 24G big,ssd {why}" in words(plain_machines(status))[2]
-    titles = words(overview({"peers": [machine(1, **plain)]}, 80, 24))[2]
+    titles = words(overview(status_of(peers=[machine(1, **plain)]), 80, 24))[2]
     assert titles == "machine cores memory link"

@@ -19,6 +19,7 @@ import pytest
 import trio
 import typer
 
+from cli import options
 from cli.commands import jobs, results
 from cli.display import overview
 from grid.filesystem.events import Content, Event, Write
@@ -26,7 +27,9 @@ from grid.filesystem.messages import Commit, List, Page
 from grid.filesystem.peers import NoAnswer
 from grid.ipc import frames
 from grid.ipc.answers.jobs import Verification
-from grid.ipc.control_client import ControlError, Reply, plain
+from grid.ipc.answers.machines import Machine
+from grid.ipc.answers.status import Status
+from grid.ipc.control_client import Client, ControlError, Reply, plain
 from grid.peer.commands.job_commands import Commands
 from grid.peer.jobs.job_list import JobList
 from grid.protocol import answers, codec, messages
@@ -75,19 +78,21 @@ class Asker:
     def __init__(self, honest: dict[str, Any]) -> None:
         self.honest, self.odd = honest, dict[str, Any]()
 
-    async def ask(self, job: bytes, method: str, params: object) -> tuple[Any, bytes]:
+    async def answer(self, job: bytes, method: str, params: object) -> tuple[Any, bytes]:
         told = self.odd.pop(method, self.honest[method])
         return answers.read(method, answers.write(told)), b""
 
     async def show(self, job: bytes) -> Any:
-        return (await self.ask(job, "show", {}))[0]
+        return (await self.answer(job, "show", {}))[0]
 
     def stream(self, method: str, **params: Any) -> Events:
         if method == "trace":  # Traces are not JSON answers, and the commands do without them.
             raise ControlError("unknown-method", "this peer keeps no traces")
         commands, events = object.__new__(Commands), Events()
         vars(commands).update(
-            queries=self, presence=PRESENCE, job_list=job_list(self.odd.get("jobs"))
+            queries=SimpleNamespace(ask=self.answer, show=self.show),
+            presence=PRESENCE,
+            job_list=job_list(self.odd.get("jobs")),
         )
         commands.owner_requests = SimpleNamespace(result_sent=lambda job, files: None)
         events.result = trio.run(
@@ -99,6 +104,8 @@ class Asker:
 
     def call(self, method: str, **params: Any) -> Any:
         return self.stream(method, **params).result
+
+    ask = Client.ask
 
     def __enter__(self) -> None: ...
 
@@ -133,10 +140,9 @@ def test_no_answer_breaks_a_command(
     honest["explain"]["reasons"] = [{"code": "running", "text": "it runs", "tasks": 1}]
     honest["jobs"].append(honest["jobs"][0] | {"id": "ab" * 32, "state": "running", "total": 2})
     asker, faults = Asker(honest), {}
-    for module in (jobs, results):
-        monkeypatch.setattr(
-            module, "open_client", lambda: (SimpleNamespace(last_job=job, path=peer.home), asker)
-        )
+    home = SimpleNamespace(last_job=job, path=peer.home)
+    for module in (jobs, options):
+        monkeypatch.setattr(module, "open_client", lambda: (home, asker))
     for method, commands in COMMANDS.items():
         answers.read(method, json.dumps(honest[method]).encode())
         for path, odd in ((path, odd) for path in places(honest[method]) for odd in (*ODD, ...)):
@@ -152,9 +158,8 @@ def test_no_answer_breaks_a_command(
                     with suppress(typer.Exit, ControlError):
                         command()
                 if method == "jobs":
-                    overview.overview(
-                        {"jobs": plain(told), "peers": [{"id": peer.id, "state": "gone"}]}, 120, 50
-                    )
+                    gone = Machine(peer.id, "desk", state="gone")
+                    overview.overview(Status("", "", [gone], told), 120, 50)
                 assert not HARMFUL.search("".join(capsys.readouterr()))
             except Exception as error:
                 faults[method, *path] = f"{odd!r:.30}: {error!r:.100}"

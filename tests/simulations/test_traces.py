@@ -75,7 +75,7 @@ def test_the_trace_outlives_the_leader_and_then_every_process():
         assert set(tasks_by_machine(found)) == {laptop.name, desk.name, spot.name}
         assert any(found.spans(trace.STEAL))
         assert found.missing() == []
-        assert "running" not in {task["state"] for task in found.tasks()}
+        assert "running" not in {task.state for task in found.tasks()}
 
     play(plot, 3)
 
@@ -88,15 +88,15 @@ def test_any_machine_shows_running_tasks_and_then_all_tasks_in_spite_of_wrong_cl
         desk.wall_offset_s, spot.wall_offset_s = 200.0, -100.0
         await story.detach(replicas=1)
         await trio.sleep(2)
-        running = [row for row in (await read(story, spot)).tasks() if row["state"] == "running"]
-        assert {row["machine"] for row in running} == {laptop.name, desk.name, spot.name}
+        running = [row for row in (await read(story, spot)).tasks() if row.state == "running"]
+        assert {row.machine for row in running} == {laptop.name, desk.name, spot.name}
         await story.finishes(laptop)
         for host in (spot, desk, laptop):
             found = await read(story, host)
-            done = {found.names[peer]: tally["done"] for peer, tally in found.job["peers"].items()}
+            done = {found.names[peer]: tally.done for peer, tally in found.job.peers.items()}
             assert tasks_by_machine(found) == done
             assert sum(done.values()) == JOB.tasks
-            took_s = found.job["ended_s"] - found.job["submitted_s"]
+            took_s = found.job.ended_s - found.job.submitted_s
             assert found.seconds == pytest.approx(took_s, abs=0.5)
 
     play(plot, 3)
@@ -112,8 +112,8 @@ def test_a_machine_of_an_older_release_is_named_and_the_others_are_shown(monkeyp
         found = await read(story, hosts[1])
         assert set(tasks_by_machine(found)) == {"h0", "h1", "h2"} - {older}
         (missing,) = found.missing()
-        assert (missing["name"], missing["reason"]) == (older, "outdated")
-        assert sum(tasks_by_machine(found).values()) + missing["tasks"] == JOB.tasks
+        assert (missing.name, missing.reason) == (older, "outdated")
+        assert sum(tasks_by_machine(found).values()) + missing.tasks == JOB.tasks
         assert f"no trace of {older}, which finished" in found.missing_text()
 
     play(plot, 3)

@@ -8,6 +8,8 @@ import pytest
 import trio
 
 from cli.commands.sharing.usage import _names
+from grid.ipc.answers.usage import Usage
+from grid.ipc.control_client import typed
 from grid.peer.members.profile import Profile
 from grid.peer.usage.accounts import SAVE_S
 from grid.protocol import features
@@ -92,8 +94,8 @@ def test_owners_with_the_same_login_are_named_with_their_machines():
     async def plot(story, *hosts):
         await story.detach()
         await story.finishes(hosts[0])
-        rows = (await hosts[0].ask("usage", {"period_s": 3600}))["owners"]
-        names = dict(zip((row["owner"] for row in rows), _names(rows), strict=True))
+        rows = typed(Usage, await hosts[0].ask("usage", {"period_s": 3600})).owners
+        names = dict(zip((row.owner for row in rows), _names(rows), strict=True))
         for host in hosts:
             assert names[owner(host)].endswith(f"/{owner(host)[:8]} ({host.name})")
         assert "(" not in _names(rows[:1])[0]

@@ -6,7 +6,7 @@ A running peer saves and applies the change. Without one, it is only saved.
 from __future__ import annotations
 
 from contextlib import suppress
-from typing import Annotated, Any
+from typing import Annotated
 
 import msgspec
 import typer
@@ -16,7 +16,8 @@ from cli.display.offers import quoted_tag
 from cli.display.text import clean
 from cli.options import Debug, Json
 from cli.peer_process.join_options import checked_memory
-from grid.ipc.control_client import Client, ControlError, NoPeer
+from grid.ipc.answers.machines import Offer
+from grid.ipc.control_client import Client, ControlError, NoPeer, typed
 from grid.ipc.phrases import format_size, plural
 from grid.peer.home import Home, JoinOptions
 from grid.peer.offered import SLOTS_MAX, Change, describe
@@ -74,27 +75,28 @@ def set_(
     try:
         client = Client.open(home.path)
     except NoPeer:
-        found = _without_peer(home, change)
+        answer = _without_peer(home, change)
     else:
         with client:
-            found = client.call("set", change=msgspec.to_builtins(change))
+            answer = client.call("set", change=msgspec.to_builtins(change))
     if json:
-        console.record(found)
+        console.record(answer)
         return
+    found = typed(Offer, answer)
     values = {
-        "slots": str(found["slots"] or "0 (this machine runs no tasks)"),
-        "memory": format_size(found["memory_bytes"]) if found["memory_bytes"] else "all",
-        "gpus": ",".join(found["gpus"]) or "none",
-        "tags": " ".join(map(quoted_tag, found["tags"])) or "none",
+        "slots": str(found.slots or "0 (this machine runs no tasks)"),
+        "memory": format_size(found.memory_bytes) if found.memory_bytes else "all",
+        "gpus": ",".join(found.gpus) or "none",
+        "tags": " ".join(map(quoted_tag, found.tags)) or "none",
     }
     console.lines([[(f"{name:8}", "dim"), (clean(text), "")] for name, text in values.items()])
-    if not found["running"]:
+    if not found.running:
         console.say("No peer is running here. These values apply at the next grid join")
-    elif found["busy"] > found["slots"]:
-        console.say(f"Running tasks keep {plural(found['busy'], 'slot')} until they end")
+    elif found.busy > found.slots:
+        console.say(f"Running tasks keep {plural(found.busy, 'slot')} until they end")
 
 
-def _without_peer(home: Home, change: Change) -> dict[str, Any]:
+def _without_peer(home: Home, change: Change) -> Offer:
     """Save the change, and return the values with which the next peer will start."""
     from cli.peer_process.migrating import open_migrated
     from grid.worker.gpu_devices import parse_gpus
@@ -110,4 +112,4 @@ def _without_peer(home: Home, change: Change) -> dict[str, Any]:
     # A peer starts without GPUs if the saved ones are gone.
     with suppress(ControlError):
         devices = parse_gpus(options.gpus or "none")
-    return describe(options, devices) | {"running": False, "busy": 0}
+    return typed(Offer, describe(options, devices))

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Mapping, Sequence
-from typing import Annotated, Any
+from collections.abc import Sequence
+from typing import Annotated
 
 import typer
 
@@ -12,7 +12,9 @@ from cli.display.console import console
 from cli.display.overview import owner_names, owner_of
 from cli.display.text import clean, listed, table
 from cli.errors import UsageError
-from cli.options import Debug, Json, open_client
+from cli.options import Debug, Json, call_peer
+from grid.ipc.answers.usage import OwnerUsage, Uncounted, Usage
+from grid.ipc.control_client import typed
 from grid.peer.home import parse_duration
 
 TITLES = "owner", "core-hours given", "core-hours used", "GPU-hours given", "GPU-hours used"
@@ -31,47 +33,46 @@ def usage(
         raise UsageError(
             f"--since {since} has no unit", f"for days, type: grid usage --since {since.strip()}d"
         )
-    _home, client = open_client()
-    with client:
-        found = client.call("usage", period_s=period_s)
+    answer = call_peer("usage", period_s=period_s)
     if json:
-        console.record(found)
+        console.record(answer)
         return
-    start = time.strftime("%Y-%m-%d %H:%M", time.localtime(found["since_s"]))
-    if owners := found["owners"]:
+    found = typed(Usage, answer)
+    start = time.strftime("%Y-%m-%d %H:%M", time.localtime(found.since_s))
+    if owners := found.owners:
         console.say(f"Since {start}:")
         rows = [[name, *_hours(row)] for name, row in zip(_names(owners), owners, strict=True)]
         console.lines(table(TITLES, rows))
     else:
         console.say(f"No task has been counted since {start}")
-    for line in _missing(found["missing"]):
+    for line in _missing(found.missing):
         console.say(f"warning: {line}", "yellow")
 
 
-def _names(owners: Sequence[Mapping[str, Any]]) -> list[str]:
+def _names(owners: Sequence[OwnerUsage]) -> list[str]:
     """Return the owners' names. Owners who share a login are told apart by their machines."""
     names = []
     for name, row in zip(owner_names(owners), owners, strict=True):
         # A machine that ran no tasks and is off has left no ledger, but its jobs named its host.
-        where = listed(row["machines"]) if row["machines"] else row["owner_name"].partition("@")[2]
+        where = listed(row.machines) if row.machines else row.owner_name.partition("@")[2]
         names.append(f"{name} ({clean(where)})" if where and name != owner_of(row) else name)
     return names
 
 
-def _hours(row: Mapping[str, Any]) -> list[str]:
-    amounts = [row[side][key] for key in ("core_hours", "gpu_hours") for side in ("given", "used")]
+def _hours(row: OwnerUsage) -> list[str]:
+    amounts = row.given.core_hours, row.used.core_hours, row.given.gpu_hours, row.used.gpu_hours
     return ["<0.01" if 0 < amount < 0.01 else f"{amount:,.2f}" for amount in amounts]
 
 
-def _missing(machines: Sequence[Mapping[str, Any]]) -> list[str]:
+def _missing(machines: Sequence[Uncounted]) -> list[str]:
     """Return one sentence for each reason why machines' hours may be incomplete."""
     groups: dict[str, list[str]] = {}
     for machine in machines:
-        if machine["reason"] == "outdated":
+        if machine.reason == "outdated":
             text = "the hours of {} are missing, because an earlier release doesn't count them"
-        elif machine["counted_until_s"] is None:
+        elif machine.counted_until_s is None:
             text = "{} didn't answer, so any hours there are missing"
         else:
             text = "{} didn't answer, so the hours there count as they were last reported"
-        groups.setdefault(text, []).append(clean(machine["name"]))
+        groups.setdefault(text, []).append(clean(machine.name))
     return [text.format(listed(names, 8)) for text, names in groups.items()]

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from contextlib import suppress
-from typing import Any
 
 from cli.commands.results import end_line
 from cli.display.text import Line, short
+from grid.ipc.answers.following import Ending
+from grid.ipc.answers.jobs import Description
 from grid.ipc.control_client import Client, ControlError
 from grid.ipc.phrases import plural
 
@@ -18,18 +18,16 @@ STAGES_MAX = 5
 """The failed tasks of at most this many stages are counted. The latest stages are chosen."""
 
 
-def ending_lines(client: Client, job: str, shown: Mapping[str, Any]) -> list[Line]:
-    """Return the explanation of an ended job. `shown` is the peer's reply to `show`."""
-    has_failed, error = shown.get("state") == "failed", str(shown.get("error") or "")
-    status = shown.get("exit_code")
-    outcome = {"state": shown.get("state"), "exit_code": status if type(status) is int else None}
-    name = str(shown.get("name") or f"job {short(job)}")
-    lines = [end_line(name, outcome, shown)]
+def ending_lines(client: Client, job: str, shown: Description) -> list[Line]:
+    """Return the explanation of an ended job."""
+    has_failed, error = shown.state == "failed", shown.error
+    name = shown.name or f"job {short(job)}"
+    lines = [end_line(name, Ending(shown.state, shown.exit_code, None, None), shown)]
     if error:
         lines = [[(f"{name} {'failed' if has_failed else 'ended'}", "red"), (f": {error}", "")]]
-    failures = [stage for stage in shown.get("stages", ()) if stage["failed"]]
+    failures = [stage for stage in shown.stages if stage.failed]
     lines += [
-        [(f"{plural(stage['failed'], 'task')} of {stage['name']} failed", "")]
+        [(f"{plural(stage.failed, 'task')} of {stage.name} failed", "")]
         for stage in failures[-STAGES_MAX:]
     ]
     if has_failed and not error and (stderr := _end_of_stderr(client, job)):

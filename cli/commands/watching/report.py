@@ -11,7 +11,8 @@ import typer
 from cli.display.console import console
 from cli.display.text import clean, short
 from cli.errors import UsageError
-from cli.options import Debug, Json, LastJob, open_client, resolve_job
+from cli.options import Debug, Json, LastJob, open_job
+from cli.records import Written
 from grid.ipc import umask
 from grid.ipc.control_client import ControlError
 from grid.ipc.phrases import format_size
@@ -34,17 +35,16 @@ def report(
     debug: Debug = False,
 ) -> None:
     """Write a job's timeline, tasks and output into one HTML file."""
+    from cli.ui.job_view import job_view
     from cli.ui.readers import JobReader
     from cli.ui.report import report_html
 
     if json and output == "-":
         raise UsageError("--json and -o - can't be used together, since both write to stdout")
-    home, client = open_client()
-    with client:
-        full = resolve_job(home, client, job)
+    with open_job(job) as (_, client, full):
         reader = JobReader(full)
-        view = reader.view(client)
-        page = report_html(view, reader.output(client), reader.files(client)).encode()
+        trace = reader.trace(client)
+        page = report_html(job_view(trace), reader.output(client), reader.files(client)).encode()
     if output == "-":
         console.raw(page)
         return
@@ -53,9 +53,9 @@ def report(
         path = os.path.join(path, f"report-{short(full)}.html")
     _write(path, page)
     if json:
-        console.record({"job": full, "path": os.path.abspath(path), "size": len(page)})
+        console.record(Written(full, os.path.abspath(path), len(page)))
     else:
-        so_far = "" if view["job"]["state"] in FINAL else ". The job has not ended yet"
+        so_far = "" if trace.job.state in FINAL else ". The job has not ended yet"
         console.say(f"wrote {clean(path)} ({format_size(len(page))}){so_far}")
 
 

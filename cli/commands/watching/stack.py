@@ -3,23 +3,24 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import Any, Final
+from typing import Final
 
 import msgspec
 
 from cli.display.console import console
 from cli.display.text import Line, listed, short
-from cli.options import Debug, Json, LastJob, open_client, resolve_job
+from cli.options import Debug, Json, LastJob, open_job
+from cli.records import OfJob, ScriptStack, Stacks, TaskStack, Thread
+from grid.ipc.answers.watching import Place, Stacked
+from grid.ipc.control_client import typed
 from grid.ipc.phrases import format_duration, plural
 from grid.protocol import codec
 from grid.protocol.job import FINAL, PENDING
 from grid.protocol.messages import MachineStacks
-from grid.protocol.reports.stacks import MAIN, Thread
+from grid.protocol.reports import stacks
 
 TASKS_NAMED_MAX: Final = 5
 """The number of tasks that are named above a stack that they share. `--json` lists them all."""
-
-Row = dict[str, Any]
 
 
 def stack(job: LastJob = "last", json: Json = False, debug: Debug = False) -> None:
@@ -27,42 +28,38 @@ def stack(job: LastJob = "last", json: Json = False, debug: Debug = False) -> No
 
     Tasks that are at the same place are shown together. The job goes on undisturbed.
     """
-    home, client = open_client()
-    with client:
-        full = resolve_job(home, client, job)
+    with open_job(job) as (_, client, full):
         stream = client.stream("stack", job=full)
-        answers = [(about, codec.decode(body, MachineStacks)) for _, about, body in stream]
-    found: Row = {"job": full, **stream.result, "script": None, "tasks": []}
-    for about, answer in answers:
+        answers = [(typed(Place, at), codec.decode(body, MachineStacks)) for _, at, body in stream]
+    found = Stacks(None, [], sum(answer.omitted for _, answer in answers), [])
+    for place, answer in answers:
         for each in answer.stacks:
+            threads = msgspec.convert(each.threads, list[Thread], from_attributes=True)
             if (task := each.task) is None:
-                found["script"] = about | {"threads": each.threads}
+                found.script = ScriptStack(place.peer, place.machine, threads)
                 continue
-            named = {"stage": task.stage, "index": task.index, "function": task.function}
-            more = {"seconds": task.elapsed_us / 1e6, "arguments": task.arguments}
-            found["tasks"].append(named | about | more | {"threads": each.threads})
-    found["tasks"].sort(key=lambda row: -row["seconds"])
-    found["omitted"] = sum(answer.omitted for _, answer in answers)
-    attached = [about["machine"] for about, answer in answers if answer.is_attached]
-    found["notes"] = list(_notes(found, attached))
+            call = task.stage, task.index, task.function, task.arguments
+            seconds = task.elapsed_us / 1e6
+            found.tasks.append(TaskStack(*call, place.peer, place.machine, seconds, threads))
+    found.tasks.sort(key=lambda task: -task.seconds)
+    attached = [place.machine for place, answer in answers if answer.is_attached]
+    found.notes += _notes(short(full), typed(Stacked, stream.result), found, attached)
     if json:
-        for row in filter(None, [found["script"], *found["tasks"]]):
-            row["threads"] = [_as_json(thread) for thread in row["threads"]]
-        console.record(found)
+        console.record(OfJob(full), stream.result, found)
         return
     if lines := [line for entry in _entries(found) for line in ([], *entry)][1:]:
         console.lines(lines)
-    for note in found["notes"]:
+    for note in found.notes:
         console.say_line([(note, "yellow" if lines else "")])
 
 
-def _notes(found: Row, attached: list[str]) -> Iterator[str]:
-    """Yield a sentence about each thing that can't be shown."""
-    job, missing = short(found["job"]), found["missing"]
-    if found["state"] in FINAL:
-        yield f"job {job} has ended ({found['state']}), so nothing of it runs. See: grid show {job}"
+def _notes(job: str, answer: Stacked, found: Stacks, attached: list[str]) -> Iterator[str]:
+    """Yield a sentence about each thing that can't be shown. `job` is the job's short id."""
+    state, missing = answer.state, answer.missing
+    if state in FINAL:
+        yield f"job {job} has ended ({state}), so nothing of it runs. See: grid show {job}"
         return
-    if found["state"] == PENDING and not found["script"] and not found["tasks"] and not attached:
+    if state == PENDING and not found.script and not found.tasks and not attached:
         yield f"job {job} has not started yet. To see why, type: grid explain {job}"
         return
     if attached:
@@ -70,43 +67,43 @@ def _notes(found: Row, attached: list[str]) -> Iterator[str]:
             f"the script is not shown: it is a process of your own on {attached[0]}, which has "
             "called grid.connect()"
         )
-    elif not found["script"] and not any(each["leads"] for each in missing):
+    elif not found.script and not any(each.leads for each in missing):
         yield f"the script is not running at the moment. To see why, type: grid explain {job}"
     for reason, why in (
         ("silent", "there was no answer"),
         ("outdated", "an older release of peergrid runs there"),
     ):
-        if machines := [each for each in missing if each["reason"] == reason]:
-            what = "the script and the tasks" if any(m["leads"] for m in machines) else "the tasks"
-            yield f"{what} on {listed([m['machine'] for m in machines], 10)} are not shown: {why}"
-    if found["omitted"]:
-        yield f"the stacks of {plural(found['omitted'], 'task')} are too large to be shown"
-    elif not found["tasks"] and not missing:
+        if machines := [each for each in missing if each.reason == reason]:
+            what = "the script and the tasks" if any(m.leads for m in machines) else "the tasks"
+            yield f"{what} on {listed([m.machine for m in machines], 10)} are not shown: {why}"
+    if found.omitted:
+        yield f"the stacks of {plural(found.omitted, 'task')} are too large to be shown"
+    elif not found.tasks and not missing:
         yield "no task is running"
 
 
-def _entries(found: Row) -> Iterator[list[Line]]:
+def _entries(found: Stacks) -> Iterator[list[Line]]:
     """Yield the lines for the script, and then for each group of tasks with the same stack."""
-    if script := found["script"]:
-        yield [[(f"The script, on {script['machine']}", "bold")], *_threads(script["threads"])]
-    groups: dict[object, list[Row]] = {}
-    for row in found["tasks"]:
-        places = tuple((thread.frames, thread.waits_for) for thread in row["threads"])
-        groups.setdefault((row["function"], places), []).append(row)
+    if script := found.script:
+        yield [[(f"The script, on {script.machine}", "bold")], *_threads(script.threads)]
+    groups: dict[object, list[TaskStack]] = {}
+    for row in found.tasks:
+        places = tuple((*thread.frames, thread.waits_for) for thread in row.threads)
+        groups.setdefault((row.function, places), []).append(row)
     for rows in groups.values():
         lines: list[Line] = [_heading(row) for row in rows[:TASKS_NAMED_MAX]]
         if rest := rows[TASKS_NAMED_MAX:]:
-            machines = listed(list(dict.fromkeys(row["machine"] for row in rest)))
+            machines = listed(list(dict.fromkeys(row.machine for row in rest)))
             lines.append(
                 [(f"and {plural(len(rest), 'more task')}", "bold"), (f" on {machines}", "")]
             )
-        yield [*lines, *_threads(rows[0]["threads"])]
+        yield [*lines, *_threads(rows[0].threads)]
 
 
-def _heading(row: Row) -> Line:
-    call = row["function"] + row["arguments"]
-    where = f" on {row['machine']}, running for {format_duration(row['seconds'])}"
-    return [(f"Task {row['stage']}:{row['index']}", "bold"), (f" {call}", "cyan"), (where, "")]
+def _heading(row: TaskStack) -> Line:
+    call = row.function + row.arguments
+    where = f" on {row.machine}, running for {format_duration(row.seconds)}"
+    return [(f"Task {row.stage}:{row.index}", "bold"), (f" {call}", "cyan"), (where, "")]
 
 
 def _threads(threads: list[Thread]) -> Iterator[Line]:
@@ -114,13 +111,8 @@ def _threads(threads: list[Thread]) -> Iterator[Line]:
         yield [
             ("  The process did not answer. It may be suspended, or stuck in the kernel.", "yellow")
         ]
-    for thread in threads:
-        indent = "" if thread.name == MAIN else "  "
+    for thread in msgspec.convert(threads, list[stacks.Thread], from_attributes=True):
+        indent = "" if thread.name == stacks.MAIN else "  "
         if indent:
             yield [(f"  {thread.title}:", "dim")]
         yield from ([(indent + line, "")] for line in thread.lines())
-
-
-def _as_json(thread: Thread) -> Row:
-    frames = [msgspec.structs.asdict(frame) for frame in thread.frames]
-    return msgspec.structs.asdict(thread) | {"frames": frames}

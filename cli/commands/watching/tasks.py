@@ -5,15 +5,17 @@ from __future__ import annotations
 import re
 import sys
 from contextlib import suppress
-from typing import Annotated, Any, Final
+from typing import Annotated, Final
 
 import typer
+from msgspec import UNSET
 from rich.cells import cell_len
 
 from cli.display.console import console, is_terminal, size
 from cli.display.text import Cell, Line, fit, fit_line, one_line, short, table
 from cli.errors import UsageError
-from cli.options import Debug, Json, LastJob, open_client, resolve_job
+from cli.options import Debug, Json, LastJob, open_job
+from cli.records import TaskList, TaskRun
 from cli.trace.reading import JobTrace, TraceReader
 from grid.ipc.control_client import Client, ControlError
 from grid.ipc.phrases import format_duration, format_size, plural
@@ -49,18 +51,16 @@ def tasks(
         raise UsageError(
             "--failed, --running and --slowest can't be combined", "choose one of them"
         )
-    home, client = open_client()
-    with client:
-        full = resolve_job(home, client, job)
+    with open_job(job) as (_, client, full):
         trace = TraceReader(full).read(client)
         if not running:
             _ask_for_errors(client, trace)
     state = FAILED if failed else RUNNING if running else ""
-    rows = [row for row in trace.tasks() if state in ("", row["state"])]
+    rows = [row for row in trace.tasks() if state in ("", row.state)]
     if slowest:
-        rows.sort(key=lambda row: -row["seconds"])
+        rows.sort(key=lambda row: -row.seconds)
     if json:
-        console.record({"job": full, "tasks": rows, "missing": trace.missing()})
+        console.record(TaskList(full, rows, trace.missing()))
         return
     width = size()[0] if is_terminal(sys.stdout) else 0
     shown = rows[:TERMINAL_TASKS_MAX] if width else rows
@@ -70,34 +70,34 @@ def tasks(
         console.say(f"and {len(rows) - len(shown):,} more, which a pipe or --json gets too")
     for note in filter(None, (_unlisted(trace, state, rows), trace.missing_text())):
         console.say(note, "dim" if rows else "")
-    if first := next((row for row in rows if row["state"] == FAILED), None):
+    if first := next((row for row in rows if row.state == FAILED), None):
         hint = f"a task's output and traceback: grid logs {short(full)} --task {_name(first)}"
-        if COMMANDS in trace.job.get("needs", ()):
+        if COMMANDS in trace.job.needs:
             hint = f"the commands' output: grid logs {short(full)}"
         console.say(f"to see {hint}", "dim")
 
 
-def _name(row: dict[str, Any]) -> str:
-    return f"{row['stage']}:{row['index']}"
+def _name(row: TaskRun) -> str:
+    return f"{row.stage}:{row.index}"
 
 
 def _ask_for_errors(client: Client, trace: JobTrace) -> None:
-    """Add the tracebacks of the job's failed tasks to its "errors", if the trace lacks them.
+    """Add the tracebacks of the job's failed tasks to its `errors`, if the trace lacks them.
 
     A trace says that a task raised an exception, but only the leader knows whether that was the
     task's last try. A leader of an older release leaves this out of the trace, so our peer takes
-    "errors" from its copy of the job's log. If it has no copy, "errors" is present but empty.
+    `errors` from its copy of the job's log. If it has no copy, `errors` is present but empty.
 
     We then request the output of each task that raised. Only a task that has failed for good has
     a traceback there.
     """
-    errors = trace.job.get("errors")
-    if errors != {} or not any(stage["failed"] for stage in trace.job["stages"]):
+    errors = trace.job.errors
+    if errors is UNSET or errors or not any(stage.failed for stage in trace.job.stages):
         return
-    raised = {(row["stage"], row["index"]) for row in trace.tasks() if row["state"] == RAISED}
+    raised = {row.key for row in trace.tasks() if row.state == RAISED}
     with suppress(ControlError):
         for stage, index in sorted(raised)[:FAILURES_MAX]:
-            output = client.stream("logs", job=trace.job["id"], stage=stage, index=index)
+            output = client.stream("logs", job=trace.job.id, stage=stage, index=index)
             for name, _, body in output:
                 if name == "stderr":
                     errors[f"{stage}:{index}"] = body.decode(errors="replace")
@@ -110,16 +110,16 @@ def _summary(error: str) -> str:
     return fit(one_line(text), TEXT_CHARS_MAX)
 
 
-def _lines(rows: list[dict[str, Any]], width: int) -> list[Line]:
+def _lines(rows: list[TaskRun], width: int) -> list[Line]:
     """Return the table, with each task's error below its row. A `width` of 0 means no limit."""
     cells: list[list[str | Cell]] = [
         [
             _name(row),
-            (row["state"], _STYLES.get(row["state"], "")),
-            fit(row["machine"], MACHINE_WIDTH_MAX) if width else row["machine"],
-            format_duration(row["seconds"]) if row["peer"] else "",
-            format_size(row["peak_bytes"]) if row["peak_bytes"] else "",
-            one_line(row["function"] + row["arguments"]),
+            (row.state, _STYLES.get(row.state, "")),
+            fit(row.machine, MACHINE_WIDTH_MAX) if width else row.machine,
+            format_duration(row.seconds) if row.peer else "",
+            format_size(row.peak_bytes) if row.peak_bytes else "",
+            one_line(row.function + row.arguments),
         ]
         for row in rows
     ]
@@ -127,27 +127,27 @@ def _lines(rows: list[dict[str, Any]], width: int) -> list[Line]:
     lines = [titles]
     for row, line in zip(rows, body, strict=True):
         lines.append(line)
-        if error := _summary(row["error"]):
+        if error := _summary(row.error):
             indent = " " * cell_len(line[0][0])
             lines.append([(indent + error, "dim")])
     return [fit_line(line, width) for line in lines] if width else lines
 
 
-def _unlisted(trace: JobTrace, state: str, rows: list[dict[str, Any]]) -> str:
+def _unlisted(trace: JobTrace, state: str, rows: list[TaskRun]) -> str:
     """Say which of the tasks in `state` are not in `rows`, or why there are none."""
     job = trace.job
-    failed = sum(stage["failed"] for stage in job["stages"])
+    failed = sum(stage.failed for stage in job.stages)
     if state == RUNNING:
-        if job["state"] in FINAL:
+        if job.state in FINAL:
             return "no task is running, since the job has ended"
-        return "" if rows else f"no task is running. To see why: grid explain {short(job['id'])}"
-    listed = len({(row["stage"], row["index"]) for row in rows if row["state"] != RUNNING})
+        return "" if rows else f"no task is running. To see why: grid explain {short(job.id)}"
+    listed = len({row.key for row in rows if row.state != RUNNING})
     if state == FAILED:
         if failed <= listed:
-            return "" if rows else f"no task has failed in {one_line(job['name'])}"
+            return "" if rows else f"no task has failed in {one_line(job.name)}"
         kept = f": only the first {FAILURES_MAX} are kept" if failed > FAILURES_MAX else ""
         return f"not listed: {failed - listed:,} of {plural(failed, 'failed task')}{kept}"
-    ended = failed + sum(stage["done"] for stage in job["stages"])
+    ended = failed + sum(stage.done for stage in job.stages)
     if ended <= listed:
         return "" if rows else "the job has not run any task"
     return (

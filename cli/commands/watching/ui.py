@@ -14,6 +14,7 @@ import typer
 from cli.display.console import console, is_terminal
 from cli.interrupts import handled, termination_raises
 from cli.options import Debug, Json, open_client
+from cli.records import PageLink
 from grid.platform.host import has_screen
 
 
@@ -76,7 +77,7 @@ def ui(
 
 def _print_link(link: str) -> None:
     if console.json:
-        console.record({"url": link})
+        console.record(PageLink(link))
     else:
         console.data(link)
 

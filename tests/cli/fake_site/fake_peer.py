@@ -28,6 +28,10 @@ from grid.peer.home import Home, JoinOptions
 PEER, OTHER, GRID, OWNER = "aa" * 20, "bb" * 20, "cc" * 32, "dd" * 20
 
 
+def ending(state: str, **more: Any) -> dict[str, Any]:
+    return {"state": state, "exit_code": None, "signal": None, "error": None, **more}
+
+
 @dataclass
 class Job:
     """One fake job."""
@@ -86,7 +90,7 @@ class FakePeer:
     # -- the grid
 
     def summary(self, job: Job) -> dict[str, Any]:
-        state = (job.outcome or {"state": "running"})["state"]
+        state = (job.outcome or ending("running"))["state"]
         return {"id": job.id, "name": "job\x1b[31m.py", "owner": OWNER, "state": state, "leader": PEER,
                 "done": 5, "total": 10, "failed": 0, "submitted_s": time.time() - 60 + int(job.id[:2], 16) / 1000}  # fmt: skip
 
@@ -165,7 +169,7 @@ class FakePeer:
         return {}
 
     async def play(self, call: Call, job: Job, from_stdout: int) -> None:
-        at = 0
+        at = error_at = 0
         for step in job.plan:
             match step:
                 case ["stdout", text]:
@@ -173,7 +177,8 @@ class FakePeer:
                         await call.event("stdout", {"offset": at}, text.encode())
                     at += len(text)
                 case ["stderr", text]:
-                    await call.event("stderr", {}, text.encode())
+                    await call.event("stderr", {"offset": error_at}, text.encode())
+                    error_at += len(text)
                 case ["print", stage, index, text]:
                     await call.event(
                         "print",
@@ -184,10 +189,10 @@ class FakePeer:
                     await call.event("progress", {"stages": stages, "peers": 2})
                 case ["note", text]:
                     await call.event("note", {"text": text})
-                case ["argv"]:
-                    await call.event("stdout", {}, (json.dumps(job.argv) + "\n").encode())
-                case ["options"]:
-                    await call.event("stdout", {}, (json.dumps(job.options) + "\n").encode())
+                case ["argv" | "options" as name]:
+                    line = json.dumps(getattr(job, name)) + "\n"
+                    await call.event("stdout", {"offset": at}, line.encode())
+                    at += len(line)
                 case ["hang"]:
                     await job.over.wait()
                 case ["drop"]:
@@ -198,7 +203,7 @@ class FakePeer:
                 case ["files", files]:
                     job.files = files
                 case ["final", outcome]:
-                    job.outcome = {"exit_code": None, "signal": None, **outcome}
+                    job.outcome = ending(**outcome)
                     job.over.set()
         await call.event("final", job.outcome)
 
@@ -233,7 +238,7 @@ class FakePeer:
         job = self.find(call)
         with trio.move_on_after(call.params["timeout_s"] or 1000):
             await job.over.wait()
-        return job.outcome or {"state": "running"}
+        return job.outcome or ending("running")
 
     async def cancel(self, call: Call) -> Any:
         job = self.find(call)
@@ -241,7 +246,7 @@ class FakePeer:
             raise ControlError(
                 "not-owner", "the job is another owner's", "an admin may: grid cancel --force"
             )
-        job.outcome = {"state": "cancelled", "exit_code": None, "signal": None}
+        job.outcome = ending("cancelled")
         job.over.set()
         return {"state": "cancelled"}
 
@@ -250,7 +255,7 @@ class FakePeer:
         if call.params["stdout"]:
             await call.event("stdout", {"offset": 0}, job.output())
         files = [{"name": name, "size": len(text)} for name, text in job.files.items()]
-        return {**(job.outcome or {"state": "running"}), "files": files}
+        return {**(job.outcome or ending("running")), "files": files}
 
     async def result_file(self, call: Call) -> Any:
         text = self.find(call).files[call.params["name"]].encode()

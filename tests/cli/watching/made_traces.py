@@ -8,6 +8,8 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
 from cli.trace.reading import JobTrace, PlacedLane
+from grid.ipc.answers.jobs import Description
+from grid.ipc.control_client import typed
 from grid.protocol.reports import trace
 from grid.protocol.reports.lane_recorder import LaneRecorder
 from grid.protocol.reports.trace import Span, Task
@@ -148,4 +150,4 @@ class MadeJob:
         }
         names = {id_of(name): name for name in self.lanes}
         shown = known | {"stages": stages, "peers": {}, "names": names} | job
-        return JobTrace(shown, lanes, [id_of(name) for name in without])
+        return JobTrace(typed(Description, shown), lanes, [id_of(name) for name in without])

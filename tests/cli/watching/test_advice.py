@@ -7,7 +7,8 @@ from collections.abc import Callable
 
 import pytest
 
-from cli.trace.advice import Advice, advice
+from cli.records import Advice
+from cli.trace.advice import advice
 from cli.trace.speeds import slow_machines
 from grid.protocol.reports import trace
 from tests.cli.watching.made_traces import MIB, MadeJob, id_of, us

@@ -6,6 +6,7 @@ from contextlib import nullcontext
 
 import pytest
 
+from cli import options
 from cli.commands.watching import stack as command
 from grid.protocol import codec
 from grid.protocol.messages import MachineStacks
@@ -30,8 +31,8 @@ class Client(nullcontext):
 def printed(monkeypatch, capsys):
     def printed(state="running", missing=(), **answers):
         client = Client(answers, {"name": "job.py", "state": state, "missing": missing})
-        monkeypatch.setattr(command, "open_client", lambda: (None, client))
-        monkeypatch.setattr(command, "resolve_job", lambda *_: "cd" * 32)
+        monkeypatch.setattr(options, "open_client", lambda: (None, client))
+        monkeypatch.setattr(options, "resolve_job", lambda *_, own: "cd" * 32)
         command.stack()
         return capsys.readouterr()
 
@@ -67,8 +68,8 @@ def test_a_sentence_explains_what_is_not_shown(printed):
     assert "has not started yet" in printed("pending").err
     assert "the script is not running at the moment" in printed().err
     missing = [
-        {"machine": "desk", "reason": "silent", "leads": True},
-        {"machine": "spot", "reason": "outdated", "leads": False},
+        {"peer": "01", "machine": "desk", "reason": "silent", "leads": True},
+        {"peer": "01", "machine": "spot", "reason": "outdated", "leads": False},
     ]
     assert printed(missing=missing).err.splitlines() == [
         "the script and the tasks on desk are not shown: there was no answer",

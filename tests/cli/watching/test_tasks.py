@@ -8,6 +8,7 @@ from collections.abc import Callable
 
 import pytest
 
+from cli import options
 from cli.commands.watching import tasks as command
 from cli.main import main
 from cli.trace.reading import JobTrace, TraceReader
@@ -40,8 +41,8 @@ class OlderLeader(contextlib.nullcontext):
 @pytest.fixture
 def tasks(monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]) -> Tasks:
     def run(found: JobTrace, *words: str) -> Done:
-        monkeypatch.setattr(command, "open_client", lambda: (None, OlderLeader()))
-        monkeypatch.setattr(command, "resolve_job", lambda *_: found.job["id"])
+        monkeypatch.setattr(options, "open_client", lambda: (None, OlderLeader()))
+        monkeypatch.setattr(options, "resolve_job", lambda *_, own: found.job.id)
         monkeypatch.setattr(TraceReader, "read", lambda *_: found)
         return Done(main(["tasks", *words]), *capfd.readouterr())
 
@@ -94,7 +95,7 @@ def test_failed_task_has_its_error_and_a_hint(tasks):
 
 def test_older_leader_is_asked_which_tasks_failed_if_the_log_is_not_here(tasks):
     found = mixed(has_new_leader=False).trace(without="a", errors={})
-    found.job["stages"][0]["failed"] = 1
+    found.job.stages[0].failed = 1
     assert listed(tasks(found, "--json", "--failed")) == [(2, "failed", "c")]
     assert "there is no trace of a: an older release" in tasks(found, "--failed").err
 

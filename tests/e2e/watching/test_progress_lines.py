@@ -26,7 +26,9 @@ OTHER_LINES = (
 def test_a_slow_job_says_the_same_as_a_fast_one(capsys, name, step_s):
     clock = itertools.count(step=step_s)
     progress = Progress(Console(), now=lambda: next(clock))
-    progress.take("waiting", {"text": "the job is being set up on peer3", "for_s": step_s})
+    progress.take(
+        "waiting", {"text": "the job is being set up on peer3", "code": "starting", "for_s": step_s}
+    )
     for done in (0, 500, 1999):
         stage = {"name": name, "total": 2000, "done": done, "failed": 1}
         progress.take("progress", {"stages": [stage | {"index": 0}], "peers": 3})

@@ -21,6 +21,8 @@ from msgspec.structs import replace
 from cli.display import overview
 from grid.filesystem import messages as files
 from grid.ipc import control_client, file_requests, frames
+from grid.ipc.answers.jobs import JobRow
+from grid.ipc.answers.status import Status
 from grid.protocol import answers, codec, messages
 from grid.protocol.gossip.announcements import sign_announcement
 from grid.protocol.job import JobSpec, sign_spec
@@ -166,13 +168,13 @@ class Attacks:
         with control_client.Client.open(self.peer.home) as user:
             for _ in range(count):
                 jobs, status = await trio.to_thread.run_sync(
-                    lambda: (user.call("jobs"), user.call("status"))
+                    lambda: (user.ask(list[JobRow], "jobs"), user.ask(Status, "status"))
                 )
-                assert self.job in [row["id"] for row in jobs]
+                assert self.job in [row.id for row in jobs]
                 (
                     overview.plain_jobs(jobs),
                     overview.plain_machines(status),
-                    overview.overview(status | {"jobs": jobs}, 120, 50),
+                    overview.overview(Status(status.grid, status.me, status.peers, jobs), 120, 50),
                 )
 
     async def control(self, count: int) -> None:

@@ -14,6 +14,7 @@ import pytest
 
 from cli import download
 from cli.errors import Failure
+from grid.ipc.answers.following import File
 from grid.protocol.errors import RefusedError
 from grid.scheduler.output import output_files
 from grid.storage import payload, trees
@@ -115,9 +116,13 @@ def test_archive_with_a_huge_header_is_not_parsed(tmp_path: Path) -> None:
         archive.unpack(tmp_path / "bomb", tmp_path / "code")
 
 
-def offered(contents: dict[str, tuple[int, str]]) -> tuple[Any, str, list[dict[str, Any]]]:
+def offered(contents: dict[str, tuple[int, str]]) -> tuple[Any, str, list[File]]:
     client = SimpleNamespace(stream=lambda _, job, name: [("", {}, contents[name][1].encode())])
-    return client, "job", [{"name": name, "mode": mode} for name, (mode, _) in contents.items()]
+    return (
+        client,
+        "job",
+        [File(name=name, size=0, mode=mode) for name, (mode, _) in contents.items()],
+    )
 
 
 @pytest.fixture
