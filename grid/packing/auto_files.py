@@ -23,7 +23,6 @@ from __future__ import annotations
 
 import glob
 import itertools
-import math
 import os
 import re
 from collections.abc import Iterable, Iterator, Sequence
@@ -31,6 +30,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from grid.ipc import patterns
+from grid.ipc.phrases import format_size, plural
 from grid.packing.path_literals import ANYWHERE, ROOTED, SHELL_VARIABLE, UNKNOWN, WORDS
 from grid.platform.loader import LIBRARY_SUFFIX
 
@@ -502,22 +502,18 @@ def _matching(folder: str, pattern: str) -> Iterator[tuple[str, int]]:
 
 
 def listed(groups: Sequence[Group]) -> str:
-    """Describe the groups for the user, as in "a.csv, data/ (3 files, 1.2 MB)"."""
+    """Describe the groups for the user, as in "a.csv, data/ (3 files, 1.2 MiB)"."""
     shown = []
     for group in groups[:SHOWN_MAX]:
-        count = len(group.files) if group.files is not None else FILES_MAX
         if group.files is None:
             shown.append(f"{group.label} (more than {FILES_MAX} files)")
-        elif count == 1 and not group.label.endswith("/"):
-            shown.append(
-                group.label
-                if group.size < SMALL_BYTES
-                else f"{group.label} ({size_text(group.size)})"
-            )
+        elif len(group.files) != 1 or group.label.endswith("/"):
+            count = plural(len(group.files), "file")
+            shown.append(f"{group.label} ({count}, {format_size(group.size)})")
+        elif group.size < SMALL_BYTES:
+            shown.append(group.label)
         else:
-            shown.append(
-                f"{group.label} ({count} file{'s' * (count != 1)}, {size_text(group.size)})"
-            )
+            shown.append(f"{group.label} ({format_size(group.size)})")
     more = len(groups) - SHOWN_MAX
     return ", ".join(shown) + (f" and {more} more" if more > 0 else "")
 
@@ -553,10 +549,3 @@ def _is_secret(path: str, base: str) -> bool:
             return True
         folder = folder.parent
     return False
-
-
-def size_text(size: float) -> str:
-    """Return a number of bytes in the form that notes use, such as "1.2 MB"."""
-    if size >= 1e9:
-        return f"{size / 1e9:.1f} GB"
-    return f"{size / 1e6:.1f} MB" if size >= 1e6 else f"{math.ceil(size / 1e3)} kB"

@@ -18,7 +18,7 @@ from __future__ import annotations
 
 import json
 import os
-from collections.abc import Container, Iterable, Iterator
+from collections.abc import Container, Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, TypeAlias
@@ -50,6 +50,11 @@ class Staged:
 
     manifest: Path
     packs: list[Path]
+
+
+def specs_of(options: Mapping[str, Any], base: Path) -> list[tuple[str, Path]]:
+    """Return the specs for `find` in the option "files", whose paths are relative to `base`."""
+    return [(spec, base) for spec in options.get("files") or ()]
 
 
 def find(

@@ -128,37 +128,56 @@ def neighbours(
         if (LIBRARY.search(path) or os.access(path, os.X_OK))
         and _header(path).startswith(executables.ELF)
     ]
-    waiting: list[tuple[Path, list[_Place]]] = [(Path(path), []) for path in compiled]
+    found, stranded = _search(compiled, cwd)
+    notes += [_warning(path, needer, cwd) for path, needer in stranded.items()]
+    # The archive turns links into copies, and the loader keeps separate variables for each copy.
+    needed_as = {os.path.realpath(path): path for path in found}
+    for path in compiled:
+        other = needed_as.get(os.path.realpath(path), path)
+        if path in named and other != path:
+            notes.append(
+                f"warning: {os.path.relpath(path, cwd)} is sent as a separate copy of the library "
+                f"{os.path.relpath(other, cwd)}, with its own variables; "
+                "load it by that name instead"
+            )
+    return [path for path in found if path not in sent]
+
+
+def _search(compiled: list[str], cwd: Path) -> tuple[list[str], dict[str, Path]]:
+    """Follow the needs of the `compiled` files breadth first, as the loader does.
+
+    Returns the user's libraries that other machines can find, and those that only this machine
+    can find. Each of the latter maps to a file that needs it.
+    """
     variable = os.environ.get(loader.LIBRARY_PATH, "")
     from_variable = [_Place(str(cwd / each), False) for each in variable.split(":") if variable]
-    found: dict[str, None] = {}
+    found: list[str] = []
     stranded: dict[str, Path] = {}
-    for needer, inherited in waiting:
+    # Each file waits together with the `rpath` that it inherits. The list grows during the loop.
+    waiting: list[tuple[Path, list[_Place]]] = [(Path(path), []) for path in compiled]
+    for needer, rpath in waiting:
         needs = _read(needer)
-        rpath, runpath = ([_place(text, needer, cwd) for text in each] for each in needs[1:])
-        inherited = inherited if runpath else [*rpath, *inherited]
-        folders = [*from_variable, *runpath] if runpath else [*inherited, *from_variable]
+        if needs.runpath:
+            folders = from_variable + [_place(text, needer, cwd) for text in needs.runpath]
+        else:
+            rpath = [_place(text, needer, cwd) for text in needs.rpath] + rpath
+            folders = rpath + from_variable
         for name in needs.names:
             places = list(_candidates(name, folders, needer, cwd))
             if not places or _is_installed(places[0].path):
                 continue
+            # The loader takes the first place. A later one may reach the same file by a path that
+            # is valid on other machines too.
             used = places[0].path
-            same = (path for path, travels in places if travels and os.path.samefile(path, used))
-            if (path := next(same, None)) is None:
+            portable = [
+                path for path, travels in places if travels and os.path.samefile(path, used)
+            ]
+            if not portable:
                 stranded.setdefault(used, needer)
-            elif path not in found:
-                found[path] = None
-                waiting.append((Path(path), inherited))
-    notes += [_warning(path, needer, cwd) for path, needer in stranded.items()]
-    # The archive turns links into copies, and the loader keeps separate variables for each copy.
-    needed_as = {os.path.realpath(path): path for path in found}
-    notes += [
-        f"warning: {os.path.relpath(path, cwd)} is sent as a separate copy of the library "
-        f"{os.path.relpath(other, cwd)}, with its own variables; load it by that name instead"
-        for path in compiled
-        if path in named and (other := needed_as.get(os.path.realpath(path), path)) != path
-    ]
-    return [path for path in found if path not in sent]
+            elif portable[0] not in found:
+                found.append(portable[0])
+                waiting.append((Path(portable[0]), rpath))
+    return found, stranded
 
 
 def _warning(library: str, needer: Path, cwd: Path) -> str:

@@ -17,98 +17,28 @@ import ast
 import dataclasses
 import json
 import os
-import re
 import shlex
 from collections.abc import Callable, Container, Iterable, Mapping
-from fnmatch import fnmatch
-from itertools import islice
 from pathlib import Path
 from typing import Any
 
 from grid.ipc import script_header
 from grid.ipc.errors import PackError
-from grid.packing import archive, implied, imports, job_path, libraries, locale
+from grid.packing import archive, checks, implied, imports, job_path, libraries
 from grid.packing import auto_files as file_collector
 from grid.packing import inputs as pack_inputs
 from grid.packing import unsent as unsent_files
 from grid.packing.auto_files import FileCollector, Group
 from grid.packing.own_code.runnable import Runnable
-from grid.packing.packages.choose import Wanted, declared_by
+from grid.packing.packages.choose import declared_by
 from grid.packing.packages.shipment import pack_packages
-from grid.platform import proxies
+from grid.packing.submission import ARCHIVE, Submission, assemble, merge_options, wanted_by
 from grid.protocol import features
 
 __all__ = ["PackError", "Submission", "pack"]
 
 CODE = frozenset({".py", ".pyi", ".so", ".pyd"})
 """The suffixes of code files. Every other file in a local package counts as data."""
-GIVEN_VARIABLES = ("PATH", "HOME", "USER", "LOGNAME", "SHELL", "TMPDIR", "PWD", "_")
-"""Environment variables that each machine sets for itself, so the user needn't send them."""
-PREFIX_MIN = 3
-"""The minimum length of a prefix of environment variable names. A string in the script, such as
-"APP_", counts as a prefix if it has at least this length and ends with an underscore.
-"""
-PARSERS = re.compile(
-    r"\bparse_args"
-    r"|\b(?:import|from)\b.*\b(?:click|typer|fire|docopt|getopt|absl|hydra|tyro|cyclopts)\b"
-)
-"""Matches source code that uses an argument parser, which rejects unknown options by itself."""
-LISTS_THAT_ADD_UP = ("files", "with")
-
-
-@dataclasses.dataclass
-class Submission:
-    """The description of a job that the command hands to the peer, which then signs it.
-
-    `code`, `manifest`, `pack_paths` and `unsent` are paths of files in the staging folder.
-    """
-
-    name: str
-    script: str
-    """The script's path within the archive."""
-    argv: list[str]
-    code: str
-    """The path of the tar archive with the script, its modules and the files that they mention."""
-    python: str
-    """The minor version of Python, such as "3.11"."""
-    lock: str | None = None
-    """The pinned packages with hashes, in pip's requirements format, or None if there are none."""
-    manifest: str | None = None
-    """The path of the list of input files, or None if there are no input files."""
-    pack_paths: list[str] = dataclasses.field(default_factory=list)
-    """The paths of the packs, which are the files that hold the input files' contents."""
-    env: dict[str, str] = dataclasses.field(default_factory=dict)
-    options: dict[str, Any] = dataclasses.field(default_factory=dict)
-    """The options of `grid submit` by name. Durations are in seconds and sizes are in bytes."""
-    notes: list[str] = dataclasses.field(default_factory=list)
-    """Messages to show to the user, for example about files that were not sent."""
-    cwd: str = ""
-    """The script's working folder, as a path within the archive."""
-    left: list[str] = dataclasses.field(default_factory=list)
-    """Folders that the script may read but that were too large to send, relative to `cwd`."""
-    unsent: str | None = None
-    """The path of the list of nearby files that are not sent (see `unsent.py`). It is None if there
-    are no such files. It is also None if the script neither lists folders nor checks whether files
-    exist.
-    """
-    lay_out: bool = False
-    """True if each machine must download all input files before its first task. Otherwise a machine
-    downloads only the files that its tasks receive as `grid.File` arguments.
-    """
-    needs: list[str] = dataclasses.field(default_factory=list)
-    """The features that a peer must have to take part in the job (see `grid.protocol.features`)."""
-    models: list[str] = dataclasses.field(default_factory=list)
-    """The `hf://` URLs among the input files. `models.attach` adds their files afterwards."""
-    cached_files: dict[str, str] = dataclasses.field(default_factory=dict)
-    """Further packs, as a map from hash to path. These files are not in the staging folder, so the
-    peer leaves them in place. It copies those that it doesn't have yet.
-    """
-    wheels: list[str] = dataclasses.field(default_factory=list)
-    """The paths of the wheels that travel with the job. Each file has a valid wheel's name, and
-    `lock` lists its hash.
-    """
-    platforms: list[str] = dataclasses.field(default_factory=list)
-    """The kinds of machine that can load the job's compiled code. Empty means any machine."""
 
 
 def pack(
@@ -125,11 +55,11 @@ def pack(
     """Check the script, resolve its packages, and write its files to the folder `staging`.
 
     `options` are the options from the command line. They override those in the script's header
-    comment, except that the lists "files" and "with" are concatenated and "env" is merged. `cache`
-    is the folder for cached lock files, and defaults to one in the user's cache folder.
-    `option_names` lists the options of `grid submit`, such as "--verify", so that the user can be
-    warned if one of them appears in `args`. `peers_index` is passed to `shipment.ship`. If the job
-    is run with `-m`, then `script` is the file of `module`.
+    comment, except that the lists "files" and "with" of both apply, and "env" is merged. `cache` is
+    the folder for cached lock files, and defaults to one in the user's cache folder. `option_names`
+    lists the options of `grid submit`, such as "--verify", so that the user can be warned if one of
+    them appears in `args`. `peers_index` is passed to `shipment.ship`. If the job is run with `-m`,
+    then `script` is the file of `module`.
 
     Raises PackError if the script can't be submitted as it is.
     """
@@ -145,75 +75,30 @@ def pack(
     args = list(args)
     for word in args:
         collector.take_argument(word)
-    needed = implied.requirements(code)
-    wanted = Wanted(
-        path,
-        header,
-        options,
-        needed,
-        found.foreign,
-        found.mentioned,
-        typed=collector.typed if module else "",
-        conditional=found.conditional,
-        eager=found.eager,
-    )
+
+    wanted = wanted_by(path, header, options, found, implied.requirements(code))
+    wanted.typed = collector.typed if module else ""
     shipment = pack_packages(wanted, staging, cache, peers_index)
     notes = [*shipment.notes, *found.notes]
     words = dict.fromkeys(word.partition("=")[0] for word in args)
-    check_misplaced([word for word in words if word in option_names], code, notes)
-    inputs = [*((spec, Path.cwd()) for spec in options.get("files") or ())]
-    inputs += [(spec, path.absolute().parent) for spec in header.options.get("files", ())]
-    for name in ("files", "with", "requirements"):
-        merged.pop(name, None)
+    checks.check_misplaced([word for word in words if word in option_names], code, notes)
+
+    inputs = pack_inputs.specs_of(options, Path.cwd())
+    inputs += pack_inputs.specs_of(header.options, path.absolute().parent)
     input_files = pack_inputs.find(inputs, real.parent, notes)
     placed = pack_inputs.placed(input_files)
-    stdin = merged.get("stdin")
-    if stdin and "stdin" not in options:
-        merged["stdin"] = str(path.absolute().parent / stdin)
-    if script_header.seeds_generator(text) and "seed" not in merged:
-        notes.append(script_header.UNSEEDED)
-    _check_hidden(collector, merged.get("env", {}), notes)
-    check_outside(collector, placed, notes)
-    if collector.absolute_folders:
-        places = ", ".join(collector.absolute_folders)
-        home = (
-            "to get a file back, have the job write it to a relative path. "
-            "Files that it writes in its sandbox's /tmp or ~ are returned in grid-outside/"
-        )
-        notes.append(f"each machine has its own {places}: {home}")
-    given = {*merged.get("env", {}), *locale.variables(), *GIVEN_VARIABLES}
-    if merged.get("network"):
-        given |= {*proxies.proxies(os.environ), *proxies.CERTIFICATES}
-    named = [
-        name
-        for word in collector.variables
-        for name in sorted(os.environ)
-        if name == word or _begins(word, name)
-    ]
-    if unsent := [name for name in dict.fromkeys(named) if name not in given]:
-        ask = " ".join(f"--env {name}" for name in unsent)
-        notes.append(
-            f"the script reads environment variables that are set here but not for the job: "
-            f"{', '.join(unsent)}; to send them, "
-            f"add {ask}"
-        )
+    if merged.get("stdin") and "stdin" not in options:
+        merged["stdin"] = str(path.absolute().parent / merged["stdin"])
+    _check_script(text, collector, merged, placed, notes)
+
     snapshot = _snapshot(collector, code, placed, notes)
     needs = job_path.add(snapshot, collector, found, staging) + shipment.needs
     snapshot.hide_header_urls(real, staging)
-    snapshot.write(staging / "code.tar")
+    snapshot.write(staging / ARCHIVE)
     staged = pack_inputs.stage(input_files, snapshot.files, staging) if inputs else None
-    return Submission(
-        name=str(merged.pop("name", "") or collector.module or path.name),
-        script=snapshot.name(real),
-        argv=args,
-        code=str(staging / "code.tar"),
-        python=shipment.python,
-        lock=shipment.lock,
-        wheels=shipment.wheels,
-        manifest=str(staged.manifest) if staged else None,
-        pack_paths=[str(pack_path) for pack_path in staged.packs] if staged else [],
-        env=merged.pop("env", {}),
-        options=merged,
+    name = str(merged.get("name") or collector.module or path.name)
+    return dataclasses.replace(
+        assemble(name, snapshot.name(real), args, merged, shipment, staged, staging),
         notes=notes,
         cwd=snapshot.name(collector.cwd),
         lay_out=_opens_inputs_by_path(snapshot, collector, placed),
@@ -225,6 +110,22 @@ def pack(
         # earlier release would reject before the call could declare its need.
         needs=[features.GPUS] * ("gpus" in merged) + needs,
     )
+
+
+def _check_script(
+    text: str,
+    collector: FileCollector,
+    options: Mapping[str, Any],
+    inputs: Mapping[str, int],
+    notes: list[str],
+) -> None:
+    """Add notes about what the script with this `text` will miss on the grid. Raises PackError."""
+    if script_header.seeds_generator(text) and "seed" not in options:
+        notes.append(script_header.UNSEEDED)
+    checks.check_hidden(collector, options["env"], notes)
+    checks.check_outside(collector, inputs, notes)
+    checks.check_absolute(collector, notes)
+    checks.check_variables(collector, options, notes)
 
 
 def _write_unsent(snapshot: archive.FolderSnapshot, staging: Path) -> str | None:
@@ -239,76 +140,6 @@ def _write_unsent(snapshot: archive.FolderSnapshot, staging: Path) -> str | None
         "ascii",
     )
     return str(path)
-
-
-def _begins(word: str, name: str) -> bool:
-    """Return whether `word` looks like a prefix of variable names, and `name` starts with it."""
-    return word.endswith("_") and len(word) >= PREFIX_MIN and name.startswith(word)
-
-
-def _check_hidden(collector: FileCollector, env: Mapping[str, str], notes: list[str]) -> None:
-    """Add a note about dotfiles that the script mentions, because dotfiles are never sent.
-
-    Raises PackError if the script mentions `.env` but the user has passed no environment variables.
-    The script would otherwise silently run without its settings.
-    """
-    names = [os.path.relpath(path, collector.cwd) for path in collector.hidden]
-    if any(os.path.basename(name) == ".env" for name in names) and not env:
-        raise PackError(
-            "the script reads variables from .env, which is not sent: it may contain secrets",
-            "pass the variables that the job needs: "
-            f"grid submit --env NAME=VALUE {collector.typed}",
-        )
-    if names:
-        notes.append(
-            f"not sent because its name begins with a dot: {', '.join(names)}: "
-            "copy it to another name to have it sent"
-        )
-
-
-def check_outside(collector: FileCollector, inputs: Mapping[str, int], notes: list[str]) -> None:
-    """Add notes about paths that the script mentions but that lie outside its folder.
-
-    Such files are not sent. Without a note, a script that searches for them would silently find
-    none.
-    """
-    for head in collector.outside:
-        name = os.path.relpath(head, collector.cwd)
-        if not any(Path(sent).is_relative_to(head) or fnmatch(sent, head) for sent in inputs):
-            notes.append(
-                f"not sent because it lies outside the script's folder: {name}; to send it, "
-                f"add --file {shlex.quote(name)}"
-            )
-    links = (
-        link
-        for link in collector.links
-        if link not in inputs and not any(sent.startswith(f"{link}/") for sent in inputs)
-    )
-    for link in islice(links, file_collector.SHOWN_MAX):
-        name = os.path.relpath(link, collector.cwd)
-        notes.append(
-            f"not sent because it is a link out of the script's folder: {name}; to send it, "
-            f"add --file {shlex.quote(name)}"
-        )
-
-
-def check_misplaced(options: list[str], modules: Iterable[Path], notes: list[str]) -> None:
-    """Warn about options of `grid submit` that the user typed after the script's name.
-
-    Such options are passed to the script, so `grid submit` does not apply them.
-
-    There is no warning if the script's source mentions the option or uses an argument parser.
-    """
-    if options:
-        code = "\n".join(
-            path.read_text("utf-8", "replace") for path in modules if path.suffix in (".py", "")
-        )
-        unknown = [option for option in options if not re.search(f"[\"']{option}[\"'=]", code)]
-        if unknown and not PARSERS.search(code):
-            notes.append(
-                f"warning: {', '.join(unknown)} went to the script, not to the grid: "
-                "put the grid's options before the script's name"
-            )
 
 
 def _snapshot(
@@ -430,18 +261,3 @@ def _read(path: Path) -> tuple[str, ast.Module]:
     if not path.is_file():
         raise PackError(f"{path} is not a file", "give the path of the script's file")
     return imports.parse(path)
-
-
-def merge_options(header: dict[str, Any], line: Mapping[str, Any]) -> dict[str, Any]:
-    """Combine the options in a script's header with those on the command line (see `pack`)."""
-    merged = dict(header)
-    for key, value in line.items():
-        if value is None:
-            continue
-        if key in LISTS_THAT_ADD_UP:
-            merged[key] = [*merged.get(key, ()), *value]
-        elif key == "env":
-            merged[key] = {**merged.get(key, {}), **value}
-        else:
-            merged[key] = value
-    return merged

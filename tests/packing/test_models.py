@@ -13,6 +13,7 @@ from blake3 import blake3
 
 from grid.ipc import patterns
 from grid.ipc.errors import PackError
+from grid.ipc.phrases import format_size
 from grid.packing.models import hashes, hub, urls
 from grid.packing.models.attach import attach
 from grid.packing.pack import Submission, pack
@@ -107,9 +108,9 @@ def test_paths_and_patterns_choose_files(server: Hub, endings: list[str], names:
     submission = submitted(*(f"hf://org/model{ending}" for ending in endings))
     expected = {f"snapshots/{commit}/{name}": FILES[name] for name in names}
     assert contents(submission) == expected | {"refs/main": commit.encode()}
-    size_kb = -(-sum(map(len, expected.values())) // 1000)
+    size = format_size(sum(map(len, expected.values())))
     assert submission.notes == [
-        f"sent with the job: hf://org/model@{commit} ({len(names)} files, {size_kb} kB)"
+        f"sent with the job: hf://org/model@{commit} ({len(names)} files, {size})"
     ]
     assert submission.needs == [features.MODELS]
 
@@ -126,7 +127,7 @@ def test_only_chosen_files_are_downloaded_and_only_once(server: Hub) -> None:
     )
     shown: list[str] = []
     assert contents(submitted(shown=shown)) == contents(submitted())
-    assert "Downloading hf://org/formats/onnx/model.onnx: 2 kB of 2 kB" in shown
+    assert "Downloading hf://org/formats/onnx/model.onnx: 2.0 KiB of 2.0 KiB" in shown
     assert {name: count for name, count in server.downloads.items() if "formats" in name} == {
         "org/formats/onnx/model.onnx": 1
     }

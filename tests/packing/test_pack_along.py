@@ -180,7 +180,7 @@ def test_files_that_a_shell_script_names_go_along(home: Path) -> None:
 def test_one_line_says_what_was_sent(home: Path) -> None:
     text = "open('config.json'); open(f'data/{1 + 1}.csv'); import os; os.listdir('photos')"
     assert packed(home, text).notes == [
-        "sent with the job: config.json, photos/ (2 files, 1 kB), data/ (3 files, 1 kB)"
+        "sent with the job: config.json, photos/ (2 files, 24 B), data/ (3 files, 35 B)"
     ]
     assert packed(home, "print()").notes == []
 
@@ -212,7 +212,7 @@ def test_too_much_stays_at_home_and_is_named(home: Path, monkeypatch: pytest.Mon
     done = packed(home, "open('config.json')\nopen(f'data/{1 + 1}.csv')\nopen('photos/large.jpg')")
     assert members(done) == ["config.json", "data/a.csv", "data/b.csv", "job.py"]
     assert done.notes == [
-        "sent with the job: config.json, data/*.csv (2 files, 1 kB)",
+        "sent with the job: config.json, data/*.csv (2 files, 20 B)",
         "too large to send automatically: photos/large.jpg; to send it, add --file photos/large.jpg",
     ]
 
@@ -229,7 +229,7 @@ def test_folder_that_is_listed_comes_or_the_job_is_refused(
         error = refused(home, text)
         assert (
             str(error)
-            == "the script lists the files in photos/ (3 files, 5 kB), which is too large to send automatically"
+            == "the script lists the files in photos/ (3 files, 3.9 KiB), which is too large to send automatically"
         )
         assert error.hint == "grid submit --file photos job.py"
         assert members(packed(home, text, files=["photos"])) == ["job.py", *PHOTOS]

@@ -13,34 +13,31 @@ As for a script, absolute paths and names that begin with a dot are never sent.
 
 from __future__ import annotations
 
+import dataclasses
 import json
 import os
 import re
 import shlex
 import shutil
 import stat
-from collections.abc import Callable, Container, Iterable, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Final
 
 from grid.api.commands import plan
 from grid.ipc import patterns, script_header
 from grid.ipc.errors import PackError
-from grid.packing import archive, auto_files, imports, inputs, job_path
+from grid.ipc.phrases import format_size
+from grid.packing import archive, auto_files, checks, imports, inputs, job_path
 from grid.packing.auto_files import FileCollector
 from grid.packing.commands import placeholders, programs
 from grid.packing.commands.placeholders import PLACEHOLDER, Template
 from grid.packing.commands.programs import Program
-from grid.packing.pack import (
-    Submission,
-    add_libraries,
-    check_misplaced,
-    check_outside,
-    merge_options,
-)
+from grid.packing.pack import add_libraries
 from grid.packing.packages.choose import Wanted, declared_by
 from grid.packing.packages.shipment import pack_packages
 from grid.packing.path_literals import UNKNOWN
+from grid.packing.submission import ARCHIVE, Submission, assemble, merge_options, wanted_by
 from grid.protocol import features
 
 SCRIPT: Final = ".grid/commands.py"
@@ -72,57 +69,35 @@ def pack_command(
     The program runs once for each of `items`, or just once if that is None. The other arguments
     are as for `pack`, and `options` must include the job's "name". Raises PackError.
     """
-    cwd, notes = Path.cwd(), list[str]()
+    cwd = Path.cwd()
     script = Path(program.file) if program.file else cwd / SCRIPT.replace("/", "-")
     collector = FileCollector(cwd, script)
-    specs = [(spec, cwd) for spec in options.get("files") or ()]
+    specs = inputs.specs_of(options, cwd)
     merged, wanted, found = _python_needs(program, options, collector, specs)
     code = [script, *found.files] if program.file else []
     shipment = pack_packages(wanted, staging, peers_index=peers_index)
-    notes += [*shipment.notes, *found.notes]
+    notes = [*shipment.notes, *found.notes]
     template = None if items is None else Template(program.words)
     _collect(program, collector, template is not None)
     if code:
-        check_misplaced([word for word in program.words if word in option_names], code, notes)
-    given = inputs.find(specs, cwd, notes)
-    sizes = inputs.placed(given)
-    if absolute := [path for path in given.values() if path not in sizes]:
-        raise PackError(
-            f"a command can't open {absolute[0]} on another machine",
-            "give --file a relative path, or share the folder with: grid join --share",
-        )
-    check_outside(collector, sizes, notes)
-    sizes |= {str(path): path.stat().st_size for path in code}
-    archived, large = _choose(collector, sizes, bool(given), notes)
+        misplaced = [word for word in program.words if word in option_names]
+        checks.check_misplaced(misplaced, code, notes)
+
+    archived, large = _choose(collector, specs, code, notes)
     # A single command gets real copies of its large files, in place of read-only links.
-    shared = {*archived, *(large if template else ())}
-    own = _OwnFiles(shared, notes)
+    linked, copied = (large, []) if template else ([], large)
+    own = _OwnFiles({*archived, *linked}, notes)
     stdin = merged.pop("stdin", None)
     if stdin and (size := os.path.getsize(stdin)):
-        notes.append(f"sent with the job: stdin ({size:,} bytes)")
+        notes.append(f"sent with the job: stdin ({format_size(size)})")
     retries, timeout_s = merged.get("retries") or 0, merged.get("task-timeout") or 0.0
     with (staging / "plan").open("w", encoding="ascii") as file:
         print(json.dumps(plan.Settings(bool(template), bool(stdin), retries, timeout_s)), file=file)
-        if template is None:
-            call = own.call("", [*program.interpreter, *program.words], map(os.path.relpath, large))
+        for call in _calls(program, template, items or (), own, copied):
             print(json.dumps(call), file=file)
-        for number, item in enumerate(items or (), 1):
-            assert template is not None
-            argv = [*program.interpreter, *template.command(item, number)]
-            # The folder of an item holds the other items, which this command should not get.
-            paths = [
-                placeholders.fill(path, item, number) + "/." * path.rstrip("/").endswith("{//}")
-                for path in template.paths
-            ]
-            print(json.dumps(own.call(item, argv, paths)), file=file)
     own.report([*collector.hidden], program.words[1:])
 
-    empty = _folders(collector)
-    above = [path for path in (*own.files, *own.folders) if path.startswith("..")]
-    parents = {os.path.dirname(os.path.abspath(path)) for path in (*shared, *above)}
-    snapshot = archive.FolderSnapshot(
-        [cwd, *empty, *found.path, *map(Path, parents)], map(Path, archived), empty, []
-    )
+    snapshot = _snapshot(collector, found, own, archived)
     (staging / "script").write_text(SOURCE)
     snapshot.substitutes[SCRIPT] = staging / "script"
     if program.file in archived and (runnable := _runnable_copy(program, staging, notes)):
@@ -130,31 +105,53 @@ def pack_command(
     needs = job_path.add(snapshot, collector, found, staging)
     if program.is_python:
         snapshot.hide_header_urls(collector.script, staging)
-    snapshot.write(staging / "code.tar")
+    snapshot.write(staging / ARCHIVE)
+
     names = {plan.input_name(path): os.path.abspath(path) for path in own.files}
     names |= {plan.PLAN: str(staging / "plan")} | ({plan.STDIN: str(stdin)} if stdin else {})
-    for path in large if template else ():
-        names[patterns.manifest_name(f"../{snapshot.name(Path(path))}")] = path
+    names |= {patterns.manifest_name(f"../{snapshot.name(Path(path))}"): path for path in linked}
     staged = inputs.stage(names, (), staging)
-    for name in ("files", "with", "requirements"):
-        merged.pop(name, None)
-    return Submission(
-        name=str(merged.pop("name")),
-        script=SCRIPT,
-        argv=[name for name in program.required if not (template and PLACEHOLDER.search(name))],
-        code=str(staging / "code.tar"),
-        python=shipment.python,
-        lock=shipment.lock,
-        wheels=shipment.wheels,
-        manifest=str(staged.manifest),
-        pack_paths=[str(path) for path in staged.packs],
-        env=merged.pop("env", {}),
-        options=merged,
+    argv = [name for name in program.required if not (template and PLACEHOLDER.search(name))]
+    return dataclasses.replace(
+        assemble(str(merged["name"]), SCRIPT, argv, merged, shipment, staged, staging),
         notes=notes,
         cwd=snapshot.name(cwd),
         models=inputs.models(specs),
         lay_out=True,
         needs=[features.COMMANDS, *needs, *shipment.needs],
+    )
+
+
+def _calls(
+    program: Program,
+    template: Template | None,
+    items: Sequence[str],
+    own: _OwnFiles,
+    copied: list[str],
+) -> Iterator[plan.Call]:
+    """Yield the plan's entry for each item, or a single one with the files `copied`."""
+    if template is None:
+        yield own.call("", [*program.interpreter, *program.words], map(os.path.relpath, copied))
+        return
+    for number, item in enumerate(items, 1):
+        argv = [*program.interpreter, *template.command(item, number)]
+        # The folder of an item holds the other items, which this command should not get.
+        paths = [
+            placeholders.fill(path, item, number) + "/." * path.rstrip("/").endswith("{//}")
+            for path in template.paths
+        ]
+        yield own.call(item, argv, paths)
+
+
+def _snapshot(
+    collector: FileCollector, found: imports.Imports, own: _OwnFiles, archived: list[str]
+) -> archive.FolderSnapshot:
+    """Return the archive's contents, under a root that is above every file of any command."""
+    empty = _folders(collector)
+    above = [path for path in (*own.files, *own.folders) if path.startswith("..")]
+    parents = {os.path.dirname(os.path.abspath(path)) for path in (*own.shared, *above)}
+    return archive.FolderSnapshot(
+        [collector.cwd, *empty, *found.path, *map(Path, parents)], map(Path, archived), empty, []
     )
 
 
@@ -175,7 +172,7 @@ def _python_needs(
         text, tree = imports.parse(script)
         header = script_header.read(script, text)
         merged = merge_options(header.options, options)
-        specs += [(spec, script.parent) for spec in header.options.get("files", ())]
+        specs += inputs.specs_of(header.options, script.parent)
         if merged.get("stdin"):
             merged["stdin"] = str(script.parent / merged["stdin"])
         found = imports.walk(tree, collector, declared_by(header, options))
@@ -184,18 +181,7 @@ def _python_needs(
                 f"{script.name} imports grid, so it can't run once for each item",
                 "have the script call grid.map, and submit it by itself",
             )
-    shown = Path(os.path.relpath(script))
-    wanted = Wanted(
-        shown,
-        header,
-        options,
-        (),
-        found.foreign,
-        found.mentioned,
-        conditional=found.conditional,
-        eager=found.eager,
-    )
-    return merged, wanted, found
+    return merged, wanted_by(Path(os.path.relpath(script)), header, options, found), found
 
 
 def _collect(program: Program, collector: FileCollector, has_items: bool) -> None:
@@ -215,13 +201,22 @@ def _collect(program: Program, collector: FileCollector, has_items: bool) -> Non
 
 
 def _choose(
-    collector: FileCollector, sizes: Mapping[str, int], has_files: bool, notes: list[str]
+    collector: FileCollector, specs: list[tuple[str, Path]], code: list[Path], notes: list[str]
 ) -> tuple[list[str], list[str]]:
     """Return the shared files that go into the archive, and those that are too large for it.
 
-    The files in `sizes`, and those that are arguments, are sent whatever their size. A file that a
-    script merely mentions is sent only if it fits. `has_files` means that `--file` was given.
+    The files of `specs`, the `code`, and the files that are arguments are sent whatever their size.
+    A file that a script merely mentions is sent only if it fits. Raises PackError.
     """
+    given = inputs.find(specs, collector.cwd, notes)
+    sizes = inputs.placed(given)
+    if absolute := [path for path in given.values() if path not in sizes]:
+        raise PackError(
+            f"a command can't open {absolute[0]} on another machine",
+            "give --file a relative path, or share the folder with: grid join --share",
+        )
+    checks.check_outside(collector, sizes, notes)
+    sizes |= {str(path): path.stat().st_size for path in code}
     archived, room = archive.fit(sizes, archive.BYTES_MAX)
     chosen, sent, omitted = collector.choose(room, sizes)
     large = dict.fromkeys(sorted(sizes.keys() - archived))
@@ -231,7 +226,7 @@ def _choose(
         if Path(group.path) in collector.argument_paths:
             large |= dict.fromkeys(inputs.expand(group.path, collector.cwd, notes))
             sent.append(group)
-        elif group.is_listed and not has_files:
+        elif group.is_listed and not given:
             raise PackError(
                 f"the command names {auto_files.listed([group])}, "
                 "which is too large to send automatically",
@@ -295,11 +290,12 @@ def _runnable_copy(program: Program, staging: Path, notes: list[str]) -> Path | 
 class _OwnFiles:
     """Finds each command's own files. Paths are relative to the working folder."""
 
-    def __init__(self, shared: Container[str], notes: list[str]) -> None:
+    def __init__(self, shared: set[str], notes: list[str]) -> None:
         self.files: dict[str, int] = {}
         """Maps the own files of all commands to their sizes."""
         self.folders: set[str] = set()
-        self._shared = shared
+        self.shared = shared
+        """The absolute paths of the files that every command sees."""
         self._notes = notes
         self._cwd = os.getcwd()
         self._count = 0
@@ -333,7 +329,7 @@ class _OwnFiles:
         return plan.Call(item, argv, files, [*folders])
 
     def _add(self, path: str, files: dict[str, int]) -> None:
-        if os.path.normpath(os.path.join(self._cwd, path)) in self._shared:
+        if os.path.normpath(os.path.join(self._cwd, path)) in self.shared:
             return
         self._count += 1
         if self._count > inputs.FILES_MAX:

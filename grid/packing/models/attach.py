@@ -17,9 +17,10 @@ from typing import Final
 
 from grid.ipc import patterns
 from grid.ipc.errors import PackError
+from grid.ipc.phrases import format_size, plural
 from grid.packing import auto_files
 from grid.packing.models import hashes, hub, urls
-from grid.packing.pack import Submission
+from grid.packing.submission import Submission
 from grid.protocol import features
 
 FILES_MAX: Final = 2000
@@ -88,8 +89,7 @@ def _download(
         )
 
     def progress(name: str, done: int, total: int) -> None:
-        amount = f"{auto_files.size_text(done)} of {auto_files.size_text(total)}"
-        show(f"Downloading hf://{model}/{name}: {amount}")
+        show(f"Downloading hf://{model}/{name}: {format_size(done)} of {format_size(total)}")
 
     return {
         name: client.download(model, listing.commit, name, partial(progress, name))
@@ -108,9 +108,10 @@ def _references(commits: dict[str, str]) -> dict[str, str]:
 
 
 def _note(model: str, listing: hub.Listing, paths: dict[str, Path]) -> str:
-    size = auto_files.size_text(sum(path.stat().st_size for path in paths.values()))
-    count = f"{len(paths)} file{'s' * (len(paths) != 1)}"
-    note = f"sent with the job: hf://{model}@{listing.commit} ({count}, {size})"
+    size = format_size(sum(path.stat().st_size for path in paths.values()))
+    note = (
+        f"sent with the job: hf://{model}@{listing.commit} ({plural(len(paths), 'file')}, {size})"
+    )
     readers = "all members of the grid can read these files"
     if listing.is_cached_copy:
         return f"{note}; the hub was not reached, so only cached files are sent; {readers}"

@@ -1,0 +1,128 @@
+"""The result of packing, and the steps that scripts and jobs of commands share to build it."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+from grid.ipc.script_header import Header
+from grid.packing.imports import Imports
+from grid.packing.inputs import Staged
+from grid.packing.packages.choose import Wanted
+from grid.packing.packages.shipment import Shipment
+
+ARCHIVE = "code.tar"
+"""The name of the job's archive in the staging folder."""
+NOT_PASSED_ON = ("name", "env", "files", "with", "requirements")
+"""The options that packing consumes, or that have a field of their own in `Submission`."""
+
+
+@dataclasses.dataclass
+class Submission:
+    """The description of a job that the command hands to the peer, which then signs it.
+
+    `code`, `manifest`, `pack_paths` and `unsent` are paths of files in the staging folder.
+    """
+
+    name: str
+    script: str
+    """The script's path within the archive."""
+    argv: list[str]
+    code: str
+    """The path of the tar archive with the script, its modules and the files that they mention."""
+    python: str
+    """The minor version of Python, such as "3.11"."""
+    lock: str | None = None
+    """The pinned packages with hashes, in pip's requirements format, or None if there are none."""
+    manifest: str | None = None
+    """The path of the list of input files, or None if there are no input files."""
+    pack_paths: list[str] = dataclasses.field(default_factory=list)
+    """The paths of the packs, which are the files that hold the input files' contents."""
+    env: dict[str, str] = dataclasses.field(default_factory=dict)
+    options: dict[str, Any] = dataclasses.field(default_factory=dict)
+    """The options of `grid submit` by name. Durations are in seconds and sizes are in bytes."""
+    notes: list[str] = dataclasses.field(default_factory=list)
+    """Messages to show to the user, for example about files that were not sent."""
+    cwd: str = ""
+    """The script's working folder, as a path within the archive."""
+    left: list[str] = dataclasses.field(default_factory=list)
+    """Folders that the script may read but that were too large to send, relative to `cwd`."""
+    unsent: str | None = None
+    """The path of the list of nearby files that are not sent (see `unsent.py`). It is None if there
+    are no such files. It is also None if the script neither lists folders nor checks whether files
+    exist.
+    """
+    lay_out: bool = False
+    """True if each machine must download all input files before its first task. Otherwise a machine
+    downloads only the files that its tasks receive as `grid.File` arguments.
+    """
+    needs: list[str] = dataclasses.field(default_factory=list)
+    """The features that a peer must have to take part in the job (see `grid.protocol.features`)."""
+    models: list[str] = dataclasses.field(default_factory=list)
+    """The `hf://` URLs among the input files. `models.attach` adds their files afterwards."""
+    cached_files: dict[str, str] = dataclasses.field(default_factory=dict)
+    """Further packs, as a map from hash to path. These files are not in the staging folder, so the
+    peer leaves them in place. It copies those that it doesn't have yet.
+    """
+    wheels: list[str] = dataclasses.field(default_factory=list)
+    """The paths of the wheels that travel with the job. Each file has a valid wheel's name, and
+    `lock` lists its hash.
+    """
+    platforms: list[str] = dataclasses.field(default_factory=list)
+    """The kinds of machine that can load the job's compiled code. Empty means any machine."""
+
+
+def merge_options(header: dict[str, Any], line: Mapping[str, Any]) -> dict[str, Any]:
+    """Combine the options in a script's header with those on the command line.
+
+    The command line overrides the header, except that the variables of "env" are merged.
+    """
+    merged = header | {key: value for key, value in line.items() if value is not None}
+    return merged | {"env": {**header.get("env", {}), **(line.get("env") or {})}}
+
+
+def wanted_by(
+    script: Path,
+    header: Header,
+    options: Mapping[str, Any],
+    found: Imports,
+    implied: Sequence[str] = (),
+) -> Wanted:
+    """Return all that says which packages a script needs. `found` holds its imports."""
+    return Wanted(
+        script,
+        header,
+        options,
+        implied,
+        found.foreign,
+        found.mentioned,
+        conditional=found.conditional,
+        eager=found.eager,
+    )
+
+
+def assemble(
+    name: str,
+    script: str,
+    argv: list[str],
+    options: Mapping[str, Any],
+    shipment: Shipment,
+    staged: Staged | None,
+    staging: Path,
+) -> Submission:
+    """Return a submission with the fields that every kind of job fills in the same way."""
+    return Submission(
+        name=name,
+        script=script,
+        argv=argv,
+        code=str(staging / ARCHIVE),
+        python=shipment.python,
+        lock=shipment.lock,
+        wheels=shipment.wheels,
+        manifest=str(staged.manifest) if staged else None,
+        pack_paths=[str(path) for path in staged.packs] if staged else [],
+        env=options.get("env", {}),
+        options={key: value for key, value in options.items() if key not in NOT_PASSED_ON},
+    )
