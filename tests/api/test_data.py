@@ -103,7 +103,7 @@ def test_function_with_large_captures_warns_and_travels_as_a_blob(peer: FakePeer
     def use(x: int) -> int:
         return len(data) + x
 
-    with pytest.warns(UserWarning, match=r"use captures 1\d MB.*grid\.put"):
+    with pytest.warns(UserWarning, match=r"use captures 11\.0 MiB.*grid\.put"):
         future = grid.submit(use, 1)
     assert future.result(PATIENCE_S) == len(data) + 1
     # Warning filters are sent with the function, so this call must run under the same filters.

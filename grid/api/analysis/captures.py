@@ -34,6 +34,7 @@ from grid.api.pickling.definitions import SCALARS
 from grid.api.pickling.foreign import FIELD
 from grid.api.pickling.pickler import CloudPickler, cloud_dumps
 from grid.api.settings.modules import MODULES
+from grid.ipc.phrases import format_size
 
 COMPARED_BYTES_WARN = 100 << 20
 """The user is warned once the comparisons for one function total more than this many bytes."""
@@ -183,7 +184,7 @@ class Captures:
                 return True
             if self._is_warning_due(size := own_variables.size(module, name)):
                 warn(
-                    f"{name}, which a set-up has assigned, has {size / 1e6:.0f} MB, which are "
+                    f"{name}, which a set-up has assigned, has {format_size(size)}, which are "
                     "read at each submit to detect changes: use grid.map, or have the task get "
                     "it from a function with @functools.cache"
                 )
@@ -215,7 +216,7 @@ class Captures:
         ]
         size, description = max(sizes, default=(0, "the callable"))
         warn(
-            f"{description} has {size / 1e6:.0f} MB, which are compared at each submit "
+            f"{description} has {format_size(size)}, which are compared at each submit "
             "to detect changes: "
             "pass it through grid.put(...) and give the function the Ref as an argument, "
             "or use grid.map, which pickles it only once",

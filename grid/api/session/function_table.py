@@ -23,6 +23,7 @@ from grid.api.pickling.functions import States, dump_function
 from grid.api.pickling.main_module import Script
 from grid.api.session import process_state
 from grid.ipc import wire
+from grid.ipc.phrases import format_size
 
 CAPTURED_BYTES_WARN = 10 << 20
 """We warn if a pickled function exceeds this size, because every worker receives the whole
@@ -88,7 +89,7 @@ class Functions:
         name = function_name(function)
         if len(data) > CAPTURED_BYTES_WARN:
             warn(
-                f"{name} captures {len(data) / 1e6:.0f} MB, which are sent to every worker: "
+                f"{name} captures {format_size(len(data))}, which are sent to every worker: "
                 "pass large data through grid.put(...) and give the function the Ref as an "
                 "argument",
             )
