@@ -44,7 +44,7 @@ import contextlib
 import pickle
 import re
 import sys
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from types import CodeType, FrameType
 from typing import Any, Final, TypeVar
 
@@ -199,36 +199,49 @@ class Loop:
             _warn_not_saved(why)
             return
         files, chunks = self._files.save() if self._files is not None else (None, [])
-        random = generator_states()
-        table = ClassTable(DEFINITIONS.capture())
-        # Earlier releases expect four items. They never lead a job that has called actors.
         calls = session.caller.calls
-        counts = (session.stages.count, calls) if calls else (session.stages.count,)
-        pickled = values.pickle_value((state, files, random, *counts), table)
-        writer = serialize.SegmentWriter(table=table)
-        writer.add_pickled(pickled)
-        parts, size = writer.finish()
-        unload_unused()
-        used = self._reachable(_alive())
-        self._inside = {name: inside for name, inside in self._inside.items() if name in used}
-        named = self._reachable(used[name] for name in _blobs_of(pickled) if name in used)
-        blobs = [*_blobs_of(pickled), *named, *chunks]
-        if self._saves and size > INLINE_BYTES_MAX:
-            blobs.append(session.requests.put(parts, size))
-            parts = [pickle.dumps((blobs[-1], size))]
-        layers = folder.current.layer_builder.blobs() if folder.current is not None else []
-        lists = [
-            tuple(map(bytes.fromhex, dict.fromkeys(names))) for names in (blobs, [*used, *layers])
-        ]
+        parts, size, in_state = self._pickle(state, files, calls)
+        needed, in_use = self._blobs(in_state)
+        needed += chunks
+        if not self._saves:
+            parts = []
+        elif size > INLINE_BYTES_MAX:
+            stored = session.requests.put(parts, size)
+            needed.append(stored)
+            parts = [pickle.dumps((stored, size))]
+        lists = _hashes(needed), _hashes(in_use)
         if max(map(len, lists)) > BLOBS_MAX:
             _warn_not_saved(f"the script has more than {BLOBS_MAX} files and stored objects")
             return
         session.functions.forget()
         spent.forget()
-        session.requests.ask(
-            lambda number: wire.Checkpoint(number, lists[0], lists[1], (self._first_call, calls)),
-            *(parts if self._saves else ()),
-        )
+        span = self._first_call, calls
+        session.requests.ask(lambda number: wire.Checkpoint(number, *lists, span), *parts)
+
+    def _pickle(
+        self, state: object, files: Any, calls: int
+    ) -> tuple[Sequence[wire.Buffer], int, list[str]]:
+        """Return the buffers that `_restore` loads, their size, and the blobs that they name."""
+        stages = self._session.stages.count
+        # Earlier releases expect four items. They never lead a job that has called actors.
+        items = (state, files, generator_states(), stages, *([calls] if calls else []))
+        table = ClassTable(DEFINITIONS.capture())
+        pickled = values.pickle_value(items, table)
+        writer = serialize.SegmentWriter(table=table)
+        writer.add_pickled(pickled)
+        return *writer.finish(), _blobs_of(pickled)
+
+    def _blobs(self, in_state: list[str]) -> tuple[list[str], list[str]]:
+        """Return the blobs that a resumed script needs, and those that this one can still reach.
+
+        `in_state` lists the blobs that the checkpoint names. Their objects may name further ones.
+        """
+        unload_unused()
+        alive = self._reachable(_alive())
+        self._inside = {name: inside for name, inside in self._inside.items() if name in alive}
+        nested = self._reachable(alive[name] for name in in_state if name in alive)
+        layers = folder.current.layer_builder.blobs() if folder.current is not None else []
+        return [*in_state, *nested], [*alive, *layers]
 
     def _restore(self, path: str) -> None:
         """Load a checkpoint from the file `path`.
@@ -396,6 +409,11 @@ def _names(holders: list[Any]) -> list[str]:
 
 def _blobs_of(pickled: bytes | values.Pickled) -> list[str]:
     return [] if isinstance(pickled, bytes) else [str(name) for name in pickled.refs]
+
+
+def _hashes(names: list[str]) -> tuple[bytes, ...]:
+    """Convert hashes in hex to bytes, without repetitions."""
+    return tuple(map(bytes.fromhex, dict.fromkeys(names)))
 
 
 def _warn_not_saved(why: str) -> None:
