@@ -64,96 +64,121 @@ class Uses(NamedTuple):
 
 def uses_of(function: Any) -> Uses:
     """Return the parts of the script that calls of `function` may use."""
-    codes: list[types.CodeType] = []
-    found: Variables = {}
-    others: Variables = {}
-    bound: set[str] = set()
-    owners: list[Any] = []
-    modules: list[types.ModuleType] = []
-    pending, seen = [function], {0}
+    search = _Search(function)
+    while search.pending:
+        search.visit(search.unwrapped(search.pending.pop()))
+    return Uses(
+        search.codes,
+        search.variables,
+        search.bound,
+        search.owners,
+        search.others | search.variables,
+    )
 
-    def add(names: tuple[str, ...], get: Callable[[], Any]) -> None:
+
+class _Search:
+    """The state of `uses_of`. `Uses` describes the attributes that hold the findings."""
+
+    def __init__(self, function: Any) -> None:
+        self.codes: list[types.CodeType] = []
+        self.variables: Variables = {}
+        self.others: Variables = {}
+        """The entries of `Uses.values` that are not variables."""
+        self.bound: set[str] = set()
+        self.owners: list[Any] = []
+        self.pending = [function]
+        """The values that may be the user's functions, and have yet to be visited."""
+        self._modules: list[types.ModuleType] = []
+        self._seen: set[int] = set()
+
+    def unwrapped(self, function: Any) -> Any:
+        """Return the function behind a partial or a method, and record what is bound to it."""
+        while isinstance(function, partial):
+            _add_unique(self.others, ARGUMENT, (function.args, function.keywords))
+            function = function.func
+        if isinstance(function, types.MethodType):
+            _add_unique(self.others, OBJECT, function.__self__)
+            self._add((), partial(getattr, function, "__self__"))
+            return function.__func__
+        if isinstance(function, types.BuiltinFunctionType) and not isinstance(
+            function.__self__, types.ModuleType | None
+        ):
+            self.variables.setdefault(OBJECT, partial(getattr, function, "__self__"))
+        return function
+
+    def visit(self, function: Any) -> None:
+        """Record what `function` names, if it is a function of the user's that is new here."""
+        if (
+            not isinstance(function, types.FunctionType)
+            or id(function) in self._seen
+            or not is_own(function)
+        ):
+            return
+        self._add_owner(function)
+        self.codes.append(function.__code__)
+        if function.__defaults__ or function.__kwdefaults__:
+            _add_unique(self.others, ARGUMENT, (function.__defaults__, function.__kwdefaults__))
+        for name, cell in zip(
+            function.__code__.co_freevars, function.__closure__ or (), strict=True
+        ):
+            self._add((name,), partial(cloudpickle._get_cell_contents, cell))
+        for code in nested(function.__code__):
+            # A name may also be an attribute of a user module. `_add` can extend `_modules` during
+            # this loop, and the new modules are searched too.
+            for values in itertools.chain([function.__globals__], map(vars, self._modules)):
+                for name in code.co_names:
+                    if name in values:
+                        self._add(
+                            (name,) if values.get("__name__") == "__main__" else (name, f".{name}"),
+                            partial(values.get, name),
+                        )
+            self.pending += [
+                _definition(owner, name) for name in code.co_names for owner in self.owners
+            ]
+            self.bound.update(_bound_by(code))
+
+    def _add(self, names: tuple[str, ...], get: Callable[[], Any]) -> None:
         """Record a variable under `names`. `get` returns the variable's value.
 
         If the value is one of the user's classes or an instance of one, record the value's
         attributes instead.
         """
-        pending.append(value := get())
+        self.pending.append(value := get())
         if (
             isinstance(value, types.ModuleType)
             and is_user_code(value.__name__)
-            and value not in modules
+            and value not in self._modules
         ):
-            modules.append(value)
+            self._modules.append(value)
         if isinstance(value, types.FunctionType) or not is_own(
             value if isinstance(value, type) else type(value)
         ):
             for name in names:
-                found.setdefault(name, get)
-        elif id(value) not in seen:
-            seen.add(id(value))
-            others.update(dict.fromkeys(names, get))
-            pending.extend(_definition(value, name) for name in _RUN_UNNAMED)
-            add_owner(value)
+                self.variables.setdefault(name, get)
+        elif id(value) not in self._seen:
+            self.others.update(dict.fromkeys(names, get))
+            self.pending.extend(_definition(value, name) for name in _RUN_UNNAMED)
+            self._add_owner(value)
 
-    def add_owner(owner: Any) -> None:
+    def _add_owner(self, owner: Any) -> None:
         """Record the attributes of one of the user's objects, classes or functions."""
-        owners.append(owner)
+        self._seen.add(id(owner))
+        self.owners.append(owner)
         for attribute in getattr(owner, "__dict__", ()):
             if attribute[:2] != "__":
-                name = f".{attribute}"
-                while name in found:
-                    name += "'"
-                found[name] = partial(vars(owner).get, attribute)
+                name = _unique(f".{attribute}", self.variables)
+                self.variables[name] = partial(vars(owner).get, attribute)
 
-    while pending:
-        function = pending.pop()
-        while isinstance(function, partial):
-            _add_unique(others, ARGUMENT, (function.args, function.keywords))
-            function = function.func
-        if isinstance(function, types.MethodType):
-            _add_unique(others, OBJECT, function.__self__)
-            add((), partial(getattr, function, "__self__"))
-            function = function.__func__
-        elif isinstance(function, types.BuiltinFunctionType) and not isinstance(
-            function.__self__, types.ModuleType | None
-        ):
-            found.setdefault(OBJECT, partial(getattr, function, "__self__"))
-        if (
-            not isinstance(function, types.FunctionType)
-            or id(function) in seen
-            or not is_own(function)
-        ):
-            continue
-        seen.add(id(function))
-        codes.append(function.__code__)
-        add_owner(function)
-        if function.__defaults__ or function.__kwdefaults__:
-            _add_unique(others, ARGUMENT, (function.__defaults__, function.__kwdefaults__))
-        for name, cell in zip(
-            function.__code__.co_freevars, function.__closure__ or (), strict=True
-        ):
-            add((name,), partial(cloudpickle._get_cell_contents, cell))
-        for code in nested(function.__code__):
-            # A name may also be an attribute of a user module. `add` can extend `modules` during
-            # this loop, and the new modules are searched too.
-            for values in itertools.chain([function.__globals__], map(vars, modules)):
-                for name in code.co_names:
-                    if name in values:
-                        add(
-                            (name,) if values.get("__name__") == "__main__" else (name, f".{name}"),
-                            partial(values.get, name),
-                        )
-            pending += [_definition(owner, name) for name in code.co_names for owner in owners]
-            bound.update(_bound_by(code))
-    return Uses(codes, found, bound, owners, others | found)
+
+def _unique(name: str, variables: Variables) -> str:
+    """Return `name` with as many primes as make it a new key of `variables`."""
+    while name in variables:
+        name += "'"
+    return name
 
 
 def _add_unique(variables: Variables, name: str, value: Any) -> None:
-    """Add a getter for `value` under `name`, with as many primes as make the key unique."""
-    while name in variables:
-        name += "'"
-    variables[name] = lambda: value
+    variables[_unique(name, variables)] = lambda: value
 
 
 def _definition(owner: Any, name: str) -> Any:

@@ -167,30 +167,10 @@ class Folder:
         stored, self._stored = self._stored, {}
         if not changed:
             return []
-        # A task may have removed its own permissions on a folder. Restore them so that the folder
-        # can be read, and send the restrictive mode last, after the folder's files. The loop
-        # repeats because such a folder may contain another one.
-        closing: dict[str, Change] = {}
-        while denied := {
-            name: state
-            for name, state in changed.items()
-            if state and state.denies_owner and name not in closing
-        }:
-            for name, folder in denied.items():
-                os.chmod(self.copy.path(name), folder.mode | stat.S_IRWXU)
-                closing[name] = Change(name, FOLDER, folder.mode)
-            changed = self.copy.changed({**events, watcher.FOLDERS: 0}, self._base)
+        changed, closing = self._open_denied_folders(events, changed)
         opens.complete()
         held = open_inodes(self.copy.root)
-        # Without inotify, the kernel doesn't report which files were read before they were written.
-        # Fall back on the module `opens`, which records the files that Python code opens.
-        if not self.copy.watch.active:
-            events = events | {
-                name: watcher.READ_FIRST
-                for name in changed
-                if self.copy.path(name) in opens.read_first
-            }
-        read = {name for name in changed if events.get(name, 0) & watcher.READ_FIRST}
+        read = self._read_first(events, changed)
         known = {name for name in changed if name in read or self.copy.path(name) in opens.opened}
         kept: dict[str, State] = {}
         found: list[Change] = []
@@ -237,7 +217,38 @@ class Folder:
         for at in edited:
             found[at] = self._compared(found[at], found[at].name in known)
         self._settle()
-        return [*gone, *found, *reversed(closing.values())]
+        return [*gone, *found, *reversed(closing)]
+
+    def _open_denied_folders(
+        self, events: dict[str, int], changed: dict[str, State | None]
+    ) -> tuple[dict[str, State | None], list[Change]]:
+        """Make the folders readable on which a task has removed its own permissions.
+
+        Returns `changed` with the contents of those folders, and the changes that set their
+        restrictive modes again, outermost first. Such a folder may contain another one.
+        """
+        closing: dict[str, Change] = {}
+        while denied := {
+            name: state
+            for name, state in changed.items()
+            if state and state.denies_owner and name not in closing
+        }:
+            for name, folder in denied.items():
+                os.chmod(self.copy.path(name), folder.mode | stat.S_IRWXU)
+                closing[name] = Change(name, FOLDER, folder.mode)
+            changed = self.copy.changed({**events, watcher.FOLDERS: 0}, self._base)
+        return changed, [*closing.values()]
+
+    def _read_first(self, events: dict[str, int], names: Iterable[str]) -> set[str]:
+        """Return those of `names` that were read before they were written."""
+        # Without inotify, the kernel doesn't report this. Fall back on the module `opens`, which
+        # records the files that Python code opens.
+        return {
+            name
+            for name in names
+            if events.get(name, 0) & watcher.READ_FIRST
+            or (not self.copy.watch.active and self.copy.path(name) in opens.read_first)
+        }
 
     def _open_file_change(self, name: str, state: State, old: State | None) -> Change:
         """Return the task's change to a file that is still open, and leave the file untouched.

@@ -55,7 +55,7 @@ def register(
     some files as they are.
     """
     numbered, size = enumerate(paths), 0
-    queries = [query, *(table.view[0] for table in tables.values() if table.view)]
+    queries = _queries(query, tables)
     summed = {name for each in queries for name in text.summed(each)}
     named = list(map(text.columns, queries))
     read = {name for each in named for name in each} if all(named) else set()
@@ -105,6 +105,27 @@ def register(
     if may_hide_nan:
         configure(session, {"execution.collect_statistics": False})
     huge = {name for name, bound in bounds.items() if bound >= 1 << 63}
+    _add_views(session, tables, query, huge, layouts, marks)
+    return Registered(size, huge)
+
+
+def _queries(query: str, tables: Mapping[str, Table]) -> list[str]:
+    """Return `query` and the queries of the views among `tables`."""
+    return [query, *(table.view[0] for table in tables.values() if table.view)]
+
+
+def _add_views(
+    session: Any,
+    tables: Mapping[str, Table],
+    query: str,
+    huge: set[str],
+    layouts: dict[str, layout.Layout],
+    marks: dict[str, tuple[str, str]],
+) -> None:
+    """Register the views, and raise as `register` does if `query` needs an unscanned column.
+
+    `marks` maps the made-up name of each such column to its table and its real name.
+    """
     try:
         register_views(session, tables, huge)
         plan = frame_of(session, query, tables, huge) if marks and query else None
@@ -112,13 +133,12 @@ def register(
     # DataFusion raises plain `Exception`s.
     except Exception:
         # The query may have failed because of the type that we made up for a conflicting column.
-        words = {word for each in queries for word in text.names(each)}
+        words = {word for each in _queries(query, tables) for word in text.names(each)}
         _refuse_conflicts(layouts, [each for each in marks.values() if each[1].lower() in words])
         raise
     if used := [each for mark, each in marks.items() if mark in shown]:
         _refuse_conflicts(layouts, used)
-        raise _needed(tables, layouts, used, queries)
-    return Registered(size, huge)
+        raise _needed(tables, layouts, used, _queries(query, tables))
 
 
 def _footer(table: Table, links: Sequence[Path], at: int) -> Any:

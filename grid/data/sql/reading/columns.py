@@ -298,17 +298,7 @@ def examined(
     if known.kinds is None:
         evidence = replace(evidence, example=cell(first))
     if not kinds or known.kinds is None:
-        present = texts.drop_null()
-        sample = present.take(
-            [*range(0, len(present), len(present) // SAMPLED_CELLS + 1)]
-        ).to_pylist()
-        likely = [each for each in sample if len(each) < 50 and notations.resembles_value(each)]
-        are_codes = all(map(str.isdigit, sample)) and len({*map(len, sample)}) == 1
-        evidence = replace(
-            evidence,
-            resembles_values=known.resembles_values or 2 * len(likely) >= len(sample),
-            sorts_as_text=known.sorts_as_text and are_codes,
-        )
+        evidence = _with_sample(evidence, known, texts)
     if not kinds:
         at = pc.index(pc.match_substring_regex(values[:PADDING_ROWS], _INVISIBLE), True).as_py()
         if at >= 0:
@@ -316,15 +306,8 @@ def examined(
     has_narrowed = known.kinds is None or len(kinds) < len(known.kinds)
     is_notable = evidence.resembles_values or rules.kind is not None
     if has_narrowed and PLAIN not in kinds and is_notable and allowed:
-        # Find the value that made the difference, by bisecting the block.
-        low, high = first, len(texts) - 1
-        while low < high:
-            middle = low if low == first else min((low + high) // 2, 4 * low)
-            if len(add(texts[: middle + 1])[0].kinds or ()) == len(kinds):
-                high = middle
-            else:
-                low = middle + 1
-        blamed = {"example" if kinds else "culprit": cell(low)}
+        at = _first_where(lambda part: len(add(part)[0].kinds or ()) == len(kinds), texts, first)
+        blamed = {"example" if kinds else "culprit": cell(at)}
         evidence = replace(evidence, **blamed)  # type: ignore[arg-type]
     elif not kinds:
         evidence = replace(evidence, culprit=cell(first))
@@ -332,6 +315,34 @@ def examined(
     if isinstance(best, Calendar) and not best.pattern and not evidence.old_year:
         evidence = replace(evidence, old_year=_old_year(found[best], cell))
     return evidence, found
+
+
+def _with_sample(evidence: Evidence, known: Evidence, texts: Any) -> Evidence:
+    """Add what a sample of `texts` looks like. `known` is the evidence of the earlier blocks."""
+    present = texts.drop_null()
+    sample = present.take([*range(0, len(present), len(present) // SAMPLED_CELLS + 1)]).to_pylist()
+    likely = [each for each in sample if len(each) < 50 and notations.resembles_value(each)]
+    are_codes = all(map(str.isdigit, sample)) and len({*map(len, sample)}) == 1
+    return replace(
+        evidence,
+        resembles_values=known.resembles_values or 2 * len(likely) >= len(sample),
+        sorts_as_text=known.sorts_as_text and are_codes,
+    )
+
+
+def _first_where(holds: Callable[[Any], bool], texts: Any, first: int) -> int:
+    """Return the last index of the shortest prefix of `texts` for which `holds` is true.
+
+    It bisects from the index `first`, and tries short prefixes first because they are cheap.
+    """
+    low, high = first, len(texts) - 1
+    while low < high:
+        middle = low if low == first else min((low + high) // 2, 4 * low)
+        if holds(texts[: middle + 1]):
+            high = middle
+        else:
+            low = middle + 1
+    return low
 
 
 def _old_year(moments: Any, cell: Callable[[int], Cell]) -> Cell | None:
