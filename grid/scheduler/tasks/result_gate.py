@@ -15,13 +15,15 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Mapping
 from typing import TYPE_CHECKING, NamedTuple, Protocol
 
-from grid.ipc.answers.jobs import Verification
+from msgspec import UNSET, UnsetType
+
 from grid.ipc.ranges import TaskRange
 from grid.protocol.messages import Give, Steal
 
 if TYPE_CHECKING:
     from dht.core.identity import PeerId
     from grid.ipc import wire
+    from grid.ipc.answers.jobs import Verification
     from grid.protocol.job import Stored
     from grid.protocol.signed import ResultRange
     from grid.scheduler.tasks.dispatcher import Dispatcher
@@ -110,7 +112,7 @@ class ResultGate(Protocol):
         `installing` is True while a helper installs packages.
         """
 
-    def describe(self) -> Verification:
+    def describe(self) -> Verification | UnsetType:
         """Return the counts that `grid show --json` has under the key "verify"."""
 
 
@@ -168,5 +170,5 @@ class OpenGate(ResultGate):
     def sweep(self, now_s: float, installing: bool) -> None:
         pass
 
-    def describe(self) -> Verification:
-        return Verification()
+    def describe(self) -> Verification | UnsetType:
+        return UNSET

@@ -19,13 +19,13 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from dht.core.identity import PeerId
-from grid.ipc.answers.jobs import Failing, Verification
 from grid.protocol import codec
 from grid.replication.state.events import Noted
 from grid.scheduler.verify.ruling import DOUBTS, Basis, Vote
 from grid.scheduler.verify.trust import Trust
 
 if TYPE_CHECKING:
+    from grid.ipc.answers.jobs import Verification
     from grid.scheduler.recorder import EventRecorder
     from grid.scheduler.verify.validator import Decision
 
@@ -222,6 +222,9 @@ class Account:
 
     def describe(self) -> Verification:
         """Return the statistics of `grid show`, without their `mode`."""
+        # Imported here because `python job.py` loads this module, but never describes a job.
+        from grid.ipc.answers.jobs import Failing, Verification
+
         counts = self.counts
         failing = [
             Failing(key.removeprefix(FAILING), counts[key], error)

@@ -15,7 +15,6 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING
 
-from grid.ipc.answers.jobs import Description, Verification
 from grid.ipc.ranges import TaskRange
 from grid.ipc.verification import LEFT_BEHIND, Mode, parse_mode
 from grid.protocol.job import FAILED
@@ -31,6 +30,7 @@ if TYPE_CHECKING:
     from dht.core.identity import PeerId
     from dht.core.membership import Chain
     from grid.ipc import wire
+    from grid.ipc.answers.jobs import Description, Verification
     from grid.protocol.job import Stored
     from grid.protocol.messages import Steal
     from grid.protocol.signed import ResultRange
