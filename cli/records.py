@@ -384,7 +384,7 @@ class NamedView(Struct):
     """The object of `grid view NAME`."""
 
     name: str
-    """The name of the view."""
+    """The name of the view that was defined, shown or listed."""
     query: str
     """Its query."""
     tables: dict[str, list[str]]

@@ -1,4 +1,4 @@
-"""Generates the manual's command reference and Python API reference from the code.
+"""Generates the manual's references of the commands, the Python API and `--json` from the code.
 
     uv run python -m docs.generate
 
@@ -23,6 +23,7 @@ from typing import Any
 
 import grid
 from cli.main import _command
+from docs import generate_json
 
 FOLDER = Path(__file__).with_name("reference")
 COMMAND = "uv run python -m docs.generate"
@@ -229,9 +230,16 @@ def signature(node: ast.FunctionDef, scope: dict[str, Any]) -> str:
     return f"```python fragment\n{text}\n```"
 
 
+def json_page() -> Iterator[str]:
+    """Yield the paragraphs of the reference of `--json`."""
+    yield from ("# JSON output", NOTICE)
+    for each in generate_json.sections():
+        yield each if isinstance(each, str) else table(("Key", "Type", "Meaning"), *each)
+
+
 def pages() -> dict[Path, str]:
     """Return the text of each generated page, by the page's path."""
-    parts = {"commands.md": commands_page(), "api.md": api_page()}
+    parts = {"commands.md": commands_page(), "api.md": api_page(), "json.md": json_page()}
     return {FOLDER / name: "\n\n".join(page) + "\n" for name, page in parts.items()}
 
 

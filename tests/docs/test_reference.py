@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import re
 
+import msgspec.inspect
 import pytest
 
 from cli import errors
 from cli.main import _command
-from docs import generate
+from docs import generate, generate_json
 from grid.ipc import script_header
+from grid.ipc.answers.values import Named
 from tests.docs import markdown
 from tests.upgrade import snapshot
 
@@ -67,6 +69,15 @@ def test_every_recorded_json_key_is_documented_with_its_type():
         if key != "exit status" and (kind or "null") not in described:
             wrong.append(f"{fact} is {kind}, but json.md says {described!r}")
     assert wrong == []
+
+
+class Undocumented(Named):
+    size: int
+
+
+def test_a_printed_field_without_a_docstring_is_refused():
+    with pytest.raises(ValueError, match=r"Undocumented\.size needs a docstring"):
+        list(generate_json.rows(msgspec.inspect.type_info(Undocumented), {}))
 
 
 def test_every_command_with_json_has_a_section():
