@@ -8,12 +8,11 @@ A field that holds answers of the peer is given them as they arrived, and not as
 would add defaults to an older peer's answer, and drop the keys that only a newer peer knows.
 """
 
-from msgspec import UNSET, Struct, UnsetType, field
+from msgspec import UNSET, Struct, UnsetType
 
 from grid.ipc.answers.following import Problem
 from grid.ipc.answers.jobs import Forgotten, JobRow
 from grid.ipc.answers.machines import Checks
-from grid.ipc.answers.status import Metrics
 from grid.ipc.answers.values import Later
 from grid.ipc.answers.watching import Place
 
@@ -26,31 +25,6 @@ class Failed(Struct):
 
 
 # ---- machines ----
-
-
-class Ready(Struct, kw_only=True):
-    """The object of `grid join`. The peer reports it, or `--service` builds it."""
-
-    event: str
-    """Always `ready`."""
-    grid: str | Later = UNSET
-    """The grid's id."""
-    peer: str
-    """This machine's id."""
-    address: str
-    """The best `HOST:PORT` at which other machines may reach this one."""
-    metrics: Metrics = field(default_factory=Metrics)
-    """The endpoint of `--metrics`."""
-    invite: str = ""
-    """An invite for the next machine, or `""` if the peer made none. It is a secret."""
-    warning: str = ""
-    """Why this machine has no sandbox and whose jobs it runs, or `""` if it has one."""
-    alone: str | Later = UNSET
-    """Why this machine reaches no other member so far, or `""` if it reaches one or knows of
-    none.
-    """
-    note: str = ""
-    """Remarks for the user, such as why the peer avoided the default port, or `""`."""
 
 
 class WaitingToJoin(Struct):

@@ -6,7 +6,7 @@ import contextlib
 
 from cli.peer_process.join_options import as_arguments
 from cli.peer_process.spawn import start_peer, wait_ready
-from cli.records import Ready
+from grid.ipc.answers.status import Ready
 from grid.peer.home import Home, JoinOptions
 
 LOG_BYTES_MAX = 8 << 20

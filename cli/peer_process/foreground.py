@@ -20,8 +20,7 @@ from cli.display.console import StdoutClosed, console, is_terminal, size
 from cli.display.links import alone_warning
 from cli.display.overview import news_line, overview
 from cli.display.peer_log import LogHandler
-from cli.records import Ready
-from grid.ipc.answers.status import Status
+from grid.ipc.answers.status import Ready, Status
 from grid.ipc.control_client import Client, ControlError, typed
 from grid.peer.home import Home, JoinOptions
 from grid.storage import trees

@@ -22,10 +22,9 @@ import time
 from pathlib import Path
 
 from cli.display.console import console
-from cli.records import Ready
 from grid.ipc.answers.machines import Trust
 from grid.ipc.answers.members import NewInvite
-from grid.ipc.answers.status import Status
+from grid.ipc.answers.status import Ready, Status
 from grid.ipc.control_client import Client, ControlError, NoPeer, plain
 from grid.peer.home import Home, JoinOptions
 from grid.peer.metrics_option import metrics_note

@@ -19,7 +19,8 @@ from typing import IO
 
 import msgspec
 
-from cli.records import Failed, Ready
+from cli.records import Failed
+from grid.ipc.answers.status import Ready
 from grid.ipc.control_client import ControlError
 
 READY_TIMEOUT_S = 60.0

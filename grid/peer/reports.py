@@ -13,6 +13,7 @@ from typing import Any, Final, TypeAlias
 import trio
 
 from dht.node import Node
+from grid.ipc.answers.status import Ready
 from grid.ipc.control_client import ControlError, plain
 from grid.peer.home import JoinOptions
 from grid.peer.members.admission import Admission
@@ -64,20 +65,18 @@ class Reports:
         invite = ""
         with trio.move_on_after(limits.CONTROL_TIMEOUT_S):
             invite = await _new_invite(admission)
-        self.report(
-            {
-                "schema": 1,
-                "event": "ready",
-                "grid": profile.membership.grid.hex(),
-                "peer": profile.membership.identity.id.hex(),
-                "address": profile.address,
-                "metrics": plain(profile.metrics),
-                "invite": invite,
-                "warning": profile.trust.warning,
-                "alone": alone,
-                "note": "\n".join(filter(None, notes)),
-            }
+        ready = Ready(
+            event="ready",
+            grid=profile.membership.grid.hex(),
+            peer=profile.membership.identity.id.hex(),
+            address=profile.address,
+            metrics=profile.metrics,
+            invite=invite,
+            warning=profile.trust.warning,
+            alone=alone,
+            note="\n".join(filter(None, notes)),
         )
+        self.report({"schema": 1, **plain(ready)})
 
     async def next_invite(self, admission: Admission) -> None:
         """Report a new invite in place of a used one, if a user is watching the peer's output."""

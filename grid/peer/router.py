@@ -24,12 +24,7 @@ from dht.supervision import log_fault
 from grid.ipc.control_client import ControlError
 from grid.protocol.codec import CodecError
 from grid.protocol.errors import PeerError, RefusedError
-from grid.protocol.messages import (
-    Fetching,
-    Message,
-    decode,
-    encode,
-)
+from grid.protocol.messages import Fetching, Message, decode, encode
 from grid.storage.blobs.serving import BlobServer
 from grid.transport.errors import RemoteError
 from grid.transport.hello import Hello

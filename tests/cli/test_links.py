@@ -8,7 +8,7 @@ from cli.display.console import console
 from cli.display.overview import overview, plain_machines
 from cli.display.text import Line
 from cli.peer_process.foreground import announce
-from cli.records import Ready
+from grid.ipc.answers.status import Ready
 from tests.cli.test_terminal import machine, status_of
 
 WHY = "neither machine can dial the other, and vm does not relay"

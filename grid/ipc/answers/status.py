@@ -1,9 +1,10 @@
-"""The answer for `grid status`, which combines the grid's machines and its jobs."""
+"""The answers that describe a running peer and its grid, for `grid status` and `grid join`."""
 
-from msgspec import Struct, field
+from msgspec import UNSET, Struct, field
 
 from grid.ipc.answers.jobs import JobRow
 from grid.ipc.answers.machines import Machine, Update
+from grid.ipc.answers.values import Later
 
 
 class News(Struct):
@@ -22,6 +23,31 @@ class Metrics(Struct):
     """The `HOST:PORT` at which it listens, or `""`."""
     problem: str = ""
     """Why its port can't be opened, or `""`."""
+
+
+class Ready(Struct, kw_only=True):
+    """The object of `grid join`. The peer reports it, or `--service` builds it."""
+
+    event: str
+    """Always `ready`."""
+    grid: str | Later = UNSET
+    """The grid's id."""
+    peer: str
+    """This machine's id."""
+    address: str
+    """The best `HOST:PORT` at which other machines may reach this one."""
+    metrics: Metrics = field(default_factory=Metrics)
+    """The endpoint of `--metrics`."""
+    invite: str = ""
+    """An invite for the next machine, or `""` if the peer made none. It is a secret."""
+    warning: str = ""
+    """Why this machine has no sandbox and whose jobs it runs, or `""` if it has one."""
+    alone: str | Later = UNSET
+    """Why this machine reaches no other member so far, or `""` if it reaches one or knows of
+    none.
+    """
+    note: str = ""
+    """Remarks for the user, such as why the peer avoided the default port, or `""`."""
 
 
 class Refused(Struct):
