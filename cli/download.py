@@ -25,7 +25,7 @@ from cli.display.text import clean, files_line, listed
 from cli.errors import GRID_FAILED, Failure
 from cli.project_files import ProjectFiles
 from grid.ipc.answers.following import File
-from grid.ipc.control_client import Client, typed
+from grid.ipc.control_client import Client
 from grid.ipc.phrases import bar, plural
 from grid.protocol import limits, listing
 
@@ -67,7 +67,7 @@ class FileList:
                     b"".join(packs.bodies(replace(entry, start=0, size=entry.whole)))
                 )
                 try:
-                    self._count(typed(list[File], listing.unpack_page(self._pages[-1])))
+                    self._count(listing.unpack_page(self._pages[-1]))
                 except ValueError as error:
                     raise _damaged(error) from None
 
@@ -90,7 +90,7 @@ class FileList:
     def __iter__(self) -> Iterator[File]:
         yield from self._named
         for page in self._pages:
-            yield from typed(list[File], listing.unpack_page(page))
+            yield from listing.unpack_page(page)
 
 
 def _damaged(why: object) -> Failure:

@@ -22,7 +22,7 @@ from cli.peer_process import unreadable
 from cli.records import Diagnosis
 from grid.ipc import release
 from grid.ipc.answers.machines import Check, Checks
-from grid.ipc.control_client import Client, ControlError, NoPeer, typed
+from grid.ipc.control_client import Client, ControlError, NoPeer
 from grid.ipc.phrases import format_size
 from grid.peer.home import ConfigError, Home, JoinOptions
 from grid.platform import features
@@ -162,7 +162,7 @@ def _sandbox() -> Check:
 def _gpus(home: Home) -> list[Check]:
     from grid.worker.gpu_devices import checks
 
-    return typed(list[Check], checks(home.settle(JoinOptions(), save=False).gpus))
+    return checks(home.settle(JoinOptions(), save=False).gpus)
 
 
 def _ports(home: Home) -> Check:

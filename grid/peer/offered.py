@@ -11,6 +11,7 @@ from typing import Annotated, Any, Final
 
 import msgspec
 
+from grid.ipc.answers.machines import Offer
 from grid.peer.home import ConfigError, JoinOptions
 
 SLOTS_MAX: Final = 4096
@@ -57,11 +58,8 @@ def worker_bytes_of(options: JoinOptions) -> int:
     return (options.memory_bytes or 0) // max(1, slots_of(options))
 
 
-def describe(options: JoinOptions, devices: Sequence[str]) -> dict[str, Any]:
+def describe(options: JoinOptions, devices: Sequence[str]) -> Offer:
     """Return the settings as `grid set --json` prints them. `devices` are the offered GPUs."""
-    return {
-        "slots": slots_of(options),
-        "memory_bytes": options.memory_bytes or None,
-        "gpus": list(devices),
-        "tags": list(options.tags or ()),
-    }
+    return Offer(
+        slots_of(options), options.memory_bytes or None, list(devices), list(options.tags or ())
+    )

@@ -20,7 +20,7 @@ from __future__ import annotations
 
 import zlib
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Annotated, Any, Final
+from typing import TYPE_CHECKING, Annotated, Final
 
 import msgspec
 
@@ -65,11 +65,11 @@ def pack_page(files: Sequence[OutputFile]) -> bytes:
     return zlib.compress(msgpack.Encoder().encode(files))
 
 
-def unpack_page(data: bytes) -> list[Any]:
+def unpack_page(data: bytes) -> list[File]:
     """Return the files on a page, each as `entry_of` describes it. Raises ValueError."""
     try:
         return [
-            msgspec.to_builtins(_entry(*row))
+            _entry(*row)
             for row in _page.decode(zlib.decompressobj().decompress(data, PAGE_BYTES_MAX))
         ]
     except zlib.error as error:

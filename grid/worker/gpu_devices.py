@@ -15,12 +15,15 @@ from __future__ import annotations
 import itertools
 import os
 import re
-from typing import Any, Final
+from typing import TYPE_CHECKING, Final
 
 from grid.ipc.control_client import ControlError
 from grid.platform import nvidia
 from grid.protocol.resources import GPUS_MAX
 from grid.worker.sharing.gpus import Gpus
+
+if TYPE_CHECKING:
+    from grid.ipc.answers.machines import Check
 
 DEVICE: Final = re.compile(r"0|[1-9][0-9]{0,3}|(GPU|MIG)-[0-9A-Za-z/-]{1,80}")
 """Matches a number, the UUID of a GPU or its beginning, or the UUID of a MIG partition."""
@@ -95,15 +98,17 @@ def owner_variables() -> dict[str, str]:
     return {name: os.environ[name] for name in (nvidia.VISIBLE, nvidia.ORDER) if name in os.environ}
 
 
-def checks(text: str | None, offered: tuple[str, ...] | None = None) -> list[dict[str, Any]]:
+def checks(text: str | None, offered: tuple[str, ...] | None = None) -> list[Check]:
     """Return the line of `grid doctor` about the GPUs, or no line if the owner offers none.
 
     `text` is the saved value of `--gpus`. `offered` are the devices of the peer, if it is running.
     This function asks the driver again, so it may block for seconds.
     """
+    # Imported here because `python job.py` loads this module, but makes no checks.
+    from grid.ipc.answers.machines import Check
 
-    def line(ok: bool | None, text: str, hint: str = "") -> list[dict[str, Any]]:
-        return [{"name": "gpus", "ok": ok, "text": text, "hint": hint}]
+    def line(ok: bool | None, text: str, hint: str = "") -> list[Check]:
+        return [Check("gpus", ok, text, hint)]
 
     nvidia.cards.cache_clear()
     try:

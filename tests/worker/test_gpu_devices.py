@@ -127,14 +127,14 @@ async def test_peer_starts_although_a_saved_gpu_is_gone(machine: Machine) -> Non
     machine(TWO)
     assert await gpus_of(JoinOptions(gpus="0,2")) == ()
     (check,) = checks("0,2", ())
-    assert check["ok"] is None
-    assert "can't offer GPU 2" in check["text"]
+    assert check.ok is None
+    assert "can't offer GPU 2" in check.text
 
 
 def test_doctor_names_the_gpus(machine: Machine) -> None:
     machine(TWO)
     assert checks(None, ()) == []
-    assert [(each["ok"], each["text"]) for each in checks("1")] == [(True, "offers 1 (Fast)")]
+    assert [(each.ok, each.text) for each in checks("1")] == [(True, "offers 1 (Fast)")]
 
 
 def test_devices_are_created_only_while_they_are_missing(

@@ -112,4 +112,4 @@ def _without_peer(home: Home, change: Change) -> Offer:
     # A peer starts without GPUs if the saved ones are gone.
     with suppress(ControlError):
         devices = parse_gpus(options.gpus or "none")
-    return typed(Offer, describe(options, devices))
+    return describe(options, devices)

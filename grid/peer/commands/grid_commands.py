@@ -263,7 +263,7 @@ class GridCommands:
             [
                 *await self.checkup.run(incompatible),
                 *self.profile.trust.checks(shares),
-                *(Check(**each) for each in gpus),
+                *gpus,
                 refusals.check(self.refused()),
                 *metrics_checks(self.profile.metrics),
                 # These are notes and not failures, because nothing is wrong with this machine.

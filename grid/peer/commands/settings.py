@@ -60,7 +60,8 @@ class Settings:
                 devices = await trio.to_thread.run_sync(parse_gpus, change.gpus)
             if change != Change():
                 await self._apply(change, devices)
-            return Offer(**describe(self.profile.options, devices), running=True, busy=slots.busy)
+            offer = describe(self.profile.options, devices)
+            return msgspec.structs.replace(offer, running=True, busy=slots.busy)
 
     async def _apply(self, change: Change, devices: tuple[str, ...]) -> None:
         services, slots = self.services, self.services.slots
