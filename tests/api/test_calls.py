@@ -19,7 +19,6 @@ from hypothesis import strategies as st
 import grid
 from grid.api.pickling import serialize
 from grid.api.session.current import current
-from grid.api.settings.modules import MODULES
 from grid.ipc import wire
 from tests import PATIENCE_S
 from tests.api.fake_peer import FakePeer
@@ -515,13 +514,7 @@ def test_submit_from_many_threads(peer: FakePeer) -> None:
 
 
 @pytest.mark.parametrize("count", [1_000, pytest.param(10_000, marks=pytest.mark.long)])
-def test_submit_many_one_by_one(
-    peer: FakePeer, count: int, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    # Each submit checks the script's own modules for changes. Here those would be all the test
-    # modules that pytest has collected, which would take milliseconds for each call.
-    monkeypatch.setattr(MODULES, "_imported", {})
-    monkeypatch.setattr(MODULES, "_last", (None, []))
+def test_submit_many_one_by_one(peer: FakePeer, count: int) -> None:
     futures = [grid.submit(square, x) for x in range(count)]
     assert sum(future.result() for future in futures) == sum(x * x for x in range(count))
 
