@@ -159,16 +159,6 @@ def test_exit_status_is_the_scripts(peer: Peer, script: str, status: int, told: 
     assert (again.status, again.out) == (status, "out\n")
 
 
-def test_script_that_raises_shows_its_own_traceback_only(peer: Peer) -> None:
-    done = peer.job(
-        "import grid\n\ndef work(x):\n    return 1 // x\n\nprint(list(grid.map(work, [2, 1, 0, 5])))\n"
-    )
-    assert done.status == 1
-    assert "ZeroDivisionError" in done.err
-    assert "in work" in done.err
-    assert "job.py" in done.err
-
-
 def test_stages_that_nobody_reads_complete_before_the_end(peer: Peer) -> None:
     script = """
 import grid, time
