@@ -15,6 +15,9 @@ from tests.e2e.grids import Grid, Peer, Run, runs, until
 
 pytestmark = pytest.mark.real
 
+# Submitting adds the packing of the libraries, and otherwise takes the same path as `python`.
+submitted = pytest.mark.parametrize("run", ["submit"], indirect=True)
+
 EXTENSION = """
 #include <Python.h>
 static PyObject *apply(PyObject *m, PyObject *x) {
@@ -81,6 +84,7 @@ def built(three: list[Peer]) -> None:
     (folder / "binding.py").write_text(BINDING)
 
 
+@submitted
 def test_attributes_of_compiled_modules_follow_the_script(run: Run) -> None:
     script = """
 import grid, importlib, speedy, boxed.inner
@@ -102,6 +106,7 @@ print(*(future.result() for future in futures), grid.submit(both, 1).result() ==
     )
 
 
+@submitted
 def test_prototypes_in_a_helper_module_follow_the_script(run: Run) -> None:
     script = f"""
 import grid, binding
@@ -136,6 +141,7 @@ print(list(grid.map(unpack, [Packed(b"a", 2.5)])))
     runs(run(script), "[1.5, -1.5, 1.5]\n[2.0, 2.0, 2.0]\n[(2.5, 0.5)]\n")
 
 
+@submitted
 def test_libraries_and_functions_that_the_script_holds_keep_their_prototypes(run: Run) -> None:
     script = f"""
 import grid

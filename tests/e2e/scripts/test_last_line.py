@@ -1,6 +1,6 @@
 """Tests that the pending calls of a script and its tasks finish, however the code waits for them.
 
-The scripts run under both `python job.py` and `grid submit`.
+The scripts that test the end of a script run under both `python job.py` and `grid submit`.
 """
 
 from __future__ import annotations
@@ -126,6 +126,7 @@ for way in asking, asking_without_a_pause, looking_without_a_pause, by_event, by
 """
 
 
+@pytest.mark.parametrize("run", ["submit"], indirect=True)
 def test_tasks_that_wait_for_their_own_calls_in_ways_of_their_own(run: Run) -> None:
     """There are more waiting tasks than slots, so they would deadlock if they kept their slots."""
     done = run(WAYS_TO_WAIT)

@@ -305,6 +305,6 @@ def test_changes_of_library_objects_are_told_from_their_caches(run: Run, three: 
     assert done.out == TOLD_OF_OBJECTS, done.err
 
 
-def test_proxies_of_a_manager_and_queues_point_to_actors(run: Run) -> None:
-    done = run(MANAGER)
+def test_proxies_of_a_manager_and_queues_point_to_actors(one: Peer) -> None:
+    done = one.job(MANAGER)
     assert done.out == "GridError True True\n" * 12 + "TypeError False True\n" * 2, done.err

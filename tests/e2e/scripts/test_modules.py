@@ -103,8 +103,8 @@ for _ in range(2):
 """
 
 
-def test_what_cannot_be_sent_is_named_once(run: Run, three: list[Peer]) -> None:
-    (three[0].folder / "settings.py").write_text("rate = 1\n")
-    done = run(UNSENDABLE)
+def test_what_cannot_be_sent_is_named_once(one: Peer) -> None:
+    one.script("rate = 1\n", "settings.py")
+    done = one.job(UNSENDABLE)
     assert done.out == "1 1\n1 1\n", done.err
     assert done.err.count("tasks see settings.rate as it was when its module was imported") == 1

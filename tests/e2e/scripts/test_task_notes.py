@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.e2e.grids import Peer, Run
+from tests.e2e.grids import Peer
 
 pytestmark = pytest.mark.real
 
@@ -16,8 +16,8 @@ def show(error):
 """
 
 
-def test_errors_name_their_task_and_keep_their_text(run: Run) -> None:
-    done = run(f"""{SHOW}
+def test_errors_name_their_task_and_keep_their_text(three: list[Peer]) -> None:
+    done = three[0].job(f"""{SHOW}
 def load(number, name="", n=0):
     if number == 3:
         raise ValueError("no such row")
