@@ -5,6 +5,7 @@ This isolation must not make large objects expensive to use.
 
 from __future__ import annotations
 
+import functools
 import pickle
 import random
 from pathlib import Path
@@ -16,8 +17,8 @@ import pytest
 from grid.api.pickling import serialize
 from grid.api.pickling.fingerprint import fingerprint
 from tests.api.test_embedded import run
-
-pytestmark = pytest.mark.real
+from tests.e2e.cases import case, outcome  # noqa: F401 - the fixture `done`
+from tests.e2e.grids import Done
 
 SMALL_OBJECTS = """
     import grid
@@ -71,34 +72,46 @@ SLOW_OBJECT = """
 """
 
 
-@pytest.mark.parametrize("in_process", ["", "1"])
-def test_small_objects_are_as_stored_in_every_task(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, in_process: str
+on_two_workers = functools.partial(case, ways=["python"], python_slots=2)
+
+
+@on_two_workers(SMALL_OBJECTS)
+def test_small_objects_are_as_stored_in_every_task(done: Done) -> None:
+    assert done.out == "{(0, 1)} []\n", done.err
+
+
+@pytest.mark.real
+def test_small_objects_are_as_stored_in_tasks_of_the_scripts_own_process(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setenv("GRID_IN_PROCESS", in_process)
+    monkeypatch.setenv("GRID_IN_PROCESS", "1")
     done = run(tmp_path, SMALL_OBJECTS)
     assert done.stdout == "{(0, 1)} []\n", done.stderr
 
 
-def test_slow_object_is_reused_until_a_task_changes_it(tmp_path: Path) -> None:
-    script = """
+REUSED = """
     print(len({load for _, load in mapped(grid, ())}) <= 4)  # twice in each of two workers
     print({seen for seen, _ in mapped(grid, (300, 301, 450))})
     print({seen for seen, _ in mapped(grid, range(0, 600, 50))})
-    """
-    done = run(tmp_path, SLOW_OBJECT + script)
-    assert done.stdout == "True\n{0}\n{0}\n", done.stderr
+"""
 
 
-def test_impure_tasks_run_once_although_one_changes_a_slow_object(tmp_path: Path) -> None:
-    script = """
+@on_two_workers(SLOW_OBJECT + REUSED)
+def test_slow_object_is_reused_until_a_task_changes_it(done: Done) -> None:
+    assert done.out == "True\n{0}\n{0}\n", done.err
+
+
+IMPURE = """
     def look(table, index, changes, look=look):
         os.mkdir(f"ran-{index}")
         return look(table, index, changes)
     print({seen for seen, _ in mapped(grid.options(pure=False), (300, 450))})
-    """
-    done = run(tmp_path, SLOW_OBJECT + script)
-    assert done.stdout == "{0}\n", done.stderr
+"""
+
+
+@on_two_workers(SLOW_OBJECT + IMPURE)
+def test_impure_tasks_run_once_although_one_changes_a_slow_object(done: Done) -> None:
+    assert done.out == "{0}\n", done.err
 
 
 def _load(value):

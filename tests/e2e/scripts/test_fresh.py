@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from tests.e2e.grids import Run
+from tests.e2e.cases import case
+from tests.e2e.grids import Done
 
 pytestmark = pytest.mark.real
 
@@ -90,6 +91,74 @@ print([(index, *pair) for index, pair in enumerate(zip(home, away)) if pair[0] !
 """
 
 
-def test_calls_see_things_as_they_are_when_made(run: Run) -> None:
-    done = run(CHANGES)
+@case(CHANGES, ways=["python"])
+def test_calls_see_things_as_they_are_when_made(done: Done) -> None:
+    """All calls run in one worker, where stale copies from earlier calls would show."""
     assert done.out == "[] 60\n", done.err
+
+
+CALLS = """
+import sqlite3
+import grid
+
+rate = 1
+database = sqlite3.connect(":memory:")
+numbers = list(range(100_000))
+
+
+class Price:
+    def __init__(self, net):
+        self.net = net
+
+    def gross(self):
+        return self.net * rate
+
+
+def query():
+    return database
+
+
+def count():
+    return len(numbers)
+
+
+def gross(price):
+    return price.gross()
+
+
+def by_name(name):
+    module = __import__("__main__")
+    return getattr(module, name)()
+
+
+def first():
+    return by_name("later")
+
+
+def later():
+    return rate
+
+
+before = grid.submit(gross, Price(10)), grid.submit(first)
+rate = 2
+after = grid.submit(gross, Price(10)), grid.submit(first)
+print([future.result() for future in (*before, *after, grid.submit(gross, Price(10)), *before)])
+for name in ("query", "count", "nothing"):
+    try:
+        print(grid.submit(by_name, name).result())
+    except Exception as error:
+        # The last note names the task.
+        print(type(error).__name__, error, *error.__notes__[:-1])
+"""
+
+
+@case(CALLS, ways=["python"])
+def test_each_call_finds_the_script_as_it_was_then(done: Done) -> None:
+    assert done.out.splitlines()[0] == "[10, 1, 20, 2, 20, 10, 1]", done.err
+    assert done.out.splitlines()[1:] == [
+        "NameError name 'database' is not defined database was not sent with the task's function: "
+        "cannot pickle 'sqlite3.Connection' object",
+        "NameError name 'numbers' is not defined numbers was not sent with the task's function: "
+        "it is too large to be sent automatically",
+        "AttributeError module '__main__' has no attribute 'nothing' in this task",
+    ]

@@ -7,7 +7,8 @@ from __future__ import annotations
 
 import pytest
 
-from tests.e2e.grids import Peer, Run
+from tests.e2e.cases import case
+from tests.e2e.grids import Done, Peer, Run
 
 pytestmark = pytest.mark.real
 
@@ -100,9 +101,6 @@ rename changes its
 """
 
 ELSEWHERE = """
-# /// script
-# dependencies = ["numpy"]
-# ///
 import array, itertools, pickle
 from dataclasses import dataclass
 import numpy as np
@@ -300,13 +298,24 @@ for _ in range(2):
 """
 
 
-def test_a_change_that_the_script_would_miss_is_an_error(run: Run) -> None:
-    assert run(LOST).out == TOLD
+@case(LOST)
+def test_a_change_that_the_script_would_miss_is_an_error(done: Done) -> None:
+    assert done.out == TOLD, done.err
+
+
+@case(HARMLESS)
+def test_changes_that_nobody_looks_at_are_none(done: Done) -> None:
+    line = "[0, 4, 8, 12, 16] 4 {'rate': 2} corpus 2\n"
+    jobs = (
+        "6 1\n1 of 2 a{}\n2 of 2 b{}\n[{'name': 'a', 'done': True}, {'name': 'b', 'done': True}]\n"
+    )
+    jobs += "[5, 18] [2, 4]\n[0, 1, 2]\n('a', 2) ('b', 8) 1 True\n"
+    assert done.out == f"{{}} None bytearray({bytes(8)}) {{'rate': 2}}\n{jobs}{line * 2}", done.err
 
 
 @pytest.mark.long
-def test_changes_by_less_direct_ways_are_errors_too(run: Run) -> None:
-    done = run(ELSEWHERE)
+@case(ELSEWHERE, ways=["python"])
+def test_changes_by_less_direct_ways_are_errors_too(done: Done) -> None:
     assert done.out == TOLD_ELSEWHERE, done.err
 
 
@@ -329,17 +338,9 @@ def main():
     assert "work changes 'done', which the script reads later" in done.err
 
 
-def test_changes_that_nobody_looks_at_are_none(run: Run) -> None:
-    line = "[0, 4, 8, 12, 16] 4 {'rate': 2} corpus 2\n"
-    done = run(HARMLESS)
-    jobs = (
-        "6 1\n1 of 2 a{}\n2 of 2 b{}\n[{'name': 'a', 'done': True}, {'name': 'b', 'done': True}]\n"
-    )
-    jobs += "[5, 18] [2, 4]\n[0, 1, 2]\n('a', 2) ('b', 8) 1 True\n"
-    assert done.out == f"{{}} None bytearray({bytes(8)}) {{'rate': 2}}\n{jobs}{line * 2}", done.err
-
-
-def test_generators_that_tasks_draw_from_give_each_its_own_numbers(run: Run) -> None:
+def test_generators_that_tasks_draw_from_give_each_its_own_numbers(
+    one: Peer, three: list[Peer]
+) -> None:
     script = """
 import random
 import grid
@@ -349,7 +350,7 @@ def draw(_):
 rounds = [list(grid.map(draw, range(20))) for _ in range(2)]
 print(len({number for found in rounds for number in found}), rounds[0][0])
 """
-    first, second = run(script), run(script)
+    first, second = one.job(script), three[0].job(script)
     assert first.out == second.out
     assert first.out.startswith("40 ")
     assert "draws from own, which is reseeded for each task" in first.err

@@ -9,9 +9,40 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.grids import Grid, Peer, Run, runs
+from tests.e2e.cases import case
+from tests.e2e.grids import Done, Grid, Peer, runs
 
 pytestmark = pytest.mark.real
+
+SUBMITS = """
+import sys
+import grid
+
+def work(x):
+    print("task", x)
+    if x == 3:
+        raise ValueError(x)
+
+calls = [grid.submit(work, x) for x in range(5)]
+unread = grid.map(work, [10, 11])
+print("error", repr(calls[3].exception()))
+calls[1].result()
+calls[1].result()
+with grid.Executor() as pool:
+    pool.submit(work, 20)
+    pool.submit(work, 21)
+print("last line")
+"""
+
+
+@case(SUBMITS)
+def test_prints_of_calls_come_when_they_are_asked_for_or_at_the_end(done: Done) -> None:
+    asked = ["task 3", "error ValueError(3)", "task 1", "task 20", "task 21", "last line"]
+    runs(
+        done,
+        "".join(f"{line}\n" for line in (*asked, *(f"task {x}" for x in (0, 2, 4, 10, 11)))),
+    )
+
 
 WAYS = """
 import contextlib, ctypes, io, logging, os, subprocess, sys
@@ -60,43 +91,14 @@ print(len(list(grid.map(lambda n: print("x" * n), [300_000]))), flush=True)
 """
 
 
-def test_stdout_is_that_of_plain_calls(run: Run, tmp_path: Path) -> None:
+@case("import grid\n" + WAYS)
+def test_stdout_is_that_of_plain_calls(done: Done, tmp_path: Path) -> None:
     (tmp_path / "plain.py").write_text(WAYS.replace("grid.map", "map"))
     plain = subprocess.run(
         [sys.executable, "-u", tmp_path / "plain.py"], stdout=subprocess.PIPE, check=True
     ).stdout
-    done = run("import grid\n" + WAYS)
     assert done.status == 0, done.err
     assert os.fsencode(done.out) == plain
-
-
-SUBMITS = """
-import sys
-import grid
-
-def work(x):
-    print("task", x)
-    if x == 3:
-        raise ValueError(x)
-
-calls = [grid.submit(work, x) for x in range(5)]
-unread = grid.map(work, [10, 11])
-print("error", repr(calls[3].exception()))
-calls[1].result()
-calls[1].result()
-with grid.Executor() as pool:
-    pool.submit(work, 20)
-    pool.submit(work, 21)
-print("last line")
-"""
-
-
-def test_prints_of_calls_come_when_they_are_asked_for_or_at_the_end(run: Run) -> None:
-    asked = ["task 3", "error ValueError(3)", "task 1", "task 20", "task 21", "last line"]
-    runs(
-        run(SUBMITS),
-        "".join(f"{line}\n" for line in (*asked, *(f"task {x}" for x in (0, 2, 4, 10, 11)))),
-    )
 
 
 @pytest.mark.long

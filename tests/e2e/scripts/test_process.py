@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import pytest
 
-from tests.e2e.grids import NO_PACKAGES, Peer, Run, runs
+from tests.e2e.cases import case
+from tests.e2e.grids import NO_PACKAGES, Done, Peer, Run, runs
 
 pytestmark = pytest.mark.real
 
@@ -130,6 +131,7 @@ print(*grid.submit(attributes).result())
 )
 
 
+@pytest.mark.parametrize("run", ["python"], indirect=True)
 def test_each_setting_reaches_the_next_call_however_it_is_spelled(run: Run) -> None:
     runs(run("import wave\nfrom os import chdir" + ONE_AT_A_TIME), "7 1 2 3 4\n")
 
@@ -162,8 +164,9 @@ print([i for i, seen in enumerate(grid.map(change, range(12))) if seen != look()
 )
 
 
-def test_what_a_task_does_to_its_process_does_not_reach_the_next(run: Run) -> None:
-    runs(run(MESS), "[]\n")
+@case(MESS)
+def test_what_a_task_does_to_its_process_does_not_reach_the_next(done: Done) -> None:
+    runs(done, "[]\n")
 
 
 SHORT_TASKS = """
@@ -189,9 +192,9 @@ print(len(set(grid.map(task, range(6000)))))
 """
 
 
-@pytest.mark.parametrize("run", ["python"], indirect=True)
-def test_a_change_by_one_of_many_short_tasks_does_not_reach_the_next(run: Run) -> None:
-    runs(run(SHORT_TASKS), "1\n")
+@case(SHORT_TASKS, ways=["python"])
+def test_a_change_by_one_of_many_short_tasks_does_not_reach_the_next(done: Done) -> None:
+    runs(done, "1\n")
 
 
 LOGS = """
@@ -242,8 +245,7 @@ print(look() == grid.submit(look).result(), *look()[1:])
     runs(done, "True True 9 de_DE.UTF-8 Asia/Tokyo C\n")
 
 
-def test_numerical_libraries_get_a_slots_share_of_the_cores(run: Run) -> None:
-    script = """
+THREADS = """
 import os, subprocess
 import grid
 def threads(_=0):
@@ -253,7 +255,11 @@ print(grid.submit(threads).result() == [cores, cores], "OMP_NUM_THREADS" in os.e
 os.environ["OMP_NUM_THREADS"] = "3"
 print(grid.submit(threads).result())
 """
-    runs(run(script), "True False\n['3']\n")
+
+
+@case(THREADS)
+def test_numerical_libraries_get_a_slots_share_of_the_cores(done: Done) -> None:
+    runs(done, "True False\n['3']\n")
 
 
 @pytest.mark.parametrize("run", ["python"], indirect=True)
