@@ -25,8 +25,9 @@ import os
 import re
 import shutil
 import stat
-from collections.abc import Callable, Iterable
-from typing import Final
+from collections.abc import Callable, Iterable, Iterator
+from pathlib import Path
+from typing import BinaryIO, Final
 
 from grid.ipc import umask
 
@@ -79,6 +80,26 @@ def new_folder(path: str) -> str:
         made = f"{path}-{number}"
     os.mkdir(made)
     return made
+
+
+@contextlib.contextmanager
+def written_whole(path: str | Path) -> Iterator[BinaryIO]:
+    """Yield a file that replaces `path` if the block succeeds. Raises OSError.
+
+    A device or a pipe is written to directly. Unlike `dht.atomic.replacing`, this creates the file
+    as a user's program would, so the umask or the folder's default ACL decides who may read it.
+    """
+    if os.path.exists(path) and not os.path.isfile(path):
+        with open(path, "wb") as file:
+            yield file
+        return
+    temporary = Path(os.path.dirname(path), f".grid-{os.urandom(6).hex()}")
+    try:
+        with open(temporary, "wb") as file:
+            yield file
+        temporary.replace(path)
+    finally:
+        temporary.unlink(missing_ok=True)
 
 
 class Destination:

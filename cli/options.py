@@ -16,7 +16,7 @@ from cli.display.console import console
 from cli.display.text import clean, short
 from cli.errors import Failure
 from grid.ipc.answers.jobs import JobRow, Resolved
-from grid.ipc.control_client import Client, ControlError
+from grid.ipc.control_client import Client, ControlError, typed
 from grid.peer.home import Home
 
 Record = TypeVar("Record")
@@ -134,6 +134,14 @@ def call_peer(method: str, **params: Any) -> Any:
     _home, client = open_client()
     with client:
         return client.call(method, **params)
+
+
+def unless_json(kind: type[Record], answer: Any) -> Record:
+    """Return the peer's answer as a `kind`. With `--json`, print it instead and end the command."""
+    if console.json:
+        console.record(answer)
+        raise typer.Exit
+    return typed(kind, answer)
 
 
 def resolve_job(home: Home, client: Client, text: str, *, own: bool = False) -> str:

@@ -8,7 +8,7 @@ import typer
 
 from cli.display.console import console
 from cli.display.text import clean, short
-from cli.options import Debug, Json, open_client
+from cli.options import Debug, Json, open_client, unless_json
 from grid.ipc.answers.following import Note
 from grid.ipc.answers.members import Newcomer
 from grid.ipc.control_client import typed
@@ -37,9 +37,6 @@ def admit(
         for _name, data, _body in (stream := client.stream("admit", address=address)):
             if not json:
                 console.say(typed(Note, data).text, "dim")
-    if json:
-        console.record(stream.result)
-        return
-    done = typed(Newcomer, stream.result)
+    done = unless_json(Newcomer, stream.result)
     what = "has joined the grid" if done.joined else "is a member already, and is connected"
     console.say(f"{clean(done.name)} ({short(done.id)}) {what}")

@@ -12,7 +12,7 @@ import posixpath
 import shutil
 import sys
 from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import CancelledError, ThreadPoolExecutor
 from pathlib import Path
 from typing import IO, Annotated
 
@@ -20,6 +20,7 @@ import typer
 from msgspec import UNSET, UnsetType
 
 from cli.commands.fs import NoClobber, Urls, is_folder, matches, name_unreachable, remote
+from cli.destination import written_whole
 from cli.display.console import console
 from cli.errors import UsageError
 from cli.options import Debug, Json
@@ -213,20 +214,14 @@ def get(
 def _fetch(info: fs.Info, local: Path, stopped: list[bool]) -> int:
     """Download a file to `local` atomically, and return its size.
 
-    A device or pipe is written to directly. The download is abandoned as soon as the list `stopped`
-    is not empty.
+    The download is abandoned as soon as the list `stopped` is not empty.
     """
     local.parent.mkdir(parents=True, exist_ok=True)
-    special = local.exists() and not local.is_file()
-    temporary = local.with_name(f".grid-{os.urandom(6).hex()}")
-    try:
-        with info.open() as source, open(local if special else temporary, "wb") as file:
-            while not stopped and (data := _read(source, info)):
-                file.write(data)
-        if not (stopped or special):
-            temporary.replace(local)
-    finally:
-        temporary.unlink(missing_ok=True)
+    with info.open() as source, written_whole(local) as file:
+        while not stopped and (data := _read(source, info)):
+            file.write(data)
+        if stopped:
+            raise CancelledError
     return info.size
 
 

@@ -41,19 +41,20 @@ def jobs(json: Json = False, debug: Debug = False) -> None:
         stream = client.stream("jobs", older=True)
         older = [row for _, batch, _ in stream for row in batch["jobs"]]
     rows = [*stream.result, *older]
-    found, unreadable = typed(list[JobRow], rows), aside.unreadable(home.path)
+    unreadable = aside.unreadable(home.path)
     if json:
         if older:
             rows.sort(key=lambda row: -typed(JobRow, row).submitted_s)
         console.record(JobList(rows, [UnreadableItem(*item) for item in unreadable]))
         return
+    found = in_order(typed(list[JobRow], rows))
     if not found:
         console.say("no jobs yet. Submit one: grid submit JOB.py")
     elif is_terminal(sys.stdout):
         width, height = size()
-        console.lines(job_lines(in_order(found), width, height - 2, ids=True))
+        console.lines(job_lines(found, width, height - 2, ids=True))
     else:
-        console.lines(plain_jobs(in_order(found)))
+        console.lines(plain_jobs(found))
     for item in unreadable[:UNREADABLE_SHOWN_MAX]:
         console.say(
             f"warning: {item.path} is kept but not used: {item.reason}. Try: {item.hint}", "yellow"

@@ -19,7 +19,7 @@ from cli.commands.short_invite import offer_code
 from cli.display.console import console, is_terminal
 from cli.display.text import clean, listed, short, table
 from cli.errors import UsageError
-from cli.options import Debug, Json, call_peer
+from cli.options import Debug, Json, call_peer, unless_json
 from cli.records import InviteTerms, Left
 from grid.ipc.answers.following import Note
 from grid.ipc.answers.members import Member, NewInvite, OpenInvites, Revoked, RevokedInvite
@@ -150,7 +150,6 @@ def _invite_short(uses: int, expires: str, role: RoleName, same_owner: bool) -> 
 
 
 def _list_invites() -> None:
-    found = call_peer("invites")
     rows = [
         [
             short(each.id),
@@ -159,11 +158,9 @@ def _list_invites() -> None:
             format_duration(max(0, int(each.expires_at_s - time.time()))),
             clean(", ".join(each.used_by)),
         ]
-        for each in typed(OpenInvites, found).invites
+        for each in unless_json(OpenInvites, call_peer("invites")).invites
     ]
-    if console.json:
-        console.record(found)
-    elif rows:
+    if rows:
         console.lines(table(["id", "role", "used", "expires in", "used by"], rows))
         console.say("To revoke an invite: grid invite --revoke ID", "dim")
     else:
@@ -184,11 +181,7 @@ def _revoke_invite(text: str) -> None:
             "key": whole.key.public.hex(),
             "terms": whole.terms.hex(),
         }
-    answer = call_peer("revoke_invite", **params)
-    if console.json:
-        console.record(answer)
-        return
-    done = typed(RevokedInvite, answer)
+    done = unless_json(RevokedInvite, call_peer("revoke_invite", **params))
     console.say(f"Invite {short(done.id)} is revoked. {_confirmations(done.told)}")
     if done.used_by:
         console.say(
@@ -222,11 +215,7 @@ def revoke(
     Its jobs are cancelled and its invites become invalid. The machines that it invited stay.
     """
     params = {"peer": peer, "with_invited": with_invited, "keep": keep or []}
-    answer = call_peer("revoke", **params, ask=not json and sys.stdin.isatty())
-    if json:
-        console.record(answer)
-        return
-    done = typed(Revoked, answer)
+    done = unless_json(Revoked, call_peer("revoke", **params, ask=not json and sys.stdin.isatty()))
     # A reply without "told" (the number of machines notified) is only a preview. Nothing has been
     # revoked yet, and the user must confirm first.
     if done.told is UNSET:

@@ -11,9 +11,8 @@ from typing import Annotated
 import typer
 
 from cli.display.console import console
-from cli.options import Debug, Json, call_peer
+from cli.options import Debug, Json, call_peer, unless_json
 from grid.ipc.answers.machines import Rest
-from grid.ipc.control_client import typed
 from grid.ipc.phrases import plural
 from grid.peer.rest.times import in_words, parse_end
 
@@ -38,22 +37,15 @@ def pause(
     The machine stays in the grid, and keeps its copies of jobs and files.
     """
     until_s = None if until is None else parse_end(until, time.time(), "the pause's end")
-    found = call_peer("pause", until_s=until_s, finish=finish)
-    if json:
-        console.record(found)
-        return
+    slots = unless_json(Rest, call_peer("pause", until_s=until_s, finish=finish)).busy
     when = "" if until_s is None else f" until {in_words(until_s, time.time())}"
-    slots = typed(Rest, found).busy
     busy = f" Tasks are ending in {plural(slots, 'slot')}." if slots else ""
     console.say(f"This machine is paused{when}.{busy} To continue: grid resume")
 
 
 def resume(json: Json = False, debug: Debug = False) -> None:
     """End a pause, so that this machine runs tasks again."""
-    found = call_peer("resume")
-    if json:
-        console.record(found)
-    elif why := typed(Rest, found).rests_because:
+    if why := unless_json(Rest, call_peer("resume")).rests_because:
         console.say(f"This machine is not paused, but it rests: {why}")
     else:
         console.say("This machine is not paused any more")

@@ -15,10 +15,8 @@ import contextlib
 import enum
 import json
 import os
-import shutil
 import subprocess
 import sys
-import tempfile
 from collections.abc import Iterable
 from pathlib import Path
 from typing import Annotated, Any
@@ -26,6 +24,7 @@ from typing import Annotated, Any
 import typer
 
 from cli.commands.sql_tables import Tables
+from cli.destination import written_whole
 from cli.display.console import console, is_terminal
 from cli.errors import DETACHED, FAILED, Failure, UsageError, status_of_outcome
 from cli.interrupts import termination_raises
@@ -271,18 +270,11 @@ def _deliver(bodies: Iterable[bytes], output: str | None) -> None:
     if output is None:
         for body in bodies:
             console.raw(body, plain=True)
-        return
-    if fs.is_url(output):
+    elif fs.is_url(output):
         with fs.open(output, "wb") as file:
             file.writelines(bodies)
-        return
-    # A device or a pipe must be written to directly, not replaced.
-    if os.path.exists(output) and not os.path.isfile(output):
-        with open(output, "wb") as file:
+    else:
+        # A symbolic link to a regular file stays, and the file behind it is replaced.
+        is_special = os.path.exists(output) and not os.path.isfile(output)
+        with written_whole(output if is_special else os.path.realpath(output)) as file:
             file.writelines(bodies)
-        return
-    target = Path(output).resolve()
-    with tempfile.TemporaryDirectory(prefix=".grid-", dir=target.parent) as folder:
-        with open(Path(folder, "result"), "wb") as file:
-            file.writelines(bodies)
-        shutil.move(file.name, target)

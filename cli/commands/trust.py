@@ -12,9 +12,8 @@ import typer
 
 from cli.display.console import console
 from cli.errors import UsageError
-from cli.options import Debug, Json, call_peer
+from cli.options import Debug, Json, call_peer, unless_json
 from grid.ipc.answers.machines import Trust
-from grid.ipc.control_client import typed
 
 PEERS = (
     "A machine's name or id, 'all', or 'owner' for the machines invited with --same-owner. "
@@ -39,11 +38,7 @@ def trust(
     """
     if drop and not peers:
         raise UsageError("--drop needs a machine", "grid trust --drop PEER")
-    answer = call_peer("trust", peers=peers or [], drop=drop)
-    if json:
-        console.record(answer)
-        return
-    found = typed(Trust, answer)
+    found = unless_json(Trust, call_peer("trust", peers=peers or [], drop=drop))
     # For example: "This machine has no sandbox. It runs only its own jobs".
     whose = "its own jobs and jobs from these machines:" if found.trusted else "its own jobs"
     what = (

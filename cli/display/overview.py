@@ -232,7 +232,7 @@ def job_lines(
         if wide or not ids:
             row[""] = (bar(1, 1, BAR_CHARS) if whole else bar(done, total, BAR_CHARS)), style
         row["done"] = "" if not total else f"{done:,}" if whole else f"{done:,}/{total:,}"
-        row["left"] = _left(job, done, total)
+        row["left"] = _left(job)
         if wide:
             row |= {
                 "submitted": format_age(job.submitted_s),
@@ -268,13 +268,13 @@ def owner_names(peers: Sequence[Machine | OwnerUsage]) -> list[str]:
     return [f"{name}/{short(id_)}" if counts[name] > 1 else name for name, id_ in owners]
 
 
-def _left(job: JobRow, done: int, total: int) -> Cell:
+def _left(job: JobRow) -> Cell:
     """Return the cell with a running job's estimated remaining time, or else with its state."""
     state = job_state(job)
     if state == "running":
         elapsed_s = time.time() - job.submitted_s
-        known = 0 < done < total and not job.open
-        return format_duration(elapsed_s / done * (total - done)) if known else "", ""
+        known = 0 < job.done < job.total and not job.open
+        return format_duration(elapsed_s / job.done * (job.total - job.done)) if known else "", ""
     if state == "pending":
         return "starting", "cyan"
     text = "done" if state == "finished" else state.partition(",")[0]
@@ -461,20 +461,19 @@ def _departure(peer: Machine) -> str:
 
 def _condition(peer: Machine, jobs: Sequence[JobRow]) -> Cell:
     """Return a remark on a machine's state, such as "does not answer". It may be empty."""
-    state = peer.state
-    if state == "gone":
+    if peer.state == "gone":
         done = sum(job.peers.get(peer.id, 0) for job in jobs if job.state in LIVE_STATES)
         kept = f"; its {plural(done, 'finished task')} are kept" if done else ""
         how, style = ("left", "dim") if peer.left else ("gone", "red")
         return f"{how} {format_age(time.time() - (peer.gone_s or 0))}{kept}", style
     if peer.link == "unreachable":
         return links.link_cell(peer)
-    if state == "silent":
+    if peer.state == "silent":
         return "does not answer", "red"
-    if state == "incompatible":
+    if peer.state == "incompatible":
         why = "" if peer.update else ", because this machine is too old"
         return f"can't talk to this machine{why}", "red"
-    if state == "leaving":
+    if peer.state == "leaving":
         return "is leaving", "yellow"
     if findings := peer.quarantined:
         job_id = short(findings[0].job)

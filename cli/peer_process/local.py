@@ -16,7 +16,6 @@ import signal
 import subprocess
 import time
 from pathlib import Path
-from types import TracebackType
 
 from cli.interrupts import handled, interrupted_later
 from cli.peer_process.spawn import start_peer, wait_ready
@@ -26,7 +25,6 @@ from grid.ipc.temporary import TemporaryFolder
 from grid.platform import capacity
 from grid.storage import trees
 
-PEERS_MAX = 64
 STOP_TIMEOUT_S = 5.0
 """The time that the peers get to exit. It is short because they have no work to hand over."""
 INVITE_LIFETIME_S = 600.0
@@ -44,7 +42,6 @@ class LocalGrid:
         self._slots = max(1, capacity.cpus() // peers)
         self._processes: list[subprocess.Popen[bytes]] = []
         self._root = Path()
-        self._stopped = False
 
     def __enter__(self) -> LocalGrid:
         self._temporary = TemporaryFolder()
@@ -56,12 +53,7 @@ class LocalGrid:
             raise
         return self
 
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        value: BaseException | None,
-        trace: TracebackType | None,
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         self._stop()
 
     @property
@@ -101,18 +93,11 @@ class LocalGrid:
 
     def _start(self, index: int, invite: str = "") -> None:
         arguments = [
-            "--throwaway",
-            "--allow-network",
-            "--home",
-            str(self._root / str(index)),
-            "--listen",
-            "127.0.0.1:0",
-        ]
-        arguments += [
-            "--slots",
-            str(self._slots),
-            "--name",
-            f"local-{index}",
+            *("--throwaway", "--allow-network"),
+            *("--home", str(self._root / str(index))),
+            *("--listen", "127.0.0.1:0"),
+            *("--slots", str(self._slots)),
+            *("--name", f"local-{index}"),
             *(["-"] if invite else []),
         ]
         # Ctrl-C is deferred until the process is in `_processes`, because `_stop` would otherwise
@@ -131,9 +116,6 @@ class LocalGrid:
 
         This takes little time, so Ctrl-C is ignored until it is done.
         """
-        if self._stopped:
-            return
-        self._stopped = True
         with handled(signal.SIG_IGN):
             for process in self._processes:
                 with contextlib.suppress(OSError):

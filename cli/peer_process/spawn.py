@@ -31,9 +31,7 @@ LINE_BYTES_MAX = 64 << 10
 """The most bytes that are read for the first line. A "ready" event is smaller than 3 KiB."""
 
 
-def start_peer(
-    arguments: Sequence[str], log: IO[bytes], environment: dict[str, str] | None = None
-) -> subprocess.Popen[bytes]:
+def start_peer(arguments: Sequence[str], log: IO[bytes]) -> subprocess.Popen[bytes]:
     """Start `grid join --json` with these arguments, in a new session.
 
     The process's stdin and stdout are pipes, and its stderr goes to `log`.
@@ -48,7 +46,6 @@ def start_peer(
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
         stderr=log,
-        env=os.environ | (environment or {}),
         start_new_session=True,
     )
 

@@ -14,7 +14,7 @@ import typer
 from cli.display.console import console
 from cli.display.offers import quoted_tag
 from cli.display.text import clean
-from cli.options import Debug, Json
+from cli.options import Debug, Json, unless_json
 from cli.peer_process.join_options import checked_memory
 from grid.ipc.answers.machines import Offer
 from grid.ipc.control_client import Client, ControlError, NoPeer, typed
@@ -79,10 +79,7 @@ def set_(
     else:
         with client:
             answer = client.call("set", change=msgspec.to_builtins(change))
-    if json:
-        console.record(answer)
-        return
-    found = typed(Offer, answer)
+    found = unless_json(Offer, answer)
     values = {
         "slots": str(found.slots or "0 (this machine runs no tasks)"),
         "memory": format_size(found.memory_bytes) if found.memory_bytes else "all",

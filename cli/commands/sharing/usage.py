@@ -12,9 +12,8 @@ from cli.display.console import console
 from cli.display.overview import owner_names, owner_of
 from cli.display.text import clean, listed, table
 from cli.errors import UsageError
-from cli.options import Debug, Json, call_peer
+from cli.options import Debug, Json, call_peer, unless_json
 from grid.ipc.answers.usage import OwnerUsage, Uncounted, Usage
-from grid.ipc.control_client import typed
 from grid.peer.home import parse_duration
 
 TITLES = "owner", "core-hours given", "core-hours used", "GPU-hours given", "GPU-hours used"
@@ -33,11 +32,7 @@ def usage(
         raise UsageError(
             f"--since {since} has no unit", f"for days, type: grid usage --since {since.strip()}d"
         )
-    answer = call_peer("usage", period_s=period_s)
-    if json:
-        console.record(answer)
-        return
-    found = typed(Usage, answer)
+    found = unless_json(Usage, call_peer("usage", period_s=period_s))
     start = time.strftime("%Y-%m-%d %H:%M", time.localtime(found.since_s))
     if owners := found.owners:
         console.say(f"Since {start}:")
