@@ -9,6 +9,7 @@ many imports in `cli` are inside functions.
 
 from __future__ import annotations
 
+import gc
 import os
 import signal
 import sys
@@ -94,7 +95,7 @@ def main(arguments: list[str] | None = None) -> int:
     name = "" if COMPLETING in os.environ else first_word
     try:
         try:
-            return _run(name, argv)
+            return _run(name, argv, owns_process=arguments is None)
         finally:
             # The process is about to exit, and a late Ctrl-C must not change its exit status.
             if arguments is None:
@@ -105,7 +106,11 @@ def main(arguments: list[str] | None = None) -> int:
         return 130
 
 
-def _run(name: str, argv: list[str]) -> int:
+def _run(name: str, argv: list[str], *, owns_process: bool) -> int:
+    # Modules are never freed. Searching them for garbage, while they load and again at the exit,
+    # would take a tenth of a short command's time.
+    if owns_process:
+        gc.disable()
     import typer
 
     from cli.display.console import StdoutClosed, console
@@ -124,6 +129,9 @@ def _run(name: str, argv: list[str]) -> int:
     click_error = typer.BadParameter.__mro__[2]
     try:
         command = _command(name)
+        if owns_process:
+            gc.freeze()
+            gc.enable()
         # click drops `--`, so commands get the words as they were typed, in `context.obj`.
         return int(command.main(argv, prog_name="grid", standalone_mode=False, obj=argv) or 0)
     except (ControlError, PackError) as error:
