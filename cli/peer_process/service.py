@@ -25,7 +25,7 @@ from cli.display.console import console
 from grid.ipc.answers.machines import Trust
 from grid.ipc.answers.members import NewInvite
 from grid.ipc.answers.status import Ready, Status
-from grid.ipc.control_client import Client, ControlError, NoPeer, plain
+from grid.ipc.control_client import Client, ControlError, NoPeer
 from grid.peer.home import Home, JoinOptions
 from grid.peer.metrics_option import metrics_note
 from grid.platform import loader, proxies
@@ -169,7 +169,7 @@ def install(home: Home, options: JoinOptions) -> Ready:
         )
     ready = _ready(home, unit, options.trust)
     notes = [port_note(home.settle(options, save=False), home.last_port)]
-    notes.append(metrics_note(plain(ready.metrics)))
+    notes.append(metrics_note(ready.metrics))
     if options.wait and not _has_company(home, COMPANY_S):
         notes.append(ALONE_NOTE)
     ready.note = "\n".join(filter(None, notes))

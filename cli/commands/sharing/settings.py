@@ -17,7 +17,7 @@ from cli.display.text import clean
 from cli.options import Debug, Json, unless_json
 from cli.peer_process.join_options import checked_memory
 from grid.ipc.answers.machines import Offer
-from grid.ipc.control_client import Client, ControlError, NoPeer, typed
+from grid.ipc.control_client import Client, ControlError, NoPeer
 from grid.ipc.phrases import format_size, plural
 from grid.peer.home import Home, JoinOptions
 from grid.peer.offered import SLOTS_MAX, Change, describe
