@@ -14,6 +14,7 @@ from contextlib import suppress
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 import trio
@@ -94,6 +95,7 @@ class Asker:
             presence=PRESENCE,
             job_list=job_list(self.odd.get("jobs")),
         )
+        commands.releases = SimpleNamespace(outdated=AsyncMock(return_value=[]))
         commands.owner_requests = SimpleNamespace(result_sent=lambda job, files: None)
         events.result = trio.run(
             getattr(commands, method), LocalCall(params, lambda *event: events.append(event))
