@@ -23,13 +23,14 @@ from __future__ import annotations
 import hashlib
 import logging
 import secrets
-from collections.abc import Awaitable, Callable, Iterator
-from contextlib import suppress
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import ExitStack, suppress
 from ipaddress import IPv4Network, IPv6Network, ip_address
 from typing import TYPE_CHECKING, Final
 
 import trio
 
+from dht.core.bounded import BoundedTable
 from dht.interfaces import Interface, own_interfaces
 from dht.network import Address
 
@@ -94,13 +95,11 @@ class Discovery:
         self._tag = hashlib.blake2b(SERVICE.encode(), key=grid, digest_size=10).hexdigest()
         self._name = f"{self._tag}-{secrets.token_hex(6)}"
         self._own: list[Interface] = []
-        self._found: dict[str, list[Address]] = {}
+        self._found = BoundedTable[str, list[Address]](FOUND_MAX)
         self._announced = trio.Event()
 
     async def run(self) -> None:
         """Announce this peer and look for others, until cancelled."""
-        # The library would log a traceback if a firewall refuses its datagrams, which is harmless.
-        logging.getLogger("zeroconf").setLevel(logging.ERROR)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._meet)
             nursery.start_soon(self._scan)
@@ -132,9 +131,7 @@ class Discovery:
                 while set(self._own_addresses()) == set(own):  # noqa: ASYNC110
                     await trio.sleep(LOOK_S)
             finally:
-                if zeroconf is not None:
-                    with trio.CancelScope(shield=True):
-                        await trio.to_thread.run_sync(zeroconf.close)
+                await stop_zeroconf(zeroconf)
 
     async def _announce(self, interfaces: list[str]) -> Zeroconf | None:
         """Start announcing this peer and browsing for others, on the interfaces that have these
@@ -142,13 +139,7 @@ class Discovery:
 
         Return None if multicast DNS cannot be started.
         """
-        from zeroconf import (
-            Error,
-            ServiceBrowser,
-            ServiceInfo,
-            ServiceStateChange,
-            Zeroconf,
-        )
+        from zeroconf import Error, ServiceBrowser, ServiceInfo, ServiceStateChange
 
         token, own = trio.lowlevel.current_trio_token(), self._name
         addresses = [str(each.ip) for each in self._own]
@@ -169,28 +160,14 @@ class Discovery:
                         self._note, name, [(host, info.port) for host in hosts if info.port]
                     )
 
-        def start() -> Zeroconf:
-            """Start zeroconf. This blocks for about a second."""
-            zeroconf = Zeroconf(interfaces=interfaces)
-            try:
-                ServiceBrowser(zeroconf, SERVICE, handlers=[changed])
-                name, server = f"{own}.{SERVICE}", f"{own}.local."
-                zeroconf.register_service(
-                    ServiceInfo(
-                        SERVICE, name, self._port, server=server, parsed_addresses=addresses
-                    )
-                )
-            except BaseException:
-                zeroconf.close()
-                raise
-            return zeroconf
+        def begin(zeroconf: Zeroconf) -> None:
+            ServiceBrowser(zeroconf, SERVICE, handlers=[changed])
+            name, server = f"{own}.{SERVICE}", f"{own}.local."
+            zeroconf.register_service(
+                ServiceInfo(SERVICE, name, self._port, server=server, parsed_addresses=addresses)
+            )
 
-        try:
-            return await trio.to_thread.run_sync(start)
-        # zeroconf raises RuntimeError for an IPv6 address that the machine has just lost.
-        except (OSError, Error, RuntimeError) as error:
-            log.debug("this peer can't be announced on the local network: %s", error)
-            return None
+        return await trio.to_thread.run_sync(start_zeroconf, interfaces, begin)
 
     def _is_near(self, host: str) -> bool:
         address = ip_address(host)
@@ -202,8 +179,6 @@ class Discovery:
         """Record the addresses of an announced peer. An empty list means that the peer has left."""
         self._found.pop(name, None)
         if addresses:
-            if len(self._found) == FOUND_MAX:
-                del self._found[next(iter(self._found))]
             self._found[name] = addresses
             self._announced.set()
 
@@ -265,3 +240,31 @@ class Discovery:
                     for host in network.hosts()
                     if host != own.ip
                 )
+
+
+def start_zeroconf(hosts: Sequence[str], begin: Callable[[Zeroconf], None]) -> Zeroconf | None:
+    """Start zeroconf on the interfaces of `hosts`, and call `begin`. Return None if that fails.
+
+    This blocks for up to about a second, so call it in a thread.
+    """
+    from zeroconf import Error, Zeroconf
+
+    # The library would log a traceback if a firewall refuses its datagrams.
+    logging.getLogger("zeroconf").setLevel(logging.ERROR)
+    try:
+        with ExitStack() as on_failure:
+            zeroconf = on_failure.enter_context(Zeroconf(interfaces=list(hosts)))
+            begin(zeroconf)
+            on_failure.pop_all()
+    # zeroconf raises RuntimeError for an address that the machine has just lost.
+    except (OSError, RuntimeError, Error) as error:
+        log.debug("multicast DNS can't be started: %s", error)
+        return None
+    return zeroconf
+
+
+async def stop_zeroconf(zeroconf: Zeroconf | None) -> None:
+    """Close what `start_zeroconf` has returned, even if the caller is cancelled."""
+    if zeroconf is not None:
+        with trio.CancelScope(shield=True):
+            await trio.to_thread.run_sync(zeroconf.close)

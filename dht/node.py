@@ -26,6 +26,7 @@ from pathlib import Path
 import trio
 
 from dht.address import format_address
+from dht.core.backoff import Backoff
 from dht.core.datagram import Kind
 from dht.core.identity import ID_BYTES, PeerId
 from dht.core.membership import Chain, Membership, MembershipError
@@ -75,7 +76,7 @@ class _Published:
     record: Record
     until_s: float  # The Unix time at which publishing stops.
     due_s: float  # The monotonic time at which the record is stored again.
-    pause_s: float = REPUBLISH_S_MIN
+    backoff: Backoff  # The pauses after that.
 
 
 class Node:
@@ -348,8 +349,12 @@ class Node:
         ]
         seq = max([int(now_s * 1000), *(r.seq + 1 for r in held)])
         record = self._sign(key, record_kind, seq, value, now_s + lifetime_s)
-        published = _Published(record, now_s + lifetime_s, trio.current_time() + REPUBLISH_S_MIN)
-        self._published[key, record_kind] = published
+        self._published[key, record_kind] = _Published(
+            record,
+            now_s + lifetime_s,
+            trio.current_time() + REPUBLISH_S_MIN,
+            Backoff(2 * REPUBLISH_S_MIN, self._tuning.republish_s_max),
+        )
         protocol.keep(record, self.membership.chain)
         return await self._store(record)
 
@@ -462,8 +467,8 @@ class Node:
                 record.key, record.kind, record.seq + 1, record.value, published.until_s
             )
             published.record = record
-        published.pause_s = min(2 * published.pause_s, self._tuning.republish_s_max)
-        published.due_s = trio.current_time() + self._rng.uniform(0.75, 1.25) * published.pause_s
+        pause_s = self._rng.uniform(0.75, 1.25) * published.backoff.take()
+        published.due_s = trio.current_time() + pause_s
         try:
             self._protocol.keep(record, self.membership.chain)
         except RecordError:

@@ -27,10 +27,10 @@ from __future__ import annotations
 import enum
 import hashlib
 import math
-from collections import OrderedDict
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 
+from dht.core.bounded import BoundedTable
 from dht.core.codec import Bytes20, Bytes32, Bytes64, Seconds, Struct, encode
 from dht.core.identity import BadSignature, Identity, PeerId, peer_id, verify
 
@@ -223,30 +223,6 @@ def verify_chain(
     return chain[-1]
 
 
-class ChainCache:
-    """A least-recently-used cache of the hashes of chains whose signatures have been verified."""
-
-    def __init__(self, size_max: int = CHAINS_CACHED_MAX) -> None:
-        self._verified: OrderedDict[bytes, None] = OrderedDict()
-        self._size_max = size_max
-
-    def __len__(self) -> int:
-        return len(self._verified)
-
-    def check(self, grid: bytes, chain: Chain, now_s: float, amendments: Amendments) -> Certificate:
-        """Do the same as `verify_chain`, but skip the signatures if the chain is in the cache."""
-        name = hashlib.blake2b(encode(chain), digest_size=32).digest()
-        if name in self._verified:
-            amendments.check(chain, now_s)
-            self._verified.move_to_end(name)
-            return chain[-1]
-        leaf = verify_chain(grid, chain, now_s, amendments)
-        self._verified[name] = None
-        while len(self._verified) > self._size_max:
-            self._verified.popitem(last=False)
-        return leaf
-
-
 class Membership:
     """This peer's membership: its grid, its key, its chain and the revocations that it knows.
 
@@ -265,7 +241,8 @@ class Membership:
         self.identity = identity
         self.chain = chain
         self.amendments = amendments or Amendments()
-        self._cache = ChainCache()
+        self._verified = BoundedTable[bytes, None](CHAINS_CACHED_MAX)
+        """The hashes of the recently used chains whose signatures have been verified."""
 
     @classmethod
     def found(cls, identity: Identity, root: Identity, now_s: float) -> Membership:
@@ -294,7 +271,13 @@ class Membership:
 
     def check(self, chain: Chain, now_s: float) -> Certificate:
         """Verify a peer's chain and return its last certificate. Raises `MembershipError`."""
-        return self._cache.check(self.grid, chain, now_s, self.amendments)
+        name = hashlib.blake2b(encode(chain), digest_size=32).digest()
+        if name in self._verified:
+            self.amendments.check(chain, now_s)
+        else:
+            verify_chain(self.grid, chain, now_s, self.amendments)
+        self._verified.renew(name, None)
+        return chain[-1]
 
     def admit(
         self,

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import ipaddress
-from collections import OrderedDict
 from collections.abc import Hashable
 from functools import lru_cache
+
+from dht.core.bounded import BoundedTable
 
 BUCKETS_MAX = 4_096
 """The maximum number of buckets in one `Buckets` object. Each takes about 200 bytes.
@@ -24,7 +25,7 @@ class Buckets:
     def __init__(self, per_s: float, burst: int) -> None:
         self._token_s = 1 / per_s
         self._burst_s = (burst - 1) / per_s
-        self._full_at_s: OrderedDict[Hashable, float] = OrderedDict()
+        self._full_at_s = BoundedTable[Hashable, float](BUCKETS_MAX)
 
     def __len__(self) -> int:
         return len(self._full_at_s)
@@ -38,8 +39,6 @@ class Buckets:
         self._full_at_s[name] = (
             max(self._full_at_s.pop(name, now_s), now_s) + tokens * self._token_s
         )
-        if len(self._full_at_s) > BUCKETS_MAX:
-            self._full_at_s.popitem(last=False)
 
     def allows(self, name: Hashable, now_s: float) -> bool:
         """Take a token and return True, or return False if the bucket is empty."""

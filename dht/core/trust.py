@@ -14,9 +14,9 @@ datagram in this cache.
 
 from __future__ import annotations
 
-from collections import OrderedDict
 from collections.abc import Iterable
 
+from dht.core.bounded import BoundedTable
 from dht.core.membership import (
     CHAIN_LENGTH_MAX,
     Certificate,
@@ -43,9 +43,8 @@ class Trust:
 
     def __init__(self, membership: Membership, keys_max: int = KEYS_MAX) -> None:
         self._membership = membership
-        self._chains: OrderedDict[bytes, Chain] = OrderedDict()
-        self._former: OrderedDict[bytes, Chain] = OrderedDict()
-        self._keys_max = keys_max
+        self._chains = BoundedTable[bytes, Chain](keys_max)
+        self._former = BoundedTable[bytes, Chain](FORMER_MAX)
 
     def __len__(self) -> int:
         return len(self._chains)
@@ -103,15 +102,7 @@ class Trust:
         held = self.chain(key, now_s)
         if held is not None and self._worth(held) >= self._worth(chain):
             return
-        table, size_max = (
-            (self._chains, self._keys_max)
-            if amendments.holds(chain, now_s)
-            else (self._former, FORMER_MAX)
-        )
-        table[key] = chain
-        table.move_to_end(key)
-        while len(table) > size_max:
-            table.popitem(last=False)
+        (self._chains if amendments.holds(chain, now_s) else self._former).renew(key, chain)
 
     def _worth(self, chain: Chain) -> tuple[int, float, int]:
         """Return a sort key for choosing between two chains for one member. The chain with the

@@ -10,12 +10,12 @@ one when it is full.
 
 from __future__ import annotations
 
-from collections import OrderedDict
 from dataclasses import dataclass
 
 from kademlia.node import Node as KademliaNode
 
 from dht.address import format_address
+from dht.core.bounded import BoundedTable
 from dht.core.datagram import NO_TOKEN
 from dht.core.identity import PeerId, peer_id
 from dht.network import Address
@@ -93,32 +93,17 @@ class PeerState:
     """The address that the peer asked us to use, set only after the peer has answered there."""
 
 
-class PeerStates:
+class PeerStates(BoundedTable[bytes, PeerState]):
     """The `PeerState` of each recently used peer, by id."""
 
-    def __init__(self, peers_max: int = PEERS_REMEMBERED_MAX) -> None:
-        self._states: OrderedDict[bytes, PeerState] = OrderedDict()
-        self._peers_max = peers_max
+    def __init__(self) -> None:
+        super().__init__(PEERS_REMEMBERED_MAX)
         self.usual_rtt_s = USUAL_RTT_S
         """The average round-trip time over all peers, which is also the estimate for a new peer."""
 
-    def __len__(self) -> int:
-        return len(self._states)
-
     def of(self, id_: bytes) -> PeerState:
         """Return a peer's state, creating it if necessary, and mark it as recently used."""
-        state = self._states.get(id_)
-        if state is None:
-            state = self._states[id_] = PeerState()
-            while len(self._states) > self._peers_max:
-                self._states.popitem(last=False)
-        else:
-            self._states.move_to_end(id_)
-        return state
-
-    def peek(self, id_: bytes) -> PeerState | None:
-        """Return a peer's state or None, without marking it as recently used."""
-        return self._states.get(id_)
+        return self.renew(id_, self.get(id_) or PeerState())
 
     def sample(self, id_: bytes, rtt_s: float, *, is_exact: bool) -> None:
         """Record a round-trip time to a peer.
@@ -142,11 +127,8 @@ class PeerStates:
 
         It is the overall average, which reflects this machine's load, plus the peer's own offset.
         """
-        state = self._states.get(id_)
+        state = self.get(id_)
         return max(0.0, self.usual_rtt_s + (0.0 if state is None else state.beyond_usual_s))
-
-    def forget(self, id_: bytes) -> None:
-        self._states.pop(id_, None)
 
 
 def _smoothed(before: float, sample: float, gain: float) -> float:

@@ -8,9 +8,9 @@ claim and not a proof.
 
 from __future__ import annotations
 
-from collections import OrderedDict
 from typing import Final, NamedTuple
 
+from dht.core.bounded import BoundedTable
 from dht.core.identity import PeerId
 
 SILENT_MAX: Final = 512
@@ -35,14 +35,11 @@ class Hearsay:
     def __init__(self) -> None:
         self.reports: dict[PeerId, Report] = {}
         """The last report of each member that was reported long after it had fallen silent."""
-        self._silent_s: OrderedDict[PeerId, float] = OrderedDict()
+        self._silent_s = BoundedTable[PeerId, float](SILENT_MAX, lambda peer, _: self.forget(peer))
 
     def missed(self, peer: PeerId, now_s: float) -> None:
         """Record that `peer` has not answered, and is not in the routing table."""
-        self._silent_s.setdefault(peer, now_s)
-        self._silent_s.move_to_end(peer)
-        if len(self._silent_s) > SILENT_MAX:
-            self.forget(next(iter(self._silent_s)))
+        self._silent_s.renew(peer, self._silent_s.get(peer, now_s))
 
     def forget(self, peer: PeerId) -> None:
         self._silent_s.pop(peer, None)

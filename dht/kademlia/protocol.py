@@ -25,6 +25,7 @@ from typing import Any, NoReturn, TypeVar
 import trio
 from kademlia.protocol import KademliaProtocol
 
+from dht.core.bounded import BoundedTable
 from dht.core.codec import CodecError, Struct, decode, encode
 from dht.core.datagram import BODY_BYTES_MAX, Kind, Packet
 from dht.core.identity import PeerId
@@ -128,7 +129,7 @@ class Protocol(KademliaProtocol):  # type: ignore[misc]
         self.suspects: OrderedDict[bytes, Contact] = OrderedDict()
         self.claims: OrderedDict[bytes, Contact] = OrderedDict()
         self.named: OrderedDict[bytes, Contact] = OrderedDict()
-        self._gone_s: OrderedDict[bytes, float] = OrderedDict()
+        self._gone_s = BoundedTable[bytes, float](GONE_MAX, lambda id_, _: self.left.discard(id_))
         # The ids of the peers in `_gone_s` that announced their shutdown.
         self.left: set[bytes] = set()
         self.hearsay = Hearsay()
@@ -207,7 +208,7 @@ class Protocol(KademliaProtocol):  # type: ignore[misc]
         bucket = self.router.buckets[self.router.get_bucket_for(contact)]
         before = set(bucket.nodes)
         self.router.remove_contact(contact)
-        self.rpc.states.forget(contact.id)
+        self.rpc.states.pop(contact.id, None)
         for id_, node in bucket.nodes.items():
             if id_ not in before:
                 self.suspect(node)
@@ -215,10 +216,7 @@ class Protocol(KademliaProtocol):  # type: ignore[misc]
     def _remember_gone(self, contact: Contact) -> None:
         self.named.pop(contact.id, None)
         self.hearsay.missed(contact.id, trio.current_time())
-        self._gone_s[contact.id] = trio.current_time()
-        self._gone_s.move_to_end(contact.id)
-        if len(self._gone_s) > GONE_MAX:
-            self.left.discard(self._gone_s.popitem(last=False)[0])
+        self._gone_s.renew(contact.id, trio.current_time())
 
     def meet(self, contact: Contact, *, is_fresh: bool = False) -> None:
         """Schedule a ping for a contact reported by another peer, if the routing table has room.
@@ -234,7 +232,7 @@ class Protocol(KademliaProtocol):  # type: ignore[misc]
 
     def is_missing(self, contact: Contact) -> bool:
         """Return whether the contact has missed a request since it was last heard from."""
-        state = self.rpc.states.peek(contact.id)
+        state = self.rpc.states.get(contact.id)
         return state is not None and state.misses > 0
 
     def slow_after_s(self, contact: Contact, least_s: float) -> float:

@@ -23,13 +23,14 @@ peers' requests to the handler in `dht.kademlia.protocol`.
 from __future__ import annotations
 
 import random
-from collections import Counter, OrderedDict
+from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
 import trio
 
 from dht.address import format_address
+from dht.core.bounded import BoundedTable
 from dht.core.codec import CodecError
 from dht.core.datagram import (
     ANYBODY,
@@ -90,10 +91,6 @@ class Unanswered(Exception):
 class Dropped(Exception):
     """The datagram is discarded, and the counter named `why` is incremented."""
 
-    def __init__(self, why: str) -> None:
-        super().__init__(why)
-        self.why = why
-
 
 @dataclass
 class _Pending:
@@ -123,8 +120,8 @@ class Rpc:
         self._handler = handler
         self._tokens = Tokens(rng)
         self._pending: dict[bytes, _Pending] = {}
-        self._given_up: OrderedDict[bytes, _Pending] = OrderedDict()
-        self._seen: OrderedDict[tuple[bytes, bytes], None] = OrderedDict()
+        self._given_up = BoundedTable[bytes, _Pending](GIVEN_UP_MAX)
+        self._seen = BoundedTable[tuple[bytes, bytes], None](SEEN_MAX)
         self._slots = trio.Semaphore(REQUESTS_MAX)
         self._throttle = Throttle()
         self.is_known: Callable[[bytes], bool] = lambda key: False
@@ -159,7 +156,7 @@ class Rpc:
         try:
             return self._receive(data, address, tunnelled)
         except Dropped as dropped:
-            self.counters[dropped.why] += 1
+            self.counters[str(dropped)] += 1
         # A bug in handling one datagram must not disconnect this peer from the grid.
         except Exception as error:
             self.counters["failed"] += 1
@@ -214,14 +211,14 @@ class Rpc:
         """Return the address to record for the sender of a tunnelled request. An address that
         answers by UDP is better than the transport's guess.
         """
-        state = self.states.peek(tunnelled.sender)
+        state = self.states.get(tunnelled.sender)
         if state is None or state.tunnelled or state.heard_at is None:
             return tunnelled.address
         return state.heard_at
 
     def _is_within_share(self, key: bytes, address: Address, has_token: bool, now_s: float) -> bool:
         if self.is_known(key):
-            state = self.states.peek(peer_id(key))
+            state = self.states.get(peer_id(key))
             is_tunnelled = address[1] == TUNNEL[1]
             is_there = has_token if is_tunnelled else state and state.heard_at == address
             if (self._throttle.allows_member if is_there else self._throttle.allows_newcomer)(
@@ -251,8 +248,6 @@ class Rpc:
             self.counters["repeated"] += 1
             return True
         self._seen[name] = None
-        if len(self._seen) > SEEN_MAX:
-            self._seen.popitem(last=False)
         return False
 
     def _receive_answer(self, envelope: Envelope, address: Address) -> None:
@@ -296,12 +291,12 @@ class Rpc:
 
     def has_token(self, contact: Contact) -> bool:
         """Return whether the contact has given this peer an address token, even an expired one."""
-        state = self.states.peek(contact.id)
+        state = self.states.get(contact.id)
         return state is not None and (state.tunnelled or state.token_address == contact.address)
 
     def is_tunnelled(self, peer: PeerId) -> bool:
         """Return whether the last answer from `peer` came through the tunnel."""
-        state = self.states.peek(peer)
+        state = self.states.get(peer)
         return state is not None and state.tunnelled
 
     async def probe(self, address: Address) -> Contact:
@@ -404,15 +399,10 @@ class Rpc:
             # The new token is valid only on the way that it came.
             by_udp, by_tunnel = not pending.tunnelled, pending.tunnelled
             pending.answer, pending.answered, pending.sendings = None, trio.Event(), 0
-        self._give_up(id_, pending)
+        self._given_up[id_] = pending
         if contact is not None:
             self.tunnel.open(contact.id, address)
         raise Unanswered(f"no answer from {format_address(address)}")
-
-    def _give_up(self, id_: bytes, pending: _Pending) -> None:
-        self._given_up[id_] = pending
-        if len(self._given_up) > GIVEN_UP_MAX:
-            self._given_up.popitem(last=False)
 
     def _sample(self, contact: Contact, pending: _Pending) -> None:
         rtt_s = min(trio.current_time() - pending.sent_s, RTT_S_MAX)

@@ -9,15 +9,14 @@
 
 from __future__ import annotations
 
-import contextlib
 import logging
-import os
 from collections.abc import Iterable
 from pathlib import Path
 from typing import Annotated
 
 import msgspec
 
+from dht.atomic import replacing
 from dht.core.codec import CodecError, decode, encode
 from dht.core.messages import ContactInfo
 from dht.kademlia.contact import Contact
@@ -69,13 +68,10 @@ class SavedContacts:
         chosen = tuple(infos.values())[:SAVED_MAX]
         if self._path is None or set(chosen) == set(self._written):
             return
-        temporary = self._path.with_name(self._path.name + ".new")
         try:
-            temporary.write_bytes(encode(chosen))
-            os.replace(temporary, self._path)
+            with replacing(self._path) as file:
+                file.write(encode(chosen))
         except OSError as error:
             log.warning("%s can't be written: %s", self._path, error)
-            with contextlib.suppress(OSError):
-                temporary.unlink()
             return
         self._written = chosen

@@ -13,10 +13,8 @@ the record. Each record has a signed expiry time, and is dropped when it expires
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from dataclasses import dataclass
-
-from kademlia.storage import IStorage
 
 from dht.core.codec import encode
 from dht.core.membership import Chain
@@ -48,7 +46,7 @@ class _Share:
     chain: Chain
 
 
-class Storage(IStorage):  # type: ignore[misc]
+class Storage:
     """The records, indexed by key and then by issuer and kind. `clock` returns the Unix time."""
 
     def __init__(self, own_id: bytes, clock: Callable[[], float]) -> None:
@@ -171,30 +169,3 @@ class Storage(IStorage):  # type: ignore[misc]
         self.cull(key)
         slots = self._keys.get(key, {})
         return [slots[slot] for slot in sorted(slots) if not kind or slots[slot].kind == kind]
-
-    # ---- the interface that the kademlia package requires ----
-
-    def __setitem__(self, key: bytes, value: tuple[Record, Chain]) -> None:
-        record, chain = value
-        if record.key != key:
-            raise RecordError(
-                "the record's key differs from the key under which it is to be stored"
-            )
-        self.put(record, chain)
-
-    def __getitem__(self, key: bytes) -> list[Record]:
-        records = self.records(key)
-        if not records:
-            raise KeyError(key)
-        return records
-
-    def get(self, key: bytes, default: list[Record] | None = None) -> list[Record] | None:
-        return self.records(key) or default
-
-    def iter_older_than(self, seconds_old: float) -> Iterator[tuple[bytes, list[Record]]]:
-        """Return nothing, so that no record is republished. Only its issuer can renew a record."""
-        return iter(())
-
-    def __iter__(self) -> Iterator[tuple[bytes, list[Record]]]:
-        self.cull()
-        return iter([(key, self.records(key)) for key in self.held_keys()])

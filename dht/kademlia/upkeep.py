@@ -22,6 +22,7 @@ from math import ceil
 
 import trio
 
+from dht.core.backoff import Backoff
 from dht.core.records import Record, antipode
 from dht.kademlia.contact import Contact, Target
 from dht.kademlia.crawling import Crawl
@@ -201,7 +202,7 @@ class Upkeep:
 
     async def _bootstrap(self) -> None:
         """Keep trying to reach the known addresses. Skip those of contacts in the routing table."""
-        protocol, pause_s = self._protocol, 0.5
+        protocol, backoff = self._protocol, Backoff(0.5, self._tuning.bootstrap_s_max)
         if not self._addresses:
             self.ready.set()
         while True:
@@ -214,12 +215,11 @@ class Upkeep:
             self.ready.set()
             if len(protocol.router):
                 await trio.sleep(self._varied(self._tuning.rebootstrap_s))
-                pause_s = 0.5
+                backoff.reset()
             else:
                 self._found_somebody = trio.Event()
-                with trio.move_on_after(self._varied(pause_s)):
+                with trio.move_on_after(self._varied(backoff.take())):
                     await self._found_somebody.wait()
-                pause_s = min(2 * pause_s, self._tuning.bootstrap_s_max)
 
     async def _try(self, address: Address, limiter: trio.CapacityLimiter) -> None:
         async with limiter:
@@ -279,15 +279,15 @@ class Upkeep:
         ).find()
 
     async def _discover(self) -> None:
-        pause_s = 1.0
+        backoff = Backoff(1.0, self._tuning.discover_s_max)
         while True:
-            await trio.sleep(self._varied(pause_s))
+            await trio.sleep(self._varied(backoff.take()))
             before = len(self._protocol.router)
             if before:
                 await self.look_around()
                 await self._explore()
-            grew = len(self._protocol.router) > before
-            pause_s = 1.0 if grew or not before else min(2 * pause_s, self._tuning.discover_s_max)
+            if not before or len(self._protocol.router) > before:
+                backoff.reset()
 
     async def _refresh(self) -> None:
         rng = self._protocol.rng

@@ -12,6 +12,7 @@ from collections import Counter
 from collections.abc import Collection, Mapping
 from typing import Final
 
+from dht.core.bounded import BoundedTable
 from dht.core.identity import PeerId
 from grid.filesystem.catalogue import FILE_BYTES, PATH_BYTES_MAX, Catalogue
 from grid.filesystem.messages import Health, List, Page, Row, Status
@@ -34,7 +35,7 @@ class Listings:
 
     def __init__(self, rng: random.Random) -> None:
         self._rng = rng
-        self._rests: dict[bytes, list[Row]] = {}
+        self._rests = BoundedTable[bytes, list[Row]](LISTINGS_MAX)
 
     def page(self, state: Catalogue, asked: List, stale: bool) -> Page:
         """Return the first page of a listing, or the next page if the request has a cursor.
@@ -51,8 +52,6 @@ class Listings:
             return Page(rows, b"", stale)
         cursor = self._rng.randbytes(8)
         self._rests[cursor] = rows[PAGE_ROWS:]
-        if len(self._rests) > LISTINGS_MAX:
-            del self._rests[next(iter(self._rests))]
         return Page(rows[:PAGE_ROWS], cursor, stale)
 
 

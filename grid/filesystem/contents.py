@@ -16,12 +16,12 @@ from __future__ import annotations
 import errno
 import itertools
 import time
-from collections import OrderedDict
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
+from dht.core.bounded import BoundedTable
 from dht.core.identity import PeerId
 from dht.core.membership import Membership
 from grid.filesystem import views
@@ -56,7 +56,7 @@ class Contents:
         self._node = node
         self._store = node.fetcher.store
         self._numbers = itertools.count()
-        self._cached: OrderedDict[BlobId, tuple[int, float]] = OrderedDict()
+        self._cached = BoundedTable[BlobId, tuple[int, float]](CACHED_MAX)
 
     async def write(
         self, files: Sequence[tuple[str, Path]], overwrite: bool, job: bytes
@@ -220,8 +220,6 @@ class Contents:
         if self._cached.pop(blob, None) != stamp and not await self._store.intact(blob, again=True):
             return None
         self._cached[blob] = stamp
-        if len(self._cached) > CACHED_MAX:
-            self._cached.popitem(last=False)
         return path
 
     async def _fetch(

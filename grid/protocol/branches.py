@@ -204,13 +204,7 @@ def check_leader_proof(
             raise RefusedError(
                 f"peer {voter.hex()[:8]} is not among the voters, or has endorsed the leader twice"
             )
-        verify(
-            endorsement.key,
-            ENDORSEMENT_DOMAIN,
-            _statement(job, branch, epoch, leader),
-            endorsement.signature,
-        )
-        endorsed.add(voter)
+        endorsed.add(check_endorsement(endorsement, job, branch, epoch, leader))
     if 2 * len(endorsed) <= len(voters):
         raise RefusedError(
             f"{len(endorsed)} of {len(voters)} voters endorse the leader, which is not a majority"

@@ -14,9 +14,7 @@ import msgspec
 
 from dht.core.codec import Bytes20 as Bytes20
 from dht.core.codec import Bytes32 as Bytes32
-from dht.core.codec import Bytes64 as Bytes64
 from dht.core.codec import CodecError as CodecError
-from dht.core.codec import Seconds as Seconds
 from dht.core.codec import Struct as Struct
 from dht.core.codec import decode as _decode
 from grid import msgpack

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Final, Protocol
+from typing import Final, Protocol
 
 import trio
 from msgspec.structs import replace
@@ -38,11 +38,9 @@ from grid.protocol.messages import (
 )
 from grid.replication import placement
 from grid.replication.raft.messages import NodeId
+from grid.replication.replica import Replica
 from grid.transport.errors import TransportError
 from grid.transport.hello import Hello
-
-if TYPE_CHECKING:
-    from grid.replication.replica import Replica
 
 ENLIST_S: Final = 1.0
 """The time that the chosen peers are given to join a new group. Slower peers can be added
@@ -128,6 +126,13 @@ class ReplicaClient:
         }
         self._dismissed_s[node] = now_s + DISMISS_AGAIN_S
         self._links.post(PeerId(node.peer), encode(Dismissed(job, branch, node.incarnation)))
+
+    def end_group(self, replica: Replica, fate: str) -> None:
+        """Dismiss the other members of the replica's group, and stop the replica."""
+        for node in replica.raft.log.config.members:
+            if node != replica.node:
+                self.dismiss(replica.job, replica.branch.name, node)
+        replica.stop(fate)
 
     async def keep_connected(self, replica: Replica) -> None:
         """Keep connections to a replica's members open, until cancelled.

@@ -56,12 +56,16 @@ def hello_info(
     return codec.encode(_Info(started_s, policy or Policy(), *marks))
 
 
+def _decoded(info: bytes) -> _Info:
+    try:
+        return codec.decode(info, _Info)
+    except CodecError:
+        return _Info(policy=Policy(sandbox=False))
+
+
 def tenure(info: bytes) -> Tenure:
     """Return the tenure in a hello's `info` field. A peer that states none is steady."""
-    try:
-        found = codec.decode(info, _Info)
-    except CodecError:
-        return Tenure.STEADY
+    found = _decoded(info)
     return Tenure.BORROWED if found.is_borrowed else Tenure.DESK if found.is_desk else Tenure.STEADY
 
 
@@ -70,10 +74,7 @@ def policy(info: bytes) -> Policy:
 
     If the field cannot be decoded, return a policy that allows nothing.
     """
-    try:
-        return codec.decode(info, _Info).policy
-    except CodecError:
-        return Policy(sandbox=False)
+    return _decoded(info).policy
 
 
 def started_s(info: bytes, now_s: float) -> float:
@@ -81,11 +82,7 @@ def started_s(info: bytes, now_s: float) -> float:
 
     If that time is missing or lies in the future, return `now_s`.
     """
-    try:
-        found = codec.decode(info, _Info)
-    except CodecError:
-        return now_s
-    return min(found.started_s or now_s, now_s)
+    return min(_decoded(info).started_s or now_s, now_s)
 
 
 def rank(info: bytes, now_s: float) -> Rank:

@@ -28,7 +28,7 @@ from __future__ import annotations
 import logging
 import math
 from collections.abc import Awaitable, Callable, Sequence
-from typing import TYPE_CHECKING, Final, Protocol
+from typing import Final, Protocol
 
 import trio
 
@@ -39,11 +39,9 @@ from grid.protocol.errors import RefusedError
 from grid.protocol.job import JobId
 from grid.protocol.messages import Survey, Surveyed
 from grid.replication.raft.messages import NodeId
+from grid.replication.replica import Replica
 from grid.replication.state.snapshot import encode_state
 from grid.replication.survey import ANNOUNCEMENT_SLACK, RECOVERY_S, Step, Verdict, judge
-
-if TYPE_CHECKING:
-    from grid.replication.replica import Replica
 
 CHECK_S: Final = 0.5
 """The interval between checks of how long the leader has been silent."""

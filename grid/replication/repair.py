@@ -43,7 +43,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextlib import suppress
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import trio
 
@@ -55,12 +55,10 @@ from grid.replication.client import ReplicaClient
 from grid.replication.placement import newcomers
 from grid.replication.raft.limits import ELECTION_S
 from grid.replication.raft.messages import Config, NodeId
+from grid.replication.replica import Replica
 from grid.replication.state.events import Confirmed, Needed
+from grid.replication.state.job_state import Provisional
 from grid.replication.survey import RECOVERY_S
-
-if TYPE_CHECKING:
-    from grid.replication.replica import Replica
-    from grid.replication.state.job_state import Provisional
 
 SILENT_S: Final = ELECTION_S + 1.0
 """The silence after which a connected member counts as lost. It is longer than an election timeout,
@@ -326,7 +324,4 @@ class GroupRepair:
             COMMIT_SPREAD_S if raft.progress else 0
         )
         if done or now_s - self._ended_s > FAREWELL_S:
-            for node in raft.log.config.members:
-                if node != raft.node:
-                    self._client.dismiss(replica.job, replica.branch.name, node)
-            replica.stop("over")
+            self._client.end_group(replica, "over")

@@ -192,20 +192,9 @@ class Replica:
         self._active_term = 0
         """The term that was reported to `Hooks.took_over`, or 0 if that leadership has ended."""
         self._stopping = trio.CancelScope()
-        if found is None:
-            self.raft, first = Raft.restart(self.node, journal.durable, rng, clock())
-        else:
-            self.raft, first = Raft.found(
-                self.node,
-                found.config,
-                self.node,
-                rng,
-                clock(),
-                found.state,
-                payloads=found.payloads,
-            )
-        self.loop = RaftLoop(self.raft, first, journal, self._batch, post, clock)
         self._journal = journal
+        self.raft, first = _start_raft(journal, found, rng, clock())
+        self.loop = RaftLoop(self.raft, first, journal, self._batch, post, clock)
 
     def __repr__(self) -> str:
         return f"<{self.job.hex()[:8]} {self.raft!r}>"
@@ -562,6 +551,16 @@ class Replica:
             self._active_term = 0
             self._hooks.stepped_down(self, why)
         self.progress.unpark_all()
+
+
+def _start_raft(
+    journal: Journal, found: Founding | None, rng: random.Random, now_s: float
+) -> tuple[Raft, list[fx.Effect]]:
+    """Return the member that `journal` holds, or a new group's leader, with its first effects."""
+    node = journal.info.node
+    if found is None:
+        return Raft.restart(node, journal.durable, rng, now_s)
+    return Raft.found(node, found.config, node, rng, now_s, found.state, found.payloads)
 
 
 def events_of(entry: Entry) -> tuple[JobEvent, ...]:

@@ -25,7 +25,7 @@ from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import trio
 from msgspec.structs import replace
@@ -68,9 +68,7 @@ from grid.replication.repair import GroupRepair
 from grid.replication.replica import Founding, Hooks, Replica, boot_time_s
 from grid.replication.state import events
 from grid.replication.store import ReplicaStore
-
-if TYPE_CHECKING:
-    from grid.storage.blobs.disk import Disk
+from grid.storage.blobs.disk import Disk
 
 FOUND_S: Final = 6.0
 """The time limit for a majority to store the first records of a new group. After two failed
@@ -328,7 +326,7 @@ class ReplicaManager:
         recovery = self._recoveries.get(replica)
         if recovery is not None and recovery.may_be_superseded:
             if await self._branches.is_overtaken(replica):
-                self._end_group(replica, "superseded")
+                self._client.end_group(replica, "superseded")
                 return
             recovery.may_be_superseded = False
         await collect_endorsements(self._identity, self._client, replica, term)
@@ -460,13 +458,7 @@ class ReplicaManager:
 
     def _abandon(self, replica: Replica) -> None:
         self._given_up.append((replica.job, replica.branch.name, replica.node.incarnation))
-        self._end_group(replica, "abandoned")
-
-    def _end_group(self, replica: Replica, fate: str) -> None:
-        for node in replica.raft.log.config.members:
-            if node != replica.node:
-                self._client.dismiss(replica.job, replica.branch.name, node)
-        replica.stop(fate)
+        self._client.end_group(replica, "abandoned")
 
     async def _found(
         self,

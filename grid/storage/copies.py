@@ -27,12 +27,12 @@ from __future__ import annotations
 
 import logging
 import time
-from collections import OrderedDict
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Final
 
 import trio
 
+from dht.core.bounded import BoundedTable
 from dht.core.identity import PeerId
 from grid.protocol.job import JobId, Stored
 from grid.protocol.messages import Have, Keep, Message, Release
@@ -114,7 +114,7 @@ class CopyHolder:
         self._post = post
         self._kept: dict[JobId, dict[bytes, int]] = {}
         self._scopes: dict[JobId, dict[trio.CancelScope, bytes]] = {}
-        self._ended_jobs: OrderedDict[JobId, None] = OrderedDict()
+        self._ended_jobs = BoundedTable[JobId, None](ENDED_JOBS_MAX)
         self._fetch_slots = trio.Semaphore(FETCHES_MAX)
         self._waiting = 0
 
@@ -261,8 +261,6 @@ class CopyHolder:
             self.store.pin(f"outcome:{job.hex()}", BlobId(blob))
         if final:
             self._ended_jobs[job] = None
-            while len(self._ended_jobs) > ENDED_JOBS_MAX:
-                self._ended_jobs.popitem(last=False)
         for scope in self._scopes.pop(job, {}):
             scope.cancel()
         self.kept_bytes -= sum(self._kept.pop(job, {}).values())

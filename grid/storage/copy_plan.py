@@ -33,6 +33,7 @@ from dataclasses import dataclass, field
 from itertools import islice
 from typing import Final, NamedTuple
 
+from dht.core.backoff import Backoff
 from dht.core.identity import PeerId
 
 COPY_BYTES_PER_S: Final = 100e6
@@ -112,7 +113,7 @@ class _Peer:
 
     asks: int = 0
     asked_bytes: int = 0
-    refusals: int = 0
+    backoff: Backoff = field(default_factory=lambda: Backoff(PEER_PAUSE_S, PEER_PAUSE_S_MAX))
     paused_until_s: float = 0.0
 
 
@@ -356,7 +357,7 @@ class CopyPlan:
             return
         if not self._sources(blob):
             blob.paused.clear()
-        self._peers[peer].refusals = 0
+        self._peers[peer].backoff.reset()
         blob.paused.pop(peer, None)
         blob.unconfirmed.pop(peer, None)
         blob.holders[peer] = None
@@ -540,8 +541,7 @@ class CopyPlan:
         blob.paused[peer] = now_s + BLOB_PAUSE_S
         known = self._peers.get(peer)
         if known is not None and self._sources(blob):
-            known.paused_until_s = now_s + min(PEER_PAUSE_S * 2**known.refusals, PEER_PAUSE_S_MAX)
-            known.refusals = min(known.refusals + 1, 16)
+            known.paused_until_s = now_s + known.backoff.take()
 
     def _requeue(self, name: bytes) -> None:
         """Queue a blob for the next call of `plan` if it lacks copies. Call this whenever the

@@ -27,6 +27,7 @@ import trio
 from dht.core.identity import PeerId
 from grid import msgpack
 from grid.ipc import frames, wire
+from grid.ipc.phrases import format_limit
 from grid.ipc.reuse.book import GRID_FILES
 from grid.protocol import limits
 from grid.protocol.errors import BlobLostError, RefusedError
@@ -274,11 +275,10 @@ class JobData:
                 more = (
                     rejoin if allowed == self.quota.size else "free some space and restart the peer"
                 )
-                what = (
-                    f"the job stored more than {int(allowed) >> 20:,} MiB on {self.quota.machine}"
-                )
+                limit = format_limit(int(allowed) >> 20 << 20)  # Round down to whole MiB.
                 raise RefusedError(
-                    f"{what}: call grid.discard on data that it no longer needs, "
+                    f"the job stored more than {limit} on {self.quota.machine}: "
+                    "call grid.discard on data that it no longer needs, "
                     f"or {more} on that machine"
                 )
         self._coming_bytes += size

@@ -8,10 +8,11 @@ I/O.
 
 from __future__ import annotations
 
-from collections import OrderedDict
 from collections.abc import Container
 from dataclasses import dataclass, field
 from typing import Final, TypeAlias
+
+from dht.core.bounded import BoundedTable
 
 Task: TypeAlias = tuple[int, int]
 """The identity of a task: the number of its stage (such as one `grid.map` call) and its index in
@@ -46,7 +47,7 @@ class StoredBlobs:
     """The reference counts for one run of a job's script, kept on the peer that runs the script."""
 
     def __init__(self) -> None:
-        self.freed: OrderedDict[bytes, None] = OrderedDict()
+        self.freed = BoundedTable[bytes, None](FREED_MAX)
         self._counts: dict[bytes, _Count] = {}
         self._overflowed = False
 
@@ -111,6 +112,4 @@ class StoredBlobs:
             return None
         del self._counts[blob]
         self.freed[blob] = None
-        if len(self.freed) > FREED_MAX:
-            self.freed.popitem(last=False)
         return count.tasks

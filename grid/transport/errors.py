@@ -13,6 +13,15 @@ class TransportError(Exception):
     """The base class of the transport's exceptions."""
 
 
+class _Coded(TransportError):
+    """An error with a `code` for programs and a `text` for users."""
+
+    def __init__(self, code: str, text: str) -> None:
+        super().__init__(text)
+        self.code = code
+        self.text = text
+
+
 class ChannelClosed(TransportError):
     """The connection was closed, was reset, timed out, or delivered corrupted data."""
 
@@ -62,14 +71,12 @@ class NoHandshake(HandshakeError):
     """The caller came with a short code instead of a handshake, and has been served."""
 
 
-class Refused(HandshakeError):
+class Refused(_Coded, HandshakeError):
     """The other side refused the connection. `code` is the code of its `hello.Verdict`."""
 
     def __init__(self, code: str, text: str, proof: bytes = b"") -> None:
-        super().__init__(text)
+        super().__init__(code, text)
         self.proof = proof
-        self.code = code
-        self.text = text
 
 
 class PeerUnreachable(TransportError):
@@ -83,13 +90,8 @@ class PeerUnreachable(TransportError):
         self.why = why
 
 
-class RemoteError(TransportError):
+class RemoteError(_Coded):
     """A request was answered with an error. A request handler raises it to send such an answer."""
-
-    def __init__(self, code: str, text: str) -> None:
-        super().__init__(text)
-        self.code = code
-        self.text = text
 
 
 class BlobMissing(TransportError):
@@ -101,12 +103,7 @@ class BlobMissing(TransportError):
         self.blob = blob
 
 
-class JoinError(TransportError):
+class JoinError(_Coded):
     """Joining with an invite failed. `code` names the reason, such as "expired" or
     "unreachable".
     """
-
-    def __init__(self, code: str, text: str) -> None:
-        super().__init__(text)
-        self.code = code
-        self.text = text

@@ -384,7 +384,7 @@ async def test_being_heard_does_not_look_at_the_keys(
         def scan(*_: object) -> None:
             raise AssertionError("the keys were looked at")
 
-        for method in ("__iter__", "held_keys", "records", "cull"):
+        for method in ("held_keys", "records", "cull"):
             monkeypatch.setattr(Storage, method, scan)
         protocol = protocol_of(grid.nodes[0])
         for number in range(50, 60):

@@ -682,12 +682,10 @@ def test_storage_forgets_what_expired() -> None:
     now_s = [EPOCH_S]
     storage = Storage(bytes(20), lambda: now_s[0])
     _put(storage, 0, bytes(20))
-    assert storage.get(bytes(20))
+    assert storage.records(bytes(20))
     now_s[0] += 60
-    assert storage.get(bytes(20)) is None
-    with pytest.raises(KeyError):
-        storage[bytes(20)]
-    assert list(storage) == []
+    assert storage.records(bytes(20)) == []
+    assert storage.held_keys() == []
     assert storage.bytes_held == 0
 
 

@@ -18,6 +18,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable
 from typing import Final
 
+from dht.core.bounded import BoundedTable
 from grid.protocol import features
 from grid.protocol.errors import RefusedError
 from grid.protocol.job import JobSpec
@@ -33,16 +34,12 @@ class NeedTable:
 
     def __init__(self, own: Collection[str] = features.SUPPORTED) -> None:
         self.own = own
-        self._needs: dict[tuple[bytes, bytes], tuple[str, ...]] = {}
+        self._needs = BoundedTable[tuple[bytes, bytes], tuple[str, ...]](JOBS_MAX)
 
     def of(self, spec: JobSpec) -> tuple[str, ...]:
         """Return all the features that a job is known to need."""
         key = spec.submitter, spec.nonce
-        needs = self._needs.pop(key, None)
-        if needs is None:
-            return spec.needs
-        self._needs[key] = needs
-        return needs
+        return self._needs.renew(key, self._needs[key]) if key in self._needs else spec.needs
 
     def add(self, spec: JobSpec, names: Iterable[str]) -> None:
         """Record that a job needs these features. Raises RefusedError if they become too many."""
@@ -54,8 +51,6 @@ class NeedTable:
             )
         if needs != known:
             self._needs[spec.submitter, spec.nonce] = needs
-            if len(self._needs) > JOBS_MAX:
-                del self._needs[next(iter(self._needs))]
 
     def missing(self, spec: JobSpec, offered: Collection[str]) -> tuple[str, ...]:
         """Return the job's needs that are missing from `offered`, a peer's features."""

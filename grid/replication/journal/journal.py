@@ -39,7 +39,14 @@ from grid.replication.journal.format import Chain, Frames, pack_mark, unpack_mar
 from grid.replication.raft.effects import Persist
 from grid.replication.raft.log import Durable, InvariantError
 from grid.replication.raft.messages import NodeId, Record, Snapshot
-from grid.storage.blobs.disk import READ_BYTES, Disk, sync_folder, unlink_quietly, write_all
+from grid.storage.blobs.disk import (
+    Disk,
+    opened,
+    read_pieces,
+    sync_folder,
+    unlink_quietly,
+    write_all,
+)
 
 FORMAT: Final = 2
 LOG_NAME: Final = "log"
@@ -310,11 +317,5 @@ def _read(place: Path, disk: Disk) -> tuple[_First, Durable]:
 
 
 def _read_file(path: Path, disk: Disk) -> bytes:
-    fd = disk.open(path, os.O_RDONLY)
-    data = bytearray()
-    try:
-        while part := disk.pread(fd, READ_BYTES, len(data)):
-            data += part
-    finally:
-        disk.close(fd)
-    return bytes(data)
+    with opened(disk, path) as fd:
+        return b"".join(read_pieces(disk, fd))

@@ -22,7 +22,6 @@ from typing import Final
 from grid.protocol.errors import IllegalTransitionError
 from grid.replication.raft.effects import (
     ApplySnapshot,
-    BecameLeader,
     Commit,
     Effect,
     LeaderKnown,
@@ -205,10 +204,6 @@ class RaftBase:
 
     def _stop_leading(self) -> None:
         """Clear the state that only a leader has. `LeaderRole` overrides this."""
-
-    def _announce_leadership(self) -> None:
-        self.leader = self.node
-        self._emit(BecameLeader(self.term))
 
     def may_stand(self) -> bool:
         """Return whether this member is allowed to start an election.

@@ -135,15 +135,10 @@ class CandidateRole(LeaderRole):
 
     def _vote_reply(self, sender: NodeId, reply: VoteReply) -> None:
         """Count a reply if it belongs to the election or pre-vote that is in progress."""
-        asked = (
-            # Only a granted pre-vote carries the next term. Other replies carry the current one.
-            (Role.PRE_CANDIDATE, self.term + 1)
-            if reply.pre and reply.granted
-            else (Role.CANDIDATE, self.term)
-        )
-        if reply.pre and not reply.granted:
-            asked = (Role.PRE_CANDIDATE, self.term)
-        if (self.role, reply.term) == asked:
+        role = Role.PRE_CANDIDATE if reply.pre else Role.CANDIDATE
+        # Only a granted pre-vote carries the next term. Other replies carry the current one.
+        term = self.term + 1 if reply.pre and reply.granted else self.term
+        if (self.role, reply.term) == (role, term):
             self.votes[sender] = reply.granted
             self._count()
 

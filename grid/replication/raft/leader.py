@@ -20,7 +20,7 @@ from __future__ import annotations
 import math
 
 from grid.replication.raft.base import RaftBase, Role
-from grid.replication.raft.effects import Point, Proposed, Refused, Why
+from grid.replication.raft.effects import BecameLeader, Point, Proposed, Refused, Why
 from grid.replication.raft.limits import (
     APPEND_BYTES_MAX,
     APPEND_ENTRIES_MAX,
@@ -70,7 +70,8 @@ class LeaderRole(RaftBase):
     def _lead(self) -> None:
         """Become the leader, and append the no-op entry that begins the term."""
         self._move(Role.LEADER)
-        self._announce_leadership()
+        self.leader = self.node
+        self._emit(BecameLeader(self.term))
         self.election_due_s = math.inf
         self._heartbeat_due_s = self._now_s + HEARTBEAT_S
         self._track_members()

@@ -165,7 +165,8 @@ class Raft(CandidateRole, FollowerRole):
                 # A member that has recently heard from its leader ignores candidates, so that they
                 # can't disrupt a working group (section 4.2.3).
                 return
-            self._enter_higher_term(message)
+            self.incoming = None
+            self._become_follower(message.term, None)
         if message.term < self.term:
             self._answer_stale(sender, message)
             return
@@ -190,11 +191,6 @@ class Raft(CandidateRole, FollowerRole):
                 self._snapshot_reply(sender, message)
             case TimeoutNow():
                 self._timeout_now(sender)
-
-    def _enter_higher_term(self, message: RaftMessage) -> None:
-        """Become a follower, because `message` shows that a higher term has begun."""
-        self.incoming = None
-        self._become_follower(message.term, None)
 
     def _answer_stale(self, sender: NodeId, message: RaftMessage) -> None:
         """Reject a request from an old term, and tell its sender the current term (section 3.3)."""

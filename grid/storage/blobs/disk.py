@@ -17,8 +17,8 @@ import errno
 import os
 import shutil
 import stat
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Protocol, TypeVar, TypeVarTuple, Unpack
 
@@ -118,6 +118,26 @@ def is_full(error: OSError) -> bool:
     return error.errno in FULL_ERRORS
 
 
+@contextmanager
+def opened(
+    disk: Disk, path: Path, flags: int = os.O_RDONLY, mode: int = FILE_MODE
+) -> Iterator[int]:
+    """Open a file, yield its descriptor, and close it when the block ends."""
+    fd = disk.open(path, flags, mode)
+    try:
+        yield fd
+    finally:
+        disk.close(fd)
+
+
+def read_pieces(disk: Disk, fd: int) -> Iterator[bytes]:
+    """Yield the whole content of an open file, in pieces of at most `READ_BYTES`."""
+    offset = 0
+    while data := disk.pread(fd, READ_BYTES, offset):
+        yield data
+        offset += len(data)
+
+
 def write_all(disk: Disk, fd: int, data: Buffer, offset: int) -> int:
     """Write all of `data` at `offset`; return the offset after it."""
     with memoryview(data) as view, view.cast("B") as flat:
@@ -168,14 +188,9 @@ def hash_file(disk: Disk, path: Path) -> BlobId:
     file would crash the process.
     """
     hasher = blake3()
-    fd = disk.open(path, os.O_RDONLY)
-    try:
-        offset = 0
-        while data := disk.pread(fd, READ_BYTES, offset):
+    with opened(disk, path) as fd:
+        for data in read_pieces(disk, fd):
             hasher.update(data)
-            offset += len(data)
-    finally:
-        disk.close(fd)
     return BlobId(hasher.digest())
 
 
@@ -194,11 +209,8 @@ def read_range(disk: Disk, path: Path, offset: int, length: int) -> bytes:
 
     The file is opened in non-blocking mode, so the call cannot hang if `path` is a named pipe.
     """
-    fd = disk.open(path, os.O_RDONLY | os.O_NONBLOCK)
-    try:
+    with opened(disk, path, os.O_RDONLY | os.O_NONBLOCK) as fd:
         return _read_exactly(disk, fd, offset, length)
-    finally:
-        disk.close(fd)
 
 
 def hash_chunks(disk: Disk, path: Path, size: int, first: int, last: int) -> bytes:
@@ -207,13 +219,10 @@ def hash_chunks(disk: Disk, path: Path, size: int, first: int, last: int) -> byt
     Raises OSError if the file ends before those chunks do.
     """
     hashes = bytearray()
-    fd = disk.open(path, os.O_RDONLY)
-    try:
+    with opened(disk, path) as fd:
         for index in range(first, last):
             offset, length = chunk_span(size, index)
             hashes += blake3(_read_exactly(disk, fd, offset, length)).digest()
-    finally:
-        disk.close(fd)
     return bytes(hashes)
 
 
@@ -273,20 +282,16 @@ def _check_regular(path: Path, size: int) -> None:
 
 def _copy_hashed(disk: Disk, path: Path, temp: Path, size: int) -> BlobId:
     hasher = blake3()
-    source = disk.open(path, os.O_RDONLY | os.O_NONBLOCK)
-    try:
-        target = disk.open(temp, os.O_WRONLY | os.O_CREAT | os.O_EXCL)
-        try:
-            offset = 0
-            while offset < size and (
-                data := disk.pread(source, min(READ_BYTES, size - offset), offset)
-            ):
-                hasher.update(data)
-                offset = write_all(disk, target, data, offset)
-        finally:
-            disk.close(target)
-    finally:
-        disk.close(source)
+    with (
+        opened(disk, path, os.O_RDONLY | os.O_NONBLOCK) as source,
+        opened(disk, temp, os.O_WRONLY | os.O_CREAT | os.O_EXCL) as target,
+    ):
+        offset = 0
+        while offset < size and (
+            data := disk.pread(source, min(READ_BYTES, size - offset), offset)
+        ):
+            hasher.update(data)
+            offset = write_all(disk, target, data, offset)
     return BlobId(hasher.digest())
 
 
@@ -302,25 +307,17 @@ def _read_exactly(disk: Disk, fd: int, offset: int, length: int) -> bytes:
 
 def sync_file(disk: Disk, path: Path) -> None:
     """Make a file's content survive a power cut."""
-    fd = disk.open(path, os.O_RDONLY)
-    try:
+    with opened(disk, path) as fd:
         disk.fsync(fd)
-    finally:
-        disk.close(fd)
 
 
 def sync_folder(disk: Disk, folder: Path) -> None:
     """Make the creations, renames and deletions in a folder survive a power cut."""
-    fd = disk.open(folder, os.O_RDONLY | os.O_DIRECTORY)
-    try:
+    with opened(disk, folder, os.O_RDONLY | os.O_DIRECTORY) as fd:
         disk.fsync(fd)
-    finally:
-        disk.close(fd)
 
 
 def unlink_quietly(disk: Disk, path: Path) -> None:
-    """Delete a file and ignore errors. Use this where a leftover file is harmless or is cleaned up
-    at the next start.
-    """
+    """Delete a file and ignore errors. A leftover file must be harmless, or be removed later."""
     with suppress(OSError):
         disk.unlink(path)

@@ -15,8 +15,7 @@ from __future__ import annotations
 
 import errno
 import os
-from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from itertools import count
 from pathlib import Path
 
@@ -74,7 +73,9 @@ class Extractor:
         return last
 
     def _copy(self, source: int, file: InputFile, temp: str) -> None:
-        with self._create(temp, FILE_MODE | file.mode & 0o111) as target:
+        flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC | os.O_NOFOLLOW
+        target = os.open(temp, flags, FILE_MODE | file.mode & 0o111, dir_fd=self._root)
+        try:
             at, end = file.offset, file.offset + file.size
             while at < end:
                 copied = copy_some(source, target, at, end - at)
@@ -83,13 +84,6 @@ class Extractor:
                 at += copied
             if file.changed_s:
                 os.utime(target, (file.changed_s, file.changed_s))
-
-    @contextmanager
-    def _create(self, temp: str, mode: int) -> Iterator[int]:
-        flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC | os.O_NOFOLLOW
-        target = os.open(temp, flags, mode, dir_fd=self._root)
-        try:
-            yield target
         finally:
             os.close(target)
 

@@ -23,7 +23,7 @@ import trio
 from dht.core.identity import PeerId
 from grid.protocol.messages import Chunks, Fetching, decode, encode
 from grid.storage.blobs.blob import BLOB_BYTES_MAX, BlobId, BlobUnavailable
-from grid.storage.blobs.disk import unlink_quietly, write_all
+from grid.storage.blobs.disk import opened, unlink_quietly, write_all
 from grid.storage.blobs.store import BlobStore
 from grid.storage.blobs.transfer import Read, Transfer
 from grid.transport.meter import Meter
@@ -192,16 +192,14 @@ class Fetcher:
             )
         transfer = self._new_transfer(blob, size, holders, more_holders, owner="")
         disk = self.store.disk
-        fd = disk.open(into, os.O_WRONLY | os.O_CREAT | os.O_EXCL)
-        try:
-            await transfer.read_part(
-                offset, length, lambda data, at: disk.run(write_all, disk, fd, data, at)
-            )
-        except BaseException:
-            unlink_quietly(disk, into)
-            raise
-        finally:
-            disk.close(fd)
+        with opened(disk, into, os.O_WRONLY | os.O_CREAT | os.O_EXCL) as fd:
+            try:
+                await transfer.read_part(
+                    offset, length, lambda data, at: disk.run(write_all, disk, fd, data, at)
+                )
+            except BaseException:
+                unlink_quietly(disk, into)
+                raise
 
     def _new_transfer(
         self,

@@ -19,6 +19,7 @@ import math
 import os
 import stat
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import closing
 from pathlib import Path
 from typing import Protocol
 
@@ -163,13 +164,6 @@ class InputTree:
 
 
 def _extract(folder: Path, path: Path, wanted: Sequence[InputFile]) -> None:
-    extractor = Extractor(folder)
-    try:
-        source = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
-        try:
-            for file in wanted:
-                extractor.extract(source, file)
-        finally:
-            os.close(source)
-    finally:
-        extractor.close()
+    with closing(Extractor(folder)) as extractor, path.open("rb", buffering=0) as source:
+        for file in wanted:
+            extractor.extract(source.fileno(), file)

@@ -15,10 +15,9 @@ had the blob first then has to send it only about once.
 
 from __future__ import annotations
 
-from collections import OrderedDict
-
 import trio
 
+from dht.core.bounded import BoundedTable
 from dht.core.identity import PeerId
 from grid.ipc.ranges import RangeSet
 from grid.protocol.messages import Chunks, Fetching
@@ -61,8 +60,8 @@ class BlobServer:
     def __init__(self, store: BlobStore) -> None:
         self._store = store
         self._checked = CheckedReads(store)
-        self._hash_lists: OrderedDict[tuple[BlobId, int, int], bytes] = OrderedDict()
-        self._fetching: OrderedDict[BlobId, OrderedDict[PeerId, float]] = OrderedDict()
+        self._hash_lists = BoundedTable[tuple[BlobId, int, int], bytes](HASH_LISTS_MAX)
+        self._fetching = BoundedTable[BlobId, BoundedTable[PeerId, float]](SWARMS_MAX)
 
     async def read(self, name: bytes, offset: int, length: int) -> bytes | None:
         """Return a range of the data that `name` refers to, or None if the data is missing or the
@@ -111,15 +110,12 @@ class BlobServer:
         else:
             return Chunks()
         now_s = trio.current_time()
-        fetching = self._fetching.setdefault(blob, OrderedDict())
-        self._fetching.move_to_end(blob)
+        fetching = self._fetching.renew(
+            blob, self._fetching.get(blob) or BoundedTable(FETCHING_MAX)
+        )
         fetching.pop(peer, None)
         others = [each for each, asked_s in fetching.items() if now_s - asked_s < FETCHING_S]
         fetching[peer] = now_s
-        while len(fetching) > FETCHING_MAX:
-            fetching.popitem(last=False)
-        while len(self._fetching) > SWARMS_MAX:
-            self._fetching.popitem(last=False)
         bytes_ = -(-chunk_count(size) // 8)
         here_bits = sum((1 << hi) - (1 << lo) for lo, hi in here).to_bytes(bytes_, "little")
         coming_bits = sum(1 << index for index in coming).to_bytes(bytes_, "little")
@@ -148,6 +144,4 @@ class BlobServer:
             hashes = self._hash_lists[key] = await self._store.from_file(
                 blob, hash_chunks, size, first, last
             )
-            if len(self._hash_lists) > HASH_LISTS_MAX:
-                self._hash_lists.popitem(last=False)
         return hashes

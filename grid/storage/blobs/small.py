@@ -18,13 +18,12 @@ disk bytes that they have used or freed.
 
 from __future__ import annotations
 
-import os
 from collections import OrderedDict
 from collections.abc import KeysView
 from pathlib import Path
 
 from grid.storage.blobs.blob import BlobId, blob_id
-from grid.storage.blobs.disk import Disk, allocated, unlink_quietly, write_file
+from grid.storage.blobs.disk import Disk, allocated, opened, unlink_quietly, write_file
 
 MEMORY_BYTES_MAX = 64 << 20
 """The memory limit for the small blobs of all of a peer's jobs together."""
@@ -163,11 +162,8 @@ class SmallBlobs:
     def _read(self, pack: _Pack, blob: BlobId) -> bytes | None:
         offset, length = pack.live[blob]
         try:
-            fd = self._disk.open(pack.path, os.O_RDONLY)
-            try:
+            with opened(self._disk, pack.path) as fd:
                 data = self._disk.pread(fd, length, offset)
-            finally:
-                self._disk.close(fd)
         except OSError:
             return None
         return data if blob_id(data) == blob else None

@@ -9,7 +9,6 @@
 
 from __future__ import annotations
 
-import logging
 import secrets
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager, suppress
@@ -20,7 +19,7 @@ import trio
 
 from dht import interfaces
 from dht.address import Address
-from dht.discovery import PRIVATE
+from dht.discovery import PRIVATE, start_zeroconf, stop_zeroconf
 
 if TYPE_CHECKING:
     from zeroconf import Zeroconf
@@ -30,7 +29,6 @@ SEARCH_S: Final = 8.0
 """The length of a search. It covers three queries, because Wi-Fi often loses multicast packets."""
 CANDIDATES_MAX: Final = 64
 """The maximum number of addresses that one search yields."""
-log = logging.getLogger(__name__)
 
 
 @asynccontextmanager
@@ -103,28 +101,8 @@ def is_on_local_network(host: str) -> bool:
 @asynccontextmanager
 async def _running(hosts: Sequence[str], begin: Callable[[Zeroconf], None]) -> AsyncIterator[bool]:
     """Run zeroconf on the interfaces of `hosts`, and call `begin`. Yield False if that fails."""
-
-    def start() -> Zeroconf | None:
-        from zeroconf import Error, Zeroconf
-
-        zeroconf = None
-        try:
-            zeroconf = Zeroconf(interfaces=list(hosts))
-            begin(zeroconf)
-        # zeroconf raises RuntimeError for an address that has just disappeared.
-        except (OSError, RuntimeError, Error) as error:
-            log.debug("multicast DNS can't be started: %s", error)
-            if zeroconf is not None:
-                zeroconf.close()
-            return None
-        return zeroconf
-
-    # The library would log a traceback if a firewall refuses its datagrams.
-    logging.getLogger("zeroconf").setLevel(logging.ERROR)
-    zeroconf = await trio.to_thread.run_sync(start) if hosts else None
+    zeroconf = await trio.to_thread.run_sync(start_zeroconf, hosts, begin) if hosts else None
     try:
         yield zeroconf is not None
     finally:
-        if zeroconf is not None:
-            with trio.CancelScope(shield=True):
-                await trio.to_thread.run_sync(zeroconf.close)
+        await stop_zeroconf(zeroconf)
