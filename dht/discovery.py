@@ -53,9 +53,7 @@ FOUND_MAX: Final = 256
 false announcements has no lasting effect.
 """
 ADDRESSES_MAX: Final = 16
-"""The maximum number of addresses kept for one announced peer. A machine with containers can have a
-dozen.
-"""
+"""The limit on one announced peer's addresses. A machine with containers can have a dozen."""
 MEET_S: Final = 30.0
 """The interval between attempts to contact announced peers that have not answered."""
 STAGGER_S: Final = 0.25

@@ -27,9 +27,7 @@ from dht.core.membership import (
 )
 
 KEYS_MAX = 4_096
-"""The maximum number of chains in the cache. Each takes about 200 B, because chains share their
-prefixes.
-"""
+"""The number of chains that the cache holds. Each takes about 200 B, as chains share prefixes."""
 FORMER_MAX = 256
 """The maximum number of chains that are kept for revoked or expired keys. Such a key may have
 signed the certificate of a member that is still valid. The key's chain is needed to verify that
@@ -54,9 +52,7 @@ class Trust:
         return key in self._chains
 
     def chain(self, key: bytes, now_s: float) -> Chain | None:
-        """Return the chain of `key` if it is known and valid at the Unix time `now_s`, or else
-        None.
-        """
+        """Return the chain of `key` if it is known and valid at the Unix time `now_s`, or None."""
         if key == self._membership.identity.public:
             return self._membership.chain
         chain = self._chains.get(key)

@@ -81,9 +81,7 @@ class PeerState:
     tunnelled: bool = False
     """True if the peer's last answer came through the tunnel."""
     beyond_usual_s: float = 0.0
-    """A moving average of this peer's round-trip time minus `PeerStates.usual_rtt_s`, the average
-    over all peers.
-    """
+    """A moving average of this peer's round-trip time minus `PeerStates.usual_rtt_s`."""
     heard_s: float = float("-inf")
     misses: int = 0
     missed_s: float = float("-inf")

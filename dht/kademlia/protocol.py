@@ -361,9 +361,7 @@ class Protocol(KademliaProtocol):  # type: ignore[misc]
     # ---- making requests ----
 
     async def call(self, contact: Contact, kind: Kind, body: bytes) -> bytes:
-        """Send a request and return the answer's body, exchanging certificates first if
-        necessary.
-        """
+        """Send a request and return the answer's body. Exchange certificates first if necessary."""
         asked_s = trio.current_time()
         try:
             answer = await self._call(contact, kind, body)

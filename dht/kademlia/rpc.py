@@ -60,9 +60,7 @@ RTTS_PER_WAIT = 2.0
 all timeouts in `WAITS_S` are multiplied by the same factor.
 """
 RTT_S_MAX = 2.0
-"""Round-trip samples are capped, so that a peer that delays its answers cannot inflate timeouts
-without limit.
-"""
+"""Round-trip samples are capped, so that delayed answers cannot inflate timeouts without limit."""
 LATE_S = 0.1
 """If a timeout fires this many seconds late, this process was busy or suspended. The answer may
 already be in the socket's buffer, so the wait is repeated once.
@@ -125,9 +123,7 @@ class Rpc:
         self._slots = trio.Semaphore(REQUESTS_MAX)
         self._throttle = Throttle()
         self.is_known: Callable[[bytes], bool] = lambda key: False
-        """A cheap test of whether a key belongs to a member. It is used only to select a rate
-        limit.
-        """
+        """A cheap test of whether a key belongs to a member. It only selects a rate limit."""
         self.tunnel = Tunnel()
         self.states = PeerStates()
         self.counters: Counter[str] = Counter()

@@ -25,18 +25,14 @@ KEYS_MAX = 4_096
 of a thousand peers.
 """
 RECORDS_PER_KEY_MAX = 64
-"""The maximum number of records under one key, over all issuers and kinds. Normal use needs
-fewer.
-"""
+"""The limit on records under one key, over all issuers and kinds. Normal use needs fewer."""
 BYTES_MAX = 8 << 20
 """The limit on the total size of all records."""
 ISSUER_RECORDS_MAX = 512
 """The maximum number of records from one issuer."""
 ISSUER_BYTES_MAX = BYTES_MAX // 16
 ISSUER_KINDS_PER_KEY_MAX = 8
-"""The maximum number of records from one issuer under one key, so that no issuer can crowd out the
-others.
-"""
+"""The limit on one issuer's records under one key, so that no issuer can crowd out the others."""
 
 
 @dataclass

@@ -91,9 +91,7 @@ def places(protocol: Protocol, key: bytes) -> list[Target]:
 
 @dataclass
 class _Placed:
-    """The peers that should store a key's records, and when the records were last sent to all of
-    those peers.
-    """
+    """The peers that should store a key's records, and when all of them were last sent those."""
 
     holders: dict[bytes, None]
     offered_s: float

@@ -1,8 +1,8 @@
 """The catalogue of `grid://`, the shared file system: the table of files, and its operations.
 
-The catalogue maps each path to a blob (a file's content, named by its hash), and each blob to the
-peers that hold a copy. Several peers replicate it with Raft, and each applies the same events
-(`events.py`) to its own `Catalogue`. This module does no I/O.
+The catalogue maps each path to a blob, and each blob to the peers that hold a copy. Several peers
+replicate it with Raft, and each applies the same events (`events.py`) to its own `Catalogue`. This
+module does no I/O.
 
 - An operation changes either all the paths that it names or none, and has the same effect on every
   replica.
@@ -65,9 +65,7 @@ from grid.storage.blobs.blob import BlobId, blob_id
 PATH_BYTES_MAX: Final = 1024
 """The maximum length of a path in bytes. Amazon S3 has the same limit."""
 FILE_BYTES: Final = 200
-"""The estimated size of one file's records in a snapshot of the catalogue, not counting its
-path.
-"""
+"""The estimated size of one file's records in a snapshot of the catalogue, without its path."""
 BYTES_MAX: Final = SNAPSHOT_BYTES_MAX * 3 // 4
 """The limit on the estimated size of all files' records, which allows about 200,000 files. The rest
 of the snapshot size limit is reserved for merges, and for the records of blobs that no path refers
@@ -81,9 +79,7 @@ again if its sender retries. This relies on fewer than `OUTCOMES_MAX` events bei
 the first attempt and the retry.
 """
 HISTORY_BYTES: Final = 10
-"""The length of a history's id. The first element of a dot is this id followed by the Raft term in
-decimal digits.
-"""
+"""The length of a history's id. A dot's first element is this id and the Raft term in decimal."""
 CONFLICTS: Final = "lost+found"
 """The folder that receives the files that a merge would otherwise lose."""
 

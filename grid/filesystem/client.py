@@ -1,9 +1,9 @@
 """Sends requests to the catalogue, which lists the files in the grid's shared file system
 (grid://).
 
-The catalogue is replicated on a few peers (machines), one of which is its leader. Every peer's
-daemon has a `CatalogueClient`, which finds that leader by asking all reachable peers for their
-status. This is called a survey.
+The catalogue is replicated on a few peers, one of which is its leader. Every peer's daemon has a
+`CatalogueClient`, which finds that leader by asking all reachable peers for their status. This is
+called a survey.
 
 - A change goes to the leader. If the leader fails, the change is sent again, to the next leader.
   Each change has an id that stays the same in every attempt, so the change is not applied twice.

@@ -1,9 +1,8 @@
 """Writes and reads the contents of `grid://` files on behalf of this machine's processes.
 
-`grid://` is the grid's shared file system. A file's content is a blob, which is an immutable file
-that is named by its hash. Several peers, called its holders, keep a copy. The catalogue, a
-replicated table, maps paths to blobs and lists their holders. This module runs in the peer (the
-machine's daemon), and is called by `service.py`.
+`grid://` is the grid's shared file system. A file's content is a blob. Several peers, called its
+holders, keep a copy. The catalogue, a replicated table, maps paths to blobs and lists their
+holders. This module runs in the peer, and is called by `service.py`.
 
 - A write first stores the copies, and only then adds the path to the catalogue. At least one copy
   must be on another machine's disk, unless no other machine that stores files is reachable.

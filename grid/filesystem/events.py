@@ -2,8 +2,8 @@
 
 `grid://` is the file system that the grid's machines share. Its catalogue is the replicated table
 that maps each path to a file's content. `catalogue.py` applies these operations to that table. A
-file's content is stored as a blob, which is a sequence of bytes named by its hash. Paths are
-relative and use "/" as the separator, and "" is the root.
+file's content is stored as a blob. Paths are relative and use "/" as the separator, and "" is the
+root.
 """
 
 from __future__ import annotations
@@ -54,9 +54,7 @@ class Write(_Value, frozen=True, tag=1):
 
 
 class Remove(_Value, frozen=True, tag=2):
-    """Removes files, and also folders if `recursive` is true. Either all of `paths` are removed or
-    none is.
-    """
+    """Removes either all of `paths` or none. It removes folders only if `recursive` is true."""
 
     paths: tuple[str, ...]
     recursive: bool = False
@@ -101,9 +99,7 @@ class Source(enum.IntEnum):
     SUBMITTER = 0
     """The peer may submit jobs, so the merge may make any change."""
     WORKER = 1
-    """The peer is only a worker. If the merge removes or replaces a file, the old file is kept in
-    `lost+found`.
-    """
+    """The peer is only a worker. Files that the merge removes or replaces go to `lost+found`."""
 
 
 class Merge(_Value, frozen=True, tag=6):

@@ -1,10 +1,10 @@
 """Manages this peer's replica of the catalogue, which lists the grid's shared files.
 
 Users name these files with URLs that start with `grid://`. The catalogue is a replicated log. Up to
-five peers (machines) each hold one replica of it, and form a Raft group. Every peer's daemon has
-one `Group` object, which creates, loads and deletes the replica on that peer. On the leader, the
-`Group` object also adds and removes members. The object bases its decisions on surveys, in which it
-asks all reachable peers for their status.
+five peers each hold one replica of it, and form a Raft group. Every peer's daemon has one `Group`
+object, which creates, loads and deletes the replica on that peer. On the leader, the `Group` object
+also adds and removes members. The object bases its decisions on surveys, in which it asks all
+reachable peers for their status.
 
 Founding: the catalogue is created when the first file is written. Three rules avoid a second one:
 
@@ -126,9 +126,7 @@ class Group:
         self._wake = trio.Event()
 
     def event(self, operation: Operation) -> Event:
-        """Wrap `operation` in an event with a random id. The id lets the catalogue recognise a
-        retry.
-        """
+        """Wrap `operation` in an event with a random id, by which a retry is recognised."""
         return Event(self._rng.randbytes(12), operation)
 
     def wake(self) -> None:

@@ -1,9 +1,9 @@
 """Keeps this peer's copies of the files in `grid://`, the file system that all machines share.
 
-Each file's content is stored as a blob, which is a file named by its hash. Several peers replicate
-the table of all files with Raft, and one of them is the file system's leader. Writers and the
-leader ask peers to hold copies of blobs. The leader later tells the peers to release (delete) them.
-This peer records a copy in three places:
+Each file's content is stored as a blob. Several peers replicate the table of all files with Raft,
+and one of them is the file system's leader. Writers and the leader ask peers to hold copies of
+blobs. The leader later tells the peers to release (delete) them. This peer records a copy in three
+places:
 
 - The blob is in the peer's blob store, where it is pinned to protect it from eviction.
 - A second hard link to the blob's file is in `held/`. Pins are lost at a restart, so this link is
@@ -60,17 +60,13 @@ LEASE_S: Final = 16.0
 writer that needs more time than this requests the copy a second time.
 """
 TRUST_S: Final = 600.0
-"""The time for which a hash check stays valid. Readers get an unchanged copy without a new check
-during that time.
-"""
+"""A hash check stays valid for this long, in which readers get an unchanged copy unchecked."""
 FETCHES_AT_ONCE: Final = 8
 """The number of blobs that one request downloads in parallel. Parallel downloads hide the round
 trips for small files.
 """
 SYNCS_MAX: Final = 64
-"""The number of downloaded files that may wait to be flushed to the disk. They are then flushed as
-one batch.
-"""
+"""The number of downloaded files that may wait to be flushed to the disk as one batch."""
 BULK_BYTES: Final = 32 << 20
 """If a request's blobs total more than this, they are dropped from the page cache after the
 download. They would otherwise displace the data that this machine is working on.
@@ -318,9 +314,7 @@ class Holdings:
                 self._unwanted[blob] = None
 
     def lend(self, blob: BlobId) -> None:
-        """Protect a blob's file from deletion until `tidy` has run twice, so that a reader has time
-        to open it.
-        """
+        """Keep a blob's file until `tidy` has run twice, so that a reader has time to open it."""
         self.store.pin(f"read:{self._tidied}", blob)
 
     def tidy(self) -> None:

@@ -8,7 +8,7 @@
 - A *history* is one line of development of the catalogue. After a network split there can be
   several, which are merged later. A history that was started without a majority of the previous
   group is *provisional*.
-- A *blob* is a file's content, named by its hash. Several peers each hold a *copy* of it.
+- A file's content is a blob, of which several peers each hold a *copy*.
 """
 
 from __future__ import annotations
@@ -269,9 +269,7 @@ class Release(_Value, frozen=True, tag=10):
 
 
 class Inventory(_Value, frozen=True, tag=11):
-    """Asks for one page of the sorted names of a peer's undamaged copies, starting after the name
-    `after`.
-    """
+    """Asks for one page of the sorted names of a peer's undamaged copies that follow `after`."""
 
     after: bytes = b""
 

@@ -1,9 +1,8 @@
 """Assembles the parts of the shared file system on one peer, and answers other peers' requests.
 
 The file system consists of the catalogue, which lists the files, and of copies of the files'
-contents. A few peers replicate the catalogue in a Raft group. Every peer (the daemon on one
-machine) has one `FileNode`, which checks each request's permission and passes the request to the
-responsible part.
+contents. A few peers replicate the catalogue in a Raft group. Every peer has one `FileNode`, which
+checks each request's permission and passes the request to the responsible part.
 
 A grid that never uses files should pay nothing for them. The node therefore starts asleep, with no
 background tasks and no folder. It wakes when the catalogue's leader contacts it, when it is asked

@@ -1,8 +1,7 @@
 """Sends the requests of the grid's shared file system to peers, and surveys their status.
 
-A peer is the daemon on one machine. The other parts of the file system use this module to talk to
-peers. A request to the local peer is handled by a direct call behind the same interface, so callers
-need no special case for it.
+The other parts of the file system use this module to talk to peers. A request to the local peer is
+handled by a direct call behind the same interface, so callers need no special case for it.
 
 A member that doesn't answer is either switched off, or *cut off*: it is known to be running, but
 the network has no path to it from here. The files of a machine that is cut off are not lost, so
@@ -35,9 +34,7 @@ ANSWER_S: Final = 30.0
 to a dead peer fails sooner, when its connection is closed.
 """
 SURVEY_S: Final = 5.0
-"""The timeout of a status request. The answer comes from memory, but the machine may be very
-busy.
-"""
+"""The timeout of a status request. The answer comes from memory, but the machine may be busy."""
 RECENT_S: Final = 1.0
 """The time for which `Peers.recent` reuses a survey, so that many small writes can share one."""
 AT_ONCE: Final = 32

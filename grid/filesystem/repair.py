@@ -1,8 +1,8 @@
 """Keeps the right number of copies of every file in `grid://`, and deletes unused contents.
 
-`grid://` is the grid's shared filesystem. A file's content is a blob, named by its hash. The
-catalogue is the replicated table that maps paths to blobs and lists the peers that hold each blob.
-The peer that leads the catalogue works in rounds:
+`grid://` is the grid's shared filesystem. A file's content is a blob. The catalogue is the
+replicated table that maps paths to blobs and lists the peers that hold each blob. The peer that
+leads the catalogue works in rounds:
 
 1. It asks every peer for its status. If nothing has changed and no work is due, the round ends
    here.
@@ -82,9 +82,7 @@ async def run(group: Group, peers: Peers) -> None:
 
 
 class Repair:
-    """The state that is kept between rounds. A new instance is made each time that this peer
-    becomes the leader.
-    """
+    """The state that is kept between rounds. Each leadership of this peer has a new instance."""
 
     def __init__(self, group: Group, replica: CatalogueReplica, peers: Peers) -> None:
         self._group = group
@@ -98,9 +96,7 @@ class Repair:
         self._settled: object = None
 
     async def round(self) -> bool:
-        """Run one round, and return whether it made new copies. Raises NoAnswer if this peer has
-        lost the leadership.
-        """
+        """Run one round, and return whether it made copies. Raises NoAnswer if leadership ends."""
         state = self._replica.state
         before, applied = list(state.contents.values()), self._replica.applied
         statuses = await self._peers.survey(self._replica.standing)
@@ -191,9 +187,7 @@ class Repair:
         return dict(sorted(known.items()))
 
     async def _inventory(self, peer: PeerId, version: int) -> dict[BlobId, None]:
-        """Return a peer's undamaged copies. The list is cached until the peer reports a new
-        `version`.
-        """
+        """Return a peer's undamaged copies, which are cached until it reports a new `version`."""
         if peer not in self._inventories or self._inventories[peer][0] != version:
             held: list[BlobId] = []
             for _ in range(INVENTORY_PAGES_MAX):

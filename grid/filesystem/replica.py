@@ -1,7 +1,7 @@
 """One peer's replica of the catalogue, which lists the files in the shared file system (grid://).
 
-The catalogue is built from a log of changes. Several peers (machines) replicate the log with Raft.
-This module applies that log to a `Catalogue`, and reuses the Raft implementation and log storage of
+The catalogue is built from a log of changes. Several peers replicate the log with Raft. This module
+applies that log to a `Catalogue`, and reuses the Raft implementation and log storage of
 `grid.replication`. `group.py` creates and stops replicas in the peer's daemon.
 
 The catalogue must survive even if a majority of these peers is lost. The survivors then continue

@@ -1,8 +1,7 @@
 """Finds and repairs damage in the copies of `grid://` files that this peer holds.
 
-`grid://` is the file system that the grid's machines share. A copy is a blob, which is named by the
-hash of its content, so hashing a copy shows whether it is damaged. Every peer runs a `Scrubber` in
-the background.
+`grid://` is the file system that the grid's machines share. A copy is a blob, so hashing it shows
+whether it is damaged. Every peer runs a `Scrubber` in the background.
 
 - Writing to a file changes its ctime, so a copy that was modified is found and hashed within
   seconds.
@@ -109,9 +108,7 @@ class Scrubber:
                 self.check_all()
 
     async def repair(self, blob: BlobId) -> None:
-        """Replace this peer's copy of a blob if it is damaged. If that fails, the copy stays marked
-        as damaged.
-        """
+        """Replace this peer's copy of a blob if it is damaged. If that fails, it stays marked."""
         holdings = self._holdings
         if blob not in holdings.damaged:
             return

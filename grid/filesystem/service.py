@@ -1,9 +1,9 @@
 """Gives this machine's commands and jobs access to `grid://`, the grid's shared file system.
 
-The service runs in the peer (the grid's daemon), and `grid.ipc.file_requests` defines the requests.
-File data is passed through a staging folder, which the requesting process shares with the peer. A
-request cannot name a local file outside that folder. A failure is returned as the arguments of an
-OSError, which the requesting process raises.
+The service runs in the peer, and `grid.ipc.file_requests` defines the requests. File data is passed
+through a staging folder, which the requesting process shares with the peer. A request cannot name a
+local file outside that folder. A failure is returned as the arguments of an OSError, which the
+requesting process raises.
 
 When this machine leaves the grid, the service also waits until other peers have taken over the
 machine's files.

@@ -42,9 +42,7 @@ from grid.protocol.errors import RefusedError
 
 ENDORSEMENT_DOMAIN: Final = "grid/epoch/1"
 VOTERS_MAX: Final = 32
-"""The maximum number of voters that one Raft group may have. The Raft implementation has the same
-limit.
-"""
+"""The maximum number of voters in one Raft group. The Raft implementation has the same limit."""
 DEPTH_MAX: Final = 16
 """The maximum number of ancestors that a branch may have. A job gains an ancestor each time that it
 loses the majority of its voters.
@@ -67,15 +65,11 @@ class Branch(msgspec.Struct, array_like=True, frozen=True):
     ancestors: tuple[bytes, ...] = ()
     """The names of the branch's ancestors, from the root to the parent."""
     base_epoch: int = 0
-    """The epoch of the parent's newest known announcement, at the time when this branch was
-    opened.
-    """
+    """The epoch of the parent's newest known announcement when this branch was opened."""
     base_version: int = 0
     """The version of the announcement that `base_epoch` refers to."""
     bases: tuple[tuple[int, int], ...] = ()
-    """The (epoch, version) at which this history left each ancestor other than the parent. The root
-    comes first.
-    """
+    """The (epoch, version) at which this history left each ancestor but the parent, root first."""
     shown: int = 0
     """The index in `path(branch)` of the last confirmed branch, which is this branch or an
     ancestor.

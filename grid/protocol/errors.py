@@ -1,4 +1,4 @@
-"""The exceptions that the peer (each machine's daemon) raises while it works on jobs.
+"""The exceptions that the peer raises while it works on jobs.
 
 Each has a stable code for programs, a one-line message for people, and sometimes a hint.
 """
@@ -19,7 +19,7 @@ class RefusedError(PeerError):
 
 
 class BlobLostError(PeerError):
-    """A blob (a file named by its hash) is unavailable.
+    """A blob is unavailable.
 
     Either no reachable peer has the blob, or this machine has no room for it.
     """
@@ -42,9 +42,7 @@ class NotLeadingError(PeerError):
 
 
 class IllegalTransitionError(PeerError):
-    """A job, or a stage (a group of its tasks), was asked to change to a state that cannot follow
-    its current state.
-    """
+    """A job or a stage was asked to change to a state that cannot follow its current state."""
 
     code = "illegal_transition"
 

@@ -1,10 +1,9 @@
 """Defines and checks the proof that a peer has returned a wrong result.
 
 In a job submitted with `--verify`, several peers run the same task, and each signs a receipt with
-the hash of its result. If one result is wrong, the job's leader (the peer that runs the script)
-acts as the judge. It signs a verdict and sends the verdict to other peers. Those peers then exclude
-the accused peer for one day. The exclusion covers all jobs of the user who owns the judge's
-machine.
+the hash of its result. If one result is wrong, the job's leader acts as the judge. It signs a
+verdict and sends the verdict to other peers. Those peers then exclude the accused peer for one day.
+The exclusion covers all jobs of the user who owns the judge's machine.
 
 A verdict is valid only if it holds receipts from three different peers for the same task, function
 and arguments. These peers are the judge, a witness and the accused peer. The judge's result must

@@ -1,8 +1,8 @@
 """Proves that a peer received its tasks, directly or indirectly, from a job's leader.
 
-The leader is the peer that runs a job's script. Other peers, called helpers, run its tasks. Tasks
-are numbered within a stage, such as one call of `grid.map`. Tasks move from peer to peer in grants.
-A grant is a list of task ranges, signed by the giving peer.
+Peers other than the leader that run a job's tasks are called helpers. Tasks are numbered within a
+stage. Tasks move from peer to peer in grants. A grant is a list of task ranges, signed by the
+giving peer.
 
 **The problem.** A helper may pass tasks on to another helper without asking the leader. The leader
 then gets results from a peer to which it never gave anything, and it must not accept them from just
@@ -199,9 +199,7 @@ def was_granted(
 
 
 class HeldChains:
-    """The chains through which this helper received its tasks. Each chain ends with a grant to this
-    helper.
-    """
+    """The chains through which this helper received its tasks. Each ends with a grant to it."""
 
     def __init__(self) -> None:
         self._chains: list[list[Link]] = []

@@ -1,9 +1,8 @@
 """Defines a job's signed description (its spec), its states and its outcome.
 
-A job is a script that a user has submitted to the grid. The peer (daemon) on the user's machine is
-the job's submitter, and signs the spec. Every other peer must verify a spec with `open_spec` before
-using it. Large data, such as the job's code, is stored in blobs, which are files named by their
-hash. The spec holds only those hashes.
+A job is a script that a user has submitted to the grid. The peer on the user's machine is the job's
+submitter, and signs the spec. Every other peer must verify a spec with `open_spec` before using it.
+Large data, such as the job's code, is stored in blobs. The spec holds only their hashes.
 
 A job's id is the BLAKE3 hash of the signed bytes, so a spec that is sent twice is still one job.
 Each spec includes a random nonce, so submitting the same script twice creates two jobs.
@@ -30,9 +29,7 @@ BlobId = bytes
 
 SPEC_DOMAIN: Final = "grid/job/1"
 FORMAT_1_FIELDS: Final = 18
-"""The number of fields in a spec signed by the first release (format 1). The last of those fields
-is `owner_name`.
-"""
+"""The number of fields in a spec of the first release (format 1). The last is `owner_name`."""
 
 FORMAT_2_FIELDS: Final = 23
 """The number of fields in a spec signed by the second release. The last is `sealed_env`."""
@@ -213,9 +210,7 @@ def is_format_1(payload: bytes) -> bool:
 
 
 class SignedSpec(msgspec.Struct, array_like=True, frozen=True):
-    """An encoded `JobSpec`, its signature, and the certificates that prove the signer's
-    membership.
-    """
+    """An encoded `JobSpec`, its signature, and the certificates of the signer's membership."""
 
     payload: bytes
     signature: bytes

@@ -4,13 +4,10 @@ Queues, tables and messages can grow because of other peers, users' scripts or l
 queue, table and message therefore needs a limit. Each name includes its unit. The descriptions use
 these terms:
 
-- The *leader* is the peer (daemon) that runs a job's script. A *helper* is another peer that runs
-  the job's tasks, in *worker* processes.
+- A *helper* is a peer other than the leader that runs a job's tasks, in *worker* processes.
 - A *thief* is a peer that asks for tasks, and its *victim* is the peer that it asks. The victim
   hands tasks over in a message called a *grant*.
-- A *stage* is a group of tasks, such as those of one `grid.map`. A *segment* holds the pickled
-  arguments or results of consecutive tasks.
-- A *blob* is a stored file that is named by its hash.
+- A *segment* holds the pickled arguments or results of consecutive tasks.
 - A *slot* is a peer's capacity to run one task, by default one core.
 """
 
@@ -19,9 +16,7 @@ from typing import Final
 # ---- time ----
 
 HEARTBEAT_S: Final = 0.5
-"""The interval between a helper's heartbeats to the leader. A heartbeat lists the helper's
-tasks.
-"""
+"""The interval between a helper's heartbeats to the leader, which list the helper's tasks."""
 STARTS_PER_S: Final = 1.0
 STARTS_BURST: Final = 12
 """The rate at which the start of a task may cause an early heartbeat, or an early write to the log.
@@ -41,9 +36,7 @@ the interval is doubled as often as needed to keep the leader's load from growin
 proportion to the interval, but a broken connection is still noticed at once.
 """
 LEASE_HEARTBEATS: Final = 6
-"""The length of a lease as a number of heartbeat intervals. It is used if the interval differs from
-`HEARTBEAT_S`.
-"""
+"""The length of a lease in heartbeat intervals, if the interval differs from `HEARTBEAT_S`."""
 GRAIN_S: Final = 0.05
 """A worker gets its tasks in batches, and a batch should take about this long. That is long enough
 to make the cost of messages negligible, and short enough that a crash loses little work.
@@ -53,13 +46,9 @@ STEAL_LOW_WATER_S: Final = 0.25
 tasks then arrive before it becomes idle.
 """
 STEAL_TIMEOUT_S: Final = 5.0
-"""The time that a thief waits for a reply. A victim waits equally long for the thief to acknowledge
-a grant.
-"""
+"""The time that a thief waits for a reply, and a victim for the acknowledgement of a grant."""
 STEAL_BACKOFF_S: Final = 0.02
-"""The pause after a thief's first unsuccessful request for tasks. It doubles with each further
-unsuccessful request.
-"""
+"""The pause after a thief's first unsuccessful request for tasks. Each further one doubles it."""
 STEAL_BACKOFF_S_MAX: Final = 1.0
 """The longest such pause, which limits how long a thief takes to find new tasks by itself."""
 STEAL_PARKED_S: Final = 0.25
@@ -78,15 +67,11 @@ tasks. The leader then assumes that the thief has taken some of the helper's tas
 lasts this long, or until the helper's next heartbeat.
 """
 COMPLETION_DELAY_S: Final = 0.01
-"""The time for which a helper collects results, so that many share one message and one
-signature.
-"""
+"""The time for which a helper collects results, so that many share a message and a signature."""
 WORKER_IDLE_S: Final = 30.0
 """A worker that has been idle for this long ends more readily (see `grid.worker.sharing.idle`)."""
 ANNOUNCE_S: Final = 5.0
-"""The interval at which a leader announces its job, so that a lost announcement costs only
-seconds.
-"""
+"""The interval between a leader's announcements of its job. A lost one thus costs only seconds."""
 JOB_FORGET_S: Final = 20.0
 """Peers stop asking for a job's tasks when the job has not been announced for this long."""
 CONTROL_TIMEOUT_S: Final = 10.0
@@ -98,9 +83,7 @@ WORKER_EXIT_S: Final = 1.0
 would hide its real exit status.
 """
 WORKER_RESTART_S: Final = 0.2
-"""If a worker fails to start, the peer tries again after this pause. The cause may be a brief
-shortage of memory.
-"""
+"""The pause before a worker that failed to start is tried again. Memory may be briefly short."""
 RESEND_S: Final = 5.0
 """A helper sends results again if the leader has not acknowledged them within this time."""
 
@@ -111,9 +94,7 @@ RETRIES_LOST_MAX: Final = 3
 because it is most likely the cause of the crashes.
 """
 TASKS_MAX: Final = 1 << 40
-"""The maximum number of tasks in one stage. No job can reach this, and it is far below msgpack's
-largest integer.
-"""
+"""The limit on one stage's tasks. No job can reach it, and it is far below msgpack's maximum."""
 STAGES_MAX: Final = 1_000_000
 """The maximum number of stages of a job between two checkpoints, including those that tasks create.
 Each stage takes about 1 KiB of the leader's memory. A checkpoint is a saved state from which the
@@ -124,9 +105,7 @@ LOOPS_MAX: Final = 256
 `grid.resume`. The limit exists because the last checkpoint of each loop stays in the job's log.
 """
 CHECKPOINT_BLOBS_MAX: Final = 12_000
-"""The maximum number of blobs that one checkpoint may refer to, since the list must fit into one
-log entry.
-"""
+"""The limit on the blobs that one checkpoint refers to, since the list must fit one log entry."""
 WORKERS_BLOCKED_MAX: Final = 256
 """A task may make grid calls and wait for their results. At most this many workers of one peer are
 allowed to wait at once. The limit is needed because each waiting worker is a process.
@@ -136,28 +115,20 @@ GRAIN_TASKS_MAX: Final = 1 << 17
 number of tasks that run again when a worker dies.
 """
 BUNDLES_AHEAD: Final = 2
-"""If tasks are short, a worker holds this many batches at once. It thus never waits for the next
-batch.
-"""
+"""If tasks are short, a worker holds this many batches, so that it never waits for the next."""
 
 # ---- memory ----
 
 SEGMENT_INLINE_BYTES: Final = 64 << 10
-"""The largest segment of arguments that is sent with a grant. A larger one is downloaded as a
-blob.
-"""
+"""The largest segment of arguments that is sent with a grant. A larger one travels as a blob."""
 GRANT_BYTES_MAX: Final = 768 << 10
 """The total size of the segments sent with one grant, which must fit into one network frame."""
 RESULT_INLINE_BYTES: Final = 64 << 10
-"""The largest segment of results that is sent in a message. A larger one is downloaded as a
-blob.
-"""
+"""The largest segment of results that is sent in a message. A larger one travels as a blob."""
 COMPLETION_BYTES_MAX: Final = 512 << 10
 """The total size of the results that are sent in one message."""
 ARGUMENT_MEMORY_BYTES_MAX: Final = 64 << 20
-"""The total size of the arguments that a leader keeps in memory. Further ones are written to
-disk.
-"""
+"""The total size of the arguments that a leader keeps in memory. Further ones go to the disk."""
 SHARED_BYTES_MAX: Final = 1 << 30
 """A script passes arguments to the workers on its machine through shared memory, up to this amount.
 Further arguments are written to disk.
@@ -167,9 +138,7 @@ SHARED_SHARE: Final = 0.125
 computed when the script starts.
 """
 RESULT_MEMORY_BYTES_MAX: Final = 64 << 20
-"""The total size of the unread results that a leader keeps in memory. Further ones are written to
-disk.
-"""
+"""The total size of the unread results that a leader keeps in memory. Others go to the disk."""
 CREDIT_BYTES: Final = 16 << 20
 """The flow control window for results. At most this many bytes of results may be outstanding, which
 means sent to a process but not yet confirmed as read.

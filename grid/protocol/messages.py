@@ -1,11 +1,10 @@
 """Defines every message that peers send each other about jobs and membership.
 
-A peer is the daemon on one machine, and a job is a submitted script. The messages use these terms:
+A job is a submitted script. The messages use these terms:
 
-- The *leader* of a job is the peer that runs its script. An *epoch* is one numbered term of
-  leadership.
-- A *helper* is another peer that runs tasks of the job. It gets them in a *grant*, a signed list of
-  task ranges. Tasks are numbered within a *stage*, such as one call of `grid.map`.
+- An *epoch* is one numbered term of a job's leadership.
+- A *helper* is a peer other than the leader that runs tasks of the job. It gets them in a *grant*,
+  a signed list of task ranges. Tasks are numbered within a stage.
 - A *replica* is one peer's copy of the job's log, which is replicated with Raft. Its *incarnation*
   is a random number that distinguishes it from earlier replicas on the same peer.
 - A *branch* is one version of that log. If most replicas are unreachable, the remaining replicas
@@ -13,7 +12,6 @@ A peer is the daemon on one machine, and a job is a submitted script. The messag
   withholds the job's output from users until the branch is *confirmed*. That happens when most of
   the old branch's voting replicas have joined it, or after a timeout, which `grid submit
   --alone-after` sets.
-- A *blob* is a stored file that is named by its hash.
 
 A message described as a request gets a reply; all others are one-way. A field named `job` holds the
 job's id.
@@ -89,9 +87,7 @@ class Announcement(Message, tag=1, frozen=True):
     """The leader's signature over all other fields except `lineage`."""
     branch: Branch = Branch()
     proof: LeaderProof = LeaderProof()
-    """The signatures of the replicas that elected the leader. There are none in the job's first
-    epoch.
-    """
+    """The signatures of the replicas that elected the leader. The job's first epoch has none."""
     key: bytes = b""
     """The leader's public key. It is empty in the first epoch, because `spec` has that key."""
     lineage: Lineage = ()
@@ -99,9 +95,7 @@ class Announcement(Message, tag=1, frozen=True):
     them if it knows none of the signers in `proof`.
     """
     leaders: Annotated[tuple[Leadership, ...], msgspec.Meta(max_length=LEADERS_MAX)] = ()
-    """The leaders that the job's log has recorded. A grant stays valid even if an earlier leader
-    signed it.
-    """
+    """The leaders that the job's log has recorded. An earlier leader's grants stay valid."""
 
 
 class JobsWanted(Message, tag=2, frozen=True):
@@ -158,9 +152,7 @@ class Steal(Message, tag=10, frozen=True):
     epoch: int
     """The job's current epoch, as far as the sender knows."""
     slots: int
-    """The number of slots that the sender wants to fill. A slot normally runs one task at a
-    time.
-    """
+    """The number of slots that the sender wants to fill. A slot normally runs one task."""
     tags: tuple[str, ...] = ()
     """The labels of the sender's machine, such as "gpu", which tasks may require."""
     known_stages: Ranges = ()
@@ -253,13 +245,9 @@ class Nothing(Message, tag=12, frozen=True):
     if the sender doesn't report a state.
     """
     fence: int = 0
-    """The epoch that the sender knows. If it is higher than the receiver's, the job has a new
-    leader.
-    """
+    """The epoch that the sender knows. If it exceeds the receiver's, the job has a new leader."""
     pause_ms: int = 0
-    """The time that a leader wants the receiver to wait between requests, when many peers are
-    idle.
-    """
+    """The time that a leader wants the receiver to wait between requests, if many are idle."""
 
 
 class GrantTaken(Message, tag=13, frozen=True):
@@ -278,9 +266,7 @@ class GrantTaken(Message, tag=13, frozen=True):
 
 
 class Poke(Message, tag=14, frozen=True):
-    """Tells a peer that the sender has tasks again. The sender had answered that peer's `Steal`
-    with `Nothing`.
-    """
+    """Tells a peer whose `Steal` was answered with `Nothing` that the sender has tasks again."""
 
     job: bytes
 
@@ -302,9 +288,7 @@ class Claims(Message, tag=15, frozen=True):
     busy: int
     """The number of the helper's slots that any job is using."""
     have: tuple[bytes, ...] = ()
-    """The blobs that the helper has downloaded since its last heartbeat, and can now serve to
-    others.
-    """
+    """The blobs that the helper has downloaded since its last heartbeat, and can now serve."""
     blocked: str = ""
     """The reason why the helper cannot run the job's tasks, if any. `grid explain` shows it."""
     installing: bool = False
@@ -421,9 +405,7 @@ class Relay(Message, tag=30, frozen=True):
     body: bytes = b""
     """The forwarded message's body, unless it is sent as a blob."""
     blob: bytes = b""
-    """If the body is in a file, the hash under which the receiver can download it from the
-    sender.
-    """
+    """If the body is in a file, the hash under which the sender offers it for download."""
     size: int = 0
     """The size of `blob` in bytes."""
     epoch: int = 0
@@ -559,9 +541,7 @@ class Answer(Message, tag=41, frozen=True):
 
 
 class FindBlob(Message, tag=46, frozen=True):
-    """A helper's request that the leader name the peers that store a blob. The reply is
-    `Holders`.
-    """
+    """A helper asks the leader which peers store a blob. The reply is `Holders`."""
 
     job: bytes
     blob: bytes
@@ -649,9 +629,7 @@ class Enlist(Message, tag=50, frozen=True):
 
 
 class Enlisted(Message, tag=51, frozen=True):
-    """The reply to `Enlist`, sent once the new replica is on disk, with the replica's
-    incarnation.
-    """
+    """The reply to `Enlist`, with the new replica's incarnation, sent once it is on disk."""
 
     incarnation: int
 
@@ -813,9 +791,7 @@ class Release(Message, tag=70, frozen=True):
 
 
 class Files(Message, tag=80, frozen=True):
-    """Carries an encoded request or reply of the grid's shared file system
-    (`grid.filesystem.messages`).
-    """
+    """Carries an encoded request or reply about `grid://` (see `grid.filesystem.messages`)."""
 
     data: bytes
 
@@ -991,9 +967,7 @@ def encode(message: Message) -> bytes:
 
 
 def decode(data: bytes) -> AnyMessage:
-    """Return the message that `data` encodes. Raises `codec.CodecError` if it is not a valid
-    message.
-    """
+    """Return the message that `data` encodes. Raises `codec.CodecError` if it is invalid."""
     try:
         return _decoder.decode(data)
     except ValueError as error:

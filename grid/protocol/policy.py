@@ -1,4 +1,4 @@
-"""Decides whether a peer (one machine's daemon) may run a job, and if not, why.
+"""Decides whether a peer may run a job, and if not, why.
 
 This decision is used to choose the peers that run a job's script or tasks, or store its log. It
 is also used to tell users why a job waits. The decision depends on the peer's roles and on its
@@ -22,9 +22,7 @@ from grid.protocol import codec
 from grid.protocol.job import JobSpec, first_leader
 
 TRUSTED_MAX: Final = 256
-"""The maximum number of machines that a peer may trust individually. Their ids are sent in every
-handshake.
-"""
+"""The limit on the machines that a peer trusts individually. Every handshake carries their ids."""
 ID_CHARS: Final = 16
 """The number of hex digits of a peer's id in a suggested `grid trust` command. Eight would be too
 few, because anybody can generate a key whose id starts with eight given digits.

@@ -1,7 +1,7 @@
 """Defines the signed statements with which peers hand out a job's tasks and report their results.
 
-The leader is the peer that runs the job's script, and an epoch is one numbered term of leadership.
-Tasks are numbered within a stage, such as one call of `grid.map`. There are three statements:
+An epoch is one numbered term of a job's leadership. Tasks are numbered within a stage. There are
+three statements:
 
 - A `Declaration`, signed by the leader, gives a stage's function and options.
 - A `Grant` transfers ranges of tasks to another peer. The peer that holds the tasks signs it.
@@ -52,9 +52,7 @@ def sign(value: Any, domain: str, identity: Identity) -> Signed:
 
 
 def open_signed(signed: Signed, domain: str, type_: type[T]) -> tuple[PeerId, T]:
-    """Verify a signature, and return the signer's id and the value. Raises BadSignature or
-    CodecError.
-    """
+    """Return the signer's id and the verified value. Raises BadSignature or CodecError."""
     verify(signed.key, domain, signed.payload, signed.signature)
     return peer_id(signed.key), codec.decode(signed.payload, type_)
 
@@ -161,9 +159,7 @@ class ResultRange(msgspec.Struct, array_like=True, frozen=True):
     inline: bytes
     """The segment itself, if it is small."""
     blob: bytes
-    """The hash under which a large segment can be downloaded, or b"" if the segment is in
-    `inline`.
-    """
+    """The hash under which a large segment can be downloaded, or b"" if it is in `inline`."""
     size: int
     elapsed_us: int
     segment: bytes = b""
@@ -171,9 +167,7 @@ class ResultRange(msgspec.Struct, array_like=True, frozen=True):
     still applies, since its run of the script may have produced other arguments.
     """
     receipt: bytes = b""
-    """The signature of the `grid.protocol.evidence.Receipt` for these results, if the job uses
-    `--verify`.
-    """
+    """With `--verify`, the signature of these results' `grid.protocol.evidence.Receipt`."""
 
 
 def segment_name(first: int, digest: bytes) -> bytes:

@@ -2,9 +2,9 @@
 
 After a network partition, a job may run in two places for a while, and the two runs may print
 different output. A command such as `grid logs -f` must not show the start of one run's output
-followed by the rest of the other run's output. The peer (daemon) on the command's machine therefore
-keeps a `Transcript` of each stream, and sends its hash with requests for more output. The answering
-peer compares the hash with its own output, and returns an error if they differ.
+followed by the rest of the other run's output. The peer on the command's machine therefore keeps a
+`Transcript` of each stream, and sends its hash with requests for more output. The answering peer
+compares the hash with its own output, and returns an error if they differ.
 """
 
 from __future__ import annotations
@@ -35,9 +35,7 @@ class Transcript:
     """The running hash of the bytes of one output stream that one command has shown."""
 
     def __init__(self, fd: int, at: int = 0) -> None:
-        """Start at byte `at` of the stream `fd`. An `at` of -1 means that the stream isn't
-        shown.
-        """
+        """Start at byte `at` of the stream `fd`. If `at` is -1, the stream isn't shown."""
         self.fd = fd
         self.at = self._first = at
         self._hash = hashlib.blake2b(digest_size=DIGEST_BYTES)
@@ -48,9 +46,7 @@ class Transcript:
         self.at += len(data)
 
     def spans(self) -> list[Span]:
-        """Return a list with one span for all output shown so far, or an empty list if there is
-        none.
-        """
+        """Return one span for all output shown so far, or an empty list if there is none."""
         if self.at > self._first >= 0:
             return [(self.fd, self._first, self.at, self._hash.hexdigest())]
         return []

@@ -1,9 +1,9 @@
 """Replication of each job's log on several peers, so that a job survives the loss of any one peer.
 
-A job's log records its tasks, results and output as a sequence of events. The peers (machines) that
-hold a copy, called a replica, form a group and agree on the log with the Raft algorithm. The
-group's leader runs the job's script. The catalogue of file names in `grid.filesystem` is replicated
-with parts of this package too. Start with `replicas.py` and `replica.py`.
+A job's log records its tasks, results and output as a sequence of events. The peers that hold a
+copy, called a replica, form a group and agree on the log with the Raft algorithm. The group's
+leader runs the job's script. The catalogue of file names in `grid.filesystem` is replicated with
+parts of this package too. Start with `replicas.py` and `replica.py`.
 
 - `replicas.py` manages all replicas on this peer, and `store.py` finds their folders on disk.
 - `replica.py` is one replica. It applies the log's events to the job's state.

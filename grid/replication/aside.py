@@ -1,9 +1,9 @@
 """Preserves stored data that a peer cannot read, and lists it for `grid jobs` and `grid doctor`.
 
-A peer is the daemon on one machine, and its home is the folder in which it stores everything.
-Unreadable data may be the only copy of a user's work, and a person or a later release may be able
-to repair it. It is therefore never deleted or overwritten. It is moved to the folder `aside/` in
-the home, under a unique name, so that the peer can continue without it.
+A peer's home is the folder in which it stores everything. Unreadable data may be the only copy of a
+user's work, and a person or a later release may be able to repair it. It is therefore never deleted
+or overwritten. It is moved to the folder `aside/` in the home, under a unique name, so that the
+peer can continue without it.
 
 A note in the folder `notes/` records where each item came from and why it was moved. Some data
 stays in its place, because the peer will try to read it again. Such data gets a note too. An item
@@ -28,9 +28,7 @@ from grid.storage.disk import sync_folder, write_file
 FOLDER: Final = "aside"
 NOTES: Final = "notes"
 FAILED: Final = "failed"
-"""The name of a marker file in a job's folder. It records that loading or running the job has
-already failed once.
-"""
+"""The name of a marker in a job's folder, which says that loading or running it has failed once."""
 BROKEN: Final = "broken"
 """The value of `Replica.fate` if a job's log holds an entry that cannot be applied. `fate` says why
 this peer's copy of the log was stopped.

@@ -1,8 +1,8 @@
 """Sends messages and requests about a job's replicated log to other peers.
 
-A job's log is copied to several peers (machines). Each copy is called a replica, and the replicas
-form a Raft group. This module is the sending side of the protocol between them, and `replicas.py`
-is the receiving side. Both run in the peer's daemon.
+A job's log is copied to several peers. Each copy is called a replica, and the replicas form a Raft
+group. This module is the sending side of the protocol between them, and `replicas.py` is the
+receiving side. Both run in the peer's daemon.
 
 Every request has a timeout. A timeout, a refusal and a malformed reply all yield None, because
 callers react to all three in the same way.
@@ -43,9 +43,7 @@ from grid.transport.errors import TransportError
 from grid.transport.hello import Hello
 
 ENLIST_S: Final = 1.0
-"""The time that the chosen peers are given to join a new group. Slower peers can be added
-afterwards.
-"""
+"""The time that the chosen peers are given to join a new group. Slower ones can be added later."""
 ENLIST_FIRST_S: Final = 3.0
 """The additional time that a new group waits if no candidate has joined within `ENLIST_S`."""
 ENLIST_LATE_S: Final = 5.0
@@ -53,9 +51,7 @@ ENLIST_LATE_S: Final = 5.0
 CONNECT_S: Final = 1.0
 """The interval between checks that all members of a group are connected."""
 DISMISS_AGAIN_S: Final = 1.0
-"""A removed member may keep sending messages. It is told of its removal at most once in this
-interval.
-"""
+"""A removed member may keep sending. It is told of its removal at most once in this interval."""
 ENDORSE_S: Final = 1.0
 """The time that a voter (a voting member of the group) is given to endorse a new leader. To endorse
 a leader, the voter signs a statement that it accepts the leader.

@@ -1,4 +1,4 @@
-"""Chooses the peers (machines) that hold the copies of a replicated log.
+"""Chooses the peers that hold the copies of a replicated log.
 
 Desks come after ordinary machines, and borrowed machines come last (see `Tenure`). Within each
 class, the peers with the longest uptime are preferred, because past uptime is the best predictor of

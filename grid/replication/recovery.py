@@ -54,9 +54,7 @@ RESTART_S: Final = 15.0
 the other machines are probably restarting too, and will soon be back.
 """
 SURVEY_TIMEOUT_S: Final = 2.0
-"""The time that another peer has to answer a survey, which is a request for the state of its
-log.
-"""
+"""The time that another peer has to answer a survey, which asks for the state of its log."""
 SURVEY_S: Final = 1.0
 """The pause after a survey that changed nothing."""
 EMPTY_S: Final = 45.0
@@ -122,9 +120,7 @@ class QuorumRecovery:
         """
         self._name = name
         self.waiting = ""
-        """A message for users that says why the job has no leader, or "" if there is nothing to
-        report.
-        """
+        """A message for users that says why the job has no leader, or "" if none is needed."""
         self.may_be_superseded = found
         """True if a branch may have been opened without this replica's knowledge. That is possible
         after a restart, a suspension or a period without a leader.

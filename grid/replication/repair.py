@@ -1,7 +1,7 @@
 """Keeps the Raft group of a job at full strength, and dissolves the group when the job has ended.
 
-A job's log is replicated on several peers (machines), which form its group. The peer's daemon runs
-one `GroupRepair` task for each replica that it holds, but only the leader's task changes the group.
+A job's log is replicated on several peers, which form its group. The peer's daemon runs one
+`GroupRepair` task for each replica that it holds, but only the leader's task changes the group.
 That task makes one change at a time, using the steps in `membership.py`. A new member starts as a
 learner, which receives the log but has no vote, and becomes a voter once it has caught up.
 
@@ -109,15 +109,11 @@ class GroupRepair:
         self._backoff_until_s: dict[PeerId, float] = {}
         self._replacing_since_s: float | None = None
         self._dropped: NodeId | None = None
-        """A reachable member that is being removed. It is dismissed once the removal is
-        committed.
-        """
+        """A reachable member that is being removed. It is dismissed once that is committed."""
         self._ended_s: float | None = None
         self._complete_s: float | None = None
         self._alone_s = 0.0
-        """The time for which this replica has run, not counting time when the machine was
-        suspended.
-        """
+        """The time for which this replica has run, not counting the machine's suspensions."""
 
     async def run(self) -> None:
         """Check the group regularly, until cancelled."""

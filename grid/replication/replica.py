@@ -1,10 +1,9 @@
 """One replica of a job's log: this peer's copy of the log, and the job's state built from it.
 
-A job's log is a sequence of events, such as "these tasks are done". Several peers (machines) hold a
-replica and agree on the log with Raft. The replicas are the members of one Raft group. One replica
-is the Raft leader. Its peer runs the job's script and proposes new events. `replicas.py` creates
-and runs replicas in the peer's daemon, and `Hooks` reports to the rest of the daemon what happens
-to them.
+A job's log is a sequence of events, such as "these tasks are done". Several peers hold a replica
+and agree on the log with Raft. The replicas are the members of one Raft group. One replica is the
+Raft leader. Its peer leads the job and proposes new events. `replicas.py` creates and runs replicas
+in the peer's daemon, and `Hooks` reports to the rest of the daemon what happens to them.
 
 - Every member applies the events in log order. An event is applied a second time only after a
   restart, or after a snapshot has replaced the state.
@@ -102,9 +101,7 @@ class Hooks(Protocol):
         """Prepare for a snapshot that discards the applied events. This may block on the disk."""
 
     def took_over(self, replica: Replica, term: int) -> None:
-        """Start to lead the job. At this point `replica.leads()` is true and `replica.proof` is
-        set.
-        """
+        """Start to lead the job. By now `replica.leads()` is true and `replica.proof` is set."""
 
     def stepped_down(self, replica: Replica, why: str) -> None:
         """Stop leading the job."""
@@ -160,9 +157,7 @@ class Replica:
         """A function that returns the peers whose membership of the grid was revoked."""
         self.job_state = JobState()
         self.proof = LeaderProof()
-        """The voters' signatures, which convince peers outside the group that this replica
-        leads.
-        """
+        """The voters' signatures, which show peers outside the group that this replica leads."""
         self.applied_index = 0
         self.fate = ""
         """One word that says why the replica was stopped, or "" if it was not."""
@@ -176,9 +171,7 @@ class Replica:
         """
         self.closed = trio.Event()
         self.recruit: PeerId | None = None
-        """A peer to add as a voter even if the group is full. This applies only while this member
-        leads.
-        """
+        """A peer to add as a voter even if the group is full, but only while this member leads."""
         self._enlister = enlister
         self._hooks = hooks
         self._collect = collect

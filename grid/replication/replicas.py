@@ -1,9 +1,9 @@
 """Manages all replicas of job logs on this peer, from their creation to their deletion.
 
-Each job has a log of its tasks, results and output. Several peers (machines) each hold a copy,
-called a replica, and form a Raft group. The peer's daemon has one `ReplicaManager`. The manager
-creates a group when a job is submitted here, and a replica when another peer asks for one. It also
-reloads replicas after a restart, and routes messages to them.
+Each job has a log of its tasks, results and output. Several peers each hold a copy, called a
+replica, and form a Raft group. The peer's daemon has one `ReplicaManager`. The manager creates a
+group when a job is submitted here, and a replica when another peer asks for one. It also reloads
+replicas after a restart, and routes messages to them.
 
 - A replica is written to disk before this peer acknowledges it, so that it is found again after a
   restart. Its files are called its journal.
@@ -131,9 +131,7 @@ class Admission:
 
 
 class ReplicaManager:
-    """All replicas on this peer. The methods `found` and `request` wait until `run` has loaded the
-    replicas from disk.
-    """
+    """All replicas on this peer. `found` and `request` wait until `run` has loaded them."""
 
     def __init__(
         self,
@@ -187,9 +185,7 @@ class ReplicaManager:
             self._nursery = None
 
     async def _load(self, place: Path) -> None:
-        """Start the replica in the folder `place`. If the replica is damaged, its group will
-        replace it.
-        """
+        """Start the replica in the folder `place`. If it is damaged, its group will replace it."""
         try:
             await self._start(await self._store.open(place), loaded=True)
             aside.withdraw(self._store.folder.parent, place)
@@ -584,9 +580,7 @@ class ReplicaManager:
             replica.loop.mail(sender, mail.data)
 
     async def request(self, peer: PeerId, message: Message) -> Message:
-        """Answer an `Enlist`, `Survey` or `Endorse` request. Raises PeerError, BadSignature or
-        CodecError.
-        """
+        """Answer `Enlist`, `Survey` or `Endorse`. Raises PeerError, BadSignature or CodecError."""
         await self._loaded.wait()
         match message:
             case Enlist():

@@ -1,11 +1,10 @@
 """Keeps copies of a job's blobs on several peers, so that the job survives the loss of a machine.
 
-A blob is a file named by the hash of its content, such as a job's code, an input or a batch of
-results. There are two sides:
+These blobs hold the job's code, its inputs and its batches of results. There are two sides:
 
-- `CopyManager` runs on the job's leader, which is the peer that runs the job's script. It sends a
-  `Keep` message to each peer that should hold a copy, as `copy_plan.py` decides. It also finds a
-  blob again when the leader needs one that it lacks.
+- `CopyManager` runs on the job's leader. It sends a `Keep` message to each peer that should hold a
+  copy, as `copy_plan.py` decides. It also finds a blob again when the leader needs one that it
+  lacks.
 - `CopyHolder` runs on every peer. It downloads the requested blobs and answers with a `Have`
   message.
 
@@ -71,17 +70,13 @@ ENDED_JOBS_MAX: Final = 1024
 because nothing would ever release the new pins.
 """
 GATHER_S: Final = 0.01
-"""The delay between a change and the next copy requests, so that several blobs can share one
-message.
-"""
+"""The delay between a change and the next copy requests, so that blobs can share one message."""
 ASK_S: Final = 2.0
 """The timeout for asking a peer whether it has a blob, including the time to connect."""
 MORE_ANSWERS_S: Final = 0.05
 """The time that we wait for further answers after the first peer has said that it has a blob."""
 SILENT_S: Final = 10.0
-"""If a peer fails to answer within `ASK_S`, searches for blobs ask that peer last during the next
-`SILENT_S` seconds.
-"""
+"""If a peer fails to answer within `ASK_S`, searches for blobs ask it last for this long."""
 READ_BYTES_MAX: Final = 1 << 20
 """The size up to which `CopyManager.fetch` returns data in memory. Larger data is returned as a
 slice of the blob's file.
@@ -372,8 +367,8 @@ class CopyManager:
         This follows a checkpoint, in which the script saves its state and so makes earlier results
         obsolete. A `Release` message goes to the connected replicas, to the blobs' holders, and to
         `helpers`, which are the peers that run the job's tasks. The message also says that the
-        job's stages (groups of tasks) below `next_stage` are over. If `needed` is too large for a
-        message, the other peers keep their blobs.
+        job's stages below `next_stage` are over. If `needed` is too large for a message, the other
+        peers keep their blobs.
         """
         holders = [
             peer

@@ -1,10 +1,9 @@
 """Decides which peers should keep copies of a job's blobs.
 
-A blob is a file named by the hash of its content. If a job's blob exists on only one machine,
-losing that machine loses the blob. The job's leader (the peer that runs its script) therefore asks
-other peers to keep copies. `CopyPlan` tracks where the copies are and chooses the next requests,
-and `copies.py` sends them. This module does no I/O and takes the time as an argument, so it is
-deterministic.
+If a job's blob exists on only one machine, losing that machine loses the blob. The job's leader
+therefore asks other peers to keep copies. `CopyPlan` tracks where the copies are and chooses the
+next requests, and `copies.py` sends them. This module does no I/O and takes the time as an
+argument, so it is deterministic.
 
 There are two kinds of blob. A *vital* blob, such as the job's code, inputs or output files, cannot
 be computed again. Every other blob is a *result*. Vital blobs are copied first.
@@ -42,9 +41,7 @@ that was computed faster than it can be copied gets no second copy, because comp
 cheaper.
 """
 MEASURED_BYTES_MIN: Final = 64 << 10
-"""The smallest transfer that is used to measure the copy speed. The duration of a smaller one
-mostly reflects latency.
-"""
+"""The smallest transfer that measures the copy speed. A smaller one mostly reflects latency."""
 ASKED_S: Final = 2.0
 """A peer's unanswered requests may cover only as much data as can be copied in this time. A single
 blob may exceed that amount. This limits how long copying delays a task's own downloads.
@@ -65,9 +62,7 @@ replicas, are considered for a new copy.
 SOURCES_MAX: Final = 8
 """The number of peers that one request names as sources to download from."""
 SCAN_MAX: Final = 256
-"""The number of blobs of each kind that one call of `plan` examines, so that its cost does not grow
-with the backlog.
-"""
+"""One call of `plan` examines this many blobs of each kind, so a backlog does not slow it down."""
 ASKS_MAX: Final = 64
 """The limit on unanswered requests to all peers together. Each blob counts as one request."""
 ASKS_PER_PEER_MAX: Final = 16
@@ -89,9 +84,7 @@ lower, that is used instead.
 BLOB_PAUSE_S: Final = 30.0
 """The time before a peer is asked for the same blob again, after it refused or did not answer."""
 PEER_PAUSE_S: Final = 0.5
-"""The time before a peer that has refused a request is asked for any other blob. It doubles with
-each consecutive refusal.
-"""
+"""After a refusal, a peer is asked for no blob for this long. Each refusal in a row doubles it."""
 PEER_PAUSE_S_MAX: Final = 60.0
 """The upper limit for the doubling of `PEER_PAUSE_S`."""
 
@@ -249,9 +242,7 @@ class CopyPlan:
         return True
 
     def others(self, name: bytes) -> Iterator[PeerId]:
-        """Return up to `HOLDERS_MAX` connected peers. The order depends on the blob's name, which
-        spreads the load.
-        """
+        """Return up to `HOLDERS_MAX` connected peers. Ordering by the blob's name spreads load."""
         return islice(_rotated(tuple(self._peers), name), HOLDERS_MAX)
 
     # ---- blobs ----
@@ -412,9 +403,7 @@ class CopyPlan:
         return [self._order(peer, names) for peer, names in asks.items()]
 
     def wake_s(self) -> float:
-        """Return the time at which `plan` should be called again if no event happens first.
-        Infinity means never.
-        """
+        """Return when `plan` should be called again if nothing happens. Infinity means never."""
         if self._scan_incomplete:
             return -math.inf
         return min(
@@ -544,9 +533,7 @@ class CopyPlan:
             known.paused_until_s = now_s + known.backoff.take()
 
     def _requeue(self, name: bytes) -> None:
-        """Queue a blob for the next call of `plan` if it lacks copies. Call this whenever the
-        blob's state changes.
-        """
+        """Queue a blob for `plan` if it lacks copies. Call this whenever its state changes."""
         self._dequeue(name)
         blob = self._blobs[name]
         if not blob.complete:

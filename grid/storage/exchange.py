@@ -1,4 +1,4 @@
-"""Passes files safely between a job's processes and the peer (the daemon) on the same machine.
+"""Passes files safely between a job's processes and the peer on the same machine.
 
 Large data is passed as files in one shared folder. The job is not trusted, and can change anything
 in that folder at any moment. It could, for example, replace a file with a symbolic link just after
@@ -137,9 +137,7 @@ class Exchange:
 
 
 def name_of(path: str) -> str:
-    """Return the last part of a path. Raises OSError unless that part is a file name in printable
-    ASCII.
-    """
+    """Return the last part of a path. Raises OSError unless it is a printable ASCII file name."""
     name = os.path.basename(path)
     if name in ("", ".", "..") or not (name.isascii() and name.isprintable()):
         raise OSError(

@@ -1,8 +1,8 @@
 """Gives a job's processes on this peer access to blobs and input files.
 
-A blob is a file named by the hash of its content. A job's processes are the driver, which runs the
-script, and the workers, which run tasks. They do not use the peer's blob store or the network
-themselves. They send requests to the peer, and `JobData.serve` answers them.
+A job's processes are the driver, which runs the script, and the workers, which run tasks. They do
+not use the peer's blob store or the network themselves. They send requests to the peer, and
+`JobData.serve` answers them.
 
 - A process refers to a blob by its hash and size, never by a path in the store.
 - A blob from another peer is verified before a process receives its path.
@@ -125,9 +125,7 @@ class JobData:
         self.fetched: list[bytes] = []
         """The blobs that have been downloaded and not yet reported to the job's leader."""
         self.stored: Callable[[Task, bytes, int], None] = lambda task, blob, size: None
-        """A callback that is invoked when a task stores a blob, before the task learns the blob's
-        name.
-        """
+        """A callback for when a task stores a blob. It runs before the task learns the name."""
         self.recover: Callable[[Task | None, bytes], Awaitable[None]] = _give_up
         """A callback that tries to restore a blob that no peer could provide. It receives the
         requesting task, or None for the driver. The download is then tried once more.
@@ -260,9 +258,7 @@ class JobData:
 
     @contextmanager
     def _room_for(self, size: int) -> Iterator[None]:
-        """Reserve `size` bytes of the job's quota for a `with` block. Raises RefusedError if they
-        exceed the quota.
-        """
+        """Reserve `size` bytes of the job's quota for a `with` block, or raise RefusedError."""
         if self.quota is not None:
             own, room = (
                 self._stored_bytes,
@@ -363,9 +359,7 @@ class JobData:
         return await self._fetch(wanted)
 
     async def _fetch(self, wanted: wire.Fetch) -> Path:
-        """Return the file of the whole blob, or a new file that contains only the requested
-        range.
-        """
+        """Return the file of the whole blob, or a new file with only the requested range."""
         blob = BlobId(bytes.fromhex(wanted.ref))
         if blob in self.counts.freed and not wanted.holders and not self.store.has(blob):
             raise FileNotFoundError(
@@ -434,9 +428,7 @@ class JobData:
         )
 
     def discard(self, message: wire.Discard) -> None:
-        """Handle a call of `grid.discard`, and delete the blobs that the job has no further use
-        for.
-        """
+        """Handle a call of `grid.discard`, and delete the blobs that the job no longer uses."""
         blobs = map(bytes.fromhex, message.blobs)
         if freed := {
             blob: tasks for blob in blobs if (tasks := self.counts.discard(blob)) is not None

@@ -1,9 +1,8 @@
 """Makes blobs readable for a job that runs in a sandbox.
 
-A blob is a file named by the hash of its content. The peer's blob store holds the blobs of all
-jobs, so the sandbox hides it. When a job requests a blob, the peer lends the blob as a hard link.
-The link is in a folder that the job can see. A job therefore sees only the blobs that it has
-requested.
+The peer's blob store holds the blobs of all jobs, so the sandbox hides it. When a job requests a
+blob, the peer lends the blob as a hard link. The link is in a folder that the job can see. A job
+therefore sees only the blobs that it has requested.
 
 The folder is mounted read-only in the sandbox, so the job cannot change a blob there. Nor can the
 job link a blob into a writable folder, because Linux does not allow a hard link from one mount to
@@ -98,9 +97,7 @@ class Loans:
         return answer
 
     def name(self, blob: bytes, name: str) -> Path:
-        """Create a link called `name` to a lent blob, and return the link's path. Raises ValueError
-        or OSError.
-        """
+        """Link a lent blob as `name`, and return the link's path. Raises ValueError or OSError."""
         loan = self._loans.get(blob)
         if loan is None or "/" in name or name in (".", "..") or self._names >= NAMES_MAX:
             raise ValueError(f"can't create a link named {name!r} to blob {blob.hex()[:12]}")

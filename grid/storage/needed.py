@@ -1,9 +1,8 @@
 """A compact set of the blobs that a job still needs after a checkpoint.
 
 A checkpoint saves the state of a job's script, which makes most earlier results unnecessary. The
-peer that runs the script then sends this set to other peers, and they delete the job's other blobs.
-A blob is named by a 32-byte hash. To fit into one message, the set holds only the first bytes of
-each name.
+leader then sends this set to other peers, and they delete the job's other blobs. A blob is named by
+a 32-byte hash. To fit into one message, the set holds only the first bytes of each name.
 """
 
 from __future__ import annotations

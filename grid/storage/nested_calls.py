@@ -1,14 +1,14 @@
 """Keeps the messages of nested calls in order while their data is downloaded.
 
-A task can itself start tasks, which is called a nested call. Only the job's leader (the peer that
-runs the script) schedules tasks. A task on another peer therefore exchanges frames (the messages of
-`grid.ipc.wire`) with the leader. Each frame is wrapped in a `Relay` message. A token, which is a
-number chosen by the task's peer, identifies the process that runs the task.
+A task can itself start tasks, which is called a nested call. Only the job's leader schedules tasks.
+A task on another peer therefore exchanges frames (the messages of `grid.ipc.wire`) with the leader.
+Each frame is wrapped in a `Relay` message. A token, which is a number chosen by the task's peer,
+identifies the process that runs the task.
 
-A long frame body is not sent in the message. The message names a blob (a file named by its hash),
-which the receiver must download before it can deliver the frame. The code that receives a peer's
-messages must never wait for a download. `Relays` therefore queues that frame and all later frames
-of the same task, and downloads the blob in the background. Frames of other tasks are not delayed.
+A long frame body is not sent in the message. The message names a blob, which the receiver must
+download before it can deliver the frame. The code that receives a peer's messages must never wait
+for a download. `Relays` therefore queues that frame and all later frames of the same task, and
+downloads the blob in the background. Frames of other tasks are not delayed.
 """
 
 from __future__ import annotations
@@ -33,9 +33,7 @@ carries a body of at most 64 KiB, so the bodies in a full queue take at most 64 
 
 
 class Relays:
-    """The queues of one job's incoming frames on this peer. `run` must be running to download their
-    blobs.
-    """
+    """The queues of one job's incoming frames on this peer. `run` downloads their blobs."""
 
     def __init__(
         self,

@@ -1,9 +1,8 @@
 """Counts references to a job's stored blobs, so that `grid.discard` frees only unused ones.
 
-A blob is a file that is named by the hash of its content, so two tasks that store the same bytes
-share one blob. The blob is freed when it has been discarded as often as it was stored. Once
-`BLOBS_MAX` blobs are being counted, further blobs are neither counted nor freed. The module does no
-I/O.
+Two tasks that store the same bytes share one blob. The blob is freed when it has been discarded as
+often as it was stored. Once `BLOBS_MAX` blobs are being counted, further blobs are neither counted
+nor freed. The module does no I/O.
 """
 
 from __future__ import annotations
@@ -15,9 +14,7 @@ from typing import Final, TypeAlias
 from dht.core.bounded import BoundedTable
 
 Task: TypeAlias = tuple[int, int]
-"""The identity of a task: the number of its stage (such as one `grid.map` call) and its index in
-that stage.
-"""
+"""The identity of a task: the number of its stage and its index in that stage."""
 
 BLOBS_MAX: Final = 1 << 17
 """The number of blobs that can be counted at once. This many counts take about 40 MB of memory.
@@ -101,9 +98,7 @@ class StoredBlobs:
             self._counts[blob].tasks.clear()
 
     def discard(self, blob: bytes) -> list[Task] | None:
-        """Count one discard of a blob. If that frees the blob, return the tasks that stored it.
-        Otherwise return None.
-        """
+        """Count one discard. Return the tasks that stored the blob if it is now freed, or None."""
         count = self._counts.get(blob)
         if count is None:
             return None

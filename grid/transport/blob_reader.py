@@ -35,9 +35,7 @@ from grid.transport.remote import Remote, Remotes
 from grid.transport.service import ReadBlob
 
 REVERSE_AFTER_S: Final = 0.25
-"""The head start of this peer's dial for a blob connection, before the other peer is asked to dial
-as well.
-"""
+"""The head start of this peer's dial for a blob connection, before the other is asked to dial."""
 REVERSE_DIALS: Final = (1.0, 10)
 """The limit on one member's requests to be dialled for blobs, as (per second, burst size). Each
 starts a race over addresses of that member's choice, and uses this peer's allowance at its relays.

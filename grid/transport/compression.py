@@ -1,4 +1,4 @@
-"""Compresses chunks of blobs (stored files) on connections that are slower than the compressor.
+"""Compresses chunks of blobs on connections that are slower than the compressor.
 
 The sender decides whether to compress, based on how long its writes to the connection take. The
 receiver cannot decide, because it would mistake a busy sender for a slow network, and compression

@@ -95,7 +95,7 @@ class RemoteError(_Coded):
 
 
 class BlobMissing(TransportError):
-    """The peer does not have the whole requested range of the blob (a stored file)."""
+    """The peer does not have the whole requested range of the blob."""
 
     def __init__(self, peer: PeerId, blob: bytes) -> None:
         super().__init__(f"peer {peer.hex()[:10]} does not hold blob {blob.hex()[:10]}")
@@ -104,6 +104,4 @@ class BlobMissing(TransportError):
 
 
 class JoinError(_Coded):
-    """Joining with an invite failed. `code` names the reason, such as "expired" or
-    "unreachable".
-    """
+    """Joining with an invite failed. `code` says why, as in "expired" or "unreachable"."""

@@ -33,7 +33,7 @@ JOIN_DOMAIN: Final = "grid/join/1"
 PEER: Final = "peer"
 """The purpose of a connection for messages and requests. Each pair of peers has at most one."""
 BLOBS: Final = "blobs"
-"""The purpose of a connection over which both sides read each other's blobs (stored files)."""
+"""The purpose of a connection over which both sides read each other's blobs."""
 JOIN: Final = "join"
 """The purpose of a connection on which a new machine exchanges its invite for a certificate."""
 KNOCK: Final = "knock"
@@ -41,9 +41,7 @@ KNOCK: Final = "knock"
 address, from which address it is seen itself, and whether its own membership was revoked.
 """
 TICKET: Final = "ticket"
-"""The purpose of a connection that both sides have agreed on over another one (see
-`grid.transport.paths.tickets`).
-"""
+"""The purpose of a connection that both sides have agreed on (see `paths/tickets.py`)."""
 
 
 class Hello(codec.Struct, frozen=True):

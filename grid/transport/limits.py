@@ -1,7 +1,6 @@
 """The timeouts and size limits of connections between peers. Times are in seconds.
 
-A blob is a stored file that is identified by its hash. Peers transfer blobs over separate
-connections.
+Peers transfer blobs over separate connections.
 """
 
 from __future__ import annotations
@@ -31,9 +30,7 @@ HELLO_BYTES_MAX: Final = 32 << 10
 """The size limit of a peer's handshake payload. A chain of 32 certificates takes about 6 KB."""
 
 MESSAGE_BYTES_MAX: Final = (1 << 20) + (64 << 10)
-"""The size limit of a message: 1 MiB of data plus its other fields. Larger data is sent as a
-blob.
-"""
+"""The size limit of a message: 1 MiB of data plus its other fields. Larger data goes as a blob."""
 RECORD_BYTES_MAX: Final = MESSAGE_BYTES_MAX + 1024
 """The maximum amount of plaintext in one encrypted record. Connections are encrypted with the Noise
 protocol, whose own limit is 65,535 bytes. With that limit, 1 MiB would take about 16 calls to the
@@ -52,9 +49,7 @@ RECEIVE_BYTES: Final = 64 << 10
 KEEPALIVE_S: Final = 2.0
 """A connection that has had nothing to send for this long sends a ping."""
 DEAD_S: Final = 6.0
-"""A connection is dead if a read gets no byte for this long, which means that two pings are
-missing.
-"""
+"""A connection is dead if a read gets no byte for this long, in which two pings are missed."""
 CLOSE_S: Final = 2.0
 """The time that a closing connection waits for the other side to close too."""
 TWIN_S: Final = 2.0
@@ -63,9 +58,7 @@ prove that it is alive. After a power cut, a peer's old connection may still loo
 restarted peer then counts as a second process, and is delayed this long.
 """
 IDLE_S: Final = 300.0
-"""A connection that has carried only pings for this long is closed, unless one side has asked to
-keep it (`Mesh.keep`).
-"""
+"""A connection that carries only pings for this long is closed, unless a side calls `Mesh.keep`."""
 HOUSEKEEPING_S: Final = 10.0
 """The interval between checks for idle connections and expired certificates."""
 
@@ -84,9 +77,7 @@ closed. At the limit, further connections from that peer are refused.
 REQUESTS_RUNNING_MAX: Final = 64
 """The maximum number of requests from one peer that are handled concurrently."""
 REQUESTS_WAITING_MAX: Final = 512
-"""The maximum number of running and waiting requests from one peer. Further requests get the error
-"busy".
-"""
+"""The limit on one peer's running and waiting requests. Further ones get the error "busy"."""
 REQUESTS_BYTES_MAX: Final = 32 << 20
 """The limit on the total size of one peer's running and waiting requests."""
 
@@ -148,9 +139,7 @@ BLOB_CHUNK_BYTES: Final = 1 << 20
 and it is the unit in which the blob store verifies data.
 """
 BLOB_READS_MAX: Final = 16
-"""The maximum number of blob requests in flight to one peer. Their answers take up to 16 MiB of
-memory.
-"""
+"""The limit on blob requests in flight to one peer. Their answers take up to 16 MiB of memory."""
 BLOB_SERVED_AT_ONCE: Final = 3
 """The maximum number of blob requests from one peer that are served concurrently, so that reading
 from disk overlaps with encrypting and sending.

@@ -313,9 +313,7 @@ class Mesh:
         await link.outbox.put(Frame(MESSAGE, 0, message))
 
     def post(self, peer: PeerId, message: bytes) -> bool:
-        """Queue a message without waiting. Return False if `peer` is not connected or its queue is
-        full.
-        """
+        """Queue a message now, or return False if `peer` is not connected or its queue is full."""
         check_size(message)
         link = self._remotes.link(peer)
         return (

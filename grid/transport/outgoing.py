@@ -28,13 +28,9 @@ if TYPE_CHECKING:
     from grid.transport.mesh import Mesh
 
 QUEUE_MAX: Final = 20_000
-"""The maximum number of messages in one peer's queue. A peer that falls further behind is treated
-as lost.
-"""
+"""The limit on the messages in one peer's queue. A peer that lags further is treated as lost."""
 SEND_TIMEOUT_S: Final = 15.0
-"""The timeout for handing a message to the connection. A longer wait means that the peer is not
-reading.
-"""
+"""The timeout for handing a message to the connection. It passes if the peer is not reading."""
 
 Item = Message | Callable[[], Awaitable[Message]]
 log = logging.getLogger(__name__)

@@ -62,9 +62,7 @@ class Remote:
         self.why = "not connected"
         """The reason for which the last attempt to connect failed."""
         self.protocol: int | None = None
-        """The peer's protocol version, if the last attempt to connect found that it differs from
-        ours.
-        """
+        """The peer's protocol version, if the last attempt found that it differs from ours."""
         self.retry_at = 0.0
         """The time, on trio's clock, before which no new attempt is made to open the control link.
         Only `Mesh.connect` ignores this time.

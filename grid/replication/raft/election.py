@@ -29,9 +29,7 @@ class CandidateRole(LeaderRole):
     """The part of a Raft member that takes part in elections, as a candidate or as a voter."""
 
     votes: dict[NodeId, bool]
-    """The replies received in the current election or pre-vote, including this member's own
-    vote.
-    """
+    """The replies in the current election or pre-vote, including this member's own vote."""
 
     def _election_tick(self) -> None:
         if self._now_s >= self.election_due_s and self.may_stand():
@@ -82,9 +80,7 @@ class CandidateRole(LeaderRole):
             self._become_follower(self.term, None)
 
     def _hears_leader(self) -> bool:
-        """Return whether this member has heard from a known leader within the minimum election
-        timeout.
-        """
+        """Return whether a known leader was heard within the minimum election timeout."""
         if self.role is Role.LEADER:
             # This member is the leader itself. It must still have its majority, because it would
             # otherwise have stepped down.

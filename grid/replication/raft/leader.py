@@ -47,9 +47,7 @@ from grid.replication.raft.progress import Mode, Progress
 
 
 class LeaderRole(RaftBase):
-    """The part of a Raft member that leads. While the member is not the leader, it tracks no
-    followers.
-    """
+    """The part of a Raft member that leads. It tracks followers only while the member leads."""
 
     progress: dict[NodeId, Progress]
     """The replication state of every other member of the current configuration."""
@@ -118,9 +116,9 @@ class LeaderRole(RaftBase):
     def _resign(self, among: tuple[bytes, ...] = ()) -> None:
         """Step down, and ask the most up-to-date voter to start an election at once (3.10).
 
-        Each voter runs on a peer (a machine). If `among` is not empty, the chosen voter must run on
-        one of the peers in `among`. If the chosen voter cannot win, an ordinary election follows
-        after the timeout.
+        Each voter runs on a peer. If `among` is not empty, the chosen voter must run on one of the
+        peers in `among`. If the chosen voter cannot win, an ordinary election follows after the
+        timeout.
         """
         if self.role is not Role.LEADER:
             return

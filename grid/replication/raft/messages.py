@@ -40,7 +40,7 @@ Microseconds: TypeAlias = Annotated[int, msgspec.Meta(ge=0, le=1 << 62)]
 
 
 class NodeId(codec.Struct, array_like=True, frozen=True, order=True, gc=False):
-    """The id of a member: a peer (one machine's daemon) and the incarnation of its stored log.
+    """The id of a member: a peer and the incarnation of its stored log.
 
     A member may lose part of its stored log, and so forget its votes and acknowledgements. It then
     "cannot safely rejoin the cluster with its prior identity" (section 3.8). It rejoins with a new

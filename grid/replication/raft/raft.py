@@ -157,9 +157,7 @@ class Raft(CandidateRole, FollowerRole):
         return self._taken()
 
     def _receive(self, sender: NodeId, message: RaftMessage) -> None:
-        """Handle a message. Terms are compared first, because either side's term may be
-        outdated.
-        """
+        """Handle a message. Terms are compared first, because either side's may be outdated."""
         if message.term > self.term and adopts_term(message):
             if isinstance(message, RequestVote) and not message.force and self._hears_leader():
                 # A member that has recently heard from its leader ignores candidates, so that they

@@ -1,13 +1,12 @@
 """The events in a job's replicated log, which record its tasks, results, output and outcome.
 
-The leader is the machine that runs the job's script. It appends these events to the log, and every
-machine with a copy applies them to a `JobState`. If the leader dies, its successor runs the script
-again and answers the script's calls from the log. That is called a replay.
+The job's leader appends these events to the log, and every machine with a copy applies them to a
+`JobState`. If the leader dies, its successor runs the script again and answers the script's calls
+from the log. That is called a replay.
 
-A stage consists of the tasks of one `map` call, or of the submitted calls of one function. Its
-tasks are numbered from 0, and events refer to ranges of these numbers so that they stay small. A
-segment holds the pickled arguments or results of consecutive tasks. Large data is not in the log
-itself, but in a blob, which is a file that is named by its hash.
+A stage's tasks are numbered from 0, and events refer to ranges of these numbers so that they stay
+small. A segment holds the pickled arguments or results of consecutive tasks. Large data is not in
+the log itself, but in a blob.
 
 Events are stored on disk and exchanged between releases. Their fields are encoded by position, so a
 new field must go at the end and have a default.
@@ -27,9 +26,7 @@ from grid.protocol.job import Stored
 from grid.protocol.signed import StageOptions
 
 DIGEST_BYTES: Final = 16
-"""The length of a segment's hash. Half of a BLAKE3 hash is enough to tell the segments of one job
-apart.
-"""
+"""The length of a segment's hash. Half of a BLAKE3 hash tells the segments of one job apart."""
 
 
 Where: TypeAlias = bytes | Stored | None

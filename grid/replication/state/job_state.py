@@ -1,10 +1,9 @@
 """The state of a job, which is built by applying the committed events of its log in order.
 
-Every machine that holds a copy of the job's log keeps a `JobState`. The machine that runs the job's
-script is the job's leader. If the leader dies, its successor runs the script again and answers the
-script's calls from this state. That is called a replay. Tasks are grouped into stages, such as the
-tasks of one `map` call, and `records.py` holds the state of each stage. A task is declared when the
-log records its arguments. This module does no I/O.
+Every machine that holds a copy of the job's log keeps a `JobState`. If the job's leader dies, its
+successor runs the script again and answers the script's calls from this state. That is called a
+replay. `records.py` holds the state of each stage. A task is declared when the log records its
+arguments. This module does no I/O.
 
 - All copies must agree. The same events therefore always give the same state, even if the state was
   saved to a snapshot and restored in between.
@@ -41,9 +40,7 @@ OUTPUT_KEPT_BYTES: Final = 4 << 20
 starts from a snapshot fetches any further output from another machine.
 """
 TOLD_MAX: Final = 10_000
-"""The maximum number of keys in `JobState.told` and in `JobState.notes`. No real job comes
-close.
-"""
+"""The limit on the keys in `JobState.told` and in `JobState.notes`. No real job comes close."""
 
 
 class Provisional(msgspec.Struct, array_like=True, frozen=True):
@@ -109,9 +106,7 @@ class JobState:
         self.provisional: Provisional | None = None
         self.outcome: bytes | None = None
         self.told: dict[str, Range] = {}
-        """The byte range in stderr of each notice that the grid has inserted, by the notice's
-        key.
-        """
+        """The byte range in stderr of each notice that the grid has inserted, by its key."""
         self.tallies: dict[bytes, int] = {}
         """The number of tasks that each peer has completed."""
         self.inline_bytes = 0
@@ -151,7 +146,7 @@ class JobState:
         self._apply[type(event)](event)
 
     def blobs(self) -> Iterator[Stored]:
-        """Yield every blob (a file named by its hash) that the state refers to.
+        """Yield every blob that the state refers to.
 
         Each item covers the whole blob, even if the state uses only a part. The blobs hold
         arguments, results, checkpoints, and values that tasks have stored.

@@ -1,13 +1,12 @@
 """The state of one stage of a job, as recorded in the job's replicated log.
 
-A stage consists of the tasks of one `map` call, or of the submitted calls of one function. Its
-`StageRecord` says which tasks exist, and which are done, failed or cancelled. `job_state.py`
-updates the records, and the scheduler reads them. This module does no I/O.
+A stage's `StageRecord` says which tasks exist, and which are done, failed or cancelled.
+`job_state.py` updates the records, and the scheduler reads them. This module does no I/O.
 
 A stage can have millions of tasks, so it is stored as ranges of task numbers in tables of integers.
 `Segments` holds the arguments. One segment contains the pickled arguments of consecutive tasks.
-`Results` holds the results. Large data lives in blobs, which are files named by their hash. The
-tables refer to blobs and peers by small numbers, which the job's `Names` assigns.
+`Results` holds the results. Large data lives in blobs. The tables refer to blobs and peers by small
+numbers, which the job's `Names` assigns.
 
 After a change of leader, the job's script runs again, which is called a replay. The replayed script
 may use the same task numbers for different tasks, or group the tasks into different segments. An
@@ -298,9 +297,7 @@ class StageRecord:
         self.blobs: dict[int, tuple[Stored, ...]] = {}
         """The blobs that each completed task has stored, by task number."""
         self.lost: Results | None = None
-        """The tasks whose results were lost. They are recorded so that a task that runs again keeps
-        its original turn.
-        """
+        """The tasks whose results were lost. When one runs again, it keeps its original turn."""
         self.left_segments: Segments | None = None
         self.left_results: Results | None = None
 

@@ -80,7 +80,7 @@ class _Snapshot(msgspec.Struct, array_like=True, frozen=True):
 
 
 class _Renumbering:
-    """Assigns new numbers to blobs (data files) and peers, in the order of their first use.
+    """Assigns new numbers to blobs and peers, in the order of their first use.
 
     This makes the snapshot independent of the old numbering, and omits the unused entries.
     """

@@ -1,7 +1,7 @@
 """The basic definitions for blobs: names, size limits, chunks and errors.
 
-A blob is an immutable sequence of bytes. Its name, or id, is the BLAKE3 hash of those bytes, so any
-peer can verify a blob that it receives. Peers transfer a large blob in chunks of 1 MiB.
+A blob's name, or id, is the BLAKE3 hash of its bytes, so any peer can verify a blob that it
+receives. Peers transfer a large blob in chunks of 1 MiB.
 """
 
 from __future__ import annotations

@@ -1,10 +1,10 @@
 """Verifies a range of a blob before this peer sends the range to another peer.
 
-A blob is named by the hash of its whole content, so a reader that downloads only a range cannot
-verify that range. The serving peer therefore does the verification (`serving.py` calls this
-module). At the first request for a range, the serving peer reads the whole blob and compares the
-hash with the blob's name. It also remembers a short checksum for each 256 KiB block. For every
-request, it then checks the requested blocks against those checksums.
+A blob's name covers only its whole content, so a reader that downloads only a range cannot verify
+that range. The serving peer therefore does the verification (`serving.py` calls this module). At
+the first request for a range, the serving peer reads the whole blob and compares the hash with the
+blob's name. It also remembers a short checksum for each 256 KiB block. For every request, it then
+checks the requested blocks against those checksums.
 
 A blob that fails either check is deleted from the store, and the reader asks another peer.
 """
@@ -30,9 +30,7 @@ reading it.
 """
 CHECKSUM_BYTES = 8
 KEPT_BYTES_MAX = 32 << 20
-"""The maximum amount of memory that cached checksums may take. This is enough for a terabyte of
-blobs.
-"""
+"""The memory that cached checksums may take. This is enough for a terabyte of blobs."""
 KEPT_BLOBS_MAX = 1 << 16
 """The largest number of blobs whose checksums are cached. At this size, the cache's dictionary
 takes 15 MB in addition to the checksums.
@@ -40,9 +38,7 @@ takes 15 MB in addition to the checksums.
 
 
 class CheckedReads:
-    """Reads verified ranges from one blob store, and caches the block checksums of recently read
-    blobs.
-    """
+    """Reads verified ranges from one blob store, and caches recently read blobs' checksums."""
 
     def __init__(self, store: BlobStore) -> None:
         self._store = store
@@ -92,9 +88,7 @@ def _sum_blocks(data: bytes) -> bytes:
 
 
 def _scan(blob: BlobId, disk: Disk, path: Path, size: int) -> bytes:
-    """Read a whole blob and return its block checksums. Raises OSError if the content does not
-    match the name.
-    """
+    """Read a whole blob and return its block checksums. Raises OSError if it is damaged."""
     whole, checksums = blake3(), bytearray()
     for offset in range(0, size, CHUNK_BYTES):
         data = read_range(disk, path, offset, min(CHUNK_BYTES, size - offset))

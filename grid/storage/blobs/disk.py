@@ -1,7 +1,5 @@
 """Low-level file operations for the blob store and for other code that must survive disk faults.
 
-A blob is an immutable file that is named by the hash of its content.
-
 Every operation that may fail goes through the `Disk` interface. `RealDisk` calls the operating
 system. Tests substitute a fake disk that tears writes, fails or fills up.
 
@@ -32,17 +30,13 @@ T = TypeVar("T")
 Ts = TypeVarTuple("Ts")
 
 DISK_THREADS_MAX = 4
-"""The number of blocking disk calls that may run at once. Four keep a disk busy and leave the cores
-free for tasks.
-"""
+"""The limit on concurrent blocking disk calls. Four keep a disk busy and leave cores for tasks."""
 FULL_ERRORS = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG})
 FILE_MODE = 0o444
 """The permissions of a stored blob. It is read-only because users' processes map it into memory."""
 READ_BYTES = 1 << 20
 WRITE_BYTES_MAX = 64 << 20
-"""The maximum number of bytes that are passed to one write call. Linux writes at most 2 GiB per
-call.
-"""
+"""The limit on the bytes that are passed to one write call. Linux writes at most 2 GiB at once."""
 
 
 BLOCK_BYTES = 4096

@@ -1,8 +1,7 @@
 """Downloads blobs from other peers into this peer's blob store.
 
-A blob is a file named by the hash of its content. Each peer has one `Fetcher`, which serves both
-jobs and the grid's shared file system. The fetcher coordinates the callers, and `transfer.py`
-performs each download.
+Each peer has one `Fetcher`, which serves both jobs and the grid's shared file system. The fetcher
+coordinates the callers, and `transfer.py` performs each download.
 
 - A blob enters the store only after its hash has been verified.
 - Callers that want the same blob share one download. The first caller runs it while the others
@@ -34,9 +33,7 @@ many chunks take 32 MiB of memory.
 """
 
 LOOK_S = 2.0
-"""The timeout for asking a peer which chunks it has. It is short because a download can continue
-without the answer.
-"""
+"""The timeout for asking a peer which chunks it has. A download can go on without the answer."""
 
 Request: TypeAlias = Callable[[PeerId, bytes, float], Awaitable[bytes]]
 """A function that takes a peer, an encoded message and a timeout in seconds, and returns the peer's

@@ -1,9 +1,8 @@
 """Makes a job's input files available on this peer when they are needed.
 
-Input files are sent to peers in packs. A pack is a blob (a file named by its hash) that holds
-either one large file or about a megabyte of small files. The job's manifest lists the pack and
-offset of each file. When a task first opens an input file, `InputTree` fetches the pack and
-extracts it into the job's input folder.
+Input files are sent to peers in packs. A pack is a blob that holds either one large file or about a
+megabyte of small files. The job's manifest lists the pack and offset of each file. When a task
+first opens an input file, `InputTree` fetches the pack and extracts it into the job's input folder.
 
 - A file appears in the folder complete and read-only, and only after its pack has been verified. A
   later request for the file costs one `stat` call.

@@ -1,6 +1,6 @@
 """The paths of the files in a blob store.
 
-A blob is a file named by the hash of its content. The store's root folder contains:
+The store's root folder contains:
 
 - `ab/cdef…`, the blob whose hash in hex is `abcdef…`;
 - `partial/`, the downloads that have not finished;
@@ -48,9 +48,7 @@ class Layout:
             folder.mkdir(mode=0o700, parents=True, exist_ok=True)
         self.device = os.stat(self._tmp).st_dev
         self.synced: set[Path] = set()
-        """The blob folders that will survive a power cut. Their entries in `root` have been flushed
-        to the disk.
-        """
+        """The blob folders whose entries in `root` have been flushed, and survive a power cut."""
 
     def path(self, blob: BlobId) -> Path:
         """Return the path of a blob's file."""

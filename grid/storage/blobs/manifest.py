@@ -1,8 +1,8 @@
 """Parses and validates the manifest, which is the list of a job's input files.
 
-The contents of input files are stored in packs. A pack is a blob (a file named by its hash). It
-holds one or more input files, one after the other. Nothing follows the last file. The manifest is a
-JSON list with one row for each input file:
+The contents of input files are stored in packs. A pack is a blob that holds one or more input
+files, one after the other. Nothing follows the last file. The manifest is a JSON list with one row
+for each input file:
 
     [name, size, pack's hash in hex, offset in the pack, [mode, modification time]]
 

@@ -1,4 +1,4 @@
-"""Records which blobs (files named by their hashes) the blob store must not evict.
+"""Records which blobs the blob store must not evict.
 
 A pin says that an owner needs a blob. An owner is any string, usually derived from a job's id. The
 store evicts only blobs that have no pin. A blob can be pinned before it is in the store, so that it

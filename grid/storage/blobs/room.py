@@ -1,4 +1,4 @@
-"""Keeps the blob store, a peer's cache of files named by their hashes, within its disk quota.
+"""Keeps the blob store within its disk quota.
 
 The store reserves space before it writes a file. If the quota would be exceeded, `Room` first makes
 the store delete data that is not needed. A reservation never raises `used_bytes` above
@@ -33,9 +33,7 @@ class Room:
         self._sources = sources
 
     def reserve(self, size: int) -> None:
-        """Count `size` bytes as used, and evict data first if the quota requires it. Raises
-        StoreFull.
-        """
+        """Count `size` bytes as used, evicting data if the quota requires it. Raises StoreFull."""
         over = self.used_bytes + size - self.quota_bytes
         if over > 0 and size <= self.quota_bytes:
             self.free(over)

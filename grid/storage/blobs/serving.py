@@ -1,7 +1,6 @@
 """Answers other peers' requests for blobs. This is the server side of `fetch.py`.
 
-A blob is a file named by the hash of its content, and is transferred in chunks of 1 MiB. Another
-peer can ask for:
+A blob is transferred in chunks of 1 MiB. Another peer can ask for:
 
 - a range of a blob that is in this peer's store;
 - a chunk of a blob that this peer is still downloading, if that chunk has already arrived;
@@ -49,9 +48,7 @@ downloading peers learn of each other.
 PEERS_NAMED = 8
 """The number of other downloading peers that one answer names."""
 FETCHING_S = 10.0
-"""A peer that has not asked for a blob's status for this long is assumed to have finished or
-abandoned its download.
-"""
+"""A peer that has not asked for a blob's status for this long counts as no longer downloading."""
 
 
 class BlobServer:

@@ -1,7 +1,5 @@
 """Keeps the blob store's small blobs in memory, or packed together in larger files.
 
-A blob is an immutable piece of data that is named by its hash.
-
 A job can produce a million small blobs, and a file for each would be too expensive. Small blobs
 that need not survive a restart are therefore kept in memory. When the memory limit is reached, the
 least recently used blobs are spilled: they are written together into one file, called a pack.
@@ -30,9 +28,7 @@ MEMORY_BYTES_MAX = 64 << 20
 PACK_BYTES = 8 << 20
 """The number of bytes that are spilled at a time. Writing them takes a few milliseconds."""
 OVERHEAD_BYTES = 256
-"""The memory that an entry takes in addition to its content, for two objects and their dictionary
-slots.
-"""
+"""The memory that an entry takes beyond its content, for two objects and their dictionary slots."""
 COMPACT_LIVE_FRACTION_MAX = 0.5
 """`compact` rewrites a pack only if at most this fraction of the pack is still in use."""
 COMPACT_PACKS_MAX = 8
@@ -66,9 +62,7 @@ class SmallBlobs:
         self.memory_bytes = 0
 
     def put(self, blob: BlobId, data: bytes) -> None:
-        """Keep a blob in memory. To enforce the memory limit, the caller must call `spill` while
-        `over` is true.
-        """
+        """Keep a blob in memory. The caller must then call `spill` while `over` is true."""
         if blob not in self._memory and blob not in self._packed:
             self._memory[blob] = data
             self.memory_bytes += len(data) + OVERHEAD_BYTES

@@ -1,8 +1,7 @@
 """The blob store, in which a peer keeps blobs on its own machine.
 
-A blob is an immutable file that is named by the hash of its content. The store is a cache with a
-disk quota. To protect a blob from eviction, a caller pins it under an owner name, which is a string
-such as a job's id.
+The store is a cache with a disk quota. To protect a blob from eviction, a caller pins it under an
+owner name, which is a string such as a job's id.
 
 The store keeps these rules:
 
@@ -306,9 +305,7 @@ class BlobStore:
         return self._layout.path(blob)
 
     async def read(self, blob: BlobId, offset: int, length: int) -> bytes:
-        """Return a range of a blob, at most 16 MiB long. Raises BlobMissing, or ValueError if the
-        range is invalid.
-        """
+        """Return up to 16 MiB of a blob. Raises BlobMissing, or ValueError for an invalid range."""
         if not await self.intact(blob):
             raise BlobMissing(blob.hex())
         size = self._entries[blob].size
@@ -324,9 +321,7 @@ class BlobStore:
         return await self.from_file(blob, files.read_range, offset, length)
 
     def read_now(self, blob: BlobId) -> bytes | None:
-        """Return the whole content of a blob that is in memory or in a pack. Return None for any
-        other blob.
-        """
+        """Return the content of a blob that is in memory or in a pack, and None for any other."""
         entry = self._entries.get(blob)
         if entry is None or not entry.small:
             return None
@@ -355,9 +350,7 @@ class BlobStore:
         await self._pin_and_sync(blob, durable=True, synced=False, owner=owner)
 
     def unpin(self, owner: str, blob: BlobId | None = None) -> None:
-        """Drop the owner's pin on `blob`, or all its pins if `blob` is None. A blob without pins
-        may be evicted.
-        """
+        """Drop the owner's pin on `blob`, or else all its pins. Unpinned blobs may be evicted."""
         for freed in self.pins.drop(owner, blob):
             if freed in self.pins.doomed:
                 self.pins.doomed.remove(freed)

@@ -1,8 +1,7 @@
 """Downloads one blob from several other peers, without trusting any of them.
 
-A blob is named by the hash of its whole content. The peers that have it are called its holders, and
-any of them may be slow, fail or send wrong data. `fetch.py` creates one `Transfer` for each
-download.
+The peers that have a blob are called its holders, and any of them may be slow, fail or send wrong
+data. `fetch.py` creates one `Transfer` for each download.
 
 A blob of at most one chunk (1 MiB) is simple. We ask one holder after another until the received
 bytes have the right hash.
@@ -75,9 +74,7 @@ The holder verifies the whole blob before it answers the first read from `read_p
 it does so at 50 MB/s or more.
 """
 PART_READS_MAX = 4
-"""The number of chunks that `Transfer.read_part` requests at once. Four keep a gigabit link
-busy.
-"""
+"""The number of chunks that `Transfer.read_part` requests at once. Four fill a gigabit link."""
 MORE_HOLDERS_ROUNDS_MAX = 3
 """The number of times that one download may search for further holders."""
 
@@ -141,9 +138,7 @@ class Transfer:
     # ---- holders ----
 
     async def _usable(self) -> list[Source]:
-        """Return the holders that may be asked, best first. If there are none, search for more or
-        raise BlobUnavailable.
-        """
+        """Return the usable holders, best first, searching if need be. Raises BlobUnavailable."""
         while True:
             usable = [holder for holder in self._holders.values() if holder.usable]
             if usable:
@@ -157,9 +152,7 @@ class Transfer:
                 self._holders.setdefault(peer, Source(peer))
 
     async def _best(self) -> Source:
-        """Return the holder to ask next. If even the best holder has just failed, pause first.
-        Raises BlobUnavailable.
-        """
+        """Return the best holder, after a pause if it has just failed. Raises BlobUnavailable."""
         best = (await self._usable())[0]
         await trio.sleep(best.pause_s)
         return best

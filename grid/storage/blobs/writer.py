@@ -1,8 +1,7 @@
 """Writes a downloaded blob to disk chunk by chunk, so that the download can resume after a crash.
 
-A blob is a file named by the hash of its content. Its chunks of 1 MiB may arrive in any order, and
-chunk number i belongs at offset `i * CHUNK_BYTES`. The downloader has a list with the expected hash
-of each chunk.
+A blob's chunks of 1 MiB may arrive in any order, and chunk number i belongs at offset
+`i * CHUNK_BYTES`. The downloader has a list with the expected hash of each chunk.
 
 - A chunk is written only if it has the expected hash.
 - The file stays in the store's `partial/` folder until its whole content matches the blob's name.
@@ -140,9 +139,7 @@ class Writer:
         await self._publish(self._path, durable, owner)
 
     def close(self) -> None:
-        """Close the file, and keep its chunks for a later attempt if `resumable` is true. Further
-        calls do nothing.
-        """
+        """Close the file if it is open, and keep its chunks for later if `resumable` is true."""
         if self._fd >= 0:
             self._shut()
             keep = self.resumable and bool(self.have)
