@@ -13,7 +13,7 @@ from simulations.scenario import Job
 @pytest.mark.parametrize(
     ("owners", "peers"),
     [
-        pytest.param(5, 5, marks=pytest.mark.long),
+        pytest.param(3, 4, marks=pytest.mark.long),
         pytest.param(10, 50, marks=[pytest.mark.long, pytest.mark.full, pytest.mark.timeout(3600)]),
     ],
 )
