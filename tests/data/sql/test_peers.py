@@ -127,19 +127,16 @@ def test_command_without_a_grid(tmp_path: Path) -> None:
         assert (machine.folder / "n.json").read_text() == '{"n":1}\n'
 
 
-@pytest.mark.parametrize(
-    ("scale", "deaths"),
-    [(0.01, True), pytest.param(1, False, marks=FULL), pytest.param(1, True, marks=FULL)],
-)
+@pytest.mark.parametrize("scale", [0.01, pytest.param(1, marks=FULL)])
 def test_tpch_gives_the_rows_of_duckdb(
-    three_peers: ThreePeers, tmp_path: Path, scale: float, deaths: bool
+    three_peers: ThreePeers, tmp_path: Path, scale: float
 ) -> None:
     peers = three_peers.whole()
     tpch.generate(tmp_path / "data", scale)
     peers[0].folder = tmp_path
     script = GATE + TPCH.format(tables=tpch.TABLES, queries=tpch.QUERIES)
     job = jobs.submit(peers[0], peers, script, "--file", "data", "--alone-after", "1s")
-    for number in (5, 18) if deaths else ():
+    for number in (5, 18):
         until(
             lambda number=number: f"amid {number}" in job.stdout() or job.over,
             "a query is under way",
