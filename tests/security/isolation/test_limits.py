@@ -52,7 +52,7 @@ async def test_job_that_stops_its_fork_server_is_killed_all_the_same(
         (init,) = processes.children(server.pid)
         os.kill(processes.children(init)[0], signal.SIGSTOP)
         server.kill(number)
-        with trio.fail_after(60):
+        with trio.fail_after(PATIENCE_S):
             await server.gone.wait()
         child.close()
     ended.assert_called_once_with(None)
