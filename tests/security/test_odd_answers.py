@@ -114,6 +114,17 @@ class Asker:
     def __exit__(self, *_: object) -> None: ...
 
 
+def run(command: Callable[[], None]) -> None:
+    """Run a command. It may report an error, but not that it can't read its peer's answer."""
+    try:
+        command()
+    except typer.Exit:
+        pass
+    except ControlError as error:
+        if error.code == "protocol":
+            raise
+
+
 @pytest.mark.long
 @pytest.mark.real
 def test_no_answer_breaks_a_command(
@@ -157,8 +168,7 @@ def test_no_answer_breaks_a_command(
             try:
                 for command in commands:
                     asker.odd = {method: told}
-                    with suppress(typer.Exit, ControlError):
-                        command()
+                    run(command)
                 if method == "jobs":
                     gone = Machine(peer.id, "desk", state="gone")
                     overview.overview(Status("", "", [gone], told), 120, 50)
