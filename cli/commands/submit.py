@@ -140,9 +140,9 @@ class Job:
 
 def _job_of(flags: SubmitFlags, options: dict[str, Any]) -> Job:
     """Return the script, module or command that the user has named. Raises as `command_of`."""
-    typed, items = flags.context.obj, (flags.each, flags.each_line, flags.array)
+    line, items = flags.context.obj, (flags.each, flags.each_line, flags.array)
     # `flags.script` can't serve as the first word, because a Path drops the "./" of "./program".
-    before, *words = typed[-2 - len(flags.arguments or ()) :]
+    before, *words = line[-2 - len(flags.arguments or ()) :]
     names = [name for each in flags.context.command.params for name in each.opts]
     job = Job(
         Path(words[0]),
@@ -154,7 +154,7 @@ def _job_of(flags: SubmitFlags, options: dict[str, Any]) -> Job:
         option_names=[name for name in names if name.startswith("-")],
         reuse=flags.reuse,
         kept=flags.keep_results_of or (),
-        typed=typed,
+        typed=line,
     )
     if flags.module:
         return _as_module(job, words[0], any(items))
