@@ -10,7 +10,7 @@ also answers the user's commands. A *blob* is a stored file that is named by its
   `leaving.py` hands over its work before it leaves.
 - `control.py` is the Unix socket on which the commands of this machine's user arrive. `params.py`
   checks their parameters, and `commands/` handles them.
-- `router.py` passes each message from another peer to its handler.
+- `router.py` passes each message from another peer to its handler, and `asking.py` sends requests.
 - `job_registry.py` is the table of all jobs that this peer knows. `jobs/` accepts and stores jobs,
   runs their scripts, and answers questions about them. `archive/` keeps the jobs that have ended.
 - `takeover/` finds another machine that can continue a job.

@@ -94,7 +94,8 @@ def meeting(role: str, policy: Policy | None = None, owner: bytes = b"") -> Acce
     parts: Any = SimpleNamespace(
         me=LEADER.id, board=board, get=lambda job: None, hello=lambda peer: None
     )
-    access = Access(MEMBERSHIP, Policy, parts, parts)
+    trust: Any = SimpleNamespace(policy=Policy(), was_changed=False)
+    access = Access(MEMBERSHIP, trust, parts, parts, parts)
     chain = MEMBERSHIP.admit(THIEF.public, ROLES[role], owner, NOW_S)
     access.up(THIEF.id, Hello(THIEF.public, b"", chain, "", info=placement.hello_info(1.0, policy)))
     return access

@@ -50,7 +50,7 @@ class Connections:
             node, mesh, profile, overseer, self.solitude.why, load.read, name=name
         )
         self.releases = Releases(node, mesh, profile, self.presence, name, overseer)
-        self.access = Access(local.membership, lambda: profile.trust.policy, mesh, jobs)
+        self.access = Access(local.membership, profile.trust, mesh, self.outgoing, jobs)
         self.fetcher = Fetcher(
             local.store,
             mesh.read_blob,

@@ -18,7 +18,6 @@ from grid.peer.leaving import Leaving
 from grid.peer.members.newcomers import Newcomers
 from grid.peer.network.checkup import Checkup
 from grid.peer.network.locations import Whereabouts
-from grid.peer.policy.announcer import PolicyAnnouncer
 from grid.peer.policy.refusals import refusals
 from grid.peer.router import MessageRouter
 from grid.peer.upkeep import Upkeep
@@ -95,7 +94,6 @@ class Parts:
         manners, secrets_changed = lead.manners, self.job_commands.secrets_changed
         return [
             net.access,
-            PolicyAnnouncer(profile.trust, mesh, net.outgoing),
             net.members,
             AsideBlobs(home.path, local.store),
             work,

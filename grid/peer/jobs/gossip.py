@@ -18,7 +18,6 @@ hear of both.
 
 from __future__ import annotations
 
-import logging
 import random
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -54,7 +53,6 @@ RECHOOSE_S: Final = 60.0
 """The interval for choosing new random neighbours, which mends a badly connected graph."""
 CORRECTED_MAX: Final = 1_024
 """The number of (peer, job) pairs for which the time of the last correction is remembered."""
-log = logging.getLogger(__name__)
 
 
 @dataclass

@@ -31,6 +31,7 @@ import trio
 
 from dht.core.identity import PeerId, peer_id
 from dht.supervision import Nursery
+from grid.peer.asking import for_each
 from grid.protocol.branches import path
 from grid.protocol.gossip.announcements import is_first, leadership
 from grid.protocol.gossip.job_board import JobBoard
@@ -154,9 +155,7 @@ class Witnesses:
             ):
                 objectors.add(peer)
 
-        async with trio.open_nursery() as nursery:
-            for peer in sorted({self.me, *voters} - signed):
-                nursery.start_soon(ask, PeerId(peer))
+        await for_each(ask, map(PeerId, sorted({self.me, *voters} - signed)))
         return self.me not in objectors and len(objectors) < max(1, len(signed))
 
 

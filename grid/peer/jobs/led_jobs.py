@@ -24,12 +24,13 @@ from msgspec.structs import replace
 
 from dht.core.identity import Identity, PeerId
 from dht.supervision import Nursery
+from grid.peer.asking import request
 from grid.peer.home import parse_address
 from grid.peer.jobs.need_gate import NeedGate
 from grid.peer.takeover.replicated_run import ReplicatedRun
 from grid.protocol.gossip.announcements import sign_announcement
 from grid.protocol.job import JobId, SignedSpec, first_leader, job_id
-from grid.protocol.messages import Announcement, Message, decode, encode
+from grid.protocol.messages import Announcement
 from grid.scheduler.helpers.helpers import HelperPolicy, Helpers
 from grid.scheduler.job_run import JobRun
 from grid.scheduler.recorder import recorded_leaders
@@ -114,16 +115,14 @@ class LedJobs:
     def _copies(
         self, job: JobId, replicas: Sequence[PeerId], copies: int, result_copies: int
     ) -> CopyManager:
-        post, mesh, holder = self.outgoing.post, self.mesh, self.copy_holder
-        peers = mesh.connected()
         return CopyManager(
             job,
             self.identity.id,
-            holder,
-            post,
-            peers,
+            self.copy_holder,
+            self.outgoing.post,
+            self.mesh.connected(),
             replicas,
-            mesh.read_blob,
+            self.mesh.read_blob,
             copies,
             result_copies,
         )
@@ -159,9 +158,6 @@ class LedJobs:
         """Return the object through which the run hands out tasks to other peers."""
         assert run.scheduler is not None
 
-        async def request(peer: PeerId, message: Message, timeout_s: float) -> Message:
-            return decode(await self.mesh.request(peer, encode(message), timeout_s))
-
         needs = NeedGate(run, self.access, self.outgoing, nursery)
         members = self.verification.members(run.spec)
         policy = HelperPolicy(
@@ -180,7 +176,7 @@ class LedJobs:
             run.epoch,
             self.outgoing,
             nursery,
-            request,
+            partial(request, self.mesh),
             policy,
         )
 
@@ -221,9 +217,7 @@ class LedJobs:
                 branch=replica.standing_branch,
                 proof=replica.proof,
                 lineage=replica.info.lineage,
-            )
-            announcement = replace(
-                announcement, leaders=tuple(recorded_leaders(replica, first_leader(replica.spec)))
+                leaders=tuple(recorded_leaders(replica, first_leader(replica.spec))),
             )
         self.gossip.tell(sign_announcement(announcement, self.identity))
 

@@ -30,6 +30,7 @@ from dht.core.membership import Membership, Role
 from grid.ipc import script_header
 from grid.ipc.control_client import ControlError
 from grid.ipc.units import checked_gpus
+from grid.peer.asking import for_each
 from grid.peer.members.profile import user
 from grid.peer.params import bad_request
 from grid.protocol import features, limits, sealing
@@ -134,7 +135,7 @@ class Submissions:
     def notes(self, spec: JobSpec) -> list[str]:
         """Return notes for the submitter about machines that refuse the job or lack a sandbox."""
         notes = [reason.text for reason in self.access.explain(spec)]
-        if not self.access.own().sandbox and not self.access.refusal(spec):
+        if not self.access.trust.policy.sandbox and not self.access.refusal(spec):
             notes.append(
                 "this machine has no sandbox: here the job has all your user's rights. See: grid "
                 "doctor"
@@ -204,10 +205,7 @@ class Submissions:
                 await self.mesh.connect(contact.id, [contact.address])
 
         if others and count > 0:
-            with trio.move_on_after(timeout_s):
-                async with trio.open_nursery() as nursery:
-                    for contact in self.rng.sample(others, min(count, len(others))):
-                        nursery.start_soon(connect, contact)
+            await for_each(connect, self.rng.sample(others, min(count, len(others))), timeout_s)
 
     async def _make(
         self, submission: dict[str, Any], pins: str, key: bytes

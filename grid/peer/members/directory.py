@@ -23,6 +23,7 @@ from dht.core.membership import ROLES, Chain, Membership
 from dht.core.roster import Roster
 from dht.core.statements import NAME_CHARS_MAX
 from grid.ipc.control_client import ControlError
+from grid.peer.asking import for_each
 from grid.peer.home import Home
 from grid.protocol import codec
 from grid.replication import aside
@@ -89,10 +90,8 @@ class Directory:
                 self.met(hello)
 
         with trio.move_on_after(MEET_S):
-            async with trio.open_nursery() as nursery:
-                for contact in (await node.crawl())[:MET_MAX]:
-                    if contact.key not in self._met:
-                        nursery.start_soon(meet, contact)
+            contacts = (await node.crawl())[:MET_MAX]
+            await for_each(meet, [each for each in contacts if each.key not in self._met])
 
     def machines(self) -> dict[bytes, lineage.Machine]:
         """Return all known machines by public key, including this machine and revoked machines."""

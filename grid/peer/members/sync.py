@@ -27,10 +27,9 @@ from dht.core.membership import Role
 from dht.core.roster import PAGE_BYTES, Roster
 from dht.core.statements import Statement
 from dht.supervision import Nursery
-from grid.protocol.codec import CodecError
-from grid.protocol.messages import RosterDigest, RosterPage, RosterWanted, decode, encode
+from grid.peer.asking import for_each, try_request
+from grid.protocol.messages import RosterDigest, RosterPage, RosterWanted, encode
 from grid.storage.disk import write_file
-from grid.transport.errors import TransportError
 
 if TYPE_CHECKING:
     from grid.transport.mesh import Mesh
@@ -166,10 +165,7 @@ class RosterSync:
 
         A neighbour is a peer with which this peer keeps a permanent connection.
         """
-        with trio.move_on_after(CATCH_UP_S):
-            async with trio.open_nursery() as nursery:
-                for peer in self.mesh.neighbours():
-                    nursery.start_soon(self._pull, peer)
+        await for_each(self._pull, self.mesh.neighbours(), CATCH_UP_S)
 
     async def _follow(self, peer: PeerId) -> None:
         """Pull from a peer until this peer has fetched that peer's latest roster, or the connection
@@ -194,11 +190,8 @@ class RosterSync:
         refused: list[bytes] = []
         while len(refused) < REFUSED_MAX and (hello := self.mesh.hello(peer)) is not None:
             wanted = RosterWanted((*refused, *self.roster.statements)[:NAMES_MAX])
-            try:
-                answer = decode(await self.mesh.request(peer, encode(wanted), ASK_S))
-            except (TransportError, CodecError, trio.TooSlowError):
-                return False
-            if not isinstance(answer, RosterPage):
+            answer = await try_request(self.mesh, peer, wanted, ASK_S, RosterPage)
+            if answer is None:
                 return False
             names = self.take(answer.statements, vouched=bool(hello.chain[-1].roles & Role.INVITE))
             if names and (admins := self.roster.overruled(answer.statements)):

@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Final
 import trio
 
 from dht.address import Address, format_address
+from grid.peer.asking import for_each
 
 if TYPE_CHECKING:
     from dht.node import Node
@@ -102,10 +103,7 @@ class Solitude:
             if await self._mesh.knock(address, lambda error: errors.update({address: error})):
                 del errors[address]
 
-        with trio.move_on_after(KNOCK_S):
-            async with trio.open_nursery() as nursery:
-                for address in chosen:
-                    nursery.start_soon(knock, address)
+        await for_each(knock, chosen, KNOCK_S)
         self._errors = errors if len(errors) == len(chosen) else {}
 
     async def run(self) -> None:

@@ -3,7 +3,8 @@
 Two things about a peer determine what it may do. Its *roles* (such as work, submit and admin) are
 in the certificate that it presented when it connected. Its *policy* says whether it has a sandbox,
 whom it trusts, and whether it allows jobs to use the network. `Access` tracks both for every
-connected peer, and applies the rules of `grid.protocol.policy` to them.
+connected peer, and applies the rules of `grid.protocol.policy` to them. It also tells those peers
+when this peer's own policy changes.
 
 This peer calls `Access.check` before it passes an incoming message to a handler. A message whose
 type is not in `RULES` is refused. Conditions that depend on a job's state, such as whether the
@@ -13,7 +14,7 @@ sender is the job's leader, are checked by the handlers.
 from __future__ import annotations
 
 import enum
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final
 
@@ -37,10 +38,12 @@ from grid.scheduler.waiting import some
 
 if TYPE_CHECKING:
     from grid.peer.job_registry import JobRegistry
+    from grid.peer.policy.trust import TrustList
     from grid.peer.wiring import Wiring
     from grid.scheduler.job_run import JobRun
     from grid.transport.hello import Hello
     from grid.transport.mesh import Mesh
+    from grid.transport.outgoing import OutgoingQueue
 
 LEFT_OUT_NAMED_MAX: Final = 16
 """`grid explain` groups machines by the features that they lack. It names at most this many in each
@@ -127,9 +130,9 @@ class Access:
     """The roles and policies of this peer and of the connected peers."""
 
     membership: Membership
-    own: Callable[[], Policy]
-    """A function that returns this peer's current policy."""
+    trust: TrustList
     mesh: Mesh
+    outgoing: OutgoingQueue
     jobs: JobRegistry
     _peers: dict[PeerId, tuple[Certificate, Policy]] = field(default_factory=dict, init=False)
     """The certificate and policy of each connected peer. `mesh`, which manages the connections,
@@ -138,14 +141,23 @@ class Access:
     """
 
     def declare(self, wiring: Wiring) -> None:
-        """Keep track of the connected peers' roles and policies."""
+        """Keep track of the connected peers' roles and policies, and tell them this peer's."""
         wiring.message(messages.PolicyChanged, self.changed)
         wiring.on_up.append(self.up)
         wiring.on_down.append(lambda peer: self._peers.pop(peer, None))
+        wiring.on_policy.append(self._announce)
 
     def up(self, peer: PeerId, hello: Hello) -> None:
         """Record the certificate and policy of a peer that has connected."""
         self._peers[peer] = _certificate_and_policy(hello)
+        # The connection's handshake included our policy, but the policy may have changed since the
+        # handshake was prepared.
+        if self.trust.was_changed:
+            self.outgoing.post(peer, messages.PolicyChanged(self.trust.policy))
+
+    def _announce(self) -> None:
+        for peer in self.mesh.connected():
+            self.outgoing.post(peer, messages.PolicyChanged(self.trust.policy))
 
     def changed(self, peer: PeerId, message: messages.PolicyChanged) -> None:
         """Record the new policy of a connected peer."""
@@ -153,7 +165,7 @@ class Access:
 
     def _of(self, peer: PeerId) -> tuple[Certificate, Policy] | None:
         if peer == self.jobs.me:
-            return self.membership.certificate, self.own()
+            return self.membership.certificate, self.trust.policy
         return self._peers.get(peer) or (
             _certificate_and_policy(hello) if (hello := self.mesh.hello(peer)) else None
         )
@@ -173,12 +185,12 @@ class Access:
 
     def refusal(self, spec: JobSpec) -> Refusal | None:
         """Return the reason why this peer refuses to run a job, or None if it may run the job."""
-        refusal = policy.refusal(self.membership.certificate, self.own(), spec)
+        refusal = policy.refusal(self.membership.certificate, self.trust.policy, spec)
         return refusal or (Refusal.FEATURE if self.missing(self.jobs.me, spec) else None)
 
     def trusts(self, spec: JobSpec) -> bool:
         """Return whether this peer trusts a job's submitter."""
-        return policy.trusts(self.membership.certificate, self.own(), spec)
+        return policy.trusts(self.membership.certificate, self.trust.policy, spec)
 
     def runs(self, peer: PeerId, spec: JobSpec) -> bool:
         """Return whether a peer may run a job. A peer that isn't connected gets False."""
