@@ -43,7 +43,7 @@ from grid.worker.segments import Segment
 from grid.worker.sharing.turns import Demand, Party
 from grid.worker.slots import Slots
 from grid.worker.supervisor import ServeRequest, WorkerSupervisor
-from grid.worker.task_queue import TaskQueue
+from grid.worker.task_queue import TaskQueue, by_stage
 from grid.worker.tracing import WorkerTracer
 from grid.worker.worker_handle import PLAIN, Bundle, WorkerHandle, WorkerKind
 
@@ -180,11 +180,7 @@ class TaskRunner:
             for worker in self.workers
             for each in worker.bundles.values()
         ]
-        table: dict[int, RangeSet] = {}
-        for work in works:
-            if work.lo < work.hi:
-                table.setdefault(work.stage, RangeSet()).add(work.lo, work.hi)
-        return table
+        return by_stage([work for work in works if work.lo < work.hi], {})
 
     def running(self) -> list[tuple[int, int, int]]:
         """Return the stage, number and attempt of the task that each busy worker has begun."""

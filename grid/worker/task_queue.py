@@ -156,3 +156,12 @@ class TaskQueue:
             for stage in sorted(self._stages)
             for lo, hi in self._stages[stage]
         ]
+
+
+def by_stage(
+    works: Iterable[tuple[int, int, int]], table: dict[int, RangeSet]
+) -> dict[int, RangeSet]:
+    """Add each range (stage, lo, hi) to its stage's set in `table`, and return the table."""
+    for stage, lo, hi in works:
+        table.setdefault(stage, RangeSet()).add(lo, hi)
+    return table

@@ -156,32 +156,16 @@ def install(own: dict[str, str], fallback: dict[str, str], by_task: bool = False
 
 def prepare(arguments: list[str]) -> int:
     """Set up imports as the arguments say. Return the descriptor of the socket to the daemon."""
-    control = -1
-    own: dict[str, str] = {}
-    fallback: dict[str, str] = {}
-    path: list[str] = []
-    sites: list[str] = []
-    prefix = ""
+    given: dict[str, list[str]] = {}
     for argument in arguments:
         key, _, value = argument.partition("=")
-        if key == "control":
-            control = int(value)
-        elif key == "grid":
-            own["grid"] = value
-        elif key == "fallback":
-            name, _, folder = value.partition("=")
-            fallback[name] = folder
-        elif key == "path":
-            path.append(value)
-        elif key == "site":
-            sites.append(value)
-        elif key == "prefix":
-            prefix = value
-    install(own, fallback)
-    if prefix:
+        given.setdefault(key, []).append(value)
+    fallback = dict(value.split("=", 1) for value in given.get("fallback", ()))
+    install({"grid": given["grid"][0]}, fallback)
+    if prefix := given.get("prefix", [""])[0]:
         sys.prefix = sys.exec_prefix = prefix
-    if path:
-        sys.path[:] = path
+    if "path" in given:
+        sys.path[:] = given["path"]
 
     # Because of -S, importing `site` has no side effects.
     import site
@@ -190,9 +174,9 @@ def prepare(arguments: list[str]) -> int:
     site.setcopyright()
     site.sethelper()
     known = set(sys.path)
-    for folder in sites:
+    for folder in given.get("site", ()):
         site.addsitedir(folder, known)
-    return control
+    return int(given["control"][0])
 
 
 def main() -> None:

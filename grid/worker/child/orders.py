@@ -9,7 +9,6 @@ call (with SCM_RIGHTS), so they arrive together.
 
 from __future__ import annotations
 
-import array
 import socket
 from collections import deque
 from typing import Any, TypeAlias
@@ -95,14 +94,8 @@ class OrderReader:
 
         Return None if the daemon has closed the socket.
         """
-        data, ancillary, _, _ = self._control.recvmsg(
-            64 << 10, socket.CMSG_SPACE(FDS_MAX * array.array("i").itemsize)
-        )
-        for level, kind, content in ancillary:
-            if level == socket.SOL_SOCKET and kind == socket.SCM_RIGHTS:
-                fds = array.array("i")
-                fds.frombytes(content[: len(content) - len(content) % fds.itemsize])
-                self._fds.extend(fds)
+        data, fds, _, _ = socket.recv_fds(self._control, 64 << 10, FDS_MAX)
+        self._fds.extend(fds)
         if not data:
             return None
         orders = []

@@ -102,26 +102,23 @@ class Worker:
         kind = type(message)
         if kind is wire.Function:
             self._tasks.loader.pickled[message.fn] = body
-            return
-        if kind is wire.LimitMemory:
+        elif kind is wire.LimitMemory:
             limit_allocations(message.size)
-            return
-        if kind is wire.DumpStack:
+        elif kind is wire.DumpStack:
             stacks.dump()
-            return
-        if kind is wire.Forget:
+        elif kind is wire.Forget:
             self._tasks.loader.forget(message.fn)
-            return
-        with self._lock:
-            if kind is wire.Run:
-                self._queue.append((message, body))
-            elif kind is wire.Revoke:
-                for item in self._queue:
-                    if item[0].bundle == message.bundle:
-                        self._queue.remove(item)
-                        self._channel.send(wire.Returned(message.bundle))
-                        break
-            self._arrived.notify()
+        else:
+            with self._lock:
+                if kind is wire.Run:
+                    self._queue.append((message, body))
+                elif kind is wire.Revoke:
+                    for item in self._queue:
+                        if item[0].bundle == message.bundle:
+                            self._queue.remove(item)
+                            self._channel.send(wire.Returned(message.bundle))
+                            break
+                self._arrived.notify()
 
     def _next(self) -> tuple[wire.Run, Any]:
         """Wait for the next bundle. Raises ChannelClosed."""

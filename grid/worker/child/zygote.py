@@ -137,15 +137,13 @@ class Zygote:
     def end(self, status: int) -> NoReturn:
         """Kill every descendant, then exit."""
         for pid in self._children:
-            with contextlib.suppress(OSError):
-                os.killpg(pid, signal.SIGKILL)
+            _kill(pid, os.killpg)
         with contextlib.suppress(ChildProcessError):
             # The zygote adopts the children of each process that it kills, so repeat until no
             # process is left.
             while True:
                 for pid in processes.children(self.pid) or self._children:
-                    with contextlib.suppress(OSError):
-                        os.kill(pid, signal.SIGKILL)
+                    _kill(pid)
                 pid, _ = os.waitpid(-1, 0)
                 self._children.pop(pid, None)
         os._exit(status)
@@ -168,11 +166,9 @@ class Zygote:
             pid = self._pids.get(order.child)
             # The child has not been reaped yet, so its process id can't have been reused.
             if pid is not None:
-                with contextlib.suppress(OSError):
-                    os.killpg(pid, signal.SIGKILL)
-                with contextlib.suppress(OSError):
-                    # The child may not have created its process group yet.
-                    os.kill(pid, signal.SIGKILL)
+                _kill(pid, os.killpg)
+                # The child may not have created its process group yet.
+                _kill(pid)
             return None
         try:
             pid = os.fork()
@@ -218,8 +214,7 @@ class Zygote:
             mark = processes.mark_of(pid)
             if pid not in self._children and mark in finished:
                 self._unreported[mark] = finished[mark]
-                with contextlib.suppress(OSError):
-                    os.kill(pid, signal.SIGKILL)
+                _kill(pid)
         for pid, report in finished.items():
             if pid not in self._unreported:
                 self._report(report)
@@ -240,8 +235,13 @@ class Zygote:
         # Adopted orphans are skipped, because only a forked child is known to lead its own process
         # group.
         if pid in self._children:
-            with contextlib.suppress(OSError):
-                os.killpg(pid, signal.SIGKILL)
+            _kill(pid, os.killpg)
+
+
+def _kill(pid: int, send: Callable[[int, int], None] = os.kill) -> None:
+    """Kill a process, or with `os.killpg` its group. It may be gone already."""
+    with contextlib.suppress(OSError):
+        send(pid, signal.SIGKILL)
 
 
 def enter_child(order: control.Fork, fds: dict[str, int], parent: int) -> Callable[[], int]:

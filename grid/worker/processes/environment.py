@@ -72,14 +72,10 @@ class _Lease:
     """A shared lock on an environment's marker file, held until this object is freed."""
 
     def __init__(self, fd: int) -> None:
-        self._fd = fd
-
-    def keep(self) -> None:
-        """Keep the lock across an `exec` of this process."""
-        os.set_inheritable(self._fd, True)
+        self.fd = fd
 
     def __del__(self) -> None:
-        os.close(self._fd)
+        os.close(self.fd)
 
 
 @dataclass(frozen=True)
@@ -111,7 +107,7 @@ class Environment:
     def keep(self) -> None:
         """Protect the environment from eviction even after this process calls `os.exec*`."""
         if isinstance(self.lease, _Lease):
-            self.lease.keep()
+            os.set_inheritable(self.lease.fd, True)
 
     @classmethod
     def bare(cls) -> Environment:

@@ -241,7 +241,6 @@ class JobProcesses:
         sandbox_spec: SandboxSpec | None,
         spare: ForkServer | None,
     ) -> None:
-        self.sandboxed = sandbox_spec is not None
         self._sandbox_spec = sandbox_spec
         self._spare = spare
         self.environment = environment
@@ -262,7 +261,7 @@ class JobProcesses:
         """
         self._exceeded = ""
         self._watch = (
-            Watch(sandbox_spec.limits, self, sandbox_spec.folder, self._free_idle)
+            Watch(sandbox_spec.limits, self, sandbox_spec.folder, lambda size: self.free_idle(size))
             if sandbox_spec and sandbox_spec.limits
             else None
         )
@@ -324,9 +323,6 @@ class JobProcesses:
         if self._exceeded:
             await self._closed.wait()
             await shrink()
-
-    def _free_idle(self, size: int) -> bool:
-        return self.free_idle(size)
 
     @property
     def pids(self) -> list[int]:
@@ -426,7 +422,7 @@ class JobProcesses:
         devices: tuple[str, ...] = (),
     ) -> Child:
         setup = msgspec.structs.replace(setup, pinned=self.gpu_variables(devices, gpu))
-        server = await self._ready_server(gpu and self.sandboxed)
+        server = await self._ready_server(gpu and self._sandbox_spec is not None)
         assert self._nursery is not None, f"a {role} was started before its job was opened"
         self._roots += 1
         setup = with_root(setup, f"{role}-{self._roots}")
@@ -568,7 +564,5 @@ async def _open_child(
             child.close()
             raise
     finally:
-        for fd in mine:
+        for fd in (*mine, *pipes):
             os.close(fd)
-        for read in pipes:
-            os.close(read)

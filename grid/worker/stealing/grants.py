@@ -157,19 +157,15 @@ class Granter:
 
     def taken(self, thief: PeerId, number: int) -> list[TaskRange]:
         """Handle the thief's acknowledgement of grant `number`. Return the ranges it now owns."""
-        given = self._given.get(number)
-        if given is None or given.to != thief:
+        if number not in self._given or self._given[number].to != thief:
             return []
-        del self._given[number]
-        return given.works
+        return self._given.pop(number).works
 
     def declined(self, thief: PeerId, number: int) -> list[TaskRange]:
         """Handle the thief's refusal of grant `number`: queue its ranges again, and return them."""
-        given = self._given.get(number)
-        if given is None or given.to != thief:
+        if number not in self._given or self._given[number].to != thief:
             return []
-        self._return(number)
-        return given.works
+        return self._return(number)
 
     def lost(self, thief: PeerId) -> None:
         """Take back all unacknowledged grants to a peer whose connection has ended."""
@@ -196,12 +192,13 @@ class Granter:
             if now_s - given.since_s > limits.STEAL_TIMEOUT_S:
                 self._return(number)
 
-    def _return(self, number: int) -> None:
-        given = self._given.pop(number, None)
-        if given is not None:
-            for work in given.works:
-                self._runner.put_back(work)
-            self._runner.slots.fill()
+    def _return(self, number: int) -> list[TaskRange]:
+        if (given := self._given.pop(number, None)) is None:
+            return []
+        for work in given.works:
+            self._runner.put_back(work)
+        self._runner.slots.fill()
+        return given.works
 
     def _take(self, steal: Steal, thieves: int) -> list[TaskRange]:
         """Remove the thief's share from the queue, and return it.

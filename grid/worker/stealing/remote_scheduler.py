@@ -66,6 +66,7 @@ from grid.worker.runner import TaskRunner
 from grid.worker.stealing.completions import CompletionQueue
 from grid.worker.stealing.grants import Granter
 from grid.worker.stealing.intake import GrantIntake
+from grid.worker.task_queue import by_stage
 from grid.worker.worker_handle import WorkerHandle
 
 if TYPE_CHECKING:
@@ -226,9 +227,7 @@ class RemoteScheduler:
         grant, works = await self.intake.accept(granter, give)
         self.granter.forget(works)
         # A new leader may grant tasks that this peer already holds. They must not be queued twice.
-        mine = self.runner.held()
-        for stage, lo, hi in (*self.granter.held(), *self.completions.offered()):
-            mine.setdefault(stage, RangeSet()).add(lo, hi)
+        mine = by_stage(self.completions.offered(), self._unfinished())
         nothing = RangeSet()
         fresh = [
             TaskRange(each.stage, *part)
@@ -487,7 +486,9 @@ class RemoteScheduler:
         self._claimed_s = trio.current_time()
         table = self.held()
         self.intake.chains.keep(table)
-        self._release(table, list(self.runner.store.stages), 0, limits.TASKS_MAX)
+        self._release(
+            table, [TaskRange(stage, 0, limits.TASKS_MAX) for stage in self.runner.store.stages]
+        )
         held = tuple((stage, tuple(ranges)) for stage, ranges in table.items())
         have, self._data.fetched = (
             self._data.fetched[: limits.HAVE_MAX],
@@ -538,30 +539,21 @@ class RemoteScheduler:
 
     def held(self) -> dict[int, RangeSet]:
         """Return the tasks that this peer claims, including unacknowledged results, by stage."""
-        table = self._unfinished()
-        for stage, lo, hi in self.completions.ranges():
-            table.setdefault(stage, RangeSet()).add(lo, hi)
-        return table
+        return by_stage(self.completions.ranges(), self._unfinished())
 
     def _unfinished(self) -> dict[int, RangeSet]:
-        table = self.runner.held()
-        for work in self.granter.held():
-            table.setdefault(work.stage, RangeSet()).add(work.lo, work.hi)
-        return table
+        return by_stage(self.granter.held(), self.runner.held())
 
     def _release_segments(self, ranges: list[TaskRange]) -> None:
         """Free the arguments of these tasks, except segments that an unfinished task also uses."""
-        held = self._unfinished()
-        for work in ranges:
-            self._release(held, [work.stage], work.lo, work.hi)
+        self._release(self._unfinished(), ranges)
 
-    def _release(self, held: dict[int, RangeSet], stages: list[int], lo: int, hi: int) -> None:
+    def _release(self, held: dict[int, RangeSet], ranges: list[TaskRange]) -> None:
+        """Free the segments in `ranges` that none of the `held` tasks uses."""
         store, nothing = self.runner.store, RangeSet()
-        for index in stages:
-            mine = held.get(index, nothing)
-            for segment in (
-                store.stages[index].segments.overlapping(lo, hi) if index in store.stages else ()
-            ):
+        for index, lo, hi in ranges:
+            mine, stage = held.get(index, nothing), store.stages.get(index)
+            for segment in stage.segments.overlapping(lo, hi) if stage is not None else ():
                 if not mine.touches(segment.first, segment.end):
                     store.forget(index, segment.first, segment.end)
 
