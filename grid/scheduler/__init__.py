@@ -17,7 +17,6 @@ This package executes tasks through `grid.worker` and writes the job's replicate
 - `recorder.py` writes the job's events to its log.
 - `checkpoints.py` serves `grid.checkpoint` and `grid.resume`, and `task_checkpoints.py` does so for
   tasks.
-- `discards.py` deletes the blobs that the script has discarded.
 - `lost_blobs.py` restarts the script when a blob that it needs is lost.
 - `local_gpus.py` gives this machine's GPUs to a job that runs without a real grid.
 - `summary.py` and `waiting.py` describe a job for `grid show`, `grid jobs` and `grid explain`.

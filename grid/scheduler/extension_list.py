@@ -11,10 +11,8 @@ from grid.protocol.reports import trace
 from grid.scheduler.actors.keeping import ActorKeeping
 from grid.scheduler.checkpoints import Checkpoints, LoggedCheckpoints
 from grid.scheduler.extension import Extension, Run
-from grid.scheduler.reuse.start import Reuse
 from grid.scheduler.scheduler import Scheduler
 from grid.scheduler.task_checkpoints import TaskCheckpoints
-from grid.scheduler.verify.gate import VerifyReport
 
 if TYPE_CHECKING:
     from grid.protocol.job import JobId
@@ -40,11 +38,20 @@ def start_extensions(
         else Checkpoints(scheduler, place, copies)
     )
     notes = replica.job_state.notes if replica is not None else {}
-    return [
+    extensions: list[Extension] = [
         scheduler.tracer.start(place.data.lane, copies if replica is not None else None),
         checkpoints,
         ActorKeeping(scheduler, scheduler.actors, place.data, nursery, checkpoints.free, run),
         TaskCheckpoints(scheduler, place.data, nursery, copies, notes),
+    ]
+    if run is None:
+        return extensions
+    # `python job.py` waits for this module's imports, and has no use for these.
+    from grid.scheduler.reuse.start import Reuse
+    from grid.scheduler.verify.gate import VerifyReport
+
+    return [
+        *extensions,
         Reuse(scheduler, place, nursery, run),
         VerifyReport(lambda: scheduler.gate),
     ]

@@ -49,7 +49,7 @@ from grid.protocol.job import (
     first_leader,
 )
 from grid.protocol.signed import StageOptions
-from grid.scheduler.discards import discard_everywhere
+from grid.replication.state.events import Discarded
 from grid.scheduler.driver import killed, serve_driver, start_again, start_driver
 from grid.scheduler.extension import Extension
 from grid.scheduler.extension_list import around_run, start_extensions
@@ -59,7 +59,7 @@ from grid.scheduler.output.driver_output import DriverOutput
 from grid.scheduler.output.output_files import keep_output
 from grid.scheduler.output.output_search import warn_of_limits
 from grid.scheduler.recorder import EventRecorder
-from grid.scheduler.replay.replayer import Recorded, Replayer
+from grid.scheduler.replay.replayer import Recorded, Replayer, read_record
 from grid.scheduler.scheduler import Scheduler
 from grid.scheduler.summary import describe, pack_outcome, pack_shown, progress_of
 from grid.storage import payload as payloads
@@ -424,13 +424,7 @@ class JobRun:
             gpus=spec.gpus,
         )
         job_state = self.replica.job_state if self.replica is not None else None
-        recorded = None
-        if job_state is not None and (job_state.stages or job_state.checkpoints):
-            # Another thread may safely read the recorded stages. Only the calls of this leader's
-            # script change them, and the script has not started yet. If this peer loses the
-            # leadership meanwhile, this run is cancelled before the next leader's events are
-            # applied.
-            recorded = await trio.to_thread.run_sync(Recorded, job_state, abandon_on_cancel=True)
+        recorded = await read_record(job_state) if job_state is not None else None
         scheduler = self._execution.scheduler = Scheduler(
             self.job,
             self._services.me,
@@ -485,7 +479,7 @@ class JobRun:
         if execution.lost_blobs is not None:
             nursery.start_soon(execution.lost_blobs.run)
         helpers = execution.helpers = self._connect(self, place, nursery)
-        place.data.discarded = partial(discard_everywhere, self.copies, helpers, self._recorder)
+        place.data.discarded = partial(self._discard, helpers)
         for extension in execution.extensions:
             helpers.handlers |= extension.messages
             for task in extension.tasks:
@@ -496,13 +490,9 @@ class JobRun:
 
     async def find_gpus(self) -> None:
         """Prepare for tasks that ask for GPUs. A throwaway grid offers none before this call."""
-
-        def tell(text: str) -> None:
-            if self._recorder is not None:
-                self._recorder.tell("no-gpus", text)
-
-        if self._services.is_throwaway and self.scheduler is not None:
-            await offer_local_gpus(self.scheduler, self._services.slots, tell)
+        if self._services.is_throwaway and (scheduler := self.scheduler) is not None:
+            tell = partial(scheduler.recorder.tell, "no-gpus")
+            await offer_local_gpus(scheduler, self._services.slots, tell)
 
     def _exceeded(self, error: PeerError) -> None:
         """End the job, whose processes were killed for exceeding this machine's limits."""
@@ -553,6 +543,23 @@ class JobRun:
                 recorder.flushed,
             )
             place.data.recover = lost_blobs.recover
+
+    def _discard(
+        self, helpers: Helpers, freed: Mapping[bytes, Sequence[tuple[int, int]]]
+    ) -> list[bytes]:
+        """Tell all peers to delete the blobs of a `grid.discard`, and return the affected blobs.
+
+        `freed` maps each blob to the tasks that stored it. The job's input files are never deleted.
+        Each deletion is recorded in the job's log. Without that record, a new leader would assume
+        that the blobs were lost. It would then rerun the tasks that stored them.
+        """
+        holders = (
+            self.copies.discard(freed) if self.copies is not None else {blob: [] for blob in freed}
+        )
+        helpers.discard(holders)
+        if stored := tuple((*task, blob) for blob in holders for task in freed[blob]):
+            helpers.scheduler.recorder.again(Discarded(stored))
+        return list(holders)
 
     def hold(self, peer: PeerId, message: Message) -> None:
         """Keep a message from another peer until the workspace is ready."""

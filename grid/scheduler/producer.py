@@ -32,7 +32,7 @@ from grid.scheduler.actors.callers import Link
 from grid.scheduler.actors.service import Actors
 from grid.scheduler.delivery import Delivery
 from grid.scheduler.ledger import StageState
-from grid.scheduler.tasks.dispatcher import Declare, Dispatcher, Function, Item
+from grid.scheduler.tasks.dispatcher import Declare, Dispatcher, Function, Item, StageOwner
 from grid.storage import payload as payloads
 from grid.storage.payload import FileSlice, Payload, SpoolFile
 
@@ -45,7 +45,7 @@ DIGEST_THREADS_BYTES = 1 << 20
 """A segment of at least this size is hashed on all cores."""
 
 
-class Producer:
+class Producer(StageOwner):
     """The stages of one process. It implements `tasks.dispatcher.StageOwner`."""
 
     def __init__(

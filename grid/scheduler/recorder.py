@@ -26,6 +26,8 @@ import math
 import os
 from collections import deque
 from collections.abc import Awaitable, Callable, Container, Sequence
+from dataclasses import dataclass, field
+from itertools import accumulate
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, NamedTuple, get_args
 
@@ -170,6 +172,7 @@ class Recorder:
 
     def closed(self, stage: int, total: int) -> None:
         """Record that the stage has `total` tasks and gets no more."""
+        self._append(StageClosed(stage, total))
 
     def done(
         self,
@@ -194,18 +197,34 @@ class Recorder:
 
     def note(self, key: str, data: bytes, is_urgent: bool = False) -> None:
         """Record `data` for later leaders, in place of any earlier data under `key`."""
+        self._append(Noted(key, data), is_urgent)
 
     def failed(self, stage: int, failure: wire.Failed, exception: bytes, peer: PeerId) -> None:
         """Record that a task has failed and will not be retried."""
 
     def cancelled(self, stage: int, lo: int, hi: int) -> None:
         """Record the cancellation of tasks [lo, hi), or of the rest of the stage if `hi` is -1."""
+        self._append(RangeCancelled(stage, lo, hi))
 
     def handed_over(self, task: tuple[int, int], blobs: Container[bytes]) -> None:
         """Note that blobs which a task has stored belong to an actor, and not to its result."""
 
     def actor(self, event: ActorEvent, blobs: dict[bytes, int]) -> None:
         """Record an event about an actor, once the replicas have `blobs`, which it refers to."""
+
+    def again(self, event: JobEvent) -> None:
+        """Record an event that the caller has built.
+
+        For example, a replay records an earlier result again if the result's task has a different
+        index in the new run.
+        """
+        self._append(event)
+
+    def tell(self, key: str, text: str) -> None:
+        """Add a notice for the user to the script's stderr."""
+
+    def _append(self, event: JobEvent, is_urgent: bool = False) -> None:
+        """Pass an event on to the log."""
 
 
 class EventRecorder(Recorder):
@@ -356,9 +375,6 @@ class EventRecorder(Recorder):
         held.body.file.owners += 1
         self._append(_Unhashed(stage, held, held.body))
 
-    def closed(self, stage: int, total: int) -> None:
-        self._append(StageClosed(stage, total))
-
     def done(
         self,
         stage: StageState,
@@ -431,17 +447,6 @@ class EventRecorder(Recorder):
             )
         return leaders
 
-    def note(self, key: str, data: bytes, is_urgent: bool = False) -> None:
-        self._append(Noted(key, data), is_urgent)
-
-    def again(self, event: JobEvent) -> None:
-        """Record an event that the caller has built.
-
-        For example, a replay records an earlier result again if the result's task has a different
-        index in the new run.
-        """
-        self._append(event)
-
     def failed(self, stage: int, failure: wire.Failed, exception: bytes, peer: PeerId) -> None:
         message, traceback = (
             failure.message[: limits.TEXT_MAX],
@@ -460,9 +465,6 @@ class EventRecorder(Recorder):
                 peer,
             )
         )
-
-    def cancelled(self, stage: int, lo: int, hi: int) -> None:
-        self._append(RangeCancelled(stage, lo, hi))
 
     def actor(self, event: ActorEvent, blobs: dict[bytes, int]) -> None:
         self._append(_Uncopied(event, blobs) if blobs else event)
@@ -582,12 +584,9 @@ class EventRecorder(Recorder):
 
     async def _copy(self) -> None:
         """Have the blobs of all queued events about actors copied, and release those events."""
-        count, blobs = len(self._queue), {}
-        for item in self._queue:
-            if isinstance(item, _Uncopied):
-                blobs.update(item.blobs)
+        count, uncopied = len(self._queue), [e for e in self._queue if isinstance(e, _Uncopied)]
         if self.keep is not None:
-            await self.keep(blobs)
+            await self.keep({blob: size for item in uncopied for blob, size in item.blobs.items()})
         done = [self._queue.popleft() for _ in range(count)]
         self._queue.extendleft(
             item.event if isinstance(item, _Uncopied) else item for item in reversed(done)
@@ -650,12 +649,11 @@ class EventRecorder(Recorder):
             for item in items:
                 payloads.release(item.body)
         self._kept(blob, total, sum(item.made_s for item in items), [])
-        found: list[Stored | None] = []
-        at = 0
-        for item in items:
-            found.append(Stored(blob, total, at, item.size, (self._me,)))
-            at += item.size
-        return found
+        starts = accumulate((item.size for item in items), initial=0)
+        return [
+            Stored(blob, total, at, item.size, (self._me,))
+            for item, at in zip(items, starts, strict=False)
+        ]
 
 
 class _Unhashed(NamedTuple):
@@ -673,19 +671,15 @@ class _Uncopied(NamedTuple):
     blobs: dict[bytes, int]
 
 
+@dataclass(slots=True, eq=False)
 class _Unstored:
     """An event that waits for its bytes to be stored. `event` builds it from their location."""
 
-    __slots__ = ("body", "event", "made_s", "since_s", "size")
-
-    def __init__(
-        self, body: Payload, size: int, made_s: float, event: Callable[[Stored | None], JobEvent]
-    ) -> None:
-        self.body = body
-        self.size = size
-        self.made_s = made_s
-        self.event = event
-        self.since_s = trio.current_time()
+    body: Payload
+    size: int
+    made_s: float
+    event: Callable[[Stored | None], JobEvent]
+    since_s: float = field(default_factory=trio.current_time)
 
 
 _WAITING: Final = (_Unstored, _Unhashed, _Uncopied)

@@ -15,6 +15,7 @@ adds three things:
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from typing import TYPE_CHECKING
 
 import trio
@@ -29,7 +30,7 @@ from grid.protocol.signed import StageOptions
 from grid.scheduler.actors.service import Actors
 from grid.scheduler.producer import Post, Producer, post_body
 from grid.scheduler.tasks.dispatcher import Dispatcher, HelperHooks, Item, PeerTally
-from grid.scheduler.tasks.result_gate import OpenGate, ResultGate
+from grid.scheduler.tasks.result_gate import ResultGate
 from grid.storage import payload as payloads
 from grid.storage.payload import Payload, Spool
 from grid.worker.worker_handle import WorkerHandle
@@ -61,7 +62,7 @@ class Scheduler(Dispatcher):
         the first stage index that no earlier leader has used.
         """
         super().__init__(job, me, defaults, spool, worked, next_stage)
-        self.gate: ResultGate = OpenGate(self)
+        self.gate: ResultGate = ResultGate(self)
         """The filter that all results and failures pass through. With `--verify`, it holds results
         back until they are checked.
         """
@@ -233,10 +234,7 @@ class Scheduler(Dispatcher):
 
     def relay(self, worker: WorkerHandle, message: wire.Message, body: Payload) -> None:
         """Serve a frame from a local task that makes calls. An invalid frame ends its worker."""
-
-        def post(answer: wire.ToChild, data: Payload) -> None:
-            post_body(self.spool, worker.post, answer, data)
-
+        post = partial(post_body, self.spool, worker.post)
         if (task := wire.calling_task(message)) is not None and task[0] in self.ledger:
             # The gate must learn that this stage's tasks make calls. We ignore the gate's answer,
             # because the gate always allows such calls on the leader.
@@ -245,10 +243,6 @@ class Scheduler(Dispatcher):
             self.relay_from(worker, post, message, body, worker.end)
         except (RefusedError, ValueError) as error:
             worker.end(str(error))
-
-    def relay_closed(self, worker: WorkerHandle) -> None:
-        """Cancel the calls of a local worker that is gone."""
-        self.close_child(worker)
 
     # ---- tasks that make calls, on any peer ----
 
@@ -278,9 +272,9 @@ class Scheduler(Dispatcher):
         if producer.link.serves and isinstance(message, wire.Page):
             self.actors.stall()
 
-    def close_child(self, key: WorkerHandle | tuple[PeerId, int]) -> None:
-        """Cancel the calls of a task whose process is gone."""
-        producer = self._children.pop(key, None)
+    def relay_closed(self, worker: WorkerHandle | tuple[PeerId, int]) -> None:
+        """Cancel the calls of a task whose process is gone. `worker` is a key of `relay_from`."""
+        producer = self._children.pop(worker, None)
         if producer is not None:
             producer.close()
 
@@ -292,5 +286,5 @@ class Scheduler(Dispatcher):
         """
         tokens = [key[1] for key in self._children if isinstance(key, tuple) and key[0] == peer]
         for token in tokens:
-            self.close_child((peer, token))
+            self.relay_closed((peer, token))
         return tokens

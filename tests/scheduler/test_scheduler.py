@@ -612,8 +612,8 @@ async def test_producers_of_a_lost_peer_are_closed(world: World) -> None:
         )
     assert world.scheduler.close_children(THIEF) == [1, 2]
     assert [stage.complete for stage in world.scheduler.ledger.stages] == [True, False, True]
-    world.scheduler.close_child((ME, 1))
-    world.scheduler.close_child((ME, 1))
+    world.scheduler.relay_closed((ME, 1))
+    world.scheduler.relay_closed((ME, 1))
     assert world.scheduler.ledger.stage(1).complete
 
 

@@ -26,7 +26,7 @@ from grid.replication.state.events import (
     ActorSaved,
 )
 from grid.scheduler.actors.record import DROPPED, Record, check_size
-from grid.scheduler.tasks.dispatcher import Dispatcher, Function, Item
+from grid.scheduler.tasks.dispatcher import Dispatcher, Function, Item, StageOwner
 
 if TYPE_CHECKING:
     from grid.scheduler.actors.callers import Link, Waits
@@ -71,7 +71,7 @@ class _Host:
     was_asked_to_save: bool = False
 
 
-class Hosts:
+class Hosts(StageOwner):
     """The tasks of one job's actors. It is the `StageOwner` of their stages."""
 
     def __init__(self, scheduler: Dispatcher, actors: Service) -> None:
@@ -256,25 +256,6 @@ class Hosts:
             stage = ledger.stage(stage.parent[0])
             if stage.index in self.stages:
                 return True
-        return False
-
-    # ---- the rest of `StageOwner` ----
-
-    def deliver(self, index: int, lo: int, hi: int, item: Item) -> None:
-        pass
-
-    def number(self, index: int) -> int:
-        return -1
-
-    def compare(
-        self, number: int, index: int, first: int, count: int, old: bytes, new: bytes
-    ) -> bool:
-        return False
-
-    def relax(self) -> None:
-        pass
-
-    def owes(self, index: int) -> bool:
         return False
 
     def remove(self, index: int) -> None:

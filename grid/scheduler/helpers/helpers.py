@@ -22,7 +22,7 @@ import logging
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from functools import partial
+from functools import cache, partial
 from typing import TYPE_CHECKING
 
 import trio
@@ -63,7 +63,7 @@ from grid.scheduler.helpers.remote_calls import RemoteCalls
 from grid.scheduler.scheduler import Scheduler
 from grid.scheduler.tasks.dispatcher import HelperHooks, NeedHandler, allow_feature
 from grid.scheduler.tasks.reruns import NOTED_MAX
-from grid.scheduler.tasks.result_gate import GateContext, OpenGate, ResultGate
+from grid.scheduler.tasks.result_gate import GateContext, ResultGate
 from grid.scheduler.tasks.speculation import Speculator
 from grid.storage.job_blobs import JobData
 from grid.worker.stealing.grants import Granter, declaration_of
@@ -97,40 +97,13 @@ class HelperPolicy:
     """Called with a peer that can't run the job's tasks, and with the reason."""
     name_of: Callable[[PeerId], str] = lambda peer: peer.hex()[:8]
     """A function that returns a machine's name for a message to the user."""
-    open_gate: Callable[[GateContext], ResultGate] = lambda context: OpenGate(context.scheduler)
+    open_gate: Callable[[GateContext], ResultGate] = lambda context: ResultGate(context.scheduler)
     """Builds the gate through which the job's results reach the scheduler. With `--verify`, the
     gate checks them first.
     """
 
 
 ALLOW_ALL = HelperPolicy()
-
-
-class _Declarations:
-    """Signs each stage's declaration once.
-
-    A declaration names the function and the options, which a helper needs in order to run the
-    tasks.
-    """
-
-    def __init__(self, scheduler: Scheduler, identity: Identity, epoch: int) -> None:
-        self._scheduler = scheduler
-        self._identity = identity
-        self._epoch = epoch
-        self._signed: dict[int, Signed] = {}
-
-    def get(self, stage: int) -> Signed:
-        signed = self._signed.get(stage)
-        if signed is None:
-            scheduler, known = self._scheduler, self._scheduler.ledger.stage(stage)
-            declaration = declaration_of(
-                scheduler.runner, scheduler.job, self._epoch, stage, known.name, known.function
-            )
-            signed = self._signed[stage] = sign(declaration, DECLARATION_DOMAIN, self._identity)
-        return signed
-
-    def clear(self) -> None:
-        self._signed.clear()
 
 
 class Helpers:
@@ -171,7 +144,7 @@ class Helpers:
         capacity to run one task.
         """
         self._idle = IdlePeers()
-        self._declarations = _Declarations(scheduler, identity, epoch)
+        self._declare = cache(partial(self._sign_declaration, identity))
         self._speculator = Speculator(
             scheduler.me, scheduler.ledger, scheduler.claims, scheduler.runner, self._slots_of
         )
@@ -181,7 +154,7 @@ class Helpers:
             data,
             identity,
             epoch,
-            self._declarations.get,
+            self._declare,
             choose=self._placement.take,
         )
         self._referrals = Referrals(self._surplus)
@@ -215,9 +188,17 @@ class Helpers:
         """The peers that work on the job, or have tried to."""
         return [*self._known, *self.installing, *self.reasons]
 
+    def _sign_declaration(self, identity: Identity, stage: int) -> Signed:
+        """Sign the function and the options of a stage, which a helper needs to run its tasks."""
+        scheduler, known = self.scheduler, self.scheduler.ledger.stage(stage)
+        declaration = declaration_of(
+            scheduler.runner, scheduler.job, self.epoch, stage, known.name, known.function
+        )
+        return sign(declaration, DECLARATION_DOMAIN, identity)
+
     def _retired(self) -> None:
         self._completions.replay_ended()
-        self._declarations.clear()
+        self._declare.cache_clear()
 
     def _is_barred(self, peer: PeerId) -> bool:
         """Return True if the peer is quarantined: it gets no tasks, and we refuse its messages."""
@@ -384,7 +365,7 @@ class Helpers:
             case Relay() if peer not in granted or self._policy.lacks_feature(peer):
                 self._calls.end(peer, message.token, "given back")
             case Relay():
-                self._calls.take(peer, message)
+                self._calls.relays.take(peer, message)
             case RelayClosed(token=token):
                 self._calls.forget(peer, token)
             case _ if handler := self.handlers.get(type(message)):
@@ -546,7 +527,7 @@ class Helpers:
     async def run(self) -> None:
         """Do the background work, such as finding lost and late tasks, until cancelled."""
         self._nursery.start_soon(self._completions.run)
-        self._nursery.start_soon(self._calls.run)
+        self._nursery.start_soon(self._calls.relays.run)
         self._nursery.start_soon(self._placement.run)
         on_free = self.scheduler.runner.slots.on_free
         looks = [self._copy_here]

@@ -77,26 +77,24 @@ class Reclaimer:
         """Ask helpers for tasks whenever the leader has slots for them, until cancelled."""
         bids, party = self._scheduler.runner.slots.bids, self._bid.party
         bids[party] = self._bid
+        backoff = Backoff(limits.STEAL_BACKOFF_S, limits.STEAL_BACKOFF_S_MAX)
         try:
-            await self._reclaim()
+            while True:
+                if not self._wanting():
+                    await self._wake.park()
+                    backoff.reset()
+                elif await self._ask_one():
+                    backoff.reset()
+                else:
+                    self._is_pausing = True
+                    if self._bid.is_holding:
+                        self._scheduler.runner.slots.fill()
+                    with trio.move_on_after(backoff.take()):
+                        await self._wake.park()
+                    self._is_pausing = False
         finally:
             if bids.get(party) is self._bid:
                 del bids[party]
-
-    async def _reclaim(self) -> None:
-        backoff = Backoff(limits.STEAL_BACKOFF_S, limits.STEAL_BACKOFF_S_MAX)
-        while True:
-            if not self._wanting():
-                await self._wake.park()
-            elif not await self._ask_one():
-                self._is_pausing = True
-                if self._bid.is_holding:
-                    self._scheduler.runner.slots.fill()
-                with trio.move_on_after(backoff.take()):
-                    await self._wake.park()
-                self._is_pausing = False
-                continue
-            backoff.reset()
 
     async def _ask_one(self) -> bool:
         """Ask one busy helper for tasks. Return True if the helper handed over any."""

@@ -37,20 +37,13 @@ class RemoteCalls:
         self._scheduler = scheduler
         self._data = data
         self._outgoing = outgoing
-        self._relays = Relays(data, self._serve, self.end)
-
-    async def run(self) -> None:
-        """Download the frame bodies that are too large for a message. Run until cancelled."""
-        await self._relays.run()
-
-    def take(self, peer: PeerId, message: Relay) -> None:
-        """Accept a frame that a helper has forwarded. It is served once its body has arrived."""
-        self._relays.take(peer, message)
+        self.relays = Relays(data, self._serve, self.end)
+        """Takes the helpers' frames, and has each one served once its body has arrived."""
 
     def forget(self, peer: PeerId, token: int) -> None:
         """Cancel the calls of a task whose process is gone."""
-        self._relays.forget(peer, token)
-        self._scheduler.close_child((peer, token))
+        self.relays.forget(peer, token)
+        self._scheduler.relay_closed((peer, token))
 
     def end(self, peer: PeerId, token: int, why: str) -> None:
         """Cancel the calls of a task, and tell its helper to end the task."""
@@ -59,7 +52,7 @@ class RemoteCalls:
 
     def lose(self, peer: PeerId) -> None:
         """Cancel the calls of all tasks on a peer whose connection has ended."""
-        for token in sorted({*self._scheduler.close_children(peer), *self._relays.lose(peer)}):
+        for token in sorted({*self._scheduler.close_children(peer), *self.relays.lose(peer)}):
             # The peer may not have noticed the broken connection. Without this message, its task
             # would wait forever.
             self._outgoing.post(peer, RelayClosed(self._scheduler.job, token, "dropped"))

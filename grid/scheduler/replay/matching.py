@@ -43,6 +43,7 @@ import msgspec
 from grid.ipc.ranges import Range, RangeSet
 from grid.ipc.segment_format import CALL
 from grid.ipc.wire import ACTOR_CALLS
+from grid.protocol import limits
 from grid.protocol.job import Stored
 from grid.protocol.signed import StageOptions
 from grid.replication.state.actors import SCRIPT
@@ -353,7 +354,7 @@ class RecordMatcher:
         A key is a hash of a call's arguments. This yields each matched task with its recorded
         entry. Consecutive tasks that share one recorded result are yielded as a single entry.
         """
-        here = self._here(stage, first, first + len(keys))
+        here = {call[1].lo: call for call in self._calls_in(stage, first, first + len(keys))}
         run: tuple[int, Entry] | None = None
         for task, own in enumerate(keys, first):
             known, entry = here.get(task, ((), None))
@@ -375,17 +376,13 @@ class RecordMatcher:
         if run is not None:
             yield run
 
-    def _here(self, stage: int, lo: int, hi: int) -> dict[int, tuple[Keys, Entry]]:
-        """Return the keys and the entry of each recorded call in [lo, hi), by task number."""
-        found: dict[int, tuple[Keys, Entry]] = {}
-        record = self._stages.get(stage)
-        for piece in pieces(record, lo, hi) if record is not None else ():
-            keys = self._arguments.keys(piece)
-            if keys is not None:
+    def _calls_in(self, stage: int, lo: int, hi: int) -> Iterator[tuple[Keys, Entry]]:
+        """Yield the keys and the entry of each recorded call in [lo, hi)."""
+        for piece in pieces(self._stages[stage], lo, hi) if stage in self._stages else ():
+            if (keys := self._arguments.keys(piece)) is not None:
                 for entry in entries(self._stages[stage], max(lo, piece.lo), min(hi, piece.hi)):
                     for task in range(entry.lo, entry.hi):
-                        found[task] = (keys[task - piece.first], entry.part(task, task + 1))
-        return found
+                        yield keys[task - piece.first], entry.part(task, task + 1)
 
     def _elsewhere(self, stage: int, keys: Keys) -> Entry | None:
         """Return an unused recorded call with these keys from any position, or None.
@@ -407,14 +404,8 @@ class RecordMatcher:
     def _calls(self, function: bytes, parent: Parent) -> Iterator[tuple[Keys, Call]]:
         """Yield every recorded call of this function and parent, together with its keys."""
         for index in self._siblings.get((function, False, parent), ()):
-            record = self._stages[index]
-            for piece in pieces(record):
-                keys = self._arguments.keys(piece)
-                if keys is not None:
-                    for entry in entries(record, piece.lo, piece.hi):
-                        for task in range(entry.lo, entry.hi):
-                            turn = entry.turn if entry.turn < 0 else entry.turn + task - entry.lo
-                            yield keys[task - piece.first], Call(turn, index, task)
+            for keys, entry in self._calls_in(index, 0, limits.TASKS_MAX):
+                yield keys, Call(entry.turn, index, entry.lo)
 
     def _is_call_used(self, call: Call) -> bool:
         return call.turn in self._used_turns or (

@@ -23,6 +23,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Sequence
 from dataclasses import dataclass
+from itertools import accumulate, groupby
 from typing import TYPE_CHECKING, Final
 
 import trio
@@ -89,7 +90,7 @@ class Recorded:
 
     Building it takes about a second for every 30,000 stages. A leader that blocked its event loop
     for so long would miss its heartbeats and be replaced, and each successor would fail in the same
-    way. `JobRun` therefore builds it in a thread.
+    way. `read_record` therefore builds it in a thread.
     """
 
     def __init__(self, job_state: JobState) -> None:
@@ -113,6 +114,16 @@ class Recorded:
             counts = tuple(piece.count for piece in stage.segments.all())
             if stage.parent is None and counts and not stage.opened.submitted:
                 self.cuts.append(cuts.StageCuts(stage.name, stage.ordered, counts))
+
+
+async def read_record(job_state: JobState) -> Recorded | None:
+    """Return what earlier leaders have recorded, or None if there is nothing to replay."""
+    if not (job_state.stages or job_state.checkpoints):
+        return None
+    # Another thread may safely read the recorded stages. Only the calls of this leader's script
+    # change them, and the script has not started yet. If this peer loses the leadership meanwhile,
+    # this call is cancelled before the next leader's events are applied.
+    return await trio.to_thread.run_sync(Recorded, job_state, abandon_on_cancel=True)
 
 
 class Replayer:
@@ -242,9 +253,10 @@ class Replayer:
         for a, b in cancelled:
             self._scheduler.cancel(stage.index, a, b)
         for one in doubtful:
-            self._compare(one)
-        for offer in self._replay.order.ready():
-            self._scheduler.deliver(*offer)
+            self._compared += 1
+            self._comparing[self._compared] = one
+            self._nursery.start_soon(self._ask, self._compared, one)
+        self._deliver(self._replay.order.ready())
         busy = RangeSet((work.lo, work.hi) for work in self._busy() if work.stage == stage.index)
         parts = [part for gap in stage.settled.gaps(lo, at) for part in busy.gaps(*gap)]
         works = [TaskRange(stage.index, *part) for part in parts]
@@ -270,24 +282,13 @@ class Replayer:
         self, stage: int, differing: list[tuple[int, int]], table: Table, data: bytes | None
     ) -> None:
         """Log the segments that differ from the record. Adjacent segments share one event."""
-        offsets = [0]
-        for _, size, _ in table:
-            offsets.append(offsets[-1] + size)
-        start = 0
-        while start < len(differing):
-            end = start + 1
-            while end < len(differing) and differing[end][1] == differing[end - 1][1] + 1:
-                end += 1
-            first, number = differing[start]
-            last = differing[end - 1][1]
-            run = table[number : last + 1]
-            self._recorder.segments(
-                stage,
-                first,
-                run,
-                data[offsets[number] : offsets[last + 1]] if data is not None else None,
-            )
-            start = end
+        offsets = [0, *accumulate(size for _, size, _ in table)]
+        # Adjacent segments have the same distance between their places in the two lists.
+        for _, group in groupby(enumerate(differing), lambda pair: pair[1][1] - pair[0]):
+            run = [each for _, each in group]
+            (first, lo), hi = run[0], run[-1][1] + 1
+            part = data[offsets[lo] : offsets[hi]] if data is not None else None
+            self._recorder.segments(stage, first, table[lo:hi], part)
 
     # ---- taking from the record ----
 
@@ -362,11 +363,6 @@ class Replayer:
 
     # ---- comparing ----
 
-    def _compare(self, one: _Comparing) -> None:
-        self._compared += 1
-        self._comparing[self._compared] = one
-        self._nursery.start_soon(self._ask, self._compared, one)
-
     async def _ask(self, number: int, one: _Comparing) -> None:
         """Ask the script's process which arguments of a segment equal the recorded ones.
 
@@ -382,8 +378,7 @@ class Replayer:
                 payloads.release(body)
         if old and self._scheduler.compare(number, one.stage, one.first, one.count, old, one.new):
             await trio.sleep(COMPARE_S)
-        if number in self._comparing:
-            self.same(number, ())
+        self.same(number, ())
 
     def same(self, number: int, ranges: Sequence[tuple[int, int]]) -> None:
         """Handle the answer to comparison `number`.
@@ -394,18 +389,11 @@ class Replayer:
         one = self._comparing.pop(number, None)
         if one is None:
             return
-        self._differs(one.stage, one.first, one.count, ranges)
-        self._scheduler.run_again(TaskRange(one.stage.index, one.first, one.first + one.count))
-
-    def _differs(
-        self, stage: StageState, first: int, count: int, equal: Sequence[tuple[int, int]]
-    ) -> None:
-        """Use the recorded results for the `equal` tasks of a segment that has been compared."""
-        for reuse in self._replay.compared(stage.index, first, count, equal):
+        for reuse in self._replay.compared(one.stage.index, one.first, one.count, ranges):
             self._recorder.again(reuse.event)
-            self._take(stage, reuse)
-        for offer in self._replay.order.ready():
-            self._scheduler.deliver(*offer)
+            self._take(one.stage, reuse)
+        self._deliver(self._replay.order.ready())
+        self._scheduler.run_again(TaskRange(one.stage.index, one.first, one.first + one.count))
 
     def end(self) -> None:
         """Notify the user if the script has ended without repeating some of its recorded calls."""
@@ -423,8 +411,7 @@ class Replayer:
     def stop(self) -> None:
         """End the replay, because the script is saving a checkpoint, which replaces the record."""
         self.stopped = True
-        for offer in self._replay.order.give_up():
-            self._scheduler.deliver(*offer)
+        self._deliver(self._replay.order.give_up())
         self._comparing.clear()
 
     def _busy(self) -> list[TaskRange]:
@@ -459,13 +446,16 @@ class Replayer:
             found += order.offer(stage, a, b, part)
         return found
 
+    def _deliver(self, offers: Sequence[tuple[int, int, int, Item]]) -> None:
+        for offer in offers:
+            self._scheduler.deliver(*offer)
+
     def strike(self, stage: int, lo: int, hi: int) -> None:
         """Stop waiting for the cancelled tasks [lo, hi), so that later results can be delivered.
 
         If `hi` is -1, the range extends to the end of the stage.
         """
-        for offer in self._replay.order.strike(stage, lo, limits.TASKS_MAX if hi < 0 else hi):
-            self._scheduler.deliver(*offer)
+        self._deliver(self._replay.order.strike(stage, lo, limits.TASKS_MAX if hi < 0 else hi))
 
     # ---- waiting ----
 
@@ -512,5 +502,4 @@ class Replayer:
             log.debug(
                 "the script has diverged from its earlier run, so the recorded order is abandoned"
             )
-            for offer in order.give_up():
-                self._scheduler.deliver(*offer)
+            self._deliver(order.give_up())

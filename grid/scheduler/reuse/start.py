@@ -13,7 +13,6 @@ from grid.ipc.reuse.book import Book
 from grid.protocol import codec
 from grid.replication.state.events import Noted
 from grid.scheduler.extension import Extension, Run
-from grid.scheduler.recorder import EventRecorder
 from grid.scheduler.reuse.earlier import NAMESPACE, REUSED
 from grid.scheduler.reuse.reuser import Reuser
 
@@ -29,7 +28,7 @@ class Reuse(Extension):
     scheduler: Dispatcher
     place: Workspace
     nursery: trio.Nursery
-    run: Run | None
+    run: Run
 
     async def prepare(self) -> None:
         """Update the script's setup, and give the scheduler a `Reuser` if the job has a book.
@@ -38,9 +37,8 @@ class Reuse(Extension):
         """
         scheduler, place, run = self.scheduler, self.place, self.run
         place.setup = replace(place.setup, logs_keys=True)
-        if run is None or run.spec.reuse is None or run.copies is None:
+        if run.spec.reuse is None or run.copies is None:
             return
-        assert isinstance(scheduler.recorder, EventRecorder), "a job with --reuse needs a log"
         record = scheduler.recorder.again
         path = await place.data.path(run.spec.reuse.id, run.spec.reuse.size)
         known = await trio.to_thread.run_sync(lambda: codec.decode(path.read_bytes(), Book))
@@ -66,7 +64,6 @@ class Reuse(Extension):
 
     def conclude(self) -> str:
         """Tell the user how many results were reused."""
-        reuser, recorder = self.scheduler.reuser, self.scheduler.recorder
-        if reuser is not None and isinstance(recorder, EventRecorder):
-            recorder.tell("reuse", reuser.summary())
+        if (reuser := self.scheduler.reuser) is not None:
+            self.scheduler.recorder.tell("reuse", reuser.summary())
         return ""

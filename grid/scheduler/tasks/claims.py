@@ -119,13 +119,10 @@ class ClaimTable:
         requeue: list[tuple[int, int, int]] = []
         suspects: dict[int, list[RangeSet]] = {}
         for stage, ranges in missing.items():
-            orphans = RangeSet()
-            for lo, hi in ranges:
-                orphans.add(lo, hi)
-            for claimed in [own.get(stage), *(table.get(stage) for table in self._held.values())]:
-                if claimed is not None:
-                    for lo, hi in claimed:
-                        orphans.remove(lo, hi)
+            orphans = RangeSet(ranges)
+            for table in (own, *self._held.values()):
+                for lo, hi in table.get(stage, ()):
+                    orphans.remove(lo, hi)
             if not orphans.count:
                 continue
             history = [orphans, *self._suspects.get(stage, [])][: limits.CLAIM_MISSED_MAX]

@@ -28,7 +28,7 @@ import trio
 
 from dht.core.identity import PeerId
 from grid.ipc import wire
-from grid.ipc.ranges import RangeSet, TaskRange
+from grid.ipc.ranges import TaskRange
 from grid.ipc.watching import task_notes
 from grid.protocol import limits
 from grid.protocol.errors import RefusedError
@@ -45,6 +45,7 @@ from grid.storage import payload as payloads
 from grid.storage.payload import FileSlice, Payload
 from grid.worker.runner import TaskRunner
 from grid.worker.segments import Segment
+from grid.worker.task_queue import by_stage
 
 if TYPE_CHECKING:
     from grid.protocol.job import Stored
@@ -92,11 +93,15 @@ class Function(NamedTuple):
     """The value of `wire.Stage.key`."""
 
 
-class StageOwner(Protocol):
-    """The process that opened a stage and receives its results. It is the script or a task."""
+class StageOwner:
+    """The process that opened a stage and receives its results. It is the script or a task.
+
+    The defaults suit an owner that is no process, and takes each outcome in `settle`.
+    """
 
     def number(self, index: int) -> int:
         """Return the process's own number for the stage that the dispatcher calls `index`."""
+        return -1
 
     def settle(self, stage: StageState, lo: int, hi: int, item: Item) -> None:
         """Take the outcome of tasks [lo, hi). A replay can hold the outcome back, so that outcomes
@@ -113,12 +118,14 @@ class StageOwner(Protocol):
 
         The answer arrives later. Return False if the process can't be asked.
         """
+        return False
 
     def relax(self) -> None:
         """Let a paused process send pages again, if enough of its tasks have been settled."""
 
     def owes(self, index: int) -> bool:
         """Return True if results of the stage are still waiting for delivery."""
+        return False
 
     def remove(self, index: int) -> None:
         """Forget the stage."""
@@ -564,9 +571,7 @@ class Dispatcher:
     def sweep(self, now_s: float) -> list[TaskRange]:
         """Queue and return the unsettled tasks that no peer holds. Call this once per heartbeat."""
         missing = {stage.index: self.ledger.missing(stage.index) for stage in self.ledger.live}
-        own = self.runner.held()
-        for work in self.in_transit():
-            own.setdefault(work.stage, RangeSet()).add(work.lo, work.hi)
+        own = by_stage(self.in_transit(), self.runner.held())
         self.reruns.sweep()
         requeued = [TaskRange(*lost) for lost in self.claims.sweep(missing, own, now_s)]
         if requeued:

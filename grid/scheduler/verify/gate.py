@@ -20,7 +20,7 @@ from grid.ipc.verification import LEFT_BEHIND, Mode, parse_mode
 from grid.protocol.job import FAILED
 from grid.scheduler.extension import Extension, Run
 from grid.scheduler.recorder import EventRecorder
-from grid.scheduler.tasks.result_gate import GateContext, Granting, OpenGate, ResultGate
+from grid.scheduler.tasks.result_gate import GateContext, Granting, ResultGate
 from grid.scheduler.verify.account import Account
 from grid.scheduler.verify.assignment import Assignment
 from grid.scheduler.verify.owners import Owners
@@ -45,7 +45,7 @@ def open_gate(run: Run, members: Members, context: GateContext) -> ResultGate:
     options = run.spec.options
     mode = parse_mode(options.verify)
     if mode is None:
-        return OpenGate(context.scheduler)
+        return ResultGate(context.scheduler)
     recorder = context.scheduler.recorder
     assert run.replica is not None, f"job {run.job.hex()[:8]} has --verify but no log"
     assert isinstance(recorder, EventRecorder), (
@@ -86,21 +86,20 @@ class VerifyReport(Extension):
         known.verify = self._gate().describe()
 
 
-class _VerifyingGate:
-    """The gate of a job with `--verify`. `ResultGate` documents its methods."""
+class _VerifyingGate(ResultGate):
+    """The gate of a job with `--verify`. It overrides every method of `ResultGate`."""
 
     allows_referrals = False
 
     def __init__(
         self, mode: Mode, context: GateContext, members: Members, account: Account, wait_s: float
     ) -> None:
-        self.shortage = ""
+        super().__init__(context.scheduler)
         self._account = account
-        self._verifier = Verifier(mode, context, members, account, self._ballots_changed)
-        self._assignment = Assignment(context, self._verifier, wait_s)
-
-    def _ballots_changed(self) -> None:
-        self._assignment.hand_out()
+        self._verifier = Verifier(
+            mode, context, members, account, lambda: self._assignment.hand_out()
+        )
+        self._assignment: Assignment = Assignment(context, self._verifier, wait_s)
 
     def own_result(self, stage: int, lo: int, hi: int, body: Payload, elapsed_us: int) -> None:
         self._verifier.own_result(TaskRange(stage, lo, hi), body, elapsed_us)
