@@ -21,7 +21,8 @@ progress bar, and `command.py` is the script behind the command `grid sql`. `own
 the SQL parser apart from another version that a script uses.
 
 Only tasks import DataFusion. The command line imports several of these modules, and must work
-without DataFusion and pyarrow. Those two packages are therefore imported only inside functions.
+without DataFusion and pyarrow. DataFusion is therefore imported only inside functions, and pyarrow
+through `arrow.py`.
 """
 
 from grid.data.sql import own_sqlglot

@@ -20,6 +20,7 @@ from typing import Any, NamedTuple
 
 import grid
 from grid.data.sql import formats, progress, readers, text
+from grid.data.sql.arrow import pa
 from grid.data.sql.errors import SqlError
 from grid.data.sql.readers import Chunk, CutInQuotes
 from grid.data.sql.reading import blocks, columns, csv_files, findings, json_files, schemas
@@ -111,8 +112,6 @@ def _with_model(chunks: list[Chunk]) -> list[Chunk]:
 
 def _converted(name: str, chunks: list[Chunk]) -> Table:
     """Convert the chunks in tasks, and repeat each task that the whole table has overruled."""
-    import pyarrow as pa
-
     shares, read = list(_shares(chunks)), progress.Named("read", read_share)
     results = list(progress.counted(grid.map(read, shares), "reading files", len(shares)))
     evidence, options = _combined(results), chunks[0].options or {}
@@ -232,8 +231,6 @@ def read_files(chunks: list[Chunk], schema: Any = None) -> Converted:
 
     The file has the given `schema`, or by default the schema that the share's rows need.
     """
-    import pyarrow as pa
-
     if schema is not None:
         decided = {each.name: Reading(each.type) for each in schema}
         return Converted(schema, read_share(chunks, decided, schema).file)

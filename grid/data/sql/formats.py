@@ -24,6 +24,7 @@ import msgspec
 
 import grid
 from grid.api.remote_files import fs
+from grid.data.sql.arrow import pa, pc, pq
 from grid.data.sql.parquet import nested, types
 
 SUFFIXES = {
@@ -93,8 +94,6 @@ def created(path: str | os.PathLike[str]) -> Iterator[Any]:
     """
     import lzma
 
-    import pyarrow as pa
-
     name, codec = os.fspath(path), codec_of(path)
     here = str(grid.scratch()) if fs.is_url(name) else name
     with lzma.open(here, "wb") if codec == "xz" else pa.output_stream(here, codec) as out:
@@ -106,9 +105,6 @@ def created(path: str | os.PathLike[str]) -> Iterator[Any]:
 
 def write_parquet(reader: Any, out: Any, **options: Any) -> None:
     """Write a `RecordBatchReader`'s rows as Parquet. Intervals become text (`types.storable`)."""
-    import pyarrow as pa
-    import pyarrow.parquet as pq
-
     schema = types.storable(reader.schema)
     with pq.ParquetWriter(out, schema, **options) as writer:
         held, size = [], 0
@@ -126,8 +122,6 @@ def write_parquet(reader: Any, out: Any, **options: Any) -> None:
 
 def write_arrow(reader: Any, out: IO[bytes]) -> None:
     """Write the rows in Arrow's IPC file format."""
-    import pyarrow as pa
-
     with pa.ipc.new_file(out, reader.schema) as writer:
         for batch in reader:
             writer.write_batch(batch)
@@ -138,8 +132,6 @@ def write_csv(reader: Any, out: IO[bytes], delimiter: str = ",") -> None:
 
     We don't use Arrow's own CSV writer, because it quotes every string and rejects list columns.
     """
-    import pyarrow as pa
-    import pyarrow.compute as pc
 
     def cells(column: Any) -> Any:
         texts = as_text(column)
@@ -165,8 +157,6 @@ def watched_for_formulas(reader: Any) -> Any:
 
     A spreadsheet runs such text when it opens a CSV file, even if the text is in quotes.
     """
-    import pyarrow as pa
-    import pyarrow.compute as pc
 
     def warn(name: str, column: Any) -> bool:
         if column.type not in (pa.string(), pa.large_string(), pa.string_view()):
@@ -247,16 +237,12 @@ _JSON = msgspec.json.Encoder(enc_hook=str, decimal_format="number")
 
 
 def _is_number(kind: Any) -> bool:
-    import pyarrow as pa
-
     return bool(
         pa.types.is_integer(kind) or pa.types.is_floating(kind) or pa.types.is_decimal(kind)
     )
 
 
 def _is_temporal(kind: Any) -> bool:
-    import pyarrow as pa
-
     return bool(pa.types.is_temporal(kind)) or types.is_interval(kind)
 
 
@@ -275,8 +261,6 @@ def _values(column: Any) -> list[Any]:
 
 def as_text(column: Any) -> Any:
     """Convert an Arrow column to strings. Nulls remain null."""
-    import pyarrow as pa
-    import pyarrow.compute as pc
 
     def each(show: Callable[[Any], str], values: Any = column) -> Any:
         return pa.array(

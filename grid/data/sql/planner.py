@@ -21,6 +21,7 @@ from typing import Any
 
 import grid
 from grid.data.sql import plan, runtime_filters
+from grid.data.sql.arrow import pa
 from grid.data.sql.engine import catalog, local, resources, session
 from grid.data.sql.plan import Kind, Node, Unsplittable
 from grid.data.sql.protobuf import field, get
@@ -142,8 +143,6 @@ def result_schema(schema: Any, tables: Mapping[str, Table]) -> bytes:
 
     For example, `sum(sales/*.csv.price)` becomes `sum(price)`, and a second `id` becomes `id_1`.
     """
-    import pyarrow as pa
-
     columns: dict[str, Any] = {}
     for column in schema:
         name = column.name
@@ -212,8 +211,6 @@ def _reader(context: Any, root: Node, stage: int) -> Node:
 
     The columns in a stage's files are numbered, because a plan's column names need not be unique.
     """
-    import pyarrow as pa
-
     schema = _schema(context, root)
     numbered = pa.record_batch(
         [pa.nulls(0, kind) for kind in schema.types], list(map(str, range(len(schema))))

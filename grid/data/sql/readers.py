@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 
 import grid
 from grid.data.sql import formats
+from grid.data.sql.arrow import pa
 
 BLOCK_BYTES = 2 << 20
 """The number of bytes that are parsed at once."""
@@ -64,8 +65,6 @@ class Note(NamedTuple):
 @contextlib.contextmanager
 def opened(file: grid.File) -> Iterator[Any]:
     """Open `file` for binary reading, and decompress it if its suffix says so."""
-    import pyarrow as pa
-
     codec = formats.codec_of(file)
     with file.open("rb") as raw:
         if codec == "xz":

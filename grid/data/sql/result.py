@@ -14,6 +14,7 @@ from typing import Any
 
 import grid
 from grid.data.sql import formats, shuffle, workbook
+from grid.data.sql.arrow import pa
 from grid.data.sql.engine import local
 from grid.data.sql.shuffle import Piece
 
@@ -36,8 +37,6 @@ class Result:
     @property
     def schema(self) -> Any:
         """The names and types of the columns, as a `pyarrow.Schema`."""
-        import pyarrow as pa
-
         return pa.ipc.read_schema(pa.py_buffer(self._schema))
 
     def batches(self) -> Any:
@@ -45,8 +44,6 @@ class Result:
 
         Use this method for a result that doesn't fit into memory.
         """
-        import pyarrow as pa
-
         schema = self.schema
         return pa.RecordBatchReader.from_batches(
             schema, (each for piece in self._pieces for each in shuffle.read(piece, schema))

@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 import grid
+from grid.data.sql.arrow import pa
 
 INLINE_BYTES_MAX = 64 << 10
 """The total size up to which a task's small pieces are returned in its result."""
@@ -66,8 +67,6 @@ def _files(batches: Iterable[Any], stem: Path) -> Iterator[tuple[Path, int, int]
     """Write `batches` to files of about `PIECE_BYTES`. Yield each file's path, size and row
     count.
     """
-    import pyarrow as pa
-
     filled = (batch for batch in batches if batch.num_rows)
     for number, first in enumerate(filled):
         path, rows = stem.with_suffix(f".{number}"), 0
@@ -85,8 +84,6 @@ def _files(batches: Iterable[Any], stem: Path) -> Iterator[tuple[Path, int, int]
 
 def read(piece: Piece, schema: Any) -> Iterator[Any]:
     """Yield a piece's record batches with the names and types of `schema`."""
-    import pyarrow as pa
-
     reader = pa.ipc.open_file(
         piece.data if isinstance(piece.data, bytes) else pa.memory_map(piece.data.__fspath__())
     )

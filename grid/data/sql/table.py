@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 from grid.api.files import File
+from grid.data.sql.arrow import pa
 
 NULL_PARTITION = "__HIVE_DEFAULT_PARTITION__"
 """The value that stands for null in a folder name, by Hive's convention."""
@@ -90,8 +91,6 @@ def plain(kind: Any) -> Any:
 
     Some file formats and libraries don't support those encodings.
     """
-    import pyarrow as pa
-
     if pa.types.is_dictionary(kind):
         return plain(kind.value_type)
     if pa.types.is_string_view(kind):

@@ -17,6 +17,7 @@ from grid.api.files import StoredFile
 from grid.api.folders.unsent_messages import is_session
 from grid.api.session.current import current
 from grid.data.sql import convert, formats
+from grid.data.sql.arrow import pa
 from grid.data.sql.engine import local
 from grid.data.sql.errors import SqlError
 from grid.data.sql.files import listing, partitions, signatures
@@ -149,8 +150,6 @@ def identify(files: list[grid.File]) -> list[tuple[str, grid.File]]:
 
 def _of_frame(frame: Any) -> Table:
     """Store a data frame, an Arrow table or a dict of columns as a table of one Parquet file."""
-    import pyarrow as pa
-
     if "pandas" in sys.modules and isinstance(frame, sys.modules["pandas"].DataFrame):
         frame = pa.Table.from_pandas(frame, preserve_index=any(frame.index.names))
     rows = pa.table(frame)

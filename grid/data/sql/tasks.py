@@ -15,6 +15,7 @@ from typing import Any
 
 from grid.api.errors import GridError
 from grid.data.sql import plan, shuffle
+from grid.data.sql.arrow import pa
 from grid.data.sql.engine import catalog, local, messages, resources, session
 from grid.data.sql.plan import Kind, Node, Split, Unsplittable
 from grid.data.sql.planner import result_schema
@@ -116,8 +117,6 @@ def whole_query(query: str, tables: Mapping[str, Table], frugal: bool, cores: in
         context = session.open_session(
             folder, {"execution.target_partitions": partitions}, frugal, 4 * cores, cores
         )
-        import pyarrow as pa
-
         files = [file for table in tables.values() for file in table.files]
         # A file outside the grid is first copied without its columns. The plan says which it needs.
         external = [file for file in dict.fromkeys(files) if local.is_external(file)]

@@ -17,6 +17,7 @@ from collections.abc import Iterator
 from typing import Any
 
 from grid.data.sql import formats
+from grid.data.sql.arrow import pa, pc
 from grid.data.sql.engine import local
 from grid.data.sql.errors import SqlError
 
@@ -136,23 +137,20 @@ def _values(column: Any) -> list[Any] | None:
     An entry is None if Excel can't hold the value. The result is None for a column of text, or of
     a type that Excel lacks.
     """
-    import pyarrow as pa
-    import pyarrow.compute as pc
-
-    kind, types = column.type, pa.types
-    if types.is_boolean(kind):
+    kind = column.type
+    if pa.types.is_boolean(kind):
         return list(column.to_pylist())
-    if types.is_floating(kind):
+    if pa.types.is_floating(kind):
         # The detour through text keeps a 32-bit 0.1 from becoming 0.10000000149.
         floats = column.cast(pa.string()).cast(pa.float64()).to_pylist()
         return [each if each is not None and math.isfinite(each) else None for each in floats]
-    if types.is_integer(kind) or types.is_decimal(kind):
+    if pa.types.is_integer(kind) or pa.types.is_decimal(kind):
         return [None if each is None else _exact(each) for each in column.to_pylist()]
-    if types.is_time(kind):
+    if pa.types.is_time(kind):
         return _days(column.cast(pa.time64("us"), safe=False), 0, range(1))
-    if types.is_duration(kind):
+    if pa.types.is_duration(kind):
         return _days(column.cast(pa.duration("us"), safe=False), 0, range(DAYS.stop))
-    if types.is_date(kind) or types.is_timestamp(kind):
+    if pa.types.is_date(kind) or pa.types.is_timestamp(kind):
         # Excel has no time zones, so a cell gets the time on the clock in the column's zone.
         clock = pc.local_timestamp(column) if getattr(kind, "tz", None) else column
         return _days(clock.cast(pa.timestamp("us"), safe=False), _DAY_OF_1970, DAYS)
@@ -176,15 +174,13 @@ def _days(column: Any, first: int, valid: range) -> list[float | None]:
 
 def _style(kind: Any) -> str:
     """Return Excel's number format for the Arrow type `kind`."""
-    from pyarrow import types
-
-    if types.is_decimal(kind) and 0 < kind.scale <= DIGITS_MAX:
+    if pa.types.is_decimal(kind) and 0 < kind.scale <= DIGITS_MAX:
         return "0." + "0" * int(kind.scale)
     styles = {
-        types.is_integer: "0",
-        types.is_date: "yyyy-mm-dd",
-        types.is_timestamp: "yyyy-mm-dd hh:mm:ss",
-        types.is_time: "hh:mm:ss",
-        types.is_duration: "[h]:mm:ss",
+        pa.types.is_integer: "0",
+        pa.types.is_date: "yyyy-mm-dd",
+        pa.types.is_timestamp: "yyyy-mm-dd hh:mm:ss",
+        pa.types.is_time: "hh:mm:ss",
+        pa.types.is_duration: "[h]:mm:ss",
     }
     return next((style for fits, style in styles.items() if fits(kind)), "General")

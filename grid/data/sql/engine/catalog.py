@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from grid.data.sql import text
+from grid.data.sql.arrow import pa, pq
 from grid.data.sql.engine import footers, layout, refit
 from grid.data.sql.engine.session import configure, frame_of, register_views
 from grid.data.sql.errors import SqlError
@@ -143,9 +144,6 @@ def _add_views(
 
 def _footer(table: Table, links: Sequence[Path], at: int) -> Any:
     """Read the footer of one of the table's files. Raises SqlError if there is none."""
-    import pyarrow as pa
-    import pyarrow.parquet as pq
-
     try:
         return pq.read_metadata(links[at])
     except (OSError, pa.ArrowException):
@@ -201,7 +199,6 @@ def _scan(
     column that can't be scanned. No file has a column of that name, so DataFusion leaves the real
     one alone, and the name shows in a query's plan only if the query needs the column.
     """
-    import pyarrow as pa
     from datafusion import column, functions, literal
 
     texts = {each.name for each in schema if uses_views and each.type == pa.string()} - {*absent}

@@ -14,6 +14,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
+from grid.data.sql.arrow import pa
 from grid.data.sql.engine import footers
 from grid.data.sql.errors import SqlError
 from grid.data.sql.parquet import nested, types
@@ -50,8 +51,6 @@ def of_table(
     `schemas` pairs each distinct stored schema with the indexes of its files. `footer` reads the
     footer of the file with an index, and is called only where types differ.
     """
-    import pyarrow as pa
-
     is_declared = table.schema is not None
     names = dict.fromkeys(table.schema.names if is_declared else table.partitions)
     for schema, files in () if is_declared else schemas:
@@ -114,8 +113,6 @@ def of_table(
 
 def _common(variants: list[_Variant], footer: Callable[[int], Any]) -> tuple[Any, list[_Variant]]:
     """Return a column's type, or None if it has none, and two variants that differ, if any do."""
-    import pyarrow as pa
-
     kind, pair = _widest(variants)
     if kind is None:
         # A writer that sees only nulls has to make up a type, as pandas does with float.
@@ -133,8 +130,6 @@ def _common(variants: list[_Variant], footer: Callable[[int], Any]) -> tuple[Any
 
 
 def _widest(variants: list[_Variant]) -> tuple[Any, list[_Variant]]:
-    import pyarrow as pa
-
     typed = [each for each in variants if not pa.types.is_null(each.kind)]
     kinds = [types.queried(each.kind) for each in typed]
     kind, pair = kinds[0] if kinds else pa.null(), list[_Variant]()

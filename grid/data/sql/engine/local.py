@@ -21,6 +21,7 @@ from typing import Any, TypeVar
 
 import grid
 from grid.api.remote_files.extents import External, is_at_hand
+from grid.data.sql.arrow import pa, pq
 from grid.data.sql.engine.resources import prepare_worker
 from grid.data.sql.errors import SqlError
 
@@ -100,9 +101,6 @@ def parquet(file: grid.File, folder: Path, span: tuple[int, int] = (0, 0), scan:
     whole_bytes_max = EXTERNAL_WHOLE_BYTES_MAX if is_external(file) else WHOLE_BYTES_MAX
     if file.size <= whole_bytes_max or all(map(is_at_hand, file.extents)):
         return os.path.abspath(file)
-    import pyarrow as pa
-    import pyarrow.parquet as pq
-
     try:
         with file.open("rb") as data:
             footer = pq.read_metadata(data)

@@ -19,6 +19,7 @@ from typing import Any, NamedTuple, TypeVar
 import grid
 from grid.api.errors import GridError
 from grid.data.sql import formats, progress
+from grid.data.sql.arrow import pa, pq
 from grid.data.sql.engine import local
 from grid.data.sql.errors import SqlError
 from grid.data.sql.parquet import nested, types
@@ -101,9 +102,6 @@ def rewrite_file(file: grid.File, path: str, span: tuple[int, int], order: Order
     Raises SqlError, which calls the file `path`, if it is damaged or a value would change.
     """
     with local.scratch() as folder:
-        import pyarrow as pa
-        import pyarrow.parquet as pq
-
         with file.open("rb") as data:
             stored = types.stored_schema(pq.read_metadata(data))
         own, all_names = stored.names, order.schema.names
@@ -147,8 +145,6 @@ def rewrite_file(file: grid.File, path: str, span: tuple[int, int], order: Order
 
 def _conformed(array: Any, stored: Any, target: Any) -> Any:
     """Convert `array`, whose stored type is `stored`, to `target`. Intervals become text."""
-    import pyarrow as pa
-
     kind = types.without_intervals(target)
     array = array.storage if isinstance(array, pa.ExtensionArray) else array
     if array.null_count == len(array):

@@ -14,6 +14,7 @@ from typing import IO, Any
 import grid
 from grid.api.files import StoredFile
 from grid.data.sql import formats
+from grid.data.sql.arrow import pa
 from grid.data.sql.errors import SqlError
 
 HEAD_BYTES = 512
@@ -134,8 +135,6 @@ def _first(patterns: dict[str, bytes], head: bytes) -> str:
 
 
 def _inflated_head(name: str, data: IO[bytes], codec: str) -> Any:
-    import pyarrow as pa
-
     try:
         with lzma.open(data) if codec == "xz" else pa.input_stream(data, codec) as inflated:
             return inflated.read(HEAD_BYTES)

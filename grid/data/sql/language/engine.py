@@ -16,6 +16,7 @@ from typing import Any
 from sqlglot import exp
 from sqlglot.errors import SqlglotError
 
+from grid.data.sql.arrow import pa
 from grid.data.sql.language import PARSER_SETTINGS, udfs
 from grid.data.sql.language.dialect import WRITER_OPTIONS, Writer, build, write
 from grid.data.sql.language.scopes import Field
@@ -48,8 +49,6 @@ def type_of(node: exp.Expr) -> Any:
 
     The answer is kept in the node, so all rules must already have been applied within `node`.
     """
-    import pyarrow as pa
-
     if isinstance(node, exp.Paren | exp.Alias):
         return type_of(node.this)
     if node.is_string:
@@ -110,8 +109,6 @@ def _probed(root: exp.Expr) -> Any:
 @functools.lru_cache(ANSWERS_KEPT_MAX)
 def _planned(query: str, kinds: tuple[Any, ...]) -> Any:
     """Return the type of the first column of `query`, whose table "probe" has these types."""
-    import pyarrow as pa
-
     session = _session()
     columns = {f"c{at}": pa.nulls(0, kind) for at, kind in enumerate(kinds or [pa.null()])}
     session.deregister_table("probe")
@@ -157,8 +154,6 @@ def is_a(node: exp.Expr, *families: str) -> bool:
     addition, "text" stands for all string types, "number" for all numeric types, and "any_list"
     for all list types.
     """
-    import pyarrow as pa
-
     kind = type_of(node)
     groups = {
         "text": ("string", "large_string", "string_view"),

@@ -14,6 +14,7 @@ from decimal import Decimal
 
 from sqlglot import exp
 
+from grid.data.sql.arrow import pa
 from grid.data.sql.language.dialect import build, call, operand
 from grid.data.sql.language.engine import cast, is_a, type_of
 from grid.data.sql.language.rules import Context, rule
@@ -93,8 +94,6 @@ def _bits(node: exp.Expr) -> int:
 
 def _checked(node: exp.Expr) -> exp.Expr:
     """Return an equivalent of the sum, difference or product of integers that can't wrap around."""
-    import pyarrow as pa
-
     one, other = _bits(node.this), _bits(node.expression)
     bits = one + other if isinstance(node, exp.Mul) else max(one, other) + 1
     if bits < 64:

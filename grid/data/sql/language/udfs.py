@@ -16,6 +16,7 @@ import re
 from collections.abc import Callable
 from typing import Any
 
+from grid.data.sql.arrow import pa
 from grid.data.sql.errors import SqlError
 
 SHOWN_CHARS = 60
@@ -124,7 +125,6 @@ def register(session: Any) -> None:
 
 @functools.cache
 def _functions() -> list[Any]:
-    import pyarrow as pa
     from datafusion import udf
 
     def by_row(name: str, function: Callable[..., Any], inputs: list[Any], output: Any) -> Any:

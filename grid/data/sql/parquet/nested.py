@@ -9,14 +9,14 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
+from grid.data.sql.arrow import pa
+
 
 def shape(kind: Any) -> str:
     """Return "struct", "list" or "map" for a nested type, and "" for a leaf."""
-    from pyarrow import types
-
-    if types.is_list(kind) or types.is_large_list(kind) or types.is_fixed_size_list(kind):
+    if pa.types.is_list(kind) or pa.types.is_large_list(kind) or pa.types.is_fixed_size_list(kind):
         return "list"
-    return "struct" if types.is_struct(kind) else "map" if types.is_map(kind) else ""
+    return "struct" if pa.types.is_struct(kind) else "map" if pa.types.is_map(kind) else ""
 
 
 def members(kind: Any) -> list[Any]:
@@ -36,8 +36,6 @@ def leaves(kind: Any) -> Iterator[Any]:
 
 def with_members(kind: Any, fields: Sequence[Any]) -> Any:
     """Return a nested type like `kind`, with `fields` as its members."""
-    import pyarrow as pa
-
     if shape(kind) == "struct":
         return pa.struct(fields)
     if shape(kind) == "map":
@@ -65,8 +63,6 @@ def parts(array: Any) -> list[Any]:
 
 def with_parts(array: Any, arrays: Sequence[Any], names: Sequence[str] = ()) -> Any:
     """Return the nested `array` with other `parts`. A struct's fields may also get new `names`."""
-    import pyarrow as pa
-
     names = names or [each.name for each in members(array.type)]
     kind = with_members(
         array.type, [pa.field(name, each.type) for name, each in zip(names, arrays, strict=True)]

@@ -11,6 +11,7 @@ from collections.abc import Sequence
 from decimal import Decimal
 from typing import Any
 
+from grid.data.sql.arrow import pa, pc
 from grid.data.sql.parquet import nested
 
 FLOAT_DIGITS = 15
@@ -27,8 +28,6 @@ def stored_schema(footer: Any, is_literal: bool = False) -> Any:
 
     With `is_literal`, UUIDs and intervals are the bytes that hold them.
     """
-    import pyarrow as pa
-
     columns = enumerate(footer.schema)
     schema = footer.schema.to_arrow_schema()
     intervals = () if is_literal else (schema.metadata or {}).get(INTERVALS, b"").split()
@@ -62,8 +61,6 @@ def storable(schema: Any) -> Any:
     Parquet's own intervals can't be negative or finer than a millisecond, and pyarrow doesn't write
     them. Intervals therefore become text, and the metadata lets `stored_schema` recognise them.
     """
-    import pyarrow as pa
-
     leaves = (leaf for kind in schema.types for leaf in nested.leaves(kind))
     numbers = [str(number) for number, leaf in enumerate(leaves) if is_interval(leaf)]
     if not numbers:
@@ -74,8 +71,6 @@ def storable(schema: Any) -> Any:
 
 def without_intervals(kind: Any) -> Any:
     """Return `kind` with text in place of intervals."""
-    import pyarrow as pa
-
     return nested.retyped(kind, lambda leaf: pa.string() if is_interval(leaf) else leaf)
 
 
@@ -86,8 +81,6 @@ def is_interval(kind: Any) -> bool:
 
 def queried(kind: Any) -> Any:
     """Return the type that a query sees for a column of the stored type `kind`."""
-    import pyarrow as pa
-
     usual = {
         pa.string_view(): pa.string(),
         pa.binary_view(): pa.binary(),
@@ -119,30 +112,27 @@ def wider(one: Any, other: Any) -> Any:
 
     The result holds every value, unless `limit` says otherwise.
     """
-    import pyarrow as pa
-    from pyarrow import types
-
-    if one == other or types.is_null(other):
+    if one == other or pa.types.is_null(other):
         return one
-    if types.is_null(one):
+    if pa.types.is_null(one):
         return other
     if nested.shape(one) or nested.shape(other):
         return _wider_nested(one, other) if nested.shape(one) == nested.shape(other) else None
     pair = one, other
-    if all(types.is_timestamp(each) or types.is_date(each) for each in pair):
-        times = list(filter(types.is_timestamp, pair))
+    if all(pa.types.is_timestamp(each) or pa.types.is_date(each) for each in pair):
+        times = list(filter(pa.types.is_timestamp, pair))
         # A time without a zone counts as UTC, as it does in a query.
         zones = [getattr(each, "tz", None) for each in pair]
         zone = zones[0] if len({*zones}) == 1 else "UTC"
         units = [each.unit for each in times]
         return pa.timestamp(max(units, key=TICKS.__getitem__), zone) if units else pa.date32()
     exact = list(filter(None, map(_digits, pair)))
-    if exact and any(map(types.is_floating, pair)):
-        is_long = any(map(types.is_decimal, pair)) and sum(exact[0]) > FLOAT_DIGITS
+    if exact and any(map(pa.types.is_floating, pair)):
+        is_long = any(map(pa.types.is_decimal, pair)) and sum(exact[0]) > FLOAT_DIGITS
         return None if is_long else pa.float64()
     if len(exact) == 2 and (
-        any(map(types.is_decimal, pair))
-        or (pa.uint64() in pair and any(map(types.is_signed_integer, pair)))
+        any(map(pa.types.is_decimal, pair))
+        or (pa.uint64() in pair and any(map(pa.types.is_signed_integer, pair)))
     ):
         whole, scale = map(max, zip(*exact, strict=True))
         if whole + scale > DECIMAL_DIGITS_MAX:
@@ -157,16 +147,12 @@ def wider(one: Any, other: Any) -> Any:
 
 def _digits(kind: Any) -> tuple[int, int] | None:
     """Return the digits before and after the point of an integer or decimal type, or else None."""
-    from pyarrow import types
-
-    if types.is_integer(kind):
-        return len(str(1 << kind.bit_width - types.is_signed_integer(kind))), 0
-    return (kind.precision - kind.scale, kind.scale) if types.is_decimal(kind) else None
+    if pa.types.is_integer(kind):
+        return len(str(1 << kind.bit_width - pa.types.is_signed_integer(kind))), 0
+    return (kind.precision - kind.scale, kind.scale) if pa.types.is_decimal(kind) else None
 
 
 def _wider_nested(one: Any, other: Any) -> Any:
-    import pyarrow as pa
-
     kinds = {each.name: each.type for each in nested.members(one)}
     for name, each in zip(names_in(other, one), nested.members(other), strict=True):
         key = name or each.name
@@ -190,8 +176,6 @@ def pairs(kind: Any, target: Any) -> list[tuple[Any, Any]] | None:
 
     Return None if DataFusion can't convert the one to the other while it scans a file.
     """
-    import pyarrow as pa
-
     if pa.types.is_null(kind):
         return []
     if nested.shape(kind) != nested.shape(target):
@@ -224,23 +208,17 @@ def limit(kind: Any, target: Any) -> int | None:
     """Return the magnitude up to which the raw values of the leaf `kind` survive a cast to
     `target`, or None if all do.
     """
-    import pyarrow as pa
-    from pyarrow import types
-
-    if types.is_floating(target) and kind in (pa.int64(), pa.uint64()):
+    if pa.types.is_floating(target) and kind in (pa.int64(), pa.uint64()):
         return 1 << 53
-    if types.is_timestamp(target) and types.is_timestamp(kind) and kind.unit != target.unit:
+    if pa.types.is_timestamp(target) and pa.types.is_timestamp(kind) and kind.unit != target.unit:
         return (1 << 63) // (TICKS[target.unit] // TICKS[kind.unit]) if kind.unit != "ns" else 0
-    if types.is_timestamp(target) and types.is_date(kind):
+    if pa.types.is_timestamp(target) and pa.types.is_date(kind):
         return (1 << 63) // (TICKS[target.unit] * 86400)
     return None
 
 
 def uuid_texts(array: Any) -> Any:
     """Return an array of 16-byte values as text in the usual form, with four hyphens."""
-    import pyarrow as pa
-    import pyarrow.compute as pc
-
     validity, data = array.buffers()
     digits = pa.py_buffer(memoryview(data or b"").hex().encode())
     texts = pa.Array.from_buffers(
@@ -256,8 +234,6 @@ def interval_texts(array: Any) -> Any:
 
     The array has one of Arrow's three interval types, or the 12 bytes of Parquet's.
     """
-    import pyarrow as pa
-
     width = array.type.byte_width
     layout = struct.Struct({4: "<i", 8: "<ii", 12: "<iiI", 16: "<iiq"}[width])
     data = array.buffers()[1]

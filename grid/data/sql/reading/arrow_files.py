@@ -5,13 +5,12 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any
 
+from grid.data.sql.arrow import pa
 from grid.data.sql.readers import Chunk
 from grid.data.sql.table import plain
 
 
 def blocks(chunk: Chunk, data: Any, schema: Any) -> Iterator[Any]:
-    import pyarrow as pa
-
     # Arrow has a format for files and one for streams. Hugging Face's data sets use the second.
     if data.peek(6).startswith(b"ARROW1"):
         reader = pa.ipc.open_file(data)

@@ -7,6 +7,7 @@ import lzma
 from collections.abc import Iterator
 from typing import Any
 
+from grid.data.sql.arrow import pa
 from grid.data.sql.errors import SqlError
 from grid.data.sql.readers import Chunk, Note, opened
 from grid.data.sql.reading import arrow_files, csv_files, excel_files, json_files
@@ -20,8 +21,6 @@ def read(chunk: Chunk, schema: Any) -> Iterator[Any]:
 
     Raises SqlError if the file is unreadable, and CutInQuotes if the chunk ends within quotes.
     """
-    import pyarrow as pa
-
     rows = 0
     with explaining(chunk), opened(chunk.file) as data:
         read_blocks = READERS.get(chunk.kind, csv_files.blocks)
@@ -41,8 +40,6 @@ def read(chunk: Chunk, schema: Any) -> Iterator[Any]:
 @contextlib.contextmanager
 def explaining(chunk: Chunk) -> Iterator[None]:
     """Turn the errors of reading `chunk` into a SqlError that names its file."""
-    import pyarrow as pa
-
     try:
         yield
     except (

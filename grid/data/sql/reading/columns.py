@@ -15,6 +15,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 from typing import Any, NamedTuple
 
+from grid.data.sql.arrow import pa, pc
 from grid.data.sql.errors import SqlError
 from grid.data.sql.reading import notations, schemas, times
 from grid.data.sql.reading.notations import COMMA, ORDERS, PLAIN, POINT, Calendar, Digits, Notation
@@ -35,8 +36,6 @@ def guessed(name: str, only_times: bool = False, has_floats: bool = False) -> An
     other rows have such values. `has_floats` says that some values were stored as floats, so their
     points are decimal points.
     """
-    import pyarrow as pa
-
     guess = "times" if only_times else "floats" if has_floats else "all"
     return pa.field(name, pa.string(), metadata={"guess": guess})
 
@@ -46,8 +45,6 @@ def any_case(name: str, kind: Any) -> Any:
 
     Its reader must be able to give the values any wider type, in the second pass.
     """
-    import pyarrow as pa
-
     return pa.field(name, kind, metadata={"case": "any"})
 
 
@@ -92,7 +89,6 @@ class Rules(NamedTuple):
 
 def rules_of(name: str, options: Mapping[str, Any]) -> Rules:
     """Return the rules that the checked `options` of a call such as `read_csv` give a column."""
-    import pyarrow as pa
 
     def own(key: str) -> Any:
         value = options.get(key)
@@ -154,8 +150,6 @@ class Evidence:
     """True if the members of the column's structs are matched in any case."""
 
     def __add__(self, other: Evidence) -> Evidence:
-        import pyarrow as pa
-
         kinds, has_huge = self.kinds, self.has_huge or other.has_huge
         example, culprit = self.example or other.example, self.culprit or other.culprit
         if kinds is None or other.kinds is None:
@@ -190,8 +184,6 @@ class Evidence:
     @property
     def is_quoted(self) -> bool:
         """True if the values would be numbers or booleans if they were not strings of JSON."""
-        import pyarrow as pa
-
         kinds = (self.kinds or {}).values()
         return bool(kinds) and not self.has_unquoted and not any(map(pa.types.is_temporal, kinds))
 
@@ -207,8 +199,6 @@ class Evidence:
 
     def reading(self, rules: Rules, usual: Notation | None = None) -> Reading:
         """Return how to read the column. The notation `usual` wins if it is among the rivals."""
-        import pyarrow as pa
-
         if self.kinds is None:
             # A column of nothing but markers remains text, since "NA" may mean North America.
             return Reading(rules.kind or (pa.string() if self.has_markers else pa.null()))
@@ -231,8 +221,6 @@ def decided(evidence: Mapping[str, Evidence], rules: Mapping[str, Rules]) -> dic
     do, provided that they agree and spell dates alike. `12/25/2023` says nothing about `10-11-12`.
     Likewise, `1.200` is 1200 if all other columns with fractions have decimal commas.
     """
-    import pyarrow as pa
-
     readings = {name: known.reading(rules[name]) for name, known in evidence.items()}
     orders = {name: each.notation for name, each in readings.items() if each.notation in ORDERS}
 
@@ -259,9 +247,6 @@ def examined(
     `row` is the number of the block's first row in `file`. Returns the new evidence, and the parsed
     values in each notation that fits the block.
     """
-    import pyarrow as pa
-    import pyarrow.compute as pc
-
     allowed = [each for each in rules.notations if known.kinds is None or each in known.kinds]
     if not is_guessed(column):
         if pa.types.is_null(values.type):
@@ -347,8 +332,6 @@ def _first_where(holds: Callable[[Any], bool], texts: Any, first: int) -> int:
 
 def _old_year(moments: Any, cell: Callable[[int], Cell]) -> Cell | None:
     """Return the latest date if it has a two-digit year that other programs read as 19xx."""
-    import pyarrow.compute as pc
-
     latest = pc.max(moments)
     year = latest.cast("string").as_py()[:4]
     if not "2030" <= year <= "2068" or not year.isdigit():
@@ -362,8 +345,6 @@ def typed(values: Any, reading: Reading, rules: Rules, found: Mapping[Notation, 
 
     Raises SqlError if they don't fit, which means that the file has changed since it was examined.
     """
-    import pyarrow as pa
-
     if reading.kind == pa.string():
         return values
     if (known := found.get(reading.notation)) is not None and known.type == reading.kind:
@@ -380,9 +361,6 @@ def typed(values: Any, reading: Reading, rules: Rules, found: Mapping[Notation, 
 
 def _trimmed(texts: Any, rules: Rules) -> Any:
     """Strip whitespace from the values, and replace the markers of missing values with null."""
-    import pyarrow as pa
-    import pyarrow.compute as pc
-
     if isinstance(texts, pa.ChunkedArray):
         texts = texts.chunk(0) if texts.num_chunks == 1 else texts.combine_chunks()
     # Most columns have neither, and searching their bytes shows that many times faster.

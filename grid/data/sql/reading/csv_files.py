@@ -12,6 +12,7 @@ import re
 from collections.abc import Iterator, Mapping
 from typing import Any
 
+from grid.data.sql.arrow import pa, pc
 from grid.data.sql.readers import Chunk, Note, opened
 from grid.data.sql.reading import columns, csv_layout, csv_text
 from grid.data.sql.reading.csv_layout import Layout
@@ -54,8 +55,6 @@ def layout_of(chunk: Chunk) -> tuple[Layout, bool]:
 
 def blocks(chunk: Chunk, data: Any, schema: Any) -> Iterator[Any]:
     """Yield the rows of `chunk` as tables of text, followed by notes."""
-    import pyarrow as pa
-
     options = OF_871222D if chunk.options is None else chunk.options
     verbatim, told = options.get("verbatim", False), dict[str, bytes]()
     tell: Tell = told.setdefault  # type: ignore[assignment]
@@ -113,8 +112,6 @@ def _table(
     block: bytes, layout: Layout, kept: list[str], options: Mapping[str, Any], tell: Tell
 ) -> Any:
     """Parse the columns `kept` of the well-formed rows in `block`."""
-    import pyarrow.compute as pc
-
     syntax, width = layout.syntax, len(layout.names)
     if options.get("null_padding"):
         block = b"".join(_padded(row, layout) for row in syntax.cut(block))
@@ -177,8 +174,6 @@ def _check_joined(block: bytes, rows: int, layout: Layout, tell: Tell) -> None:
 
 
 def _parsed(block: bytes, layout: Layout, kept: list[str], options: Mapping[str, Any]) -> Any:
-    import pyarrow as pa
-    import pyarrow.compute as pc
     import pyarrow.csv
 
     syntax, ragged = layout.syntax, []

@@ -15,6 +15,7 @@ from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
 from grid.data.sql import readers
+from grid.data.sql.arrow import pa, pc
 from grid.data.sql.readers import CutInQuotes
 
 ROW_BYTES_MAX = 16 << 20
@@ -147,8 +148,6 @@ def _as_utf8(block: bytes, tell: Tell) -> bytes:
 
 def _as_array(block: bytes) -> Any:
     """Return an Arrow array whose only value is `block`, without copying it."""
-    import pyarrow as pa
-
     ends = pa.array([0, len(block)], pa.int32()).buffers()[1]
     return pa.Array.from_buffers(pa.binary(), 1, [None, ends, pa.py_buffer(block)])
 
@@ -249,8 +248,6 @@ def _has_standard_quotes(block: bytes, syntax: Syntax) -> bool:
 
 
 def _codes(block: bytes) -> Any:
-    import pyarrow as pa
-
     return pa.Array.from_buffers(pa.uint8(), len(block), [None, pa.py_buffer(block)])
 
 
@@ -259,16 +256,11 @@ def positions(block: bytes, byte: bytes) -> Any:
 
     Counting its true values is several times faster than `bytes.count`.
     """
-    import pyarrow as pa
-    import pyarrow.compute as pc
-
     return pc.equal(_codes(block), pa.scalar(byte[0], pa.uint8()))
 
 
 def matches(block: bytes, pattern: bytes) -> bool:
     """Search `block` with Arrow's regular expressions, which take linear time."""
-    import pyarrow.compute as pc
-
     return bool(pc.match_substring_regex(_as_array(block), pattern).true_count)
 
 

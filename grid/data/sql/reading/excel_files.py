@@ -16,6 +16,7 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 from xml.etree import ElementTree
 
+from grid.data.sql.arrow import pa
 from grid.data.sql.readers import Chunk, Note
 from grid.data.sql.reading import columns, csv_files, csv_layout
 from grid.data.sql.reading.csv_text import shown
@@ -34,8 +35,6 @@ _NO_VALUE = re.compile(
 
 def blocks(chunk: Chunk, data: Any, schema: Any) -> Iterator[Any]:
     """Yield notes about the workbook `data`, and then one table with the rows of a sheet."""
-    import pyarrow as pa
-
     options, content = chunk.options or {}, data.read()
     sheet, cells, other = _sheet(content, options.get("sheet"))
     top, left, bottom, right = _bounds(options.get("range", "A1"))
@@ -216,8 +215,6 @@ def _is_set(cell: Any) -> bool:
 
 def _column(name: str, cells: list[Any], as_text: bool) -> tuple[Any, Any]:
     """Return the field and the values of one column."""
-    import pyarrow as pa
-
     cells = [int(cell) if _is_whole(cell) else cell for cell in cells]
     classes = {*map(type, cells)} - {type(None)}
     if as_text or str in classes or (len(classes) > 1 and classes != {int, float}):

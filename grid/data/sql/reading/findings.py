@@ -10,6 +10,7 @@ import re
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
+from grid.data.sql.arrow import pa
 from grid.data.sql.errors import SqlError
 from grid.data.sql.readers import Note
 from grid.data.sql.reading import notations, times
@@ -43,8 +44,6 @@ def explained(
     `kind` is the files' format. Raises SqlError if a column's values don't fit the type that the
     user has given it.
     """
-    import pyarrow as pa
-
     function = FUNCTIONS.get(kind, f"read_{kind}")
     why_text, remarks = {}, [*warnings(notes)]
     layouts = " ".join({note.text: None for note in notes if note.kind == "layout"})
@@ -98,8 +97,6 @@ def _doubt(
 
     `has_commas` says that the table seems to come from a country with decimal commas.
     """
-    import pyarrow as pa
-
     notation, example = reading.notation, known.example
     keep = f"To keep the text, write {function}(…, types = {literal({column: 'VARCHAR'})})"
     if known.old_year:
@@ -157,8 +154,6 @@ def _kept(column: str, known: Evidence, function: str) -> str:
     """Return the sentence for a column that stayed text for the query's sake, or "" if its values
     would be text in any case.
     """
-    import pyarrow as pa
-
     cell = known.culprit or known.example
     if cell is None or known.is_quoted or not known.resembles_values:
         return ""

@@ -22,6 +22,7 @@ from decimal import Decimal
 from typing import Any
 
 from grid.data.sql import readers
+from grid.data.sql.arrow import pa, pc
 from grid.data.sql.readers import Chunk, CutInQuotes, Note
 from grid.data.sql.reading import columns, csv_text, json_records, notations, times
 from grid.data.sql.reading.json_records import Scanner, Tell
@@ -101,8 +102,6 @@ class _Parser:
 
     def table(self, piece: bytes) -> Any:
         """Return the rows that end in `piece`, or None. The last piece must be empty."""
-        import pyarrow as pa
-
         if (table := self._by_arrow(piece)) is not None:
             if self._counts_lines:
                 self.scanner.line += piece.count(b"\n") or piece.count(b"\r")
@@ -127,8 +126,6 @@ class _Parser:
 
     def _by_arrow(self, piece: bytes) -> Any:
         """Return the rows of `piece` with all strings unparsed, or None if that isn't safe."""
-        import pyarrow as pa
-
         if not self.scanner.is_between_rows or not re.match(rb"\s*{", piece):
             return None
         if self._known is None:
@@ -157,8 +154,6 @@ class _Parser:
         return table if _are_distinct(table.schema.names) else None
 
     def _by_python(self, name: str, values: list[Any]) -> tuple[Any, Any]:
-        import pyarrow as pa
-
         kind = pa.string() if self._is_typed(name) else None
         if self._is_final:
             (field,) = _without_times([self._fields[name]])
@@ -168,8 +163,6 @@ class _Parser:
 
     def _column(self, name: str, values: Any, classes: set[type]) -> tuple[Any, Any]:
         """Return a column's field and final values. If it is text, `classes` tells from what."""
-        import pyarrow as pa
-
         field = self._fields.get(name)
         if pa.types.is_nested(values.type):
             if _depth(values.type) > DEPTH_MAX:
@@ -189,7 +182,6 @@ class _Parser:
 
 def _parsed(piece: bytes, fields: list[Any] | None) -> Any:
     """Return Arrow's table of `piece`, with the types of `fields`, or None if Arrow rejects it."""
-    import pyarrow as pa
     import pyarrow.json
 
     schema = pa.schema(fields) if fields else None
@@ -215,9 +207,6 @@ def _are_distinct(names: list[str]) -> bool:
 
 def _is_faithful(values: Any, piece: bytes) -> bool:
     """Return False if `values` may have a rounded integer, or keys that differ only in case."""
-    import pyarrow as pa
-    import pyarrow.compute as pc
-
     if pa.types.is_struct(values.type):
         names = [each.name for each in values.type]
         return _are_distinct(names) and all(_is_faithful(each, piece) for each in values.flatten())
@@ -230,7 +219,6 @@ def _is_faithful(values: Any, piece: bytes) -> bool:
 
 def _without_times(fields: list[Any]) -> list[Any]:
     """Return `fields` with text in place of dates and times, at any depth."""
-    import pyarrow as pa
 
     def changed(kind: Any) -> Any:
         if pa.types.is_struct(kind):
@@ -246,9 +234,6 @@ def _with_times(values: Any, kind: Any, notation: notations.Calendar) -> Any:
     """Parse the strings within `values` that are times by the type `kind`, or by default all those
     that can be parsed.
     """
-    import pyarrow as pa
-    import pyarrow.compute as pc
-
     if pa.types.is_struct(values.type):
         found = {
             each.name: _with_times(inner, None if kind is None else kind[each.name].type, notation)
@@ -270,7 +255,6 @@ def _with_times(values: Any, kind: Any, notation: notations.Calendar) -> Any:
 
 def _blocks_of_871222d(chunk: Chunk, data: Any, schema: Any) -> Iterator[Any]:
     """Read a chunk exactly as that release does, since its peers read the table's other chunks."""
-    import pyarrow as pa
     import pyarrow.json
 
     head = data.readline().removeprefix(codecs.BOM_UTF8)

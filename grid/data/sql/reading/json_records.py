@@ -16,6 +16,7 @@ from collections.abc import Callable, Iterator, Sequence
 from decimal import Decimal
 from typing import Any
 
+from grid.data.sql.arrow import pa
 from grid.data.sql.reading.csv_text import shown
 from grid.data.sql.reading.schemas import NO_MEMBER, folded
 
@@ -146,8 +147,6 @@ def members(objects: Sequence[Any], names: Sequence[str] = ()) -> dict[str, list
 
 def array(values: list[Any], kind: Any, tell: Tell) -> Any:
     """Return `values` as an Arrow array of the type `kind`, or by default of the narrowest type."""
-    import pyarrow as pa
-
     classes = {*map(type, values)} - {type(None)}
     if kind is not None and not classes:
         return pa.nulls(len(values), kind)
@@ -177,8 +176,6 @@ def array(values: list[Any], kind: Any, tell: Tell) -> Any:
 
 
 def _scalar_type(values: list[Any], classes: set[type]) -> Any:
-    import pyarrow as pa
-
     if not classes or classes == {bool}:
         return pa.bool_() if classes else pa.null()
     if not classes <= {int, Decimal}:

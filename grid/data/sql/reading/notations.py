@@ -13,6 +13,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Any
 
+from grid.data.sql.arrow import pa, pc
 from grid.data.sql.reading import times
 
 TRIED_ROWS = 16
@@ -41,8 +42,6 @@ class Plain:
 
     def keeps(self, kind: Any) -> bool:
         """Return whether plain values of the type `kind` mean the same in this notation."""
-        import pyarrow as pa
-
         return self.has_floats or not (pa.types.is_floating(kind) or pa.types.is_decimal(kind))
 
     def to_plain(self, texts: Any) -> Any:
@@ -58,14 +57,10 @@ class Digits:
     thousands: str
 
     def keeps(self, kind: Any) -> bool:
-        import pyarrow as pa
-
         is_fraction = pa.types.is_floating(kind) or pa.types.is_decimal(kind)
         return bool(pa.types.is_integer(kind) or (is_fraction and "." in self.decimal))
 
     def to_plain(self, texts: Any) -> Any:
-        import pyarrow.compute as pc
-
         def matches(pattern: str) -> Any:
             return pc.match_substring_regex(texts, pattern)
 
@@ -93,8 +88,6 @@ class Calendar:
     pattern: str = ""
 
     def keeps(self, kind: Any) -> bool:
-        import pyarrow as pa
-
         return bool(pa.types.is_temporal(kind)) and not self.pattern.startswith("%Y-%d")
 
     def to_plain(self, texts: Any) -> Any:
@@ -144,16 +137,11 @@ def resembles_value(text: str) -> bool:
 
 def _time_of_day(texts: Any) -> Any:
     """Return the type for times of day if `texts` begins with one, and otherwise None."""
-    import pyarrow as pa
-
     return pa.time64("us") if texts.drop_null()[0].as_py()[2:3] == ":" else None
 
 
 def _cast(texts: Any, kind: Any) -> Any:
     """Cast plain `texts` to `kind`, or to the first type that fits. Return None if that fails."""
-    import pyarrow as pa
-    import pyarrow.compute as pc
-
     first = texts.drop_null()[:TRIED_ROWS]
     if kind is not None and pa.types.is_time(kind):
         # Arrow parses a time of day only as a part of a timestamp.
@@ -188,8 +176,5 @@ def _cast(texts: Any, kind: Any) -> Any:
 
 def _as_one_string(texts: Any) -> Any:
     """Join the values with newlines, because searching one long string is many times faster."""
-    import pyarrow as pa
-    import pyarrow.compute as pc
-
     values = texts.drop_null()
     return pc.binary_join(pa.ListArray.from_arrays([0, len(values)], values), "\n")

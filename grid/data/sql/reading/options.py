@@ -11,6 +11,7 @@ import re
 from collections.abc import Callable, Mapping
 from typing import Any
 
+from grid.data.sql.arrow import pa
 from grid.data.sql.errors import SqlError
 
 ALIASES = {
@@ -52,8 +53,6 @@ TYPE_NAMES = {
 
 def arrow_type(name: str) -> Any:
     """Return the Arrow type that SQL calls `name`. Raises SqlError if a column can't have it."""
-    import pyarrow as pa
-
     word = " ".join(name.upper().split())
     if found := re.fullmatch(r"(?:DECIMAL|NUMERIC) ?(?:\( ?(\d+) ?(?:, ?(\d+) ?)?\))?", word):
         digits, scale = (int(found[1]), int(found[2] or 0)) if found[1] else (18, 3)
@@ -72,8 +71,6 @@ def arrow_type(name: str) -> Any:
 
 def sql_type(kind: Any) -> str:
     """Return SQL's name for the Arrow type `kind`, or "" if `arrow_type` has none for it."""
-    import pyarrow as pa
-
     names = [each[0] for each in TYPE_NAMES.values()] + ["TIMESTAMPTZ"]
     if pa.types.is_decimal(kind):
         return f"DECIMAL({kind.precision},{kind.scale})"

@@ -5,14 +5,14 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 from typing import Any
 
+from grid.data.sql.arrow import pa
+
 NO_MEMBER = "(empty)"
 """The name of a dummy field for empty JSON objects, because Parquet can't store an empty struct."""
 
 
 def conformed(block: Any, schema: Any) -> Any:
     """Cast the table `block` to `schema`. Columns that `block` lacks are filled with nulls."""
-    import pyarrow as pa
-
     filled = {
         name: column
         for name, column in zip(block.schema.names, block.columns, strict=True)
@@ -32,8 +32,6 @@ def widest(schemas: Sequence[Any], any_case: bool = False) -> Any:
     Columns are matched by name, and with `any_case` as in `respelled`. A column whose types are
     incompatible becomes text.
     """
-    import pyarrow as pa
-
     kinds: dict[str, Any] = {}
     for schema in schemas:
         names = respelled([each.name for each in schema], kinds if any_case else ())
@@ -58,8 +56,6 @@ def respelled(names: Sequence[str], known: Collection[str]) -> list[str]:
 
 def wider(one: Any, other: Any, any_case: bool = False) -> Any:
     """Return a type that can hold the values of both types. That is text if no other can."""
-    import pyarrow as pa
-
     if pa.types.is_null(one) and pa.types.is_struct(other):
         one = pa.struct([])
     elif pa.types.is_null(one):

@@ -9,6 +9,7 @@ from typing import Any, NamedTuple
 
 import grid
 from grid.data.sql import formats
+from grid.data.sql.arrow import pa
 from grid.data.sql.engine import local
 from grid.data.sql.errors import SqlError
 from grid.data.sql.readers import Chunk, Note
@@ -45,8 +46,6 @@ def read_share(
     evidence. Raises SqlError if a file can't be read.
     """
     with local.scratch() as folder:
-        import pyarrow as pa
-
         reader = _Reader(chunks, decided, given)
         tables = reader.tables()
         head = [*itertools.islice(tables, 1)]
@@ -116,8 +115,6 @@ class _Reader:
 
     def tables(self) -> Iterator[Any]:
         """Yield the typed rows. After a decision is overturned, only gather evidence."""
-        import pyarrow as pa
-
         for run in _runs(self._blocks()):
             # Typing a block has a high fixed cost, so the blocks of small files are typed together.
             # If that adds to the evidence, we need to know the file and the row of each cell.
@@ -144,8 +141,6 @@ class _Reader:
 
     def _typed(self, source: _Block) -> Any:
         """Add a block to the evidence, and return its rows with the types that were decided."""
-        import pyarrow as pa
-
         block, self.file, row = source
         names = block.schema.names
         if self._matches_names:
@@ -185,8 +180,6 @@ def _needs_reader(field: Any, kind: Any) -> bool:
 
     A cast would respell a number or a time that becomes text, and drop a member of another case.
     """
-    import pyarrow as pa
-
     if columns.is_guessed(field) or field.type in (kind, pa.null()):
         return False
     return bool(kind == pa.string() or columns.is_any_case(field))

@@ -16,6 +16,8 @@ import re
 from collections.abc import Callable
 from typing import Any
 
+from grid.data.sql.arrow import pa, pc
+
 PARTS_CACHED_MAX = 1 << 17
 """The number of translated parts that are remembered. It covers the hours of 15 years."""
 MONTHS = (
@@ -52,9 +54,6 @@ def to_iso(texts: Any, order: str, pattern: str = "") -> Any:
     `pattern` is a format for `strptime` that describes whole values or their days. It is tried
     before the usual spellings.
     """
-    import pyarrow as pa
-    import pyarrow.compute as pc
-
     if re.search("%[HIMS]", pattern):
         with contextlib.suppress(ValueError):
             return _mapped(texts, lambda text: _strptime(text, pattern).isoformat())
@@ -94,8 +93,6 @@ def resembles(text: str) -> bool:
 
 
 def _mapped(texts: Any, translate: Callable[[str], str]) -> Any:
-    import pyarrow as pa
-
     coded = texts.dictionary_encode()
     return pa.array(map(translate, coded.dictionary.to_pylist()), pa.string()).take(coded.indices)
 

@@ -24,6 +24,7 @@ import grid
 from grid.api.folders.sandbox_messages import how_to_share
 from grid.api.session.current import current
 from grid.data.sql import formats
+from grid.data.sql.arrow import pa
 from grid.data.sql.engine import local
 from grid.data.sql.errors import SqlError
 from grid.data.sql.table import Table
@@ -117,7 +118,6 @@ def _cursor(database: Database) -> Iterator[Any]:
 
     The new message includes advice where possible, and never includes the password.
     """
-    import pyarrow as pa
     from adbc_driver_manager import Error
 
     try:
@@ -148,8 +148,6 @@ def _cursor(database: Database) -> Iterator[Any]:
 
 def store(schema: Any, batches: Any) -> grid.File:
     """Store record batches on the grid as one Parquet file."""
-    import pyarrow as pa
-
     path = grid.scratch("rows.parquet")
     formats.write_parquet(pa.RecordBatchReader.from_batches(schema, batches), path)
     return grid.store(path, move=True)
@@ -158,8 +156,6 @@ def store(schema: Any, batches: Any) -> grid.File:
 def describe_table(database: Database) -> Described:
     """Fetch the columns of a database's table. Raises SqlError if the database can't be read."""
     with local.scratch(), _cursor(database) as cursor:
-        import pyarrow as pa
-
         database, name, columns, why_text = database.describe(cursor)
         schema = pa.schema({key: column.kind for key, column in columns.items()})
         empty = Table([store(schema, [])], schema, why_text=why_text)
@@ -194,7 +190,6 @@ def _as_utf8(batch: Any, not_utf8: dict[str, str]) -> Any:
     A value that is not UTF-8 is decoded as Windows-1252, and the first such value of each column
     is added to `not_utf8`.
     """
-    import pyarrow as pa
 
     def decoded(name: str, data: bytes | None) -> str | None:
         try:

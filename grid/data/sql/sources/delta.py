@@ -18,6 +18,7 @@ from dataclasses import replace
 from typing import Any
 
 import grid
+from grid.data.sql.arrow import pa, pq
 from grid.data.sql.engine import local
 from grid.data.sql.sources.databases import store
 from grid.data.sql.sources.lakes import Files, file_of, reading
@@ -65,7 +66,6 @@ def read_delta_log(place: Place, files: Files) -> tuple[Table, dict[str, str], l
     boolean mask of the rows to keep, or None to keep all rows.
     """
     with reading(place) as folder:
-        import pyarrow as pa
 
         def copy(file: grid.File, path: str) -> None:
             (folder / path).parent.mkdir(parents=True, exist_ok=True)
@@ -147,9 +147,6 @@ def rewrite_delta_file(
     `kept` is a boolean mask of the rows to keep, or None to keep all. This function runs as a task.
     """
     with reading(place):
-        import pyarrow as pa
-        import pyarrow.parquet as pq
-
         source = pq.ParquetFile(os.fspath(file), coerce_int96_timestamp_unit="us")
         own = source.schema_arrow
         schema = (

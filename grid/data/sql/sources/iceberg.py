@@ -17,6 +17,7 @@ from typing import Any
 
 import grid
 from grid.data.sql import formats
+from grid.data.sql.arrow import pa, pq
 from grid.data.sql.sources.databases import store
 from grid.data.sql.sources.lakes import Files, file_of, reading
 from grid.data.sql.sources.places import Place
@@ -108,9 +109,6 @@ def _without_int96(file: grid.File, folder: Path) -> grid.File:
 
     PyIceberg would read them as nanoseconds, which wrap around in the year 2262.
     """
-    import pyarrow as pa
-    import pyarrow.parquet as pq
-
     source = pq.ParquetFile(os.fspath(file), coerce_int96_timestamp_unit="us")
     if all(column.physical_type != "INT96" for column in source.schema):
         return file
@@ -191,7 +189,6 @@ def _is_read_by_name(metadata: Any) -> bool:
 
 def _arrow(columns: Any, marks_uuids: bool = False) -> Any:
     """Convert an Iceberg schema to an Arrow schema with the ordinary string and binary types."""
-    import pyarrow as pa
     from pyiceberg.io.pyarrow import schema_to_pyarrow
 
     usual = {

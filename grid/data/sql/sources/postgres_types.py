@@ -12,6 +12,7 @@ import math
 import re
 from typing import Any, NamedTuple
 
+from grid.data.sql.arrow import pa, pc
 from grid.data.sql.sources.databases import Column, warn
 from grid.data.sql.text import quoted
 
@@ -107,8 +108,6 @@ def column(declared: Declared, measured: Measured, knows_digits: bool, table: st
     equivalent are read as text. An array of several dimensions is selected as two columns, its
     elements and its bounds, which `converted` puts together.
     """
-    import pyarrow as pa
-
     name = quoted(declared.name)
     if measured.depth_min != measured.depth_max:
         return Column(pa.string(), f"{name}::text")
@@ -159,8 +158,6 @@ def column(declared: Declared, measured: Measured, knows_digits: bool, table: st
 
 def _numeric(declared: Declared, measured: Measured | None, table: str) -> Any:
     """Return a decimal type that holds all values of a `numeric` column, or else a float."""
-    import pyarrow as pa
-
     if declared.digits:
         return pa.decimal128(*declared.digits)
     if measured is None:
@@ -185,9 +182,6 @@ def converted(batch: Any, schema: Any, with_nan: dict[str, None]) -> Any:
 
     A decimal can't be NaN, so NaN becomes null, and the column's name is added to `with_nan`.
     """
-    import pyarrow as pa
-    import pyarrow.compute as pc
-
     given, columns = iter(batch.columns), []
     for field in schema:
         array, kind, depth = next(given), field.type, 0
@@ -212,8 +206,6 @@ def _nested(values: Any, bounds: list[str | None], depth: int, is_null: Any) -> 
 
     `bounds` has each row's dimensions, such as "[1:2][1:3]", or None if it has no elements.
     """
-    import pyarrow as pa
-
     shapes = [
         [int(high) - int(low) + 1 for low, high in re.findall(r"(-?\d+):(-?\d+)", row or "")]
         or [0] * depth

@@ -22,6 +22,7 @@ from decimal import Decimal
 from typing import Any
 
 from grid.data.sql import text
+from grid.data.sql.arrow import pa
 from grid.data.sql.engine import catalog, local, session
 from grid.data.sql.sources.databases import Described, Statement, warn
 from grid.data.sql.table import Table
@@ -134,8 +135,6 @@ class _StatementWriter:
         """Return one statement that fetches the data for all `scans`. If `scans` is empty, the
         statement fetches the whole table.
         """
-        import pyarrow as pa
-
         columns = self.table.columns
         if scans and all(" projection=[" in scan.display() for scan in scans):
             needed = {name for scan in scans for _, name in scan.to_variant().projection()}

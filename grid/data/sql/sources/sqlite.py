@@ -18,6 +18,7 @@ from typing import Any
 import grid
 from grid.api.files import StoredFile
 from grid.api.session.current import current
+from grid.data.sql.arrow import pa
 from grid.data.sql.errors import SqlError
 from grid.data.sql.sources.databases import CELL_CHARS, Column, Layout, Statement, warn
 from grid.data.sql.text import quoted
@@ -162,8 +163,6 @@ def _column(name: str, declared: str, held: str, is_utf8: bool) -> Column:
     `declared` is the column's declared type, and `held` lists the classes of its values, as
     `_CLASS` names them.
     """
-    import pyarrow as pa
-
     hints = {
         "integer": "int|bool",
         "text": "char|clob|text",

@@ -1,0 +1,24 @@
+"""Stands in for pyarrow's modules, and imports each of them when it is first used.
+
+No module of this package may import pyarrow while it loads. The command line must work without
+it. Modules therefore write `from grid.data.sql.arrow import pa`, and use `pa` only inside
+functions.
+"""
+
+from __future__ import annotations
+
+import importlib
+from typing import Any
+
+
+class _LazyModule:
+    def __init__(self, name: str) -> None:
+        self._name = name
+
+    def __getattr__(self, attribute: str) -> Any:
+        return getattr(importlib.import_module(self._name), attribute)
+
+
+pa = _LazyModule("pyarrow")
+pc = _LazyModule("pyarrow.compute")
+pq = _LazyModule("pyarrow.parquet")
