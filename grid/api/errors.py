@@ -45,6 +45,11 @@ class UnpicklableResult(TaskError, TypeError):
     """The task's result can't be pickled, so it can't be sent to the caller."""
 
 
+def tell(text: str) -> None:
+    """Print a message from the grid to stderr."""
+    print(f"grid: {text}", file=sys.stderr)
+
+
 def report_unread(failed: int, name: str, error: object) -> None:
     """Report on stderr that a map failed and that the script never read its results.
 

@@ -109,7 +109,7 @@ def walk(
     `__pycache__` and the names in `without` are left out silently. Anything else that is left out
     is reported to `skipped`.
     """
-    skip = skipped or _ignore
+    skip = skipped or (lambda path, reason: None)
     stack: list[tuple[str, str, frozenset[tuple[int, int]]]] = [(folder, "", _key(folder))]
     while stack:
         path, prefix, above = stack.pop()
@@ -147,10 +147,6 @@ def _key(folder: str) -> frozenset[tuple[int, int]]:
     except OSError:
         return frozenset()
     return frozenset({(stat.st_dev, stat.st_ino)})
-
-
-def _ignore(path: str, reason: str) -> None:
-    pass
 
 
 @functools.cache

@@ -6,7 +6,7 @@ and in the peer's log. `units.py` parses the amounts that users write.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 
 FULL, EMPTY = "█", "░"
 
@@ -22,6 +22,11 @@ def series(words: Iterable[str], most: int | None = None, conjunction: str = "an
     if len(items) < 2:
         return "".join(items)
     return f"{', '.join(items[:-1])} {conjunction} {items[-1]}"
+
+
+def first_few(words: Sequence[str], most: int) -> str:
+    """Return at most `most` words with commas, as in "a, b" or "a, b and 7 more"."""
+    return series(words, most) if len(words) > most else ", ".join(words)
 
 
 def bar(part: float, whole: float, width: int) -> str:

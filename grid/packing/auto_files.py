@@ -30,7 +30,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from grid.ipc import patterns
-from grid.ipc.phrases import format_size, plural
+from grid.ipc.phrases import first_few, format_size, plural
 from grid.packing.path_literals import ANYWHERE, ROOTED, SHELL_VARIABLE, UNKNOWN, WORDS
 from grid.platform.loader import LIBRARY_SUFFIX
 
@@ -504,7 +504,7 @@ def _matching(folder: str, pattern: str) -> Iterator[tuple[str, int]]:
 def listed(groups: Sequence[Group]) -> str:
     """Describe the groups for the user, as in "a.csv, data/ (3 files, 1.2 MiB)"."""
     shown = []
-    for group in groups[:SHOWN_MAX]:
+    for group in groups:
         if group.files is None:
             shown.append(f"{group.label} (more than {FILES_MAX} files)")
         elif len(group.files) != 1 or group.label.endswith("/"):
@@ -514,8 +514,7 @@ def listed(groups: Sequence[Group]) -> str:
             shown.append(group.label)
         else:
             shown.append(f"{group.label} ({format_size(group.size)})")
-    more = len(groups) - SHOWN_MAX
-    return ", ".join(shown) + (f" and {more} more" if more > 0 else "")
+    return first_few(shown, SHOWN_MAX)
 
 
 def fixed_prefix(path: str) -> str:

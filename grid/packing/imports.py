@@ -419,7 +419,7 @@ def _imports(tree: ast.Module, package: str) -> Iterator[tuple[str, ast.stmt, bo
                 (child, guarded or catches) for handler in node.handlers for child in handler.body
             )
             queue += ((child, guarded) for child in (*node.orelse, *node.finalbody))
-        elif isinstance(node, ast.If) and _is_type_checking(node.test):
+        elif isinstance(node, ast.If) and last_name(node.test) == "TYPE_CHECKING":
             queue += ((child, guarded) for child in node.orelse)
         elif isinstance(node, ast.With) and any(
             _suppresses(item.context_expr) for item in node.items
@@ -469,10 +469,6 @@ def _suppresses(expression: ast.expr) -> bool:
         and last_name(expression.func) == "suppress"
         and any(map(_catches_import_error, expression.args))
     )
-
-
-def _is_type_checking(test: ast.expr) -> bool:
-    return last_name(test) == "TYPE_CHECKING"
 
 
 # ---- local modules ----

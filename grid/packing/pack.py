@@ -24,10 +24,17 @@ from typing import Any
 
 from grid.ipc import script_header
 from grid.ipc.errors import PackError
-from grid.packing import archive, checks, implied, imports, job_path, libraries
-from grid.packing import auto_files as file_collector
-from grid.packing import inputs as pack_inputs
-from grid.packing import unsent as unsent_files
+from grid.packing import (
+    archive,
+    auto_files,
+    checks,
+    implied,
+    imports,
+    inputs,
+    job_path,
+    libraries,
+    unsent,
+)
 from grid.packing.auto_files import FileCollector, Group
 from grid.packing.own_code.runnable import Runnable
 from grid.packing.packages.choose import declared_by
@@ -83,10 +90,10 @@ def pack(
     words = dict.fromkeys(word.partition("=")[0] for word in args)
     checks.check_misplaced([word for word in words if word in option_names], code, notes)
 
-    inputs = pack_inputs.specs_of(options, Path.cwd())
-    inputs += pack_inputs.specs_of(header.options, path.absolute().parent)
-    input_files = pack_inputs.find(inputs, real.parent, notes)
-    placed = pack_inputs.placed(input_files)
+    specs = inputs.specs_of(options, Path.cwd())
+    specs += inputs.specs_of(header.options, path.absolute().parent)
+    input_files = inputs.find(specs, real.parent, notes)
+    placed = inputs.placed(input_files)
     if merged.get("stdin") and "stdin" not in options:
         merged["stdin"] = str(path.absolute().parent / merged["stdin"])
     _check_script(text, collector, merged, placed, notes)
@@ -95,14 +102,14 @@ def pack(
     needs = job_path.add(snapshot, collector, found, staging) + shipment.needs
     snapshot.hide_header_urls(real, staging)
     snapshot.write(staging / ARCHIVE)
-    staged = pack_inputs.stage(input_files, snapshot.files, staging) if inputs else None
+    staged = inputs.stage(input_files, snapshot.files, staging) if specs else None
     name = str(merged.get("name") or collector.module or path.name)
     return dataclasses.replace(
         assemble(name, snapshot.name(real), args, merged, shipment, staged, staging),
         notes=notes,
         cwd=snapshot.name(collector.cwd),
         lay_out=_opens_inputs_by_path(snapshot, collector, placed),
-        models=pack_inputs.models(inputs),
+        models=inputs.models(specs),
         left=snapshot.left,
         platforms=libraries.platforms([*snapshot.files, *placed]),
         unsent=_write_unsent(snapshot, staging),
@@ -116,14 +123,14 @@ def _check_script(
     text: str,
     collector: FileCollector,
     options: Mapping[str, Any],
-    inputs: Mapping[str, int],
+    placed: Mapping[str, int],
     notes: list[str],
 ) -> None:
     """Add notes about what the script with this `text` will miss on the grid. Raises PackError."""
     if script_header.seeds_generator(text) and "seed" not in options:
         notes.append(script_header.UNSEEDED)
     checks.check_hidden(collector, options["env"], notes)
-    checks.check_outside(collector, inputs, notes)
+    checks.check_outside(collector, placed, notes)
     checks.check_absolute(collector, notes)
     checks.check_variables(collector, options, notes)
 
@@ -143,12 +150,12 @@ def _write_unsent(snapshot: archive.FolderSnapshot, staging: Path) -> str | None
 
 
 def _snapshot(
-    collector: FileCollector, modules: Iterable[Path], inputs: Mapping[str, int], notes: list[str]
+    collector: FileCollector, modules: Iterable[Path], placed: Mapping[str, int], notes: list[str]
 ) -> archive.FolderSnapshot:
     """Choose the files for the archive, and add notes about the choice.
 
     The code must fit into the archive, or PackError is raised. The remaining room goes first to the
-    input files in `inputs`, then to the data files of local packages, and then to the files that
+    input files in `placed`, then to the data files of local packages, and then to the files that
     the source mentions. PackError is also raised if the script lists a folder that is too large for
     the archive. The script would otherwise silently give a wrong result.
     """
@@ -160,22 +167,22 @@ def _snapshot(
             f"the script and its local modules are more than {archive.BYTES_MAX >> 20} MiB",
             f"the largest is {os.path.relpath(largest)}",
         )
-    asked, room = archive.fit(inputs, room)
+    asked, room = archive.fit(placed, room)
     data, room = archive.fit({str(path): path.stat().st_size for path in {*modules} - code}, room)
     known = {*map(str, code), *asked, *data}
-    chosen, included, omitted = collector.choose(room, {*known, *inputs})
-    chosen += add_libraries(collector, {*known, *chosen}, inputs, (included, omitted), notes)
+    chosen, included, omitted = collector.choose(room, {*known, *placed})
+    chosen += add_libraries(collector, {*known, *chosen}, placed, (included, omitted), notes)
     if included:
-        notes.append("sent with the job: " + file_collector.listed(included))
+        notes.append("sent with the job: " + auto_files.listed(included))
     for group in omitted:
         if group.is_listed:
             raise PackError(
-                f"the script lists the files in {file_collector.listed([group])}, "
+                f"the script lists the files in {auto_files.listed([group])}, "
                 "which is too large to send automatically",
                 f"grid submit --file {shlex.quote(group.label.rstrip('/'))} {collector.typed}",
             )
     for path in sorted(
-        {*modules} - {*map(Path, (*known, *inputs, *(each.path for each in omitted)))}
+        {*modules} - {*map(Path, (*known, *placed, *(each.path for each in omitted)))}
     ):
         omitted.append(
             Group(str(path), os.path.relpath(path, collector.cwd), {str(path): path.stat().st_size})
@@ -183,34 +190,33 @@ def _snapshot(
     if omitted:
         ask = " ".join(
             f"--file {shlex.quote(group.label.rstrip('/'))}"
-            for group in omitted[: file_collector.SHOWN_MAX]
+            for group in omitted[: auto_files.SHOWN_MAX]
         )
         notes.append(
-            f"too large to send automatically: {file_collector.listed(omitted)}; to send it, "
-            f"add {ask}"
+            f"too large to send automatically: {auto_files.listed(omitted)}; to send it, add {ask}"
         )
     files = [Path(path) for path in (*known, *chosen)]
     folders = [
         *collector.bases,
-        *(path.parent for path in (*files, *map(Path, inputs))),
+        *(path.parent for path in (*files, *map(Path, placed))),
     ]
     left = sorted({Path(group.path) for group in omitted if os.path.isdir(group.path)})
     left_names = [os.path.relpath(path, collector.cwd) for path in left]
-    unsent: list[str] = []
+    nearby: list[str] = []
     empty: list[Path] = []
-    if unsent_files.asks(code):
-        sent = [*map(str, (*files, *collector.folders)), *inputs]
+    if unsent.asks(code):
+        sent = [*map(str, (*files, *collector.folders)), *placed]
         reported = {*map(str, left), *(path for group in omitted for path in group.files or ())}
-        unsent, empty = unsent_files.unsent(collector.bases, sent, reported)
+        nearby, empty = unsent.unsent(collector.bases, sent, reported)
     return archive.FolderSnapshot(
-        folders, files, {*collector.folders, *left, *empty}, left_names, unsent
+        folders, files, {*collector.folders, *left, *empty}, left_names, nearby
     )
 
 
 def add_libraries(
     collector: FileCollector,
     packed: set[str],
-    inputs: Iterable[str],
+    placed: Iterable[str],
     groups: tuple[list[Group], list[Group]],
     notes: list[str],
 ) -> list[str]:
@@ -218,7 +224,7 @@ def add_libraries(
 
     Each is added to one of the two lists in `groups`: the included files, or the omitted ones.
     """
-    needed = libraries.neighbours([*packed, *inputs], collector.cwd, notes, collector.groups)
+    needed = libraries.neighbours([*packed, *placed], collector.cwd, notes, collector.groups)
     if not needed:
         return []
     sizes = {path: os.path.getsize(path) for path in needed}
@@ -231,18 +237,18 @@ def add_libraries(
 
 
 def _opens_inputs_by_path(
-    snapshot: archive.FolderSnapshot, collector: FileCollector, inputs: Mapping[str, int]
+    snapshot: archive.FolderSnapshot, collector: FileCollector, placed: Mapping[str, int]
 ) -> bool:
     """Return whether the script might open an unarchived input file directly by its path.
 
     Such a file must be on disk before a task starts, whereas `grid.files` downloads on demand.
     """
-    large = [path for path in inputs if Path(path) not in snapshot.files]
+    large = [path for path in placed if Path(path) not in snapshot.files]
     through_grid = [path for path, group in collector.groups.items() if group.is_input]
     by_path = [path for path, group in collector.groups.items() if not group.is_input]
 
     def covers(named: str, path: str) -> bool:
-        return path == named or path.startswith(file_collector.fixed_prefix(named) + "/")
+        return path == named or path.startswith(auto_files.fixed_prefix(named) + "/")
 
     return any(
         not any(covers(named, path) for named in through_grid)

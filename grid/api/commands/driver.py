@@ -15,7 +15,7 @@ from typing import Final
 
 from grid.api import calls
 from grid.api.commands import plan, process, task
-from grid.api.errors import TaskTimeout
+from grid.api.errors import TaskTimeout, tell
 from grid.api.folders import folder
 from grid.api.session.current import current
 
@@ -67,11 +67,11 @@ def main() -> int:
             item = plan.Call(*json.loads(line)).item
             failures.append(f"  {_quoted(item)}: {why or f'exit status {status}'}")
         elif why:
-            _say(why)
+            tell(why)
     if removed:
-        _say(f"{removed:,} of the input files were removed, but only from the job's copies")
+        tell(f"{removed:,} of the input files were removed, but only from the job's copies")
     if failures:
-        _say("\n".join([f"{len(failures):,} of {len(lines):,} commands failed:", *failures]))
+        tell("\n".join([f"{len(failures):,} of {len(lines):,} commands failed:", *failures]))
         return FAILED
     return status
 
@@ -87,7 +87,3 @@ def _quoted(text: str) -> str:
     if text.isprintable():
         return shlex.quote(text)
     return "$'" + repr(os.fsencode(text) + b'"')[2:-2] + "'"
-
-
-def _say(text: str) -> None:
-    print(f"grid: {text}", file=sys.stderr)

@@ -41,12 +41,12 @@ import itertools
 import os
 import pickle
 import stat
-import sys
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Final
 
 from grid.api import patches
 from grid.api.channel import requests
+from grid.api.errors import tell
 from grid.api.folders import changes, opens, outside_writes, sqlite_wal, watcher
 from grid.api.folders.changes import (
     APPENDED,
@@ -63,6 +63,7 @@ from grid.api.folders.layers import LayerBuilder, Layers, written
 from grid.api.folders.local_copy import LocalCopy, open_inodes, removals, replaces_folder
 from grid.api.pickling import serialize
 from grid.api.refs import Ref
+from grid.ipc.phrases import first_few
 
 REMOVED_SHOWN_MAX: Final = 5
 """The number of files that the warning about removed files lists by name."""
@@ -579,13 +580,9 @@ def report_removed(beside: str) -> None:
     """
     names = [] if current is None else [os.path.relpath(path, beside) for path in current.removed()]
     if names:
-        unlisted = len(names) - REMOVED_SHOWN_MAX
-        more = f" and {unlisted} more" if unlisted > 0 else ""
-        shown = ", ".join(names[:REMOVED_SHOWN_MAX])
-        print(
-            f"grid: the script removed {shown}{more}, but only from the job's copy: "
-            "a job never removes files from the folder that it was submitted from",
-            file=sys.stderr,
+        tell(
+            f"the script removed {first_few(names, REMOVED_SHOWN_MAX)}, but only from the job's "
+            "copy: a job never removes files from the folder that it was submitted from"
         )
 
 

@@ -150,26 +150,23 @@ class LayerBuilder:
         """Store any new changes as a layer, and return all layers that make up the folder."""
         # Several threads may make calls at once.
         with self._lock:
-            return self._capture()
-
-    def _capture(self) -> Layers:
-        # This lock is also held while a task's returned files are written to the folder. The layer
-        # therefore never includes a half-written file from a task.
-        with self._copy.arrivals.lock:
-            self._unsent = [*self._unsent, *self._take_layer()]
-        if self._unsent:
-            stored = _store(
-                [
-                    self._store_deferred(change) if change.kind == DEFERRED else change
-                    for change in self._unsent
-                ]
-            )
-            self._unsent = []
-            self._layers = *self._layers, (*stored, self._written)
-            self._records.append(self._next)
-            self._next = _Record()
-        self.contents = self._layers, self._files, self._folders
-        return self._layers
+            # This lock is also held while a task's returned files are written to the folder. The
+            # layer therefore never includes a half-written file from a task.
+            with self._copy.arrivals.lock:
+                self._unsent = [*self._unsent, *self._take_layer()]
+            if self._unsent:
+                stored = _store(
+                    [
+                        self._store_deferred(change) if change.kind == DEFERRED else change
+                        for change in self._unsent
+                    ]
+                )
+                self._unsent = []
+                self._layers = *self._layers, (*stored, self._written)
+                self._records.append(self._next)
+                self._next = _Record()
+            self.contents = self._layers, self._files, self._folders
+            return self._layers
 
     def _take_layer(self) -> list[Change]:
         """Return the changes for the next layer, including those of any layers that it replaces."""

@@ -42,11 +42,12 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, replace
 from typing import Any, Final, TypeAlias
 
-from grid.api.errors import GridError
+from grid.api.errors import GridError, tell
 from grid.api.folders import changes
 from grid.api.folders.changes import Change
 from grid.api.folders.local_copy import open_inodes
 from grid.api.folders.private import Version
+from grid.ipc.phrases import first_few
 from grid.ipc.ranges import Range, RangeSet
 from grid.ipc.temporary import TemporaryFolder
 from grid.platform.files import path_of
@@ -289,7 +290,7 @@ class Leftovers:
             # it had seen the output of all machines.
             if not self._warned:
                 self._warned = True
-                _warn(
+                tell(
                     f"the script removed {listed([name])}, "
                     "but it could not see what tasks on other machines had written to that path"
                 )
@@ -310,7 +311,7 @@ class Leftovers:
             # Python's streams are closed, so any file that is still open belongs to C code.
             held = {f"/{name}" for name in open_inodes("/").values()}
             if names := [name for name, path in own.items() if path in held]:
-                _warn(
+                tell(
                     f"the script didn't close {listed(names)}: the returned copy may be incomplete"
                 )
             self._deliver(own, workdir)
@@ -354,17 +355,17 @@ class Leftovers:
                 del found[name]
         _copy_out(found, workdir)
         if found:
-            _warn(
+            tell(
                 "a sandbox has its own /tmp and ~, which start empty; "
                 f"what the job left there is in {FOLDER}/: {listed(found)}"
             )
         if several:
-            _warn(
+            tell(
                 f"several machines each wrote their own version of {listed(several)}; "
                 "copies that differ are kept as NAME.~1~ and so on"
             )
         if cut:
-            _warn(
+            tell(
                 f"{listed(cut)} may have parts missing, "
                 "because tasks that appended to the file ran again, or the script resumed"
             )
@@ -400,13 +401,7 @@ def _copy_out(found: dict[str, list[str]], workdir: str) -> None:
 def listed(names: Iterable[str]) -> str:
     """Format the first few of these names for a message, as paths such as /tmp/a or ~/a."""
     paths = sorted(f"~{name[4:]}" if name.startswith("home/") else f"/{name}" for name in names)
-    unlisted = len(paths) - SHOWN_MAX
-    more = f" and {unlisted} more" if unlisted > 0 else ""
-    return ", ".join(paths[:SHOWN_MAX]) + more
-
-
-def _warn(text: str) -> None:
-    print(f"grid: {text}", file=sys.stderr)
+    return first_few(paths, SHOWN_MAX)
 
 
 def _close(paths: Iterable[str]) -> None:

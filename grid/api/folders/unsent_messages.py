@@ -11,6 +11,7 @@ import os
 import re
 import shlex
 import sys
+import traceback
 from collections.abc import Iterator
 
 from grid.api.errors import GridError
@@ -138,11 +139,5 @@ def _note(error: BaseException, setup: wire.Setup) -> str:
 
 def _is_program(error: BaseException, text: str) -> bool:
     """Return True if `error` comes from `subprocess` failing to find the program `text` on PATH."""
-    trace = error.__traceback__
-    while trace is not None and trace.tb_next is not None:
-        trace = trace.tb_next
-    return (
-        "/" not in text
-        and trace is not None
-        and os.path.basename(trace.tb_frame.f_code.co_filename) == "subprocess.py"
-    )
+    files = [frame.f_code.co_filename for frame, _ in traceback.walk_tb(error.__traceback__)]
+    return "/" not in text and bool(files) and os.path.basename(files[-1]) == "subprocess.py"

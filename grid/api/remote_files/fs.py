@@ -23,6 +23,7 @@ import posixpath
 import shutil
 import sys
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from pathlib import Path
 from typing import IO, Any, Final, NamedTuple
 
 from grid.api.remote_files import fs_link as link
@@ -255,11 +256,11 @@ class Upload(io.BufferedWriter):
                 self.path,
             )
         finally:
-            _unlink(self._staged)
+            Path(self._staged).unlink(missing_ok=True)
 
     def discard(self) -> None:
         """Close the file and delete what was written, without storing it."""
-        _unlink(self._staged)
+        Path(self._staged).unlink(missing_ok=True)
         super().close()
 
     def __exit__(self, kind: type[BaseException] | None, *_: Any) -> None:
@@ -295,7 +296,7 @@ def put(
             )
         finally:
             for _, copy in staged:
-                _unlink(copy)
+                Path(copy).unlink(missing_ok=True)
         if done is not None:
             done(len(batch), size)
     return min(copies, default=0)
@@ -341,8 +342,3 @@ def rename(
             normal(source),
         )
     )
-
-
-def _unlink(path: str) -> None:
-    with contextlib.suppress(FileNotFoundError):
-        os.unlink(path)

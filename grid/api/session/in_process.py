@@ -37,9 +37,9 @@ from grid.api.pickling.unsendable import unpicklable
 from grid.api.pickling.values import Pickled, pickle_call
 from grid.api.ref_cache import cache
 from grid.api.refs import bind
-from grid.api.session.attempts import Attempt, LoopCheckpoint
+from grid.api.session.attempts import Attempt, LoopCheckpoint, generator_states, restore_generators
 from grid.api.session.function_table import function_name
-from grid.api.session.seeds import GENERATORS, stage_seed, task_seed
+from grid.api.session.seeds import stage_seed, task_seed
 from grid.api.session.session import Session
 from grid.ipc import script_header, segment_format, wire
 from grid.ipc.temporary import TemporaryFolder
@@ -327,14 +327,10 @@ class InProcessMap:
 @contextlib.contextmanager
 def _seeded(seed: int) -> Iterator[None]:
     """Seed the global random generators as a worker would, and restore them after the block."""
-    generators = []
-    for name, (get, set_) in GENERATORS.items():
-        module = sys.modules.get(name)
-        if hasattr(module, get):
-            generators.append((getattr(module, set_), getattr(module, get)()))
-            module.seed(seed if name == "random" else seed & 0xFFFFFFFF)  # type: ignore[union-attr]
+    states = generator_states()
+    for name in states:
+        sys.modules[name].seed(seed if name == "random" else seed & 0xFFFFFFFF)
     try:
         yield
     finally:
-        for restore, state in generators:
-            restore(state)
+        restore_generators(states)

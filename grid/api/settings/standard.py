@@ -193,10 +193,6 @@ def _unpack_environment(packed: dict[str, Any], base: Environment) -> Environmen
     return value | PINNED
 
 
-def _time_zone() -> tuple[tuple[str, str], int]:
-    return _TIME["tzname"], _TIME["timezone"]
-
-
 def _read_folder() -> str | None:
     try:
         return os.getcwd()
@@ -320,10 +316,6 @@ The script's handlers for other signals apply only to the script.
 """
 
 
-def _read_signals() -> dict[int, Any]:
-    return {number: signal.getsignal(number) for number in SIGNALS}
-
-
 class Handler:
     """Wraps a signal handler that the script has defined, for use in a worker.
 
@@ -360,10 +352,6 @@ LIMITS = tuple(
 )
 
 
-def _read_limits() -> dict[int, tuple[int, int]]:
-    return {number: resource.getrlimit(number) for number in LIMITS}
-
-
 def _apply_limits(value: dict[int, tuple[int, int]]) -> None:
     for number, limit in value.items():
         if resource.getrlimit(number) != limit:
@@ -387,10 +375,6 @@ def _unpack_limits(
 
 def _pack_changed(value: dict[Any, Any], base: dict[Any, Any]) -> Any:
     return {key: part for key, part in value.items() if key not in base or base[key] != part}
-
-
-def _unpack_changed(packed: dict[Any, Any], base: dict[Any, Any]) -> Any:
-    return {**base, **packed}
 
 
 def _apply_collector(value: tuple[bool, tuple[int, int, int]]) -> None:
@@ -448,7 +432,9 @@ SYSTEM_SETTINGS: dict[str, Setting] = {
         pack=_pack_environment,
         unpack=_unpack_environment,
     ),
-    "time zone": Setting(_time_zone, lambda _: time.tzset(), polled=True),
+    "time zone": Setting(
+        lambda: (_TIME["tzname"], _TIME["timezone"]), lambda _: time.tzset(), polled=True
+    ),
     "locale": Setting(
         functools.partial(_locale.setlocale, _locale.LC_ALL, None),
         functools.partial(_locale.setlocale, _locale.LC_ALL),
@@ -477,7 +463,7 @@ SYSTEM_SETTINGS: dict[str, Setting] = {
     ),
     "umask": Setting(processes.umask, os.umask, ("os.umask",), inherited=True),
     "limits": Setting(
-        _read_limits,
+        lambda: {number: resource.getrlimit(number) for number in LIMITS},
         _apply_limits,
         ("resource.setrlimit",),
         pack=_pack_changed,
@@ -493,11 +479,11 @@ SYSTEM_SETTINGS: dict[str, Setting] = {
         sampled=True,
     ),
     "signals": Setting(
-        _read_signals,
+        lambda: {number: signal.getsignal(number) for number in SIGNALS},
         _apply_signals,
         ("_signal.signal",),
         pack=_pack_signals,
-        unpack=_unpack_changed,
+        unpack=lambda packed, base: {**base, **packed},
     ),
 }
 """The settings that relate to the operating system, by name."""

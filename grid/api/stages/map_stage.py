@@ -303,18 +303,15 @@ class MapStage(Stage):
         error = concurrent.futures.CancelledError(f"{self.name} was cancelled")
         with self.changed:
             if hi < 0 or self.total is None or hi >= self.total or hi - lo > 1:
-                self._end(error)
+                self.fail(error)
             else:
                 self._arrive(Arrived(lo, 1, error=Outcome(error=error)))
 
-    def fail(self, error: GridError) -> None:
-        self._end(error)
-
-    def _end(self, error: BaseException | None) -> None:
+    def fail(self, error: BaseException) -> None:
         with self.changed:
             if not self.over:
                 self.over = True
-                if error is not None and self.input_error is None:
+                if self.input_error is None:
                     self.input_error = error
             self.changed.notify_all()
         self.session.stages.remove(self)
@@ -497,7 +494,7 @@ class MapStage(Stage):
         with self.changed:
             if self.over:
                 return
-            self._end(concurrent.futures.CancelledError(f"{self.name} was cancelled: {reason}"))
+            self.fail(concurrent.futures.CancelledError(f"{self.name} was cancelled: {reason}"))
             self._drop_all()
         with contextlib.suppress(GridError):
             self.session.send(wire.Cancel(self.number, 0, -1, reason))

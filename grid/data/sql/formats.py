@@ -26,6 +26,7 @@ import grid
 from grid.api.remote_files import fs
 from grid.data.sql.arrow import pa, pc, pq
 from grid.data.sql.parquet import nested, types
+from grid.ipc.phrases import plural
 
 SUFFIXES = {
     **dict.fromkeys((".parquet", ".parq", ".pq"), "parquet"),
@@ -220,7 +221,7 @@ def write_table(reader: Any, out: IO[bytes], rows_max: int | None = None, total:
         (
             f"(the first {count:,} of {total:,} rows)\n"
             if total > count
-            else f"({count:,} row{'s' * (count != 1)})\n"
+            else f"({plural(count, 'row')})\n"
         ).encode()
     )
 

@@ -26,7 +26,7 @@ from grid.data.sql.engine import catalog, local, resources, session
 from grid.data.sql.plan import Kind, Node, Unsplittable
 from grid.data.sql.protobuf import field, get
 from grid.data.sql.stages import Cutter, Stage
-from grid.data.sql.table import Table, plain
+from grid.data.sql.table import Table, files_of, plain
 
 PARTITION_BYTES = 1 << 30
 """The maximum amount of table data in one partition. A partition is the share of a stage that one
@@ -85,7 +85,7 @@ def plan_query(
     """
     with local.scratch() as folder, session.explaining(query):
         context = session.open_session(folder, frugal=frugal)
-        paths = local.footers([file for table in tables.values() for file in table.files], folder)
+        paths = local.footers(files_of(tables), folder)
         size, huge = catalog.register(context, tables, paths, folder, query)
         session.configure(context, _sizes(size, partitions, frugal) | session.SPLIT)
         frame = session.frame_of(context, query, tables, huge)

@@ -45,7 +45,7 @@ from grid.data.sql.result import Result
 from grid.data.sql.shuffle import Piece
 from grid.data.sql.sources.gather import gather
 from grid.data.sql.stages import Stage
-from grid.data.sql.table import Table
+from grid.data.sql.table import Table, files_of
 from grid.data.sql.text import first_word, is_parsed, tokens
 
 THREADS_BYTES_MAX = 1 << 30
@@ -209,14 +209,10 @@ def _partitions() -> int:
     return int(value)
 
 
-def _files(tables: Mapping[str, Table]) -> list[grid.File]:
-    return [file for table in tables.values() for file in table.files]
-
-
 def _plan(
     text: str, tables: Mapping[str, Table], frugal: bool = False, explain: bool = False
 ) -> Plan:
-    (plan,) = grid.options(pure=False, tags=local.tags_of(_files(tables))).map(
+    (plan,) = grid.options(pure=False, tags=local.tags_of(files_of(tables))).map(
         progress.Named("plan", plan_query), [text], [tables], [_partitions()], [frugal], [explain]
     )
     return plan
@@ -229,7 +225,7 @@ def _run(text: str, tables: Mapping[str, Table], frugal: bool) -> Result:
                 return _run_whole(text, tables, frugal, grid.slots())
         plan = _plan(text, tables, frugal)
         if plan.stages:
-            files = _files(tables)
+            files = files_of(tables)
             try:
                 return Result(plan.schema, _run_stages(text, plan.stages, files, frugal))
             except Unsplittable as error:
@@ -251,9 +247,9 @@ def _suits_threads(tables: Mapping[str, Table]) -> bool:
     uses only this machine. Stages download less of a table outside the grid, because they skip the
     files that the query's filters exclude.
     """
-    if any(map(local.is_external, _files(tables))):
+    if any(map(local.is_external, files_of(tables))):
         return False
-    size = sum(file.size for file in _files(tables))
+    size = sum(file.size for file in files_of(tables))
     # If the script is not connected to a grid, `current` starts a private one on this machine.
     # `is_embedded` detects that private grid only after it has started.
     current()
@@ -262,7 +258,7 @@ def _suits_threads(tables: Mapping[str, Table]) -> bool:
 
 def _run_whole(text: str, tables: Mapping[str, Table], frugal: bool, cores: int = 1) -> Result:
     """Run the entire query in one task that uses `cores` cores."""
-    results = grid.options(cpus=cores, tags=local.tags_of(_files(tables))).map(
+    results = grid.options(cpus=cores, tags=local.tags_of(files_of(tables))).map(
         progress.Named("query", tasks.whole_query), [text], [tables], [frugal], [cores]
     )
     (result,) = progress.counted(results, "the whole query", 1)

@@ -5,7 +5,7 @@ A table is a list of Parquet files. This module does no I/O.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
@@ -84,6 +84,16 @@ class Table:
     def path(self, index: int) -> str:
         """Return the name by which a message refers to the entry of `files` with this index."""
         return self.paths[index] if self.paths else self.files[index].name
+
+
+def queries_of(query: str, tables: Mapping[str, Table]) -> list[str]:
+    """Return `query` and the queries of the views among its `tables`."""
+    return [query, *(table.view[0] for table in tables.values() if table.view)]
+
+
+def files_of(tables: Mapping[str, Table]) -> list[File]:
+    """Return the files of all `tables`, in order."""
+    return [file for table in tables.values() for file in table.files]
 
 
 def plain(kind: Any) -> Any:

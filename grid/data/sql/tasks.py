@@ -21,7 +21,7 @@ from grid.data.sql.plan import Kind, Node, Split, Unsplittable
 from grid.data.sql.planner import result_schema
 from grid.data.sql.result import Result
 from grid.data.sql.shuffle import Piece
-from grid.data.sql.table import Table, plain
+from grid.data.sql.table import Table, files_of, plain
 
 
 class StageTask:
@@ -117,7 +117,7 @@ def whole_query(query: str, tables: Mapping[str, Table], frugal: bool, cores: in
         context = session.open_session(
             folder, {"execution.target_partitions": partitions}, frugal, 4 * cores, cores
         )
-        files = [file for table in tables.values() for file in table.files]
+        files = files_of(tables)
         # A file outside the grid is first copied without its columns. The plan says which it needs.
         external = [file for file in dict.fromkeys(files) if local.is_external(file)]
         sparse = dict(zip(external, local.footers(external, folder), strict=True))

@@ -35,6 +35,7 @@ from grid.api.session.current import attached
 from grid.data.streams import files, kafka, tcp
 from grid.data.streams.batch import Batch
 from grid.data.streams.windowing import OpenWindows, Rules, Window, aggregate, seconds
+from grid.ipc.phrases import plural
 
 CHUNK_RECORDS: Final = 4_000
 """The number of records that one task aggregates, which takes some tens of milliseconds."""
@@ -248,7 +249,7 @@ def _report_late(progress: _Progress, ended: bool) -> None:
     if late > progress.late_told and (ended or late >= 2 * progress.late_told):
         progress.late_told = late
         so_far = "" if ended else " so far"
-        events = "1 event" if late == 1 else f"{late:,} events"
+        events = plural(late, "event")
         print(
             f"grid: {events} came too late for a window{so_far}: increase the lateness argument",
             file=sys.stderr,

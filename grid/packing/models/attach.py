@@ -17,7 +17,7 @@ from typing import Final
 
 from grid.ipc import patterns
 from grid.ipc.errors import PackError
-from grid.ipc.phrases import format_size, plural
+from grid.ipc.phrases import first_few, format_size, plural
 from grid.packing import auto_files
 from grid.packing.models import hashes, hub, urls
 from grid.packing.submission import Submission
@@ -75,11 +75,10 @@ def _download(
     chosen: dict[str, None] = {}
     for pattern in globs:
         if not (matched := list(filter(patterns.matcher(pattern), names))):
-            more = f" and {len(names) - SHOWN_MAX} more" * (len(names) > SHOWN_MAX)
             holder = "the hub was not reached, and the cache" if listing.is_cached_copy else "it"
             raise PackError(
                 f"no file of hf://{model} matches {pattern}",
-                f"{holder} has {', '.join(names[:SHOWN_MAX]) or 'no files'}{more}",
+                f"{holder} has {first_few(names, SHOWN_MAX) or 'no files'}",
             )
         chosen |= dict.fromkeys(matched)
     if len(chosen) > FILES_MAX:

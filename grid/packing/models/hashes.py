@@ -7,6 +7,7 @@ hash is valid for as long as the file's inode, size and times are unchanged.
 from __future__ import annotations
 
 import contextlib
+import hashlib
 import os
 from pathlib import Path
 from typing import Final
@@ -43,8 +44,5 @@ def hash_of(path: Path) -> str:
 
 
 def _compute(path: Path) -> str:
-    digest = blake3()
     with path.open("rb", buffering=0) as file:
-        while data := file.read(READ_BYTES):
-            digest.update(data)
-    return digest.hexdigest()
+        return hashlib.file_digest(file, blake3).hexdigest()  # type: ignore[arg-type]

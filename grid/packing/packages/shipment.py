@@ -102,11 +102,10 @@ def ship(choice: Choice, staging: Path, peers_index: Callable[[], str] | None = 
     shipment.lock = "".join(lines)
     shipment.wheels = sorted({*shipment.wheels})
     if names:
-        shown = names[:NAMES_SHOWN_MAX]
-        shown += [f"{len(names) - len(shown)} more"] * (len(names) > len(shown))
+        shown = series(names, NAMES_SHOWN_MAX)
         travel, them = ("travel", "them") if len(names) > 1 else ("travels", "it")
         shipment.notes.append(
-            f"{series(shown)} {travel} with the job, so all members of the grid can read {them}"
+            f"{shown} {travel} with the job, so all members of the grid can read {them}"
         )
     # Peers of earlier releases may have this machine's indexes too, and can then take part.
     machines = (resolver.machine.default, *resolver.machine.extra)

@@ -16,16 +16,16 @@ import email
 import hashlib
 import os
 import shutil
-import tempfile
 import time
 import zipfile
 from collections.abc import Collection, Mapping
 from functools import partial
 from pathlib import Path
-from typing import Final
+from typing import BinaryIO, Final
 
 from packaging.utils import canonicalize_name
 
+from dht.atomic import replacing
 from grid.ipc.errors import PackError
 from grid.ipc.phrases import series
 from grid.packing import archive
@@ -107,9 +107,8 @@ def zipped(files: Mapping[str, Path], resolver: Resolver) -> Path:
         folder.mkdir(mode=0o700, parents=True, exist_ok=True)
         os.utime(folder)
         if not wheel.exists():
-            with tempfile.TemporaryDirectory(dir=folder) as work:
-                _write(Path(work, wheel.name), files)
-                Path(work, wheel.name).replace(wheel)
+            with replacing(wheel) as file:
+                _write(file, files)
     except OSError as error:
         raise PackError(f"{error.filename or cache} can't be packed: {error.strerror}") from None
     with contextlib.suppress(OSError):
@@ -133,8 +132,8 @@ def _file_name(files: Mapping[str, Path]) -> str:
     return "-".join((canonicalize_name(name).replace("-", "_"), version, *parts)) + ".whl"
 
 
-def _write(path: Path, files: Mapping[str, Path]) -> None:
-    with zipfile.ZipFile(path, "w") as wheel:
+def _write(out: BinaryIO, files: Mapping[str, Path]) -> None:
+    with zipfile.ZipFile(out, "w") as wheel:
         for name, source in sorted(files.items()):
             with source.open("rb") as file:
                 archive.refuse_key(file.fileno(), source)

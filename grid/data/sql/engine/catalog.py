@@ -17,7 +17,7 @@ from grid.data.sql.engine.session import configure, frame_of, register_views
 from grid.data.sql.errors import SqlError
 from grid.data.sql.files import signatures
 from grid.data.sql.parquet import types
-from grid.data.sql.table import NULL_PARTITION, Table
+from grid.data.sql.table import NULL_PARTITION, Table, queries_of
 
 NAME_BYTES_MAX = 255
 """The longest name that file systems allow for a folder."""
@@ -56,7 +56,7 @@ def register(
     some files as they are.
     """
     numbered, size = enumerate(paths), 0
-    queries = _queries(query, tables)
+    queries = queries_of(query, tables)
     summed = {name for each in queries for name in text.summed(each)}
     named = list(map(text.columns, queries))
     read = {name for each in named for name in each} if all(named) else set()
@@ -110,11 +110,6 @@ def register(
     return Registered(size, huge)
 
 
-def _queries(query: str, tables: Mapping[str, Table]) -> list[str]:
-    """Return `query` and the queries of the views among `tables`."""
-    return [query, *(table.view[0] for table in tables.values() if table.view)]
-
-
 def _add_views(
     session: Any,
     tables: Mapping[str, Table],
@@ -134,12 +129,12 @@ def _add_views(
     # DataFusion raises plain `Exception`s.
     except Exception:
         # The query may have failed because of the type that we made up for a conflicting column.
-        words = {word for each in _queries(query, tables) for word in text.names(each)}
+        words = {word for each in queries_of(query, tables) for word in text.names(each)}
         _refuse_conflicts(layouts, [each for each in marks.values() if each[1].lower() in words])
         raise
     if used := [each for mark, each in marks.items() if mark in shown]:
         _refuse_conflicts(layouts, used)
-        raise _needed(tables, layouts, used, _queries(query, tables))
+        raise _needed(tables, layouts, used, queries_of(query, tables))
 
 
 def _footer(table: Table, links: Sequence[Path], at: int) -> Any:

@@ -14,7 +14,7 @@ from typing import Any
 
 from grid.data.sql import text
 from grid.data.sql.errors import SqlError
-from grid.data.sql.table import Table
+from grid.data.sql.table import Table, queries_of
 
 REASONS_SHOWN = 3
 """The number of columns that are explained below one error."""
@@ -29,7 +29,7 @@ def advising(query: str, tables: Mapping[str, Table]) -> Iterator[None]:
 
     If the block raises a SqlError about types, add why the columns that it involves are text.
     """
-    queries = [query, *(table.view[0] for table in tables.values() if table.view)]
+    queries = queries_of(query, tables)
     remarks = dict.fromkeys(remark for table in tables.values() for remark in table.remarks)
     is_described = text.is_describe(query)
     uses = _uses(queries) if any(remark.column for remark in remarks) else []

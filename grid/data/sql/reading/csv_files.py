@@ -19,6 +19,7 @@ from grid.data.sql.reading.csv_layout import Layout
 from grid.data.sql.reading.csv_text import Tell, shown
 from grid.data.sql.reading.options import OF_871222D, literal
 from grid.data.sql.reading.schemas import folded
+from grid.ipc.phrases import plural
 
 WARNINGS = {
     "encoding": "is not UTF-8, so it was read as Windows-1252: '{}'. To name its encoding, write "
@@ -222,8 +223,8 @@ def _parsed(block: bytes, layout: Layout, kept: list[str], options: Mapping[str,
             "null_padding = true" if row.actual_columns < row.expected_columns else "delim = '…'"
         )
         raise ValueError(
-            f"its {'header' if layout.header else 'first row'} has {row.expected_columns} "
-            f"field{'s' * (row.expected_columns > 1)}, but this row has {row.actual_columns}: "
+            f"its {'header' if layout.header else 'first row'} has "
+            f"{plural(row.expected_columns, 'field')}, but this row has {row.actual_columns}: "
             f"{shown(row.text)}. Correct the row, or write read_csv(…, {remedy}), or skip = N to "
             "leave out a title, or ignore_errors = true to leave out such rows"
         ) from None

@@ -43,7 +43,7 @@ from grid.data.sql.sources.postgres import Postgres
 from grid.data.sql.sources.remote import objects
 from grid.data.sql.sources.remote.tables import open_table
 from grid.data.sql.sources.sqlite import Sqlite
-from grid.data.sql.table import Reader, Table
+from grid.data.sql.table import Reader, Table, files_of
 from grid.data.sql.tables import resolve, shared
 from grid.ipc.control_client import NoPeer
 
@@ -104,7 +104,7 @@ def _gather(query: str, given: Mapping[str, Any], read: bool) -> dict[str, Table
             add(scope[key], table, source, reader, view.query, is_own=False)
         tables[keys[name]] = Table((), view=(view.query, scope), hidden=name not in names)
     if asked:
-        tags = local.tags_of(file for table in tables.values() for file in table.files)
+        tags = local.tags_of(files_of(tables))
         statements = _call(pushdown.plan_reads, query, tables, asked, tags=tags)
         reads = {
             key: grid.options(pure=False, tags=_tags(asked[key].database)).submit(

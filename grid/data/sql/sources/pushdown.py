@@ -25,7 +25,7 @@ from grid.data.sql import text
 from grid.data.sql.arrow import pa
 from grid.data.sql.engine import catalog, local, session
 from grid.data.sql.sources.databases import Described, Statement, warn
-from grid.data.sql.table import Table
+from grid.data.sql.table import Table, files_of, queries_of
 
 CLOCKS = frozenset({"now", "today", "current_date", "current_time", "current_timestamp"})
 DEPTH_MAX = 40
@@ -57,11 +57,11 @@ def plan_reads(
         others = {
             key: table for key, table in tables.items() if key not in asked and not table.view
         }
-        paths = local.footers([file for table in others.values() for file in table.files], folder)
+        paths = local.footers(files_of(others), folder)
         catalog.register(context, others, paths, folder)
         session.register_views(context, tables)
         plan = session.frame_of(context, query, tables).optimized_logical_plan()
-        queries = [query, *(table.view[0] for table in tables.values() if table.view)]
+        queries = queries_of(query, tables)
         has_clock = any(CLOCKS & text.names(each) for each in queries)
         _warn_of_text_order(plan.display_indent(), asked)
         statements = {}
