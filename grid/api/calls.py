@@ -385,9 +385,7 @@ class _Entry:
 
 
 class OpenFunctions:
-    """Tracks which of a session's functions have an open stage. An open stage accepts more
-    calls.
-    """
+    """Tracks which of a session's functions have an open stage. Such a stage takes more calls."""
 
     def __init__(self) -> None:
         # The lock is reentrant, because pickling a function runs user code that may make calls.

@@ -51,9 +51,7 @@ from grid.ipc.patterns import (
 )
 
 HOLDERS_KNOWN_MAX = 200_000
-"""The number of entries above which `_holders` is cleared. `grid://` can hold about this many
-files.
-"""
+"""The length above which `_holders` is cleared. `grid://` can hold about this many files."""
 _holders: dict[str, tuple[str, ...]] = {}
 """The ids of the machines that hold each blob of `grid://`, as of this process's last listing."""
 

@@ -67,9 +67,7 @@ class _Entry:
     """The time at which `user` got the value, plus the time spent on comparisons since then."""
     loads: int = 0
     load_s: float = math.inf
-    """The duration of the fastest load. The first load may be slow just because it imports
-    modules.
-    """
+    """The duration of the fastest load. The first load may be slowed by imports."""
     fingerprint: int | None = None
     """The fingerprint of `value` as it was loaded. None means that `value` is not reused."""
 

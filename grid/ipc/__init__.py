@@ -9,6 +9,7 @@ Communication:
 
 - `wire.py` defines the messages between the peer and the processes that run a script or its tasks.
 - `control_client.py` defines the requests that commands send to the peer, and sends them.
+- `answers/` has the types of the peer's answers to those requests.
 - `release.py` handles a command and a running peer that have different versions.
 - `frames.py` splits a byte stream into messages, and `channel.py` sends them over a socket.
 - `file_requests.py` defines the requests to `grid://`, the file system that the grid's machines

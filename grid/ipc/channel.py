@@ -107,9 +107,7 @@ class Channel:
         self._buffer += data
 
     def _complete(self, begun: bytearray, size: int) -> bytearray:
-        """Return a body of `size` bytes that starts with `begun`. The rest is read directly into
-        the new buffer.
-        """
+        """Return a body of `size` bytes that starts with `begun`. The rest is read into it."""
         body, at = bytearray(size), len(begun)
         body[:at] = begun
         while at < size:

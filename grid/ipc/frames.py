@@ -28,9 +28,7 @@ BODY_BYTES_MAX = 64 << 20
 
 
 class FrameError(Exception):
-    """A frame is malformed or too large. A connection that has received such a frame is
-    unusable.
-    """
+    """A frame is malformed or too large. A connection that has received one is unusable."""
 
 
 _encoder = msgpack.Encoder()

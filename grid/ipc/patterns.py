@@ -23,9 +23,7 @@ of download. A worker that reads a small input therefore downloads at most this 
 inputs with it. An input above this size is stored by itself.
 """
 STDLIB = "{stdlib}"
-"""A placeholder for the folder of Python's standard library. It stands at the start of a
-pattern.
-"""
+"""A placeholder for the folder of Python's standard library. It begins a pattern."""
 MODELS = "@/.models/"
 """The beginning of the names of models' files in a manifest (see `grid.worker.model_cache`)."""
 PEER_HOME = frozenset({"identity", "machine.json"})

@@ -36,9 +36,7 @@ class TaskRange(NamedTuple):
         return self.hi - self.lo
 
     def without(self, stage: int, lo: int, hi: int) -> list[TaskRange]:
-        """Return the parts of this range that remain after removing the tasks [lo, hi) of
-        `stage`.
-        """
+        """Return the parts of this range that remain without the tasks [lo, hi) of `stage`."""
         if self.stage != stage or hi <= self.lo or self.hi <= lo:
             return [self]
         parts = [TaskRange(stage, self.lo, lo), TaskRange(stage, hi, self.hi)]
@@ -123,9 +121,7 @@ class RangeSet:
         return removed
 
     def take_first(self, count: int) -> Range:
-        """Remove up to `count` integers from the start of the first range, and return them as a
-        range.
-        """
+        """Remove up to `count` integers from the start of the first range, and return them."""
         lo, end = self._lows[0], self._highs[0]
         hi = min(end, lo + count)
         if hi == end:
@@ -197,9 +193,7 @@ class RangeSet:
         return zip(self._lows, self._highs, strict=True)
 
     def __reversed__(self) -> Iterator[Range]:
-        """Iterate over the ranges from last to first. The set must not change during the
-        iteration.
-        """
+        """Iterate over the ranges from last to first. The set must not change meanwhile."""
         return zip(reversed(self._lows), reversed(self._highs), strict=True)
 
     def indexes(self) -> Iterator[int]:

@@ -92,9 +92,7 @@ class Notice:
 
     def __init__(self) -> None:
         self.show: Callable[[str], None] = lambda text: print(f"grid: {text}", file=sys.stderr)
-        """The function that prints the warning. The command line replaces it to use its own
-        console.
-        """
+        """The function that prints the warning. The command line replaces it to use its console."""
         self._shown = ""
 
     def give(self, version: str) -> None:

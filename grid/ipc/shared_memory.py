@@ -29,9 +29,7 @@ from grid.platform import memory
 Buffer: TypeAlias = bytes | bytearray | memoryview
 
 BLOCKS_MAX = 64
-"""The maximum number of blocks in use at once. Each takes a file descriptor in this process and in
-the peer.
-"""
+"""The most blocks in use at once. Each takes a file descriptor in this process and in the peer."""
 SPARES_MAX = 4
 """The maximum number of unused blocks that are kept for reuse. A script that waits for its results
 needs only one or two.
@@ -48,9 +46,7 @@ class SharedMemory:
     def __init__(self, bytes_max: int) -> None:
         self.bytes_max = bytes_max if memory.has_memfd() else 0
         self.closed = threading.Event()
-        """An event that is set when the pool is no longer needed. All spare blocks are then freed
-        at once.
-        """
+        """This is set when the pool is no longer needed, which frees all spare blocks at once."""
         self._lock = threading.Lock()
         self._sent: dict[str, _Block] = {}
         # The most recently used block is last. It is reused first, since it may still be in the
@@ -64,9 +60,7 @@ class SharedMemory:
         return sum(block.size for block in (*self._sent.values(), *self._spares))
 
     def write(self, parts: list[Buffer], size: int) -> str:
-        """Copy `parts`, of `size` bytes in total, into a block. Return its path, or "" on
-        failure.
-        """
+        """Copy `parts`, `size` bytes in all, into a block. Return its path, or "" on failure."""
         if size > self.bytes_max:
             return ""
         with self._lock:
@@ -84,9 +78,7 @@ class SharedMemory:
         return block.path
 
     def released(self, path: str, reusable: bool) -> None:
-        """Take back a block that the peer has finished with, and keep it as a spare if
-        `reusable`.
-        """
+        """Take back a block that the peer is done with, and keep it as a spare if `reusable`."""
         with self._lock:
             block = self._sent.pop(path, None)
             if block is None:

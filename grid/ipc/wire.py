@@ -187,9 +187,7 @@ class Setup(ToChild, tag=1, frozen=True):
     workdir: str
     """The folder in which the script starts."""
     spool: str
-    """The folder for bodies that are too large for the socket. It is on the same disk as the
-    blobs.
-    """
+    """The folder for bodies that are too large for the socket. It is on the blobs' disk."""
     inputs: str = ""
     """The folder that holds, or will hold, the job's input files."""
     options: Options = Options()
@@ -197,9 +195,7 @@ class Setup(ToChild, tag=1, frozen=True):
     env: dict[str, str] = {}
     """The environment variables that the child must set."""
     epoch: int = 1
-    """The number of the job's current term of leadership. It rises when another peer takes over the
-    job.
-    """
+    """The number of the job's current term of leadership. It rises when a peer takes over."""
     name: str = ""
     """The name of this machine's peer."""
     replay: str = ""
@@ -316,9 +312,7 @@ class Run(ToChild, tag=3, frozen=True):
     path: str = ""
     """The file that holds the segment, if it is not in the body."""
     timed: bool = False
-    """True if the tasks have a timeout. The worker must then record each task's start (see
-    `PROGRESS`).
-    """
+    """True if the tasks have a timeout. The worker then records each start (see `PROGRESS`)."""
     shared: bool = False
     """True if `path` is shared memory. The worker must then also answer with `Unmapped`."""
     reserved: int = -1
@@ -411,9 +405,7 @@ class Throttle(ToChild, tag=9, frozen=True):
 
 
 class Revoke(ToChild, tag=10, frozen=True):
-    """Asks a worker to give back a bundle with `Returned`, unless the worker has already started
-    it.
-    """
+    """Asks a worker to give back a bundle with `Returned`, unless the worker has started it."""
 
     bundle: int
 
@@ -525,9 +517,7 @@ class Define(FromChild, tag=21, frozen=True):
 
 
 class Stage(FromChild, tag=22, frozen=True):
-    """Opens a stage whose tasks call the function numbered `fn`. The tasks follow in `Page`
-    messages.
-    """
+    """Opens a stage whose tasks call the function numbered `fn`. The tasks follow in `Page`s."""
 
     stage: int
     """The child's own number for the stage, counted from 0. The peer renumbers nested stages."""
@@ -537,9 +527,7 @@ class Stage(FromChild, tag=22, frozen=True):
     """True if the results must be delivered in the order of the tasks."""
     options: Options = Options()
     parent_stage: int = -1
-    """The stage of the task that opens this nested stage, as given in `Run`, or -1 for the
-    driver.
-    """
+    """The stage of the task that opens this nested stage, as in `Run`, or -1 for the driver."""
     parent_index: int = -1
     """The number of the task that opens this nested stage, or -1 for the driver."""
     kind: int = 0
@@ -583,9 +571,7 @@ class Page(FromChild, tag=23, frozen=True):
     shared: bool = False
     """True if `path` is shared memory, which the driver must keep until it receives `Released`."""
     reads: tuple[Read, ...] = ()
-    """The blobs that individual tasks will read, so that the tasks can run where their data is
-    stored.
-    """
+    """The blobs that individual tasks will read, so that they can run where their data is."""
 
 
 class Cancel(FromChild, tag=25, frozen=True):
@@ -601,9 +587,7 @@ class Cancel(FromChild, tag=25, frozen=True):
 
 
 class Consumed(FromChild, tag=26, frozen=True):
-    """Reports that the child has read `size` bytes of a stage's results, so the peer may send
-    more.
-    """
+    """Reports that the child has read `size` bytes of a stage's results, so more may be sent."""
 
     stage: int
     size: int
@@ -686,9 +670,7 @@ class Waiting(FromChild, tag=30, frozen=True):
 
 
 class Put(FromChild, tag=31, frozen=True):
-    """Asks the peer to store the body, or the file at `path`, as a blob. `Reply.text` is its
-    hash.
-    """
+    """Asks to store the body, or the file at `path`, as a blob. `Reply.text` is its hash."""
 
     id: int
     path: str = ""
@@ -851,9 +833,7 @@ class Returned(FromChild, tag=35, frozen=True):
 
 
 class Same(FromChild, tag=36, frozen=True):
-    """The driver's answer to `Compare`, with the ranges [lo, hi) of tasks whose arguments are
-    equal.
-    """
+    """The driver's answer to `Compare`, with the ranges [lo, hi) of tasks with equal arguments."""
 
     id: int
     ranges: tuple[tuple[int, int], ...] = ()

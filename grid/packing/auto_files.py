@@ -35,13 +35,9 @@ from grid.packing.path_literals import ANYWHERE, ROOTED, SHELL_VARIABLE, UNKNOWN
 from grid.platform.loader import LIBRARY_SUFFIX
 
 FILES_MAX = 20_000
-"""The maximum number of files that are sent automatically. More would take seconds to unpack on
-each machine.
-"""
+"""The most files that are sent automatically. More would take each machine seconds to unpack."""
 LOOKED_AT_MAX = 200_000
-"""The maximum number of files that are examined below one folder. Examining this many takes a
-second or two.
-"""
+"""The most files that are examined below one folder. Examining this many takes a second or two."""
 SHOWN_MAX = 5
 """The maximum number of paths that one message to the user lists."""
 SMALL_BYTES = 1_000_000
@@ -111,13 +107,9 @@ class FileCollector:
     folders: dict[Path, None] = field(default_factory=dict)
     """Folders that are created on every machine, even if none of their files is packed."""
     outside: dict[str, None] = field(default_factory=dict)
-    """Paths and patterns that are mentioned, but lie outside the base folders. They are not
-    sent.
-    """
+    """Mentioned paths and patterns that lie outside the base folders. They are not sent."""
     links: dict[str, None] = field(default_factory=dict)
-    """Symbolic links in mentioned paths that point outside the base folders. These links are not
-    followed.
-    """
+    """Symbolic links in mentioned paths that point outside the base folders. None is followed."""
     variables: dict[str, None] = field(default_factory=dict)
     """The names, or prefixes of names, of environment variables that the job may read."""
     absolute_folders: dict[str, None] = field(default_factory=dict)
@@ -127,9 +119,7 @@ class FileCollector:
     hidden: dict[str, None] = field(default_factory=dict)
     """Mentioned files that exist, but are not sent because their names begin with a dot."""
     argument_paths: list[Path] = field(default_factory=list)
-    """Paths in the script's arguments. Sending them is allowed even if they lie outside the base
-    folders.
-    """
+    """Paths in the script's arguments. They may be sent even from outside the base folders."""
     _known: dict[tuple[str, str], dict[str, int] | None] = field(default_factory=dict)
     _listings: dict[str, list[tuple[str, str, int]] | None] = field(default_factory=dict)
 
@@ -240,9 +230,7 @@ class FileCollector:
     # ---- finding ----
 
     def _places(self, text: str, near: Path) -> list[str]:
-        """Return the absolute paths that `text` might refer to, in the order in which to try
-        them.
-        """
+        """Return the absolute paths that `text` might refer to, in the order to try them."""
         if text.startswith(ROOTED):
             return [os.path.normpath(text[1:])]
         if (

@@ -335,9 +335,7 @@ class _Walk:
                 self._collector.code_folders[above] = None
 
     def _names(self, path: Path, tree: ast.Module, strict: bool) -> None:
-        """Search a module's strings for paths, additions to `sys.path` and module names, and follow
-        them.
-        """
+        """Follow the paths, additions to `sys.path` and module names in a module's strings."""
         named = path_literals.read(tree, path, self._collector)
         for text in named.search:
             folder = Path(os.path.normpath(self._collector.cwd / text.lstrip(path_literals.ROOTED)))

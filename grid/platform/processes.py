@@ -169,9 +169,7 @@ def loaded_libraries() -> list[str]:
 
 
 def unbuffer_c_stdout() -> None:
-    """Turn off the buffering of the C library's stdout, so that output from C code appears at
-    once.
-    """
+    """Turn off the buffering of the C library's stdout, so that C code's output appears at once."""
     import ctypes
 
     # macOS and the BSDs call the variable `__stdoutp`.

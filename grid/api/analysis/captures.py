@@ -63,9 +63,7 @@ _NOTHING = repeat(_MISSING)
 
 
 class _Pickler(pickle.Pickler):
-    """A pickler for comparisons within this process. It writes functions and classes as their
-    addresses.
-    """
+    """A pickler for comparisons within this process. It writes functions and classes by address."""
 
     def reducer_override(self, obj: Any) -> Any:
         return (id, (id(obj),)) if isinstance(obj, (type, types.FunctionType)) else NotImplemented

@@ -30,9 +30,7 @@ OBJECT: Final = "its object"
 ARGUMENT: Final = "its argument"
 """A placeholder name for the task's arguments. The name appears in error messages."""
 _RUN_UNNAMED: Final = ("__init__", "__post_init__", "__call__")
-"""The methods that run when a class or an object is called, although the calling code doesn't name
-them.
-"""
+"""The methods that run when a class or an object is called, although the call doesn't name them."""
 
 Variables: TypeAlias = dict[str, Callable[[], Any]]
 
@@ -51,9 +49,7 @@ class Uses(NamedTuple):
     user module is listed as both `name` and `.name`, because code can read it in either way.
     """
     bound: set[str]
-    """The names of the globals, closure variables and attributes that the functions in `codes`
-    assign to.
-    """
+    """The names of the globals, closure variables and attributes that `codes` assign to."""
     owners: list[Any]
     """The user's objects, classes and functions that own the attributes in `variables`."""
     values: Variables
@@ -197,18 +193,14 @@ def _definition(owner: Any, name: str) -> Any:
 
 
 def is_own(thing: Any) -> bool:
-    """Return True if a function or class is defined in the script or in one of the user's own
-    modules.
-    """
+    """Return True if a function or class is defined in the script or a user's own module."""
     name = getattr(thing, "__module__", None)
     return isinstance(name, str) and is_user_code(name)
 
 
 @functools.lru_cache(256)
 def _bound_by(code: types.CodeType) -> tuple[str, ...]:
-    """Return the names of the globals, enclosing variables and attributes that the code assigns
-    to.
-    """
+    """Return the names of the globals, enclosing variables and attributes that `code` assigns."""
     import dis
 
     return tuple(

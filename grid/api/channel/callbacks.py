@@ -147,9 +147,7 @@ class Callbacks:
             self.changed.notify_all()
 
     def run_without_thread(self) -> None:
-        """If Python refused to start the callback thread, run the queued callbacks in the calling
-        thread.
-        """
+        """If Python refused to start the callback thread, run the queued callbacks right here."""
         if self._queue and self._thread is None and not self._running:
             while self._queue:
                 self._run_next()

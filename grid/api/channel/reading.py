@@ -106,9 +106,7 @@ class Reading:
         """The identifier of the thread that holds the lock, or 0."""
 
     def start(self) -> None:
-        """Start the dedicated reader thread, unless it runs already or Python refuses new
-        threads.
-        """
+        """Start the dedicated reader thread, unless it runs or Python refuses new threads."""
         with self._starting:
             if self.thread is None and self._session.error is None:
                 self.thread = self._session.start_thread("grid-reader", self._read)
@@ -199,9 +197,7 @@ class Reading:
         return True
 
     def _read_one(self, until: Ready, wait_s: float) -> bool:
-        """Try to become the reader and to store one message. Return whether a message was
-        stored.
-        """
+        """Try to become the reader and store one message. Return whether a message was stored."""
         if not self._lock.acquire(timeout=wait_s):
             return False
         try:
@@ -212,9 +208,7 @@ class Reading:
             self._lock.release()
 
     def poll(self, done: Ready) -> bool:
-        """Store the messages that have already arrived, and return whether `done()` is then
-        true.
-        """
+        """Store the messages that have arrived, and return whether `done()` is then true."""
         if self._slot is not None:
             self._slot.polled()
         if threading.current_thread() is not self._main:

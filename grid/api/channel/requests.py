@@ -100,9 +100,7 @@ class Requests:
         return self.ask(lambda number: wire.Put(number, path)).text
 
     def fetch(self, blob: str, size: int) -> str:
-        """Return the path of a read-only file with the blob's bytes. Raises GridError on
-        failure.
-        """
+        """Return the path of a read-only file with the blob's bytes. Raises GridError."""
         return self.ask(lambda number: wire.Fetch(number, blob, size)).path
 
     def unlink(self, path: str) -> None:

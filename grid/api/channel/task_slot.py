@@ -94,9 +94,7 @@ class TaskSlot:
         self._report()
 
     def resume(self) -> None:
-        """Reclaim the slot and reset the measurements. Call this once the task and its nested calls
-        have ended.
-        """
+        """Reclaim the slot and reset the measurements. Call this after the task and its calls."""
         with self._lock:
             self._idle = False
         self._last_sample = 0.0, 0.0

@@ -22,9 +22,7 @@ from grid.api.session.current import current
 FAILED: Final = 1
 """The exit status of a job in which some items have failed."""
 GRID_FAILED: Final = 125
-"""The status of a command that the grid could not run to its end, for example for lack of
-memory.
-"""
+"""The status of a command that the grid could not run to its end, as for lack of memory."""
 TIMEOUT_GRACE_S: Final = 60.0
 """A task stops its command at the time limit by itself, so that the output up to then is kept. The
 peer kills the task only this much later, which also leaves time to fetch the command's inputs.

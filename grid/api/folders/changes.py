@@ -435,9 +435,7 @@ class Arrivals:
         """
         self._below = below and f"{below}/"
         self._pieces: dict[str, list[tuple[Key, int, int]]] = {}
-        """The pieces of each file in call order, as (task's key, kind of change, length in
-        bytes).
-        """
+        """The pieces of each file in call order, as (task's key, kind of change, bytes)."""
 
     def make(self, changes: Sequence[Change], key: Key, keep_links: bool = False) -> None:
         """Apply the changes of the task at position `key`.

@@ -74,9 +74,7 @@ _DATABASES: Final = (
     b"\xcf\x9a\x57\x13",
     *sqlite_wal.LOG_STARTS,
 )
-"""The first bytes of file formats that are updated in place: SQLite, HDF5, GDBM and SQLite's
-write-ahead log.
-"""
+"""How files begin that are updated in place: SQLite, its write-ahead log, HDF5 and GDBM."""
 
 
 class Folder:
@@ -103,9 +101,7 @@ class Folder:
         self._left_open: set[str] = set()
         """The names of the files that tasks have left open, and of their parent folders."""
         self._deferred: dict[str, tuple[str, int]] = {}
-        """The large files that haven't been downloaded yet. Each name maps to a blob's hash and
-        size.
-        """
+        """Maps each large file that isn't downloaded yet to its blob's hash and size."""
         self._digests: dict[str, bytes] = {}
         """The latest known digest of each file that is updated in place and may stay open."""
         self._stored: dict[str, State | None] = {}

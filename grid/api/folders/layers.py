@@ -96,18 +96,14 @@ class LayerBuilder:
         self.begin(copy.first, ())
 
     def begin(self, states: dict[str, State], layers: Layers) -> None:
-        """Start again from a folder that consists of `layers`. `states` describes the folder's
-        files.
-        """
+        """Start again from a folder that consists of `layers`. `states` describes its files."""
         self._states, self._layers = states, layers
         self._owns_states = False
         """False while `_states` is still the dictionary passed to `begin`. We copy that dictionary
         before the first change.
         """
         self._records: list[_Record] = []
-        """One record for each layer that this process has added. Those layers are the last ones in
-        `_layers`.
-        """
+        """One record for each layer that this process has added. They come last in `_layers`."""
         self._next = _Record()
         self._bytes = 0
         self._own: dict[str, int] = {}

@@ -130,9 +130,7 @@ class Leftovers:
         removed the name. The time says when the removal was reported.
         """
         self._own: dict[str, tuple[int, bool]] = {}
-        """The equivalents of `_Copy.call` and `_Copy.held` for the files in this process's
-        sandbox.
-        """
+        """The equivalents of `_Copy.call` and `_Copy.held` for this sandbox's files."""
         self._count = 0
         self._warned = False
         # Several threads may read results. The lock is reentrant because a finalizer may remove a

@@ -74,9 +74,7 @@ class SavedFiles:
         self._layer_builder = folder.layer_builder
         self._private_before = list(outside_writes.current.own())
         self._chunks: dict[State, list[Chunk]] = {}
-        """The chunks of each file in the last checkpoint, so that unchanged files aren't read
-        again.
-        """
+        """The chunks of each file in the last checkpoint, so unchanged files aren't reread."""
         self._streams: weakref.WeakSet[io.TextIOWrapper] = weakref.WeakSet()
         self._earlier = weakref.WeakSet(stream for _, stream in self._open() if stream is not None)
         """The text files that were opened before the loop."""
@@ -218,9 +216,7 @@ def _restore_outside(snapshot: Snapshot) -> None:
 
 
 def _write(path: str, change: Change) -> None:
-    """Write a file from the chunks in `change.data`. An existing file keeps its inode if it is
-    writable.
-    """
+    """Write a file from the chunks in `change.data`. A writable file keeps its inode."""
     folder, name = os.path.split(path)
     for number, chunk in enumerate(change.data or [b""]):
         data = chunk if isinstance(chunk, bytes) else changes.read(requests.current().fetch(*chunk))

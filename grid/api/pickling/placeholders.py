@@ -45,9 +45,7 @@ def futures_in(item: Pickled) -> list[Any]:
 
 
 def filled(item: Pickled, segments: list[bytes], refs: tuple[str, ...] = ()) -> Pickled:
-    """Return `item` with one of `segments` for each future. `refs` names the blobs that they
-    need.
-    """
+    """Return `item` with one of `segments` for each future. `refs` names their blobs."""
     each = iter(segments)
     buffers = [
         memoryview(next(each)) if type(view.obj) is Placeholder else view for view in item.buffers

@@ -99,9 +99,7 @@ class SegmentWriter:
         """
         self._table = ClassTable() if table is None else table
         self._run: list[Any] = []
-        """The consecutive scalars that are waiting to be pickled together, which is faster than
-        pickling each one.
-        """
+        """Consecutive scalars that wait to be pickled together, which is faster than singly."""
         self._run_size = 0
         self._rows: list[bytes] = []
         self._parts: list[Buffer] = []
@@ -129,9 +127,7 @@ class SegmentWriter:
         self.add_pickled(pickle_value(value, self._table, large))
 
     def add_scalars(self, values: list[Any]) -> None:
-        """Add a list of numbers. They are pickled together with the scalars before and after
-        them.
-        """
+        """Add a list of numbers. They are pickled with the scalars before and after them."""
         size = len(pickle.dumps(values, 5))
         self._run += values
         self._run_size += size
@@ -158,9 +154,7 @@ class SegmentWriter:
         self.count += len(values)
 
     def add_pickled(self, item: bytes | Pickled) -> None:
-        """Add an item that `pickle_value` or `pickle_call` has pickled with this writer's class
-        table.
-        """
+        """Add an item that `pickle_value` or `pickle_call` has pickled with this writer's table."""
         if self._run:
             self.flush()
         self.count += 1
@@ -184,9 +178,7 @@ class SegmentWriter:
 
     @property
     def refs(self) -> tuple[str, ...]:
-        """The hexadecimal names of the blobs that must be fetched before the segment's tasks
-        run.
-        """
+        """The hex names of the blobs that must be fetched before the segment's tasks run."""
         return tuple(self._refs)
 
     def finish(self) -> tuple[list[Buffer], int]:
@@ -224,9 +216,7 @@ class SegmentWriter:
 
 
 def dump_segment(items: Iterable[Any], kind: int = ONE) -> tuple[list[Buffer], tuple[str, ...]]:
-    """Return the parts of a segment that holds `items`, and the names of the blobs that the items
-    need.
-    """
+    """Return the parts of a segment that holds `items`, and the blobs that the items need."""
     writer = SegmentWriter(kind)
     for item in items:
         writer.add(item)
@@ -451,16 +441,12 @@ def load_results(data: Buffer | mmap.mmap, lo: int = 0, hi: int | None = None) -
 
 
 def has_files(data: Buffer) -> bool:
-    """Return True if a result segment carries file changes. `data` needs to hold only the segment's
-    header.
-    """
+    """Return True if a result segment carries file changes. `data` may be just its header."""
     return len(data) >= HEAD.size and bool(data[3] & HAS_FILES)
 
 
 def files_in(data: Buffer | mmap.mmap) -> dict[int, list[Any]]:
-    """Return the file changes in a result segment, by the position of the result that they belong
-    to.
-    """
+    """Return the file changes in a result segment, by the position of their result."""
     view = memoryview(data)
     if not has_files(view[: HEAD.size]):
         return {}

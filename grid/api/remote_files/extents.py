@@ -30,9 +30,7 @@ from grid.api.session.current import current
 from grid.ipc import file_requests, wire
 
 AHEAD_BYTES_MIN = 64 << 10
-"""The smallest number of bytes to fetch after a seek. It covers the footer of most Parquet
-files.
-"""
+"""The fewest bytes to fetch after a seek. It covers the footer of most Parquet files."""
 AHEAD_BYTES_MAX = 16 << 20
 """The limit of read-ahead. During sequential reading, each fetch is twice as large as the previous
 one, up to this limit.

@@ -36,9 +36,7 @@ BATCH_FILES: Final = 400
 replicated log, and this many files fit into an entry even if they have the longest allowed paths.
 """
 BATCH_BYTES: Final = 128 << 20
-"""The size at which `put` ends a batch of files. A gigabit link transfers this in about a
-second.
-"""
+"""The size at which `put` ends a batch of files. A gigabit link sends this in about a second."""
 LISTING_TRIES: Final = 8
 """The number of attempts at a listing. A long listing takes several requests, and must start again
 if another machine takes over the catalogue between two of them.
@@ -98,9 +96,7 @@ class Listing(list[Info]):
     """A snapshot of files and folders, sorted by path."""
 
     stale = False
-    """True if most of the catalogue's machines were unreachable, so recent changes may be
-    missing.
-    """
+    """True if most of the catalogue's machines were unreachable, so changes may be missing."""
 
     def warn_if_stale(self) -> Listing:
         """Warn if the listing is stale, at most once in a process. Return the listing."""
@@ -131,9 +127,7 @@ def normal(path: str) -> str:
 
 
 def error(number: int, path: str) -> OSError:
-    """Return an OSError with the errno `number` and its standard message, for a path in
-    `grid://`.
-    """
+    """Return an OSError with errno `number` and its standard message, for a path in `grid://`."""
     return OSError(number, os.strerror(number), SCHEME + normal(path))
 
 

@@ -26,9 +26,7 @@ from grid.ipc import wire
 from grid.ipc.phrases import format_size
 
 CAPTURED_BYTES_WARN = 10 << 20
-"""We warn if a pickled function exceeds this size, because every worker receives the whole
-pickle.
-"""
+"""We warn if a pickled function exceeds this size, because every worker receives all of it."""
 FUNCTIONS_MAX = 1024
 """The maximum number of pickled functions that a session (one process's connection to the peer)
 remembers. A remembered function need not be sent again.

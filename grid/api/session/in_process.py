@@ -95,9 +95,7 @@ class DoneFuture(Future[Any]):
 
 
 class InProcess(Session):
-    """A session that runs each call itself. It has no socket to a peer, so it skips
-    `Session.__init__`.
-    """
+    """A session that runs each call itself. It has no peer, so it skips `Session.__init__`."""
 
     def __init__(self) -> None:
         script = getattr(sys.modules.get("__main__"), "__file__", None) or ""

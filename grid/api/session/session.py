@@ -66,9 +66,7 @@ class Session:
     """
 
     in_process: Any = None
-    """The session itself if it runs tasks in this process (see `in_process.py`), or None
-    otherwise.
-    """
+    """The session itself if it runs tasks in this process (see `in_process.py`), or None."""
     open_functions: Any = None
     """The stages to which `submit` can still add calls (`grid.api.calls.OpenFunctions`)."""
     dependents: Any = None
@@ -218,9 +216,7 @@ class Session:
     # ---- what arrives ----
 
     def _take(self, message: Any, body: Any) -> None:
-        """Pass one message from the peer to its recipient. This runs in the thread that reads the
-        channel.
-        """
+        """Pass one message from the peer to its recipient. This runs in the reading thread."""
         kind = type(message)
         stage = self.stages.by_number.get(message.stage) if kind in _STAGE_MESSAGES else None
         if kind is wire.Result or kind is wire.Failure:
@@ -254,9 +250,7 @@ class Session:
             self._on_other(message, body)
 
     def lose(self, cause: BaseException) -> None:
-        """Fail the session, because `cause` has closed the channel or stopped one of our
-        threads.
-        """
+        """Fail the session, because `cause` has closed the channel or stopped a thread of ours."""
         if isinstance(cause, frames.FrameError):
             text = f"the peer speaks another version of the local protocol: {cause}"
         elif self.closing:

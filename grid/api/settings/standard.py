@@ -258,9 +258,7 @@ class _Decimal:
         return _Decimal, (self.context,)
 
     def is_current(self, now: decimal.Context) -> bool:
-        """Return True if the context `now` has the same precision, rounding and traps as this
-        copy.
-        """
+        """Return True if the context `now` has this copy's precision, rounding and traps."""
         return now.prec == self.prec and now.rounding == self.rounding and now.traps == self.traps
 
 
@@ -287,9 +285,7 @@ def _pack_filters(value: list[Any], _base: Any) -> list[Any]:
 
 
 class _PickledSeparately:
-    """A wrapper that turns into bytes when it is unpickled. Those bytes are the pickle of the
-    wrapped value.
-    """
+    """A wrapper that is unpickled as bytes, which are the pickle of the wrapped value."""
 
     def __init__(self, value: Any) -> None:
         self._value = value

@@ -118,9 +118,7 @@ class MapStage(Stage):
         the caller had read it. This keeps the peer sending while the caller is not reading.
         """
         self._discarding = False
-        """True once `finish` was called for an unread map. Results are then dropped as they
-        arrive.
-        """
+        """True once `finish` was called for an unread map. Arriving results are then dropped."""
         self._unwanted = False
         """True once the caller has closed the iterator. The next `flush` cancels the stage."""
         self._failed = 0
@@ -135,9 +133,7 @@ class MapStage(Stage):
         session.stages.maps.add(self)
         self._cuts = session.stages.recorded_cuts.take(name, ordered)
         self._seen = (-1, 0.0)
-        """The number of tasks at the last flush of a replay, and the time when that number last
-        changed.
-        """
+        """The number of tasks at the last flush of a replay, and when that number last changed."""
         if session.callers is not None:
             session.callers.note(self.number)
         session.flusher.start()
@@ -146,9 +142,7 @@ class MapStage(Stage):
 
     @property
     def full(self) -> bool:
-        """True if the current segment is empty, which means that the last item completed a
-        segment.
-        """
+        """True if the current segment is empty, which means the last item completed a segment."""
         return not self._writer.count
 
     def add(self, item: Any) -> None:
@@ -477,9 +471,7 @@ class MapStage(Stage):
             self._flush_recorded()
 
     def _flush_recorded(self) -> None:
-        """Flush during a replay: send complete segments, and an incomplete one if the input
-        stalls.
-        """
+        """Flush during a replay: send complete segments, and a partial one if input stalls."""
         with self._lock:
             if self.held or self.over or self.total is not None:
                 return
@@ -500,9 +492,7 @@ class MapStage(Stage):
             self.session.send(wire.Cancel(self.number, 0, -1, reason))
 
     def absorb(self) -> None:
-        """Wait for all tasks and write their files and printed text, but keep the results for
-        later.
-        """
+        """Wait for all tasks and write their files and printed text, but keep the results."""
         with self.changed:
             self._absorbing = True
             size = sum(arrived.size for arrived in self._ready)

@@ -45,9 +45,7 @@ A shuffle between n partitions has n² pieces, and the script holds a reference 
 FRUGAL_FACTOR = 4
 """The factor by which the number of partitions grows when a query is retried for lack of memory."""
 BROADCAST_BYTES_MAX = 32 << 20
-"""If the estimated size of a join's smaller side is at most this, every task gets that whole
-side.
-"""
+"""If the estimated size of a join's smaller side is at most this, every task gets all of it."""
 ROW_BYTES = 32
 """The assumed size of a row. It is used if DataFusion estimates an input's number of rows but not
 its size.
@@ -118,9 +116,7 @@ def plan_query(
 
 
 def _sizes(size: int, partitions: int, frugal: bool) -> dict[str, object]:
-    """Return DataFusion's settings for partitioning and broadcasting, for tables of `size`
-    bytes.
-    """
+    """Return DataFusion's settings for partitioning and broadcasting tables of `size` bytes."""
     pool, slots = resources.pool_bytes(), partitions or grid.slots()
     rounds = 1 if partitions else max(1, math.ceil(size / min(pool, PARTITION_BYTES) / slots))
     broadcast = 0 if frugal else min(BROADCAST_BYTES_MAX, pool // 16)

@@ -151,9 +151,7 @@ def explain(text: str, /, **tables: Any) -> str:
 
 
 def _tables(text: str, given: Mapping[str, Any], read: bool = True) -> dict[str, Table]:
-    """Check the query and return its tables. Unless `read` is true, fetch no rows from
-    databases.
-    """
+    """Check the query and return its tables. Unless `read` is true, fetch no database rows."""
     _check_installed()
     _check_supported(text, given)
     need(TABLES)

@@ -40,9 +40,7 @@ A filter is worthwhile if the small side is at most `BYTES_MIN`, and never if it
 `BYTES_MAX`. In between, `INPUT_RATIO` decides.
 """
 INPUT_RATIO = 8
-"""A filter pays off if a task's own input is at least this many times as large as the small
-side.
-"""
+"""A filter pays off if a task's input is at least this many times as large as the small side."""
 PIECES_MAX = 256
 """The maximum number of files that the small side may have. Every task may need one request to
 fetch each file.

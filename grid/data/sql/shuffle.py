@@ -64,9 +64,7 @@ def write(partitions: Iterable[Iterable[Any]], folder: Path) -> list[list[Piece]
 
 
 def _files(batches: Iterable[Any], stem: Path) -> Iterator[tuple[Path, int, int]]:
-    """Write `batches` to files of about `PIECE_BYTES`. Yield each file's path, size and row
-    count.
-    """
+    """Write `batches` to files of about `PIECE_BYTES`. Yield each file's path, size and rows."""
     filled = (batch for batch in batches if batch.num_rows)
     for number, first in enumerate(filled):
         path, rows = stem.with_suffix(f".{number}"), 0

@@ -22,9 +22,7 @@ from grid.data.sql.engine import local
 from grid.data.sql.errors import SqlError
 
 ROWS_MAX = 1_048_575
-"""The number of rows that a sheet can have below its header. This and the next three limits are
-Excel's.
-"""
+"""The most rows below a sheet's header. This and the next three limits are Excel's."""
 COLUMNS_MAX = 16_384
 CELL_CHARS_MAX = 32_767
 DIGITS_MAX = 15

@@ -30,9 +30,7 @@ def limit_bytes() -> int:
 
 
 def pool_bytes() -> int:
-    """Return the memory that DataFusion's operators may use on one core before they spill to
-    disk.
-    """
+    """Return the memory that DataFusion's operators may use on one core before spilling to disk."""
     limit = limit_bytes() or capacity.memory_bytes() // capacity.cpus()
     # Allow only a third of the remaining memory, because DataFusion's accounting omits the batches
     # that pass between operators and the allocator's overhead.

@@ -44,9 +44,7 @@ SPLIT = {
     # Sort pushdown changes a scan in ways that the serialized plan doesn't fully record.
     "optimizer.enable_sort_pushdown": False,
 }
-"""The settings for a plan that will be cut into stages. Without these settings, such a plan could
-return wrong rows.
-"""
+"""The settings without which a plan that is cut into stages could return wrong rows."""
 FRUGAL = {"optimizer.prefer_hash_join": False, "execution.batch_size": 2048}
 """The settings for retrying a query that ran out of memory.
 

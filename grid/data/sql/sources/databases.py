@@ -217,9 +217,7 @@ def _as_utf8(batch: Any, not_utf8: dict[str, str]) -> Any:
 
 
 def _one_file(batches: Iterator[Any]) -> Iterator[Any]:
-    """Yield items of `batches` until they reach `FILE_BYTES`, and leave the rest in the
-    iterator.
-    """
+    """Yield items of `batches` until they reach `FILE_BYTES`, and leave the rest unread."""
     size = 0
     for batch in batches:
         yield batch
