@@ -23,14 +23,14 @@ PATH = re.compile(r"/(proc|sys)/.|/dev/(shm|fd)\b")
 """Matches a file in a Linux-only folder. The folder's name alone does not match, because portable
 code may name the folder in order to avoid it.
 """
+SUSPECT = re.compile(rf"sys\.platform|platform\.system|/(proc|sys|dev)/|\b({NAME.pattern})\b")
+"""Matches the text of every module that `linux_only` could object to. The others aren't parsed."""
 
 
 def linux_only(source: str) -> list[str]:
-    """Return a module's uses of Linux-only names and paths, and its checks of the platform's
-    name.
-    """
+    """Return a module's uses of Linux-only names and paths, and its checks of the platform."""
     found = []
-    for node in ast.walk(ast.parse(source)):
+    for node in ast.walk(ast.parse(source)) if SUSPECT.search(source) else ():
         match node:
             case ast.Attribute(value=ast.Name(id="sys"), attr="platform") | ast.Attribute(
                 ast.Name(id="platform"), "system"
