@@ -62,7 +62,8 @@ Handler = Callable[["Call"], Awaitable[Any]]
 class Call:
     """One request that is being served.
 
-    The handler's return value is sent as the reply, unless the handler has already replied.
+    The handler's return value is sent as the reply, unless the handler has already replied. If the
+    handler returns nothing, the reply is an empty object.
     """
 
     def __init__(self, client: _Client, request: Request) -> None:
@@ -106,7 +107,7 @@ class Call:
     async def finish(self, result: Any) -> None:
         """Reply with the handler's return value, unless a reply has already been sent."""
         if not self._answered:
-            await self.reply(result)
+            await self.reply({} if result is None else result)
 
 
 class _Client:

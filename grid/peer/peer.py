@@ -196,7 +196,7 @@ class Peer:
         for part in parts.in_order:
             part.declare(wiring)
         # The machine's tags and its reasons to rest must be known before a job is resumed.
-        await parts.job_commands.secrets_changed()
+        await parts.settings.secrets_changed()
         await lead.manners.start(work.files.leave, parts.leaving.leave, self.stop.cancel)
         await nursery.start(lead.replicas.run)
         self.router.ready.set()

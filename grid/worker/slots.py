@@ -111,7 +111,7 @@ class Slots:
         """The bids of the jobs that could get tasks from other machines."""
         self.runners: list[Runner] = []
         """The runners of all jobs, with the most recently served runner last."""
-        self.on_free: list[Callable[[], None]] = []
+        self.on_free: list[Callable[[], object]] = []
         """Callbacks that run after each `fill`, when slots may have become free."""
         self.timed = trio.Event()
         """An event that is set when a worker receives tasks with a time limit, or a bid wins."""

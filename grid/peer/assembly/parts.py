@@ -45,7 +45,6 @@ class Parts:
         self._accounts = Accounts(local.home, profile, net.members, node, mesh, wall_s)
         self.leaving = Leaving(local.home, profile, lead.hosted, self._accounts)
         self.grid_commands = GridCommands(
-            local.membership.grid,
             node,
             mesh,
             profile,
@@ -67,7 +66,7 @@ class Parts:
             Checkup(local.network, mesh, node, net.links, net.solitude, net.relays, profile),
             net.inventory,
         )
-        self.job_commands = Commands(
+        self._job_commands = Commands(
             lead.queries,
             lead.job_list,
             lead.submissions,
@@ -78,6 +77,9 @@ class Parts:
             node,
             lead.owner_requests,
             net.releases,
+        )
+        self.settings = Settings(
+            local.home, profile, work.services, work.helper, lead.manners.apply
         )
         self.in_order = [router, *self._list()]
 
@@ -91,7 +93,6 @@ class Parts:
         """
         local, net, work, lead = self._local, self._net, self._work, self._lead
         home, profile, jobs, mesh = local.home, local.profile, local.jobs, net.mesh
-        manners, secrets_changed = lead.manners, self.job_commands.secrets_changed
         return [
             net.access,
             net.members,
@@ -103,7 +104,7 @@ class Parts:
             net.presence,
             lead.led,
             lead.hosted,
-            manners,
+            lead.manners,
             lead.quarantine,
             FileCommands(work.files, home),
             net.relays,
@@ -120,8 +121,8 @@ class Parts:
             lead.readiness,
             lead.queries.local,
             self.grid_commands,
-            self.job_commands,
-            Settings(home, profile, work.services, work.helper, secrets_changed, manners.apply),
-            Polls(jobs, lead.job_list, lead.queries, net.inventory, lambda: manners.is_paused),
+            self._job_commands,
+            self.settings,
+            Polls(jobs, lead.job_list, lead.queries, net.inventory, lambda: lead.manners.is_paused),
             Stacks(jobs, lead.queries, local.slots, mesh),
         ]

@@ -19,7 +19,7 @@ from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import msgspec
 import trio
@@ -86,7 +86,7 @@ class AttachedJob(JobRun):
 
 async def run_attached(
     call: Call, submissions: Submissions, led: LedJobs, services: Services, *, alone: bool
-) -> Any:
+) -> None:
     """Create a job for the calling process, and serve it until that process disconnects.
 
     `alone` means that the grid has no other peer. No other machine then has to install the
@@ -135,4 +135,3 @@ async def run_attached(
         raise
     while run.output.outcome is None:
         await run.output.updated.park()
-    return {}

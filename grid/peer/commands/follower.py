@@ -18,7 +18,7 @@ the connection to the command.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
@@ -60,7 +60,6 @@ class Follower:
         self,
         call: Call,
         queries: JobQueries,
-        names: Callable[[Iterable[PeerId]], str],
         job: JobId,
         *,
         stdout: int = -1,
@@ -71,8 +70,7 @@ class Follower:
     ) -> None:
         """Prepare to follow `job` from the given positions in `stdout`, `stderr` and `prints`.
 
-        A position of -1 means that the command doesn't want that stream. `names` formats machines'
-        names for the user.
+        A position of -1 means that the command doesn't want that stream.
 
         A command that resumes following also passes `by` and `shown`. Each leader numbers the
         tasks' prints from 0, so the position `prints` is valid only for one leader and epoch (term
@@ -81,7 +79,6 @@ class Follower:
         """
         self._call = call
         self._queries = queries
-        self._names = names
         self._job = job
         self._output = {"stdout": Transcript(1, stdout), "stderr": Transcript(2, stderr)}
         self._print = prints
@@ -150,7 +147,9 @@ class Follower:
         self._progress_version = -1
         old, new = last.partition(":")[0], by.partition(":")[0]
         if last and new != old:
-            old, new = (self._names([PeerId(bytes.fromhex(peer))]) for peer in (old, new))
+            old, new = (
+                self._queries.local.jobs.names([PeerId(bytes.fromhex(peer))]) for peer in (old, new)
+            )
             await self._call.event("note", Note(f"the job moved from {old} to {new}"))
         return bool(last)
 

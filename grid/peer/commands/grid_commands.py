@@ -6,10 +6,10 @@ The command line sends these requests over the control socket. The handlers retu
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final, TypeAlias
+from typing import TYPE_CHECKING, Final
 
 import trio
 from msgspec import UNSET
@@ -45,6 +45,7 @@ if TYPE_CHECKING:
     from grid.peer.network.links import Links
     from grid.peer.network.solitude import Solitude
     from grid.peer.policy.quarantine import Quarantine
+    from grid.peer.rest.departure import Leave
     from grid.peer.wiring import Wiring
     from grid.protocol.occupancy import Occupancy
     from grid.transport.mesh import Mesh
@@ -53,14 +54,12 @@ STATUS_PEERS_MAX: Final = 1_000
 STATUS_S: Final = 2.0
 """The time that other peers have to answer `grid status`. A slower peer is shown as "silent"."""
 STATUS_JOBS_MAX: Final = 100
-Tell: TypeAlias = Callable[[str], Awaitable[None]]
 
 
 @dataclass
 class GridCommands:
     """The handlers of the commands about the grid and this machine."""
 
-    grid: bytes
     node: Node
     mesh: Mesh
     profile: Profile
@@ -70,11 +69,11 @@ class GridCommands:
     job_list: JobList
     members: Members
     wall_s: Callable[[], float]
-    hand_over_files: Callable[[Tell, bool], Awaitable[None]]
+    hand_over_files: Leave
     """A function that hands this machine's part of the grid's shared file system over to other
     machines. If its second argument is true, it raises ControlError when files would be lost.
     """
-    hand_over: Callable[[Tell, bool], Awaitable[None]]
+    hand_over: Leave
     """A function that hands the running jobs and tasks over to other machines. If its second
     argument is true, it also deletes this machine's membership.
     """
@@ -112,7 +111,7 @@ class GridCommands:
         known = [row for row in jobs or self.jobs.known().values() if row.state != REMOVED]
         now_s, wall_s = trio.current_time(), self.wall_s()
         return Status(
-            grid=self.grid.hex(),
+            grid=self.profile.membership.grid.hex(),
             me=me.hex(),
             peers=[own, *sorted(rows.values(), key=lambda row: (row.name, row.id))],
             # Running jobs come first. The sort is stable, so each group stays ordered newest first.
@@ -185,10 +184,14 @@ class GridCommands:
         roles, copies = self.members.directory.roles(), self.presence.copies()
         for peer, row in rows.items():
             row.role, row.copy = roles.get(peer, ""), copies.get(peer, UNSET)
-            why = row.unreachable_because = unreachable.get(peer, "")
-            row.link, relay, _ = ("unreachable", None, why) if why else self.links.of(peer)
-            if relay:
-                row.relay, row.relay_name = relay.hex(), self.links.name(relay)
+            row.unreachable_because = unreachable.get(peer, "")
+            if (path := self.mesh.path(peer)) is None:
+                row.link = "unreachable" if peer in unreachable else None
+            elif path.relay is None:
+                row.link = "direct"
+            else:
+                row.link = "relayed"
+                row.relay, row.relay_name = path.relay.hex(), self.links.name(path.relay)
             add_resources(row, accounts.get(peer))
         for peer, owner, job, until_s in self.quarantine.findings():
             if peer in rows:
@@ -212,7 +215,7 @@ class GridCommands:
         """Return the names of the grid's machines by their ids."""
         return {peer.id: peer.name for peer in (await self.status()).peers}
 
-    async def leave(self, call: Call) -> Any:
+    async def leave(self, call: Call) -> None:
         """Hand this machine's work over to others, reply, and stop the peer.
 
         If the request's parameter "forget" is set, the machine also gives up its membership. If
@@ -246,7 +249,6 @@ class GridCommands:
         await self.hand_over(note, forget)
         await call.reply({})
         self.stop()
-        return {}
 
     async def doctor(self, call: Call) -> Checks:
         """Return those checks of `grid doctor` that need a running peer."""

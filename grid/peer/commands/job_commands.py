@@ -35,7 +35,6 @@ from grid.ipc.answers.jobs import (
     Resolved,
 )
 from grid.ipc.control_client import ControlError
-from grid.ipc.secrets import tags as own_tags
 from grid.peer.commands.follower import Follower
 from grid.peer.control import Call
 from grid.peer.params import bad_request
@@ -85,20 +84,10 @@ class Commands:
 
     def declare(self, wiring: Wiring) -> None:
         """Handle the commands that start, follow and manage jobs."""
-        wiring.methods(self.index, self.submit, self.attach, self.secrets_changed)
+        wiring.methods(self.index, self.submit, self.attach)
         wiring.methods(self.follow, self.logs, self.wait)
         wiring.methods(self.result, self.result_file, self.output_files)
         wiring.methods(self.jobs, self.show, self.resolve, self.explain, self.cancel, self.forget)
-
-    async def secrets_changed(self, call: Call | None = None) -> Any:
-        """Recompute this machine's tags after the user has added or removed a secret.
-
-        Tasks select machines by tags. A machine has the tags that the user gave it. It also has
-        tags for its own identity and for the secrets that it stores.
-        """
-        slots = self.services.slots
-        slots.tags = slots.given_tags | own_tags(self.services.jobs.parent, self.services.me.hex())
-        return {}
 
     # ---- submitting ----
 
@@ -113,7 +102,7 @@ class Commands:
         found = await trio.to_thread.run_sync(indexes.configured, tools.uv_program(), env)
         return PackageIndex(found.fingerprint(env))
 
-    async def submit(self, call: Call) -> Any:
+    async def submit(self, call: Call) -> None:
         """Create a job from the script and files that `grid submit` has prepared, and stream the
         job's output until it ends.
 
@@ -140,7 +129,7 @@ class Commands:
             for note in self.submissions.notes(spec):
                 await call.event("note", Note(note))
             await self._follow(call, job, {})
-            return {}
+            return
         await call.event("submitted", Accepted(job.hex()))
 
         async def report_missing(missing: int) -> None:
@@ -157,22 +146,20 @@ class Commands:
         shown = self.hosted.jobs.describe(job)
         failure = shown.error if shown.state == FAILED else ""
         await call.event("accepted", Accepted(job.hex(), copies, notes, not warning, failure))
-        return {}
 
-    async def attach(self, call: Call) -> Any:
+    async def attach(self, call: Call) -> None:
         """Start a job whose script runs in the client's own process, for `grid.connect()`."""
         # Imported here because it would slow down each peer's start.
         from grid.peer.commands.attached import run_attached
 
         alone = not self.node.contacts()
-        return await run_attached(call, self.submissions, self.led, self.services, alone=alone)
+        await run_attached(call, self.submissions, self.led, self.services, alone=alone)
 
     # ---- following ----
 
-    async def follow(self, call: Call) -> Any:
+    async def follow(self, call: Call) -> None:
         """Stream a job's output and progress, from the given positions until the job ends."""
         await self._follow(call, _job(call.params), call.params)
-        return {}
 
     async def _follow(self, call: Call, job: JobId, params: dict[str, Any]) -> None:
         """Stream a job's events, and then its outcome.
@@ -181,8 +168,9 @@ class Commands:
         its "prints" is false, the text that tasks print is omitted. The parameters "by" and "shown"
         are described in the class `Follower`.
         """
-        follower = self._follower(
+        follower = Follower(
             call,
+            self.queries,
             job,
             stdout=params.get("from_stdout", 0),
             stderr=params.get("from_stderr", 0),
@@ -191,9 +179,6 @@ class Commands:
             shown=params.get("shown", ()),
         )
         await call.event("final", await follower.to_end())
-
-    def _follower(self, call: Call, job: JobId, **positions: Any) -> Follower:
-        return Follower(call, self.queries, self.presence.names, job, **positions)
 
     async def logs(self, call: Call) -> Logs:
         """Send the script's stdout and stderr, and return the job's outcome if it has one.
@@ -212,13 +197,13 @@ class Commands:
             elif note := task_log.note:
                 await call.event("note", Note(note))
             return Logs()
-        follower = self._follower(call, job, stdout=0, stderr=0)
+        follower = Follower(call, self.queries, job, stdout=0, stderr=0)
         return Logs(await (follower.to_end() if params.get("follow") else follower.now()))
 
     async def wait(self, call: Call) -> Ending:
         """Wait for the job to end and return its outcome. On a timeout, return only its state."""
         timeout_s = call.params.get("timeout_s")
-        follower = self._follower(call, _job(call.params))
+        follower = Follower(call, self.queries, _job(call.params))
         return await follower.to_end(float("inf") if timeout_s is None else float(timeout_s))
 
     async def result(self, call: Call) -> Result:
@@ -227,8 +212,8 @@ class Commands:
         If "stdout" is set, the script's stdout is streamed in the meantime.
         """
         job = _job(call.params)
-        ending = await self._follower(
-            call, job, stdout=0 if call.params.get("stdout") else -1
+        ending = await Follower(
+            call, self.queries, job, stdout=0 if call.params.get("stdout") else -1
         ).to_end()
         files = await self._files(job)
         self.owner_requests.result_sent(job, files)
@@ -252,7 +237,7 @@ class Commands:
             "output", f"the job's list of files is damaged: it has more than {FILE_PARTS_MAX} parts"
         )
 
-    async def result_file(self, call: Call) -> Any:
+    async def result_file(self, call: Call) -> None:
         """Send the content of one of the job's output files.
 
         The reply to `result` has an entry for each file. The client may pass the fields of that
@@ -292,7 +277,6 @@ class Commands:
             store.unpin(owner)
         if start + size == found.whole:
             self.owner_requests.blob_sent(job, blob.hex())
-        return {}
 
     # ---- about jobs ----
 

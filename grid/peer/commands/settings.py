@@ -7,14 +7,15 @@ limits of processes that are already running are raised, but not lowered.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from dataclasses import dataclass, field, replace
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import msgspec
 import trio
 
 from grid.ipc.answers.machines import Offer
+from grid.ipc.secrets import tags as own_tags
 from grid.peer.home import Home, JoinOptions
 from grid.peer.offered import Change, describe, slots_of, worker_bytes_of
 from grid.platform import resources
@@ -36,15 +37,22 @@ class Settings:
     profile: Profile
     services: Services
     helper: Helper
-    tags_changed: Callable[[], Awaitable[Any]]
-    """A function that combines the given tags with those that the machine has by itself."""
     tell_others: Callable[[], None]
     """A function that tells the connected peers if this machine has stopped taking tasks."""
     _changing: trio.Lock = field(default_factory=trio.Lock)
 
     def declare(self, wiring: Wiring) -> None:
-        """Handle `grid set`."""
-        wiring.methods(self.set)
+        """Handle `grid set`, and the notice that `grid secrets` sends."""
+        wiring.methods(self.set, self.secrets_changed)
+
+    async def secrets_changed(self, call: Call | None = None) -> None:
+        """Recompute this machine's tags after the user has added or removed a secret.
+
+        Tasks select machines by tags. A machine has the tags that the user gave it. It also has
+        tags for its own identity and for the secrets that it stores.
+        """
+        slots = self.services.slots
+        slots.tags = slots.given_tags | own_tags(self.home.path, self.services.me.hex())
 
     async def set(self, call: Call) -> Offer:
         """Save and apply the request's `change`, and return the values that are then in force.
@@ -73,7 +81,7 @@ class Settings:
         total, memory_bytes = slots_of(options), options.memory_bytes or 0
         slots.pool.reconfigure(memory_bytes, services.worker_bytes_max, keeps_spares=total > 0)
         slots.given_tags, slots.gpus.devices = frozenset(options.tags or ()), devices
-        await self.tags_changed()
+        await self.secrets_changed()
         slots.resize(total, memory_bytes or resources.machine_bytes()[0])
         self.tell_others()
         self.helper.offer_changed()

@@ -17,6 +17,7 @@ from dht.core.identity import PeerId
 from grid.ipc.answers.jobs import JobRow
 from grid.ipc.control_client import ControlError
 from grid.peer.archive.archive import BATCH_JOBS, REMOVED
+from grid.peer.asking import for_each
 from grid.peer.jobs.job_answers import MATCHES_MAX
 from grid.protocol import answers
 from grid.protocol.codec import CodecError
@@ -178,8 +179,5 @@ class JobList:
                 if row.id not in found or report.rank() > found[row.id].rank():
                     found[row.id] = report
 
-        with trio.move_on_after(ASK_S):
-            async with trio.open_nursery() as nursery:
-                for contact in contacts[:PEERS_ASKED_MAX]:
-                    nursery.start_soon(ask, contact.id)
+        await for_each(ask, [contact.id for contact in contacts[:PEERS_ASKED_MAX]], ASK_S)
         return found

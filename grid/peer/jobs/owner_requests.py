@@ -28,6 +28,7 @@ from grid.ipc.answers.jobs import Forgotten, Keeper
 from grid.ipc.answers.values import Named
 from grid.ipc.control_client import ControlError
 from grid.peer.archive.archive import REMOVED
+from grid.peer.asking import for_each
 from grid.protocol import features
 from grid.protocol.job import FINAL, JobId
 
@@ -101,9 +102,7 @@ class OwnerRequests:
                 elif error.code not in (REMOVED, "unknown-job"):
                     kept[peer] = error.message
 
-        async with trio.open_nursery() as nursery:
-            for peer in peers:
-                nursery.start_soon(ask, peer)
+        await for_each(ask, peers)
         names = self.jobs.names
         return Forgotten(
             job.hex(),

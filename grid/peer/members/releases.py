@@ -31,6 +31,7 @@ from dht.core.messages import Count
 from dht.node import Contact, Unanswered
 from grid.ipc import release
 from grid.ipc.answers.machines import Machine, SlotUse, Update
+from grid.peer.asking import for_each
 from grid.peer.members.profile import read_info
 from grid.protocol import codec, features
 from grid.protocol.codec import CodecError
@@ -148,10 +149,8 @@ class Releases:
                     await self.node.ask_info(contact, ASK_S), contact.id
                 )
 
-        async with trio.open_nursery() as nursery:
-            for contact in self.node.contacts()[:ASKED_MAX]:
-                if contact.id not in hellos and contact.id != self.mesh.id:
-                    nursery.start_soon(ask, contact)
+        contacts, known = self.node.contacts()[:ASKED_MAX], {*hellos, self.mesh.id}
+        await for_each(ask, [each for each in contacts if each.id not in known])
         return self.annotate(
             Machine(self.mesh.id.hex(), self.profile.name, version=grid.__version__), rows
         )

@@ -205,8 +205,8 @@ class Checkup:
             yield Check("relay", True, text)
         through: dict[PeerId, list[PeerId]] = {}
         for peer in connected:
-            if (relay := self.links.of(peer).relay) is not None:
-                through.setdefault(relay, []).append(peer)
+            if (path := self.mesh.path(peer)) is not None and path.relay is not None:
+                through.setdefault(path.relay, []).append(peer)
         for relay, peers in through.items():
             yield Check("relay", True, f"{names([relay])} relays the traffic with {names(peers)}")
         if served := self.mesh.paths.relay.members():

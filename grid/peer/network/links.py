@@ -1,4 +1,4 @@
-"""Tells how each member is reached from here: directly, through a relay, or not at all.
+"""Tells which members can't be reached from here, neither directly nor through a relay, and why.
 
 A member is *unreachable* if it is running, and yet a dial to it has failed. Both halves need
 evidence. Most members of a large grid are not connected at any given time, and that means nothing.
@@ -19,7 +19,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final, Literal, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 import trio
 
@@ -27,6 +27,7 @@ from dht.core.identity import PeerId
 from dht.node import Contact, Unanswered
 from grid.ipc.answers.jobs import Reason
 from grid.ipc.phrases import series
+from grid.peer.asking import for_each
 from grid.protocol import features
 from grid.transport.errors import PeerUnreachable
 from grid.transport.limits import CONNECT_S
@@ -47,14 +48,6 @@ NAMED_MAX: Final = 5
 """The number of machines that one message names. The others are counted."""
 ERROR_CHARS_MAX: Final = 200
 OPEN_PORT: Final = "open the peer's TCP port on one of the two machines, as grid doctor says there"
-
-
-class Reach(NamedTuple):
-    """The way in which one member is reached. `way` is None if nobody has needed to find out."""
-
-    way: Literal["direct", "relayed", "unreachable"] | None
-    relay: PeerId | None = None
-    why: str = ""
 
 
 class Obstacle(NamedTuple):
@@ -92,13 +85,6 @@ class Links:
         wiring.task(self.run)
 
     # ---- verdicts ----
-
-    def of(self, peer: PeerId) -> Reach:
-        """Return the way in which `peer` is reached."""
-        if (path := self._mesh.path(peer)) is not None:
-            return Reach("direct" if path.relay is None else "relayed", path.relay)
-        why = self.unreachable().get(peer) if peer in self._failures else None
-        return Reach("unreachable", why=why) if why else Reach(None)
 
     def unreachable(self) -> dict[PeerId, str]:
         """Return the members that are running but can't be reached, each with the reason."""
@@ -230,10 +216,7 @@ class Links:
 
     async def test(self, peers: Iterable[PeerId]) -> None:
         """Dial `peers` now, for a caller that can wait several seconds for fresh verdicts."""
-        async with trio.open_nursery() as nursery:
-            for peer in peers:
-                if peer != self._mesh.id:
-                    nursery.start_soon(self._test, peer)
+        await for_each(self._test, [peer for peer in peers if peer != self._mesh.id])
 
     async def _test(self, peer: PeerId) -> None:
         began_s, failure = trio.current_time(), None

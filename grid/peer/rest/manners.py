@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 import trio
 
@@ -146,16 +146,13 @@ class Manners:
         self._set_pause(Pause(call.params.get("until_s"), bool(call.params.get("finish"))))
         freed = trio.lowlevel.ParkingLot()
 
-        def wake() -> None:
-            freed.unpark_all()
-
-        self._slots.on_free.append(wake)
+        self._slots.on_free.append(freed.unpark_all)
         try:
             with trio.move_on_after(ENDED_S):
                 while self._slots.busy and not self._reason.lets_tasks_finish:
                     await freed.park()
         finally:
-            self._slots.on_free.remove(wake)
+            self._slots.on_free.remove(freed.unpark_all)
         return self._describe()
 
     async def resume(self, call: Call) -> Rest:
@@ -163,11 +160,10 @@ class Manners:
         self._set_pause(None)
         return self._describe()
 
-    async def depart(self, call: Call) -> Any:
+    async def depart(self, call: Call) -> None:
         """Make a borrowed machine leave at once. The peer's own process asks this on SIGTERM."""
         if self._departure is not None:
             self._departure.hurry.set()
-        return {}
 
     def _set_pause(self, pause: Pause | None) -> None:
         try:

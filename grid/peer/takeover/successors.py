@@ -18,7 +18,6 @@ from __future__ import annotations
 
 import math
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
@@ -26,13 +25,12 @@ import trio
 
 from dht.core.identity import PeerId
 from grid.ipc.answers.jobs import Reason
+from grid.peer.asking import for_each, try_request
 from grid.peer.takeover.readiness import PREPARING, READY, REASON_CHARS_MAX
 from grid.protocol import features, limits
-from grid.protocol.codec import CodecError
 from grid.protocol.job import JobSpec
-from grid.protocol.messages import Prepare, Prepared, decode, encode
+from grid.protocol.messages import Prepare, Prepared
 from grid.scheduler.waiting import some
-from grid.transport.errors import TransportError
 
 if TYPE_CHECKING:
     from grid.peer.job_registry import JobRegistry
@@ -154,9 +152,7 @@ class Search:
         ):
             outsiders = []
         outsiders.sort(key=self._outsider_order)
-        async with trio.open_nursery() as nursery:
-            for peer in (*voters, *outsiders[:OUTSIDERS_MAX]):
-                nursery.start_soon(self._ask, peer)
+        await for_each(self._ask, [*voters, *outsiders[:OUTSIDERS_MAX]])
         if self._replica.leads() and (ready := self._ready()) and not self.ready_voters:
             self._replica.recruit = ready[int(self._age_s / RECRUIT_S) % len(ready)]
 
@@ -235,10 +231,9 @@ class Search:
             if trio.current_time() >= self._heard_s[peer] + OBSERVE_S:
                 self.answers[peer] = self._observed(peer)
             return
-        request, answer = encode(Prepare(self._replica.job, self._replica.key)), None
-        with suppress(TransportError, CodecError, trio.TooSlowError):
-            answer = decode(await self._candidates.mesh.request(peer, request, ANSWER_S))
-        if isinstance(answer, Prepared):
+        request = Prepare(self._replica.job, self._replica.key)
+        answer = await try_request(self._candidates.mesh, peer, request, ANSWER_S, Prepared)
+        if answer is not None:
             self._heard_s[peer], self.answers[peer] = trio.current_time(), answer
         else:
             self.answers[peer] = (

@@ -22,11 +22,11 @@ from dht.core.identity import PeerId, peer_id
 from dht.core.statements import NAME_CHARS_MAX
 from dht.network import Address
 from grid.ipc.answers.usage import Hours, OwnerUsage, Uncounted, Usage
+from grid.peer.asking import for_each, try_request
 from grid.peer.home import Home
 from grid.peer.members.profile import user
 from grid.peer.usage.books import Books
 from grid.protocol import features, messages
-from grid.protocol.codec import CodecError
 from grid.protocol.errors import RefusedError
 from grid.protocol.job import JobId
 from grid.protocol.reports import usage
@@ -120,17 +120,12 @@ class Accounts:
             if await self._request(peer, messages.KeepUsage(ledger)) is not None:
                 self._sent[peer] = ledger
 
-        async with trio.open_nursery() as nursery:
-            for peer, sent in self._sent.items():
-                if ledger.entries and sent is not ledger:
-                    nursery.start_soon(send_to, peer)
+        lacking = [peer for peer, sent in self._sent.items() if sent is not ledger]
+        await for_each(send_to, lacking if ledger.entries else ())
 
     async def _request(self, peer: PeerId, message: messages.Message) -> Sequence[Ledger] | None:
-        with suppress(TransportError, CodecError, trio.TooSlowError):
-            answer = messages.decode(await self.mesh.request(peer, messages.encode(message), ASK_S))
-            if isinstance(answer, messages.Usage):
-                return answer.ledgers
-        return None
+        answer = await try_request(self.mesh, peer, message, ASK_S, messages.Usage)
+        return answer.ledgers if answer is not None else None
 
     # ---- answering other machines ----
 
@@ -186,9 +181,9 @@ class Accounts:
         answers: dict[PeerId, Sequence[Ledger]] = {mesh.id: self._answer(since_s).ledgers}
         outdated = set(mesh.incompatible())
 
-        async def ask(peer: PeerId, addresses: list[Address]) -> None:
+        async def ask(peer: PeerId) -> None:
             with suppress(TransportError):
-                await mesh.connect(peer, addresses)
+                await mesh.connect(peer, peers[peer])
             if (hello := mesh.hello(peer)) is None:
                 return
             if features.USAGE not in hello.features:
@@ -198,10 +193,7 @@ class Accounts:
 
         peers: dict[PeerId, list[Address]] = {peer: [] for peer in mesh.connected()}
         peers |= {each.id: [each.address] for each in await self.node.crawl() if each.id != mesh.id}
-        with trio.move_on_after(ASK_S):
-            async with trio.open_nursery() as nursery:
-                for peer in list(peers)[:ASKED_MAX]:
-                    nursery.start_soon(ask, peer, peers[peer])
+        await for_each(ask, list(peers)[:ASKED_MAX], ASK_S)
         return answers, outdated
 
 

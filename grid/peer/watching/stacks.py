@@ -16,8 +16,8 @@ import trio
 from dht.core.identity import PeerId
 from grid.ipc.answers.jobs import Description, Tally
 from grid.ipc.answers.watching import Place, Stacked, Unstacked
-from grid.protocol import codec, features, messages
-from grid.protocol.codec import CodecError
+from grid.peer.asking import try_request
+from grid.protocol import codec, features
 from grid.protocol.job import FINAL, JobId
 from grid.protocol.messages import MachineStacks, StacksWanted
 from grid.protocol.reports.stacks import Stack
@@ -144,13 +144,12 @@ class Stacks:
         """Return a machine's stacks, or the reason why it gave none."""
         if peer == self._jobs.me:
             return await self.answer(peer, StacksWanted(job))
-        with trio.move_on_after(ANSWER_S), suppress(TransportError, CodecError, trio.TooSlowError):
+        with trio.move_on_after(ANSWER_S), suppress(TransportError, trio.TooSlowError):
             await self._mesh.connect(peer)
             hello = self._mesh.hello(peer)
             if hello is not None and features.TRACE not in hello.features:
                 return OUTDATED
-            wanted = messages.encode(StacksWanted(job))
-            answer = messages.decode(await self._mesh.request(peer, wanted, ANSWER_S))
-            if isinstance(answer, MachineStacks):
+            answer = await try_request(self._mesh, peer, StacksWanted(job), ANSWER_S, MachineStacks)
+            if answer is not None:
                 return answer
         return SILENT

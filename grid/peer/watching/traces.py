@@ -30,13 +30,13 @@ from dht.supervision import Nursery
 from grid.ipc.answers.jobs import Description
 from grid.ipc.answers.watching import Traced
 from grid.peer.archive import folders
-from grid.protocol import codec, features, messages
+from grid.peer.asking import for_each, try_request
+from grid.protocol import codec, features
 from grid.protocol.codec import CodecError
 from grid.protocol.job import FINAL, JobId
 from grid.protocol.messages import TracePart, TraceWanted
 from grid.protocol.reports.trace import PACKED_BYTES_MAX, TRACE_BYTES_MAX, StoredTrace, Trace
 from grid.storage.disk import write_file
-from grid.transport.errors import TransportError
 
 if TYPE_CHECKING:
     from grid.peer.control import Call
@@ -195,10 +195,8 @@ class Traces:
             answers.append(await self._pull(job, loaded, peer, peer in sources.replicas, False))
 
         writers = (PeerId(peer) for peer, _ in loaded.trace.lanes)
-        async with trio.open_nursery() as nursery:
-            for peer in sorted({*sources.replicas, *sources.helpers, *writers}):
-                if self._can_ask(peer):
-                    nursery.start_soon(pull, peer)
+        machines = sorted({*sources.replicas, *sources.helpers, *writers})
+        await for_each(pull, filter(self._can_ask, machines))
         return sources.has_ended and None not in answers
 
     def _can_ask(self, peer: PeerId) -> bool:
@@ -215,13 +213,10 @@ class Traces:
         for _ in range(PARTS_MAX):
             lanes = loaded.trace.lanes
             known = [(key, lanes[key].version) for key in lanes if keeps_job or key[0] == peer]
-            wanted = messages.encode(TraceWanted(job, known, keeps_job, fresh))
+            wanted = TraceWanted(job, known, keeps_job, fresh)
             asked_s, limit_s = self._wall_s(), LEADER_ANSWER_S if fresh else ANSWER_S
-            try:
-                part = messages.decode(await self._mesh.request(peer, wanted, limit_s))
-            except (TransportError, CodecError, trio.TooSlowError):
-                return None
-            if not isinstance(part, TracePart):
+            part = await try_request(self._mesh, peer, wanted, limit_s, TracePart)
+            if part is None:
                 return None
             # The peer read its clock while we waited. If its time lies outside that period, its
             # clock is off by at least the difference, and so are the beginnings of its lanes.
