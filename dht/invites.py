@@ -14,7 +14,7 @@ from __future__ import annotations
 import msgspec
 
 from dht.core.codec import CodecError, decode, encode
-from dht.core.identity import PeerId, peer_id
+from dht.core.identity import peer_id
 from dht.core.invite import Grant, check_grant
 from dht.core.membership import MembershipError
 from dht.core.records import Record, RecordError
@@ -23,16 +23,9 @@ from dht.node import Node
 GRANT_KIND = "grant"
 
 
-def invite_key(public: bytes) -> PeerId:
-    """Return the DHT key under which an invite's grant is stored. `public` is the invite's public
-    key.
-    """
-    return peer_id(public)
-
-
 def _check_grant_record(record: Record) -> None:
     grant = _decoded_grant(record)
-    if invite_key(grant.key) != record.key:
+    if peer_id(grant.key) != record.key:
         raise RecordError("the record's key does not match the key of the grant in it")
 
 
@@ -56,9 +49,7 @@ async def publish_grant(node: Node, grant: Grant) -> int:
     if grant.chain[-1].key != node.membership.identity.public:
         raise MembershipError("only the inviter can publish its grant")
     value = encode(msgspec.structs.replace(grant, chain=()))
-    return await node.publish(
-        GRANT_KIND, invite_key(grant.key), value, grant.expires_s - node.clock()
-    )
+    return await node.publish(GRANT_KIND, peer_id(grant.key), value, grant.expires_s - node.clock())
 
 
 async def find_grant(node: Node, public: bytes, terms: bytes) -> Grant | None:
@@ -67,14 +58,14 @@ async def find_grant(node: Node, public: bytes, terms: bytes) -> Grant | None:
     `public` is the invite's public key. `terms` is the hash of what the invite allows, and must
     equal `Grant.terms`.
     """
-    return _valid_grant(node, await node.lookup(invite_key(public), GRANT_KIND), public, terms)
+    return _valid_grant(node, await node.lookup(peer_id(public), GRANT_KIND), public, terms)
 
 
 def held_grant(node: Node, public: bytes, terms: bytes) -> Grant | None:
     """Return an invite's valid grant from local storage, or None. The arguments are those of
     `find_grant`.
     """
-    return _valid_grant(node, node.held(invite_key(public), GRANT_KIND), public, terms)
+    return _valid_grant(node, node.held(peer_id(public), GRANT_KIND), public, terms)
 
 
 def _valid_grant(node: Node, records: list[Record], public: bytes, terms: bytes) -> Grant | None:

@@ -185,13 +185,12 @@ class Node:
         await self._save()
         if self.polite:
             with trio.move_on_after(GOODBYE_S_MAX, shield=True):
-                try:
+                # If the socket is already closed, no contact can be notified.
+                with suppress(trio.ClosedResourceError):
                     for contact in protocol.router.find_neighbors(
                         protocol.source_node, GOODBYES_MAX
                     ):
                         await protocol.rpc.tell(contact, Kind.BYE)
-                except trio.ClosedResourceError:
-                    pass  # The socket is already closed, so no contact can be notified.
 
     async def _save(self) -> None:
         self._saved.save(self._protocol.router)

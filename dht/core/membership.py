@@ -27,7 +27,6 @@ from __future__ import annotations
 import enum
 import hashlib
 import math
-from collections.abc import Iterable
 from dataclasses import dataclass, field
 
 from dht.core.bounded import BoundedTable
@@ -264,10 +263,6 @@ class Membership:
     @property
     def roles(self) -> Role:
         return Role(self.certificate.roles)
-
-    def revoke(self, keys: Iterable[bytes]) -> None:
-        """Mark public keys as revoked. This cannot be undone."""
-        self.amendments.revoked.update(keys)
 
     def check(self, chain: Chain, now_s: float) -> Certificate:
         """Verify a peer's chain and return its last certificate. Raises `MembershipError`."""

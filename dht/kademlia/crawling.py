@@ -67,9 +67,8 @@ class Crawl(SpiderCrawl):  # type: ignore[misc]
         node: KademliaNode,
         peers: Iterable[Contact],
         want: int,
-        alpha: int = ALPHA,
     ) -> None:
-        super().__init__(protocol, node, list(peers), max(want, protocol.router.ksize), alpha)
+        super().__init__(protocol, node, list(peers), max(want, protocol.router.ksize), ALPHA)
         self.want = want
         self.answered: dict[bytes, Contact] = {}
         self.failed: dict[bytes, None] = {}
@@ -246,17 +245,16 @@ class Census:
     neighbours.
     """
 
-    def __init__(self, protocol: Protocol, alpha: int = CENSUS_ALPHA) -> None:
+    def __init__(self, protocol: Protocol) -> None:
         self._protocol = protocol
         self._waiting: deque[Contact] = deque()
         self._named: dict[bytes, None] = {protocol.source_node.id: None}
         self._members: list[Contact] = []
-        self._alpha = alpha
 
     async def count(self) -> list[Contact]:
         """Return the members that answered, excluding this peer."""
         self._take(self._protocol.router)
-        limiter = trio.CapacityLimiter(self._alpha)
+        limiter = trio.CapacityLimiter(CENSUS_ALPHA)
         async with trio.open_nursery() as nursery:
             going = 0
             done = trio.Event()
@@ -269,7 +267,7 @@ class Census:
                 done.set()
 
             while self._waiting or going:
-                while self._waiting and going < 2 * self._alpha:
+                while self._waiting and going < 2 * CENSUS_ALPHA:
                     going += 1
                     nursery.start_soon(visit, self._waiting.popleft())
                 await done.wait()

@@ -112,12 +112,11 @@ class Protocol(KademliaProtocol):  # type: ignore[misc]
         info: Callable[[], bytes],
         info_for: Callable[[PeerId], bytes | None] = lambda asker: None,
         advertise: Address | None = None,
-        k: int = K,
     ) -> None:
         # The base class's __init__ is skipped, because its routing table uses the system clock.
         self.rpc: Rpc
         self.introductions = Introductions(membership, storage, clock)
-        self.router = Table(k, source, trio.current_time)
+        self.router = Table(K, source, trio.current_time)
         self.storage: Storage = storage
         self.source_node: Contact = source
         self.membership = membership

@@ -30,6 +30,7 @@ import msgspec
 import trio
 
 from dht.core.identity import PeerId, peer_id
+from grid.ipc.phrases import format_size
 from grid.platform.host import BOOT_CLOCK
 from grid.protocol.branches import Branch, LeaderProof
 from grid.protocol.codec import CodecError
@@ -484,9 +485,9 @@ class Replica:
         data = encode_state(self.job_state)
         if len(data) > SNAPSHOT_BYTES_MAX // 2:
             log.warning(
-                "job %s: its log can't be shortened, because its state takes %d MB",
+                "job %s: its log can't be shortened, because its state takes %s",
                 self.job.hex()[:8],
-                len(data) >> 20,
+                format_size(len(data)),
             )
             return
         self._hooks.compacting(self)

@@ -48,7 +48,7 @@ from grid.storage.blobs.blob import (
     BlobUnavailable,
 )
 from grid.storage.needed import PACKED_BYTES_MAX, Needed
-from grid.storage.payload import FileSlice, Payload, SpoolFile
+from grid.storage.payload import Payload, SpoolFile
 
 if TYPE_CHECKING:
     from grid.storage.blobs.fetch import Fetcher
@@ -619,9 +619,7 @@ class CopyManager:
         path = await self._store.path(blob)
         if path is None or self._store.size(blob) != stored.blob_size:
             raise BlobMissing(blob.hex())
-        file = SpoolFile(str(path), owned=False)
-        file.owners = 1
-        return FileSlice(file, stored.offset, stored.size)
+        return SpoolFile(str(path), owned=False).only_slice(stored.offset, stored.size)
 
     def _tiers(self, stored: Stored) -> list[list[PeerId]]:
         """Return the groups of peers to ask for a blob, in order: known holders, replicas, and

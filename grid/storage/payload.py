@@ -60,6 +60,11 @@ class SpoolFile:
         if self.owners <= 0 and self.owned:
             Path(self.path).unlink(missing_ok=True)
 
+    def only_slice(self, offset: int, length: int) -> FileSlice:
+        """Return a slice that is this file's only owner."""
+        self.owners = 1
+        return FileSlice(self, offset, length)
+
 
 class SharedFile(SpoolFile):
     """A block of memory that one of the job's processes shares with the peer, and that is read like
@@ -133,9 +138,7 @@ Payload: TypeAlias = bytes | FileSlice
 
 def whole_file(path: str, owned: bool = True) -> FileSlice:
     """Return a payload that covers the whole file at `path`. Raises FileNotFoundError."""
-    file = SpoolFile(path, owned)
-    file.owners = 1
-    return FileSlice(file, 0, os.stat(path).st_size)
+    return SpoolFile(path, owned).only_slice(0, os.stat(path).st_size)
 
 
 def size_of(body: Payload) -> int:
@@ -225,8 +228,7 @@ class Spool:
             released(path, reusable)
 
         file = self._shared[path] = SharedFile(path, end, pid)
-        file.owners = 1
-        return FileSlice(file, 0, file.size)
+        return file.only_slice(0, file.size)
 
     def close(self) -> None:
         """Close all shared blocks. Call this when the job has ended on this peer."""
@@ -294,9 +296,8 @@ class Spool:
         Raises OSError.
         """
         file = self.write("copy", read(body))
-        file.owners = 1
         release(body)
-        return FileSlice(file, 0, body.length)
+        return file.only_slice(0, body.length)
 
     def as_file(self, body: Payload) -> str:
         """Return the path of a file that contains exactly this payload. The file is written if

@@ -164,7 +164,7 @@ def test_expired_and_revoked_certificates_break_the_chain() -> None:
         verify_chain(GRID, third.chain, NOW_S + 400 * 86_400)
     FOUNDER_VIEW = founder()
     FOUNDER_VIEW.check(third.chain, NOW_S)  # verified and cached, yet revocation beats it
-    FOUNDER_VIEW.revoke([MEMBER.identity.public])
+    FOUNDER_VIEW.amendments.revoked.update([MEMBER.identity.public])
     with pytest.raises(MembershipError, match="revoked"):
         FOUNDER_VIEW.check(third.chain, NOW_S)
 
@@ -259,7 +259,7 @@ def test_trust_takes_certificates_root_first_and_checks_on_every_use() -> None:
     assert trust.chain(third.identity.public, NOW_S) == third.chain
     assert trust.member(third.identity.public, NOW_S + 400 * 86_400) is None
     trust.learn(third.chain, NOW_S)
-    view.revoke([MEMBER.identity.public])
+    view.amendments.revoked.update([MEMBER.identity.public])
     assert trust.member(third.identity.public, NOW_S) is None
 
 

@@ -46,7 +46,7 @@ async def test_what_can_not_be_sent_is_lost_and_the_socket_lives() -> None:
     network = RealNetwork()
     socket = await network.open_datagram(("127.0.0.1", 0))
     other = await network.open_datagram(("127.0.0.1", 0))
-    with trio.fail_after(30):
+    with trio.fail_after(PATIENCE_S):
         await socket.send_to(bytes(70_000), other.address)
         await socket.send_to(b"x", ("127.0.0.1", 0))
         await socket.send_to(b"x", ("127.0.0.1", 99_999))
@@ -77,7 +77,7 @@ async def test_a_process_that_was_stopped_does_not_blame_the_others() -> None:
         async with trio.open_nursery() as asking:
             for _ in range(4):
                 for contact in contacts:
-                    asking.start_soon(grid.nodes[0].ask_info, contact, 30.0)
+                    asking.start_soon(grid.nodes[0].ask_info, contact, PATIENCE_S)
             for _ in range(4):
                 await trio.lowlevel.checkpoint()
                 time.sleep(0.8)  # noqa: ASYNC251 (the process stands still)

@@ -225,7 +225,7 @@ async def test_a_revoked_or_expired_member_is_nobody(autojump_clock: MockClock) 
         await grid.start_all(3)
         await grid.complete()
         await grid.nodes[1].publish("test", bytes(20), b"v", 600)
-        grid.membership(0).revoke([identity(1).public])
+        grid.membership(0).amendments.revoked.update([identity(1).public])
         await until(lambda: all(c.id != identity(1).id for c in grid.nodes[0].contacts()), 30)
         assert await grid.nodes[0].lookup(bytes(20)) == []
         await until(lambda: grid.knows(0) == 0, 60)  # node 2's certificate ran out

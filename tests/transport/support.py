@@ -7,6 +7,7 @@ from collections.abc import Awaitable, Callable
 from typing import Any
 
 import trio
+from trio.testing import MockClock
 
 from dht.core.identity import Identity, PeerId
 from dht.core.membership import Chain, Membership, Role
@@ -16,6 +17,7 @@ from grid.transport.hello import Credentials, Hello, HelloInfo
 from grid.transport.mesh import Mesh
 from grid.transport.noise import Buffer
 from simulations.doubles.network import MemoryNetwork
+from tests import PATIENCE_S
 
 NOW_S = 1_800_000_000.0
 MEMBER = Role.SUBMIT | Role.WORK | Role.INVITE
@@ -62,6 +64,11 @@ class World:
         return (name if self.memory is not None else "127.0.0.1", 0)
 
 
+def within(virtual_s: float) -> float:
+    """Return `virtual_s` in virtual time. In real time, a deadline only ends a hang."""
+    return virtual_s if isinstance(trio.lowlevel.current_clock(), MockClock) else PATIENCE_S
+
+
 class Recorder:
     """A MeshHandler that records all calls.
 
@@ -82,7 +89,7 @@ class Recorder:
         self._changed = trio.Event()
 
     async def until(self, condition: Callable[[], object], within_s: float = 10) -> None:
-        with trio.fail_after(within_s):
+        with trio.fail_after(within(within_s)):
             while not condition():
                 await self._changed.wait()
 

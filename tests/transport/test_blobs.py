@@ -14,7 +14,7 @@ from dht.core.identity import PeerId
 from grid.transport import compression
 from grid.transport.errors import BlobMissing, PeerUnreachable
 from grid.transport.limits import BLOB_CHUNK_BYTES, BLOB_READS_MAX, BLOB_SERVED_AT_ONCE, IDLE_S
-from tests.transport.support import Grid, World
+from tests.transport.support import Grid, World, within
 from tests.transport.test_mesh import peers
 
 NAME = b"n" * 32
@@ -114,7 +114,7 @@ async def test_heartbeats_pass_megabytes(clock: Any, world: World, grid: Grid) -
         for _ in range(4):
             nursery.start_soon(flood)
         for number in range(20):
-            assert await one.mesh.request(two.id, b"%d" % number, 5) == b"%d" % number
+            assert await one.mesh.request(two.id, b"%d" % number, within(5)) == b"%d" % number
         nursery.cancel_scope.cancel()
 
 
@@ -187,7 +187,7 @@ async def test_abandoned_read_frees_its_place(clock: Any, world: World, grid: Gr
                 nursery.start_soon(one.mesh.read_blob, two.id, NAME, 0, BLOB_CHUNK_BYTES)
                 await trio.lowlevel.checkpoint()
                 nursery.cancel_scope.cancel()
-        with trio.fail_after(10):
+        with trio.fail_after(within(10)):
             assert len(await one.mesh.read_blob(two.id, NAME, 0, 1)) == 1
 
 

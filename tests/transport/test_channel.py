@@ -28,7 +28,7 @@ from grid.transport.errors import (
 )
 from grid.transport.hello import PEER, Code, Credentials, Hello, HelloInfo, Verdict
 from grid.transport.limits import HANDSHAKE_S, OPENING_BYTES, PROTOCOL_VERSION, RECORD_BYTES_MAX
-from tests.transport.support import NOW_S, Grid, World, identity
+from tests.transport.support import NOW_S, Grid, World, identity, within
 
 Outcome = tuple[SecureChannel | Exception, SecureChannel | Exception]
 
@@ -93,7 +93,7 @@ async def test_members_meet(grid: Grid) -> None:
 async def test_records_of_all_sizes(clock: Any, world: World, grid: Grid) -> None:
     sizes = [0, 1, 255, 65_515, 65_516, 65_517, 131_072, RECORD_BYTES_MAX]
     async with connection(world) as (near, far), trio.open_nursery() as nursery:
-        with trio.fail_after(20):
+        with trio.fail_after(within(20)):
 
             async def serve() -> None:
                 channel = await respond(far, grid.credentials(2))

@@ -71,11 +71,12 @@ async def test_process_killed() -> None:
     async with process(2) as (child, address), real_mesh(1) as (mesh, handler):
         peer = Grid().member(2).identity.id
         await mesh.connect(peer, [address])
-        assert await mesh.request(peer, b"?", 10) == b"?"
+        assert await mesh.request(peer, b"?", PATIENCE_S) == b"?"
         await mesh.read_blob(peer, b"n" * 32, 0, 1 << 20)
         child.send_signal(signal.SIGKILL)
         # The kernel closes the killed process's connection, so no timeout is needed to notice.
-        await handler.until(lambda: handler.count("down"), within_s=5)
+        await handler.until(lambda: handler.count("down"))
+        assert "no sign of life" not in handler.events[-1][2]
         with pytest.raises(PeerUnreachable):
             await mesh.read_blob(peer, b"n" * 32, 0, 1 << 20)
 
@@ -89,11 +90,12 @@ async def test_process_stopped() -> None:
         await mesh.connect(peer, [address])
         child.send_signal(signal.SIGSTOP)
         start = time.monotonic()
-        await handler.until(lambda: handler.count("down"), within_s=DEAD_S + 6)
+        await handler.until(lambda: handler.count("down"))
+        assert f"no sign of life from the other end for {DEAD_S:g} s" in handler.events[-1][2]
         assert time.monotonic() - start > DEAD_S - 3
         child.send_signal(signal.SIGCONT)
         await mesh.connect(peer, [address])
-        assert await mesh.request(peer, b"back", 10) == b"back"
+        assert await mesh.request(peer, b"back", PATIENCE_S) == b"back"
 
 
 @pytest.mark.long
@@ -171,7 +173,7 @@ def test_addresses(text: str, address: Address | None) -> None:
 @pytest.mark.parametrize("host", ["x" * 64 + ".example", "a..b", "\0", ".", "é" * 70])
 async def test_host_that_cannot_be_one(host: str) -> None:
     # Any message is accepted, because the resolver's wording varies.
-    with trio.fail_after(20), pytest.raises(OSError, match=r".*"):
+    with trio.fail_after(PATIENCE_S), pytest.raises(OSError, match=r".*"):
         await open_stream(RealNetwork(), (host, 1))
 
 

@@ -26,7 +26,7 @@ from grid.transport.limits import (
     REQUESTS_RUNNING_MAX,
     REQUESTS_WAITING_MAX,
 )
-from tests.transport.support import NOW_S, Grid, Peer, World
+from tests.transport.support import NOW_S, Grid, Peer, World, within
 
 
 @asynccontextmanager
@@ -97,13 +97,13 @@ async def test_requests_run_beside_each_other(clock: Any, world: World, grid: Gr
         answers: list[bytes] = []
 
         async def ask(message: bytes) -> None:
-            answers.append(await one.mesh.request(two.id, message, 5))
+            answers.append(await one.mesh.request(two.id, message, within(5)))
 
         async with trio.open_nursery() as nursery:
             for number in range(10):
                 nursery.start_soon(ask, b"%d" % number)
             await two.handler.until(lambda: two.handler.count("waiting") == 10)
-            assert await one.mesh.request(two.id, b"go", 5) == b"gone"
+            assert await one.mesh.request(two.id, b"go", within(5)) == b"gone"
         assert sorted(answers) == [b"late %d" % number for number in range(10)]
 
 
@@ -133,13 +133,13 @@ async def test_request_errors(clock: Any, world: World, grid: Grid) -> None:
             (b"unreachable", "unreachable"),
         ):
             with pytest.raises(RemoteError) as caught:
-                await one.mesh.request(two.id, message, 5)
+                await one.mesh.request(two.id, message, within(5))
             assert caught.value.code == code
         with pytest.raises(RemoteError, match="ValueError"):
-            await one.mesh.request(two.id, b"huge", 5)
+            await one.mesh.request(two.id, b"huge", within(5))
         with pytest.raises(trio.TooSlowError):
             await one.mesh.request(two.id, b"hang", 0.2)
-        with trio.fail_after(5):
+        with trio.fail_after(within(5)):
             await cancelled.wait()  # the other side stops working for nobody
         assert two.mesh.counters["handler_faults"] == 2
         assert one.mesh.connected() == [two.id]
@@ -149,7 +149,7 @@ async def test_sizes(clock: Any, world: World, grid: Grid) -> None:
     async with peers(world, grid, 2) as (one, two):
         for size in (0, 1, 16_383, 16_384, 65_536, 1 << 20, MESSAGE_BYTES_MAX):
             message = random.Random(size).randbytes(size)
-            assert await one.mesh.request(two.id, message, 10) == message
+            assert await one.mesh.request(two.id, message, within(10)) == message
         for call in (
             one.mesh.send(two.id, bytes(MESSAGE_BYTES_MAX + 1)),
             one.mesh.request(two.id, bytes(2 << 20), 1),
@@ -350,7 +350,7 @@ async def test_slow_handler_holds_back_its_peer_only(clock: Any, world: World, g
         assert not fast.mesh.post(slow.id, b"x")
         await other.mesh.send(slow.id, b"other")
         await slow.handler.until(lambda: slow.handler.messages(other.id) == [b"other"])
-        assert await fast.mesh.request(other.id, b"?", 5) == b"?"
+        assert await fast.mesh.request(other.id, b"?", within(5)) == b"?"
         gate.set()
         await slow.handler.until(lambda: len(slow.handler.messages(fast.id)) == sent, within_s=30)
         assert [int(m[:6]) for m in slow.handler.messages(fast.id)] == list(range(sent))
@@ -394,7 +394,7 @@ async def test_requests_of_one_peer_are_bounded(clock: Any, world: World, grid: 
 
         async def ask() -> None:
             try:
-                await one.mesh.request(two.id, b"", 30)
+                await one.mesh.request(two.id, b"", within(30))
                 codes.append("")
             except RemoteError as error:
                 codes.append(error.code)
@@ -406,7 +406,7 @@ async def test_requests_of_one_peer_are_bounded(clock: Any, world: World, grid: 
             for _ in range(600):
                 nursery.start_soon(ask)
             await two.handler.until(lambda: two.handler.count("running") == REQUESTS_RUNNING_MAX)
-            with trio.fail_after(10):
+            with trio.fail_after(within(10)):
                 await enough_busy.wait()
             gate.set()
         assert most == REQUESTS_RUNNING_MAX
@@ -498,7 +498,7 @@ async def test_revoked_member_is_dropped_at_once(clock: Any, world: World, grid:
         one.knows(two)
         await one.mesh.connect(two.id)
         await two.handler.until(lambda: two.handler.count("up"))
-        membership.revoke([grid.member(5).identity.public])
+        membership.amendments.revoked.update([grid.member(5).identity.public])
         two.mesh.recheck()
         await one.handler.until(lambda: one.handler.count("down"))
         with pytest.raises(PeerUnreachable, match="revoked"):
@@ -513,7 +513,7 @@ async def test_stranger_is_refused(clock: Any, world: World, grid: Grid) -> None
         stream = await world.network("stranger").open_stream(one.address)
         with pytest.raises(Refused, match="no certificate"):
             await initiate(stream, stranger, PEER)
-        with trio.fail_after(5):
+        with trio.fail_after(within(5)):
             while one.mesh.counters["NotAMember"] != 1:
                 await trio.lowlevel.checkpoint()
         assert one.handler.events == []
@@ -556,7 +556,7 @@ async def test_garbled_bytes_cost_one_connection(clock: Any, world: World, grid:
         await link.channel._stream.send_all(b"\0\0\0\x20" + bytes(32))
         await two.handler.until(lambda: two.handler.count("down"))
         assert "altered" in two.handler.events[-1][2]
-        assert await two.mesh.request(one.id, b"again", 5) == b"again"
+        assert await two.mesh.request(one.id, b"again", within(5)) == b"again"
 
 
 async def test_stopped_mesh_says_so(clock: Any, world: World, grid: Grid) -> None:
@@ -566,7 +566,7 @@ async def test_stopped_mesh_says_so(clock: Any, world: World, grid: Grid) -> Non
 
         async def ask() -> None:
             try:
-                await one.mesh.request(two.id, b"?", 30)
+                await one.mesh.request(two.id, b"?", within(30))
             except PeerUnreachable as error:
                 errors.append(error)
 
@@ -633,12 +633,12 @@ async def test_older_of_two_machines_with_one_identity_is_kept(
         kept, displaced = (copy, two) if copy_is_older else (two, copy)
         with suppress(PeerUnreachable):
             await copy.mesh.connect(one.id, [one.address])
-        with trio.fail_after(5):
+        with trio.fail_after(within(5)):
             await displaced.mesh.twins.displaced.wait()
         assert not kept.mesh.twins.displaced.is_set()
         assert one.mesh.twins.found == {two.id: "{}:{}".format(*displaced.address)}
-        assert await one.mesh.request(two.id, b"still here", 5) == b"still here"
-        assert await kept.mesh.request(one.id, b"and there", 5) == b"and there"
+        assert await one.mesh.request(two.id, b"still here", within(5)) == b"still here"
+        assert await kept.mesh.request(one.id, b"and there", within(5)) == b"and there"
         nursery.cancel_scope.cancel()
 
 
@@ -662,7 +662,7 @@ async def test_copies_of_one_machine_agree_who_stays(
             await peer.start(nursery)
         await caller.mesh.look_for_twin(called.address)
         stays, goes = (caller, called) if caller_is_older else (called, caller)
-        with trio.fail_after(5):
+        with trio.fail_after(within(5)):
             await goes.mesh.twins.displaced.wait()
         assert list(stays.mesh.twins.found) == [stays.id]
         assert not stays.mesh.twins.displaced.is_set()

@@ -140,13 +140,11 @@ class LeaderRole(RaftBase):
     # ---- appending ----
 
     def _propose(self, payloads: tuple[bytes, ...]) -> None:
-        why = None
         if self.role is not Role.LEADER:
-            why = Why.NOT_LEADER
-        elif not payloads or any(len(data) > ENTRY_BYTES_MAX for data in payloads):
-            why = Why.TOO_LARGE
-        if why:
-            self._emit(Refused(why))
+            self._emit(Refused(Why.NOT_LEADER))
+            return
+        if not payloads or any(len(data) > ENTRY_BYTES_MAX for data in payloads):
+            self._emit(Refused(Why.TOO_LARGE))
             return
         first = self.log.last_index + 1
         self._emit(Proposed(self.term, first, first + len(payloads) - 1))

@@ -83,17 +83,14 @@ class Room:
 
         Raises StoreFull if the disk remains full, and OSError for other failures.
         """
-        try:
-            return await disk.run(write)
-        except OSError as error:
-            if not is_full(error):
-                raise
-        if self.free(allocated(size)):
+        for is_first in (True, False):
             try:
                 return await disk.run(write)
             except OSError as error:
                 if not is_full(error):
                     raise
+            if is_first and not self.free(allocated(size)):
+                break
         raise self.disk_full(size)
 
     def disk_full(self, size: int) -> StoreFull:

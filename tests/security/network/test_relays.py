@@ -308,7 +308,7 @@ async def test_a_revoked_member_loses_its_circuits(autojump_clock: Any, is_calle
         caller, target = (net.mallory, net.bob) if is_caller else (net.bob, net.mallory)
         await caller.mesh.connect(target.id)
         await net.alice.mesh.connect(net.bob.id)
-        net.relay.membership.revoke([net.mallory.membership.identity.public])
+        net.relay.membership.amendments.revoked.update([net.mallory.membership.identity.public])
         net.relay.mesh.recheck()  # Only the relay knows of the revocation.
         await trio.sleep(1)
         assert net.bob.mesh.path(net.mallory.id) is None

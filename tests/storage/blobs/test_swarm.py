@@ -1,4 +1,4 @@
-"""Tests that peers which download the same blob (stored file) over slow links exchange chunks."""
+"""Tests that peers which download the same blob over slow links exchange chunks."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from tests.storage.blobs.helpers import GIB, bytes_of
 DATA = bytes_of(40 * CHUNK_BYTES - 5)
 BLOB = blob_id(DATA)
 UP_BYTES_PER_S = 5e6
-PACKET_BYTES = 64 << 10
+PACKET_BYTES = 256 << 10
 
 
 class Office:
