@@ -18,6 +18,7 @@ scheduler, and sends the results back.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from itertools import accumulate
 from typing import TYPE_CHECKING
 
 import msgspec
@@ -181,13 +182,11 @@ class Producer(StageOwner):
 
     def _stage(self, number: int, first: tuple[int, bytes] | None = None) -> StageState:
         """Return the stage that the process calls `number`. Open it if opening was deferred."""
-        stage = self._stages.get(number)
-        if stage is None:
-            message = self._unopened.pop(number, None)
-            if message is None:
-                raise RefusedError(f"stage {number} was never opened")
-            stage = self._begin(message, first)
-        return stage
+        if number in self._stages:
+            return self._stages[number]
+        if number not in self._unopened:
+            raise RefusedError(f"stage {number} was never opened")
+        return self._begin(self._unopened.pop(number), first)
 
     def _open(self, message: wire.Stage) -> None:
         if (
@@ -282,13 +281,13 @@ class Producer(StageOwner):
         if one:
             return [payloads.hash_of(body)]
         data = memoryview(payloads.read(body))
-        found: list[bytes] = []
-        at = 0
-        for length in lengths:
-            threads = blake3.AUTO if length >= DIGEST_THREADS_BYTES else 1
-            found.append(blake3(data[at : at + length], max_threads=threads).digest())
-            at += length
-        return found
+        return [
+            blake3(
+                data[end - length : end],
+                max_threads=blake3.AUTO if length >= DIGEST_THREADS_BYTES else 1,
+            ).digest()
+            for length, end in zip(lengths, accumulate(lengths), strict=True)
+        ]
 
     def _throttle(self, stage: StageState) -> None:
         """Ask the process to stop sending pages for the stage if the pending work exceeds a limit.

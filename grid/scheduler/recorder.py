@@ -594,23 +594,20 @@ class EventRecorder(Recorder):
 
     async def _store_first(self) -> None:
         """Store the bytes of as many queued events as fit into one blob, starting at the head."""
-        chosen: list[int] = []
+        chosen: dict[int, _Unstored] = {}
         total = 0
         for at, item in enumerate(self._queue):
             if not isinstance(item, _Unstored):
                 continue
             if chosen and (item.size >= ALONE_BYTES or total + item.size > PACK_BYTES):
                 break
-            chosen.append(at)
+            chosen[at] = item
             total += item.size
             if item.size >= ALONE_BYTES:
                 break
-        items = [self._queue[at] for at in chosen]
-        stored = await self._store_items([item for item in items if isinstance(item, _Unstored)])
-        for at, item, where in zip(chosen, items, stored, strict=True):
-            assert isinstance(item, _Unstored)
-            self._queue[at] = item.event(where)
-            self._unstored_bytes -= item.size
+        for at, where in zip(chosen, await self._store_items([*chosen.values()]), strict=True):
+            self._queue[at] = chosen[at].event(where)
+            self._unstored_bytes -= chosen[at].size
 
     async def _hash(self, unhashed: _Unhashed) -> SegmentsCut:
         """Hash a large segment and return its event. Workers may be reading it meanwhile."""

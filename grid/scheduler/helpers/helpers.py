@@ -67,6 +67,7 @@ from grid.scheduler.tasks.result_gate import GateContext, ResultGate
 from grid.scheduler.tasks.speculation import Speculator
 from grid.storage.job_blobs import JobData
 from grid.worker.stealing.grants import Granter, declaration_of
+from grid.worker.task_queue import by_stage
 
 if TYPE_CHECKING:
     from grid.scheduler.extension import MessageHandler
@@ -418,13 +419,14 @@ class Helpers:
         A task that also has a duplicate on another machine is left to that machine.
         """
         scheduler, claims = self.scheduler, self.scheduler.claims
-        orphans: dict[int, RangeSet] = {}
-        for stage, lo, hi in returned:
-            if stage in claimed and stage in scheduler.ledger and lo < hi:
-                for part in claimed[stage].intersect(lo, hi):
-                    orphans.setdefault(stage, RangeSet()).add(*part)
+        parts = (
+            (stage, *part)
+            for stage, lo, hi in returned
+            if stage in claimed and stage in scheduler.ledger and lo < hi
+            for part in claimed[stage].intersect(lo, hi)
+        )
         tables = [scheduler.runner.held(), *map(claims.table, claims.peers())]
-        for stage, tasks in orphans.items():
+        for stage, tasks in by_stage(parts, {}).items():
             for table in tables:
                 for part in table.get(stage, ()):
                     tasks.remove(*part)

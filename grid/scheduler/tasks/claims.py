@@ -93,9 +93,8 @@ class ClaimTable:
     def settle(self, stage: int, lo: int, hi: int) -> None:
         """Remove the finished or cancelled tasks [lo, hi) from all claims."""
         for table in self._held.values():
-            ranges = table.get(stage)
-            if ranges is not None:
-                ranges.remove(lo, hi)
+            if stage in table:
+                table[stage].remove(lo, hi)
 
     def lose(self, peer: PeerId) -> None:
         """Remove all claims of a peer that is gone."""

@@ -123,6 +123,10 @@ class Unfit(NamedTuple):
     reason: str
     backoff: Backoff
     until_s: float
+    reported_to: tuple[PeerId, bytes, int] | None = None
+    """The last leader that was notified, as (peer, branch, epoch). The branch names the leader's
+    version of the job's history, and the epoch is its term of office.
+    """
 
 
 class HelpedJob:
@@ -170,9 +174,7 @@ class Helper:
         leads: Callable[[JobId], bool],
     ) -> None:
         self.jobs: dict[JobId, HelpedJob] = {}
-        self.unfit = BoundedTable[JobId, Unfit](
-            limits.JOBS_KNOWN_MAX, lambda job, _: self._unfit_reported_to.pop(job, None)
-        )
+        self.unfit = BoundedTable[JobId, Unfit](limits.JOBS_KNOWN_MAX)
         self._services = services
         self._identity = identity
         self._board = board
@@ -182,13 +184,6 @@ class Helper:
         self._leads = leads
         self._retired: set[JobId] = set()
         """The jobs that this peer leads or is about to lead, and therefore does not help with."""
-        self._unfit_reported_to: dict[JobId, tuple[PeerId, bytes, int]] = {}
-        """Maps each job that this peer can't run to the last leader that it has notified about the
-        problem.
-
-        A leader is identified by (peer, branch, epoch). The branch names the leader's version of
-        the job's history, and the epoch is its term of office.
-        """
         self._rng = rng
         self._policy = StealPolicy(rng)
         self._bids: dict[JobId, Bid] = {}
@@ -533,7 +528,12 @@ class Helper:
                 before = self.unfit.pop(job, None)
                 first_s = RETRY_LIMIT_S if isinstance(cause_of(error), LimitError) else RETRY_S_MIN
                 backoff = before.backoff if before is not None else Backoff(first_s, RETRY_S_MAX)
-                self.unfit[job] = Unfit(reason, backoff, trio.current_time() + backoff.take())
+                self.unfit[job] = Unfit(
+                    reason,
+                    backoff,
+                    trio.current_time() + backoff.take(),
+                    before.reported_to if before else None,
+                )
                 self._stop_asking(job)
                 self._report_unfit(job, entry)
         finally:
@@ -545,8 +545,8 @@ class Helper:
     def _report_unfit(self, job: JobId, entry: Entry) -> None:
         """Tell the job's leader why the job can't run here, unless this leader knows already."""
         leadership = entry.leader, entry.announcement.branch.name, entry.announcement.epoch
-        if self._unfit_reported_to.get(job) != leadership:
-            self._unfit_reported_to[job] = leadership
+        if self.unfit[job].reported_to != leadership:
+            self.unfit[job] = self.unfit[job]._replace(reported_to=leadership)
             self._refuse(job, entry, self.unfit[job].reason)
 
     def _refuse(self, job: JobId, entry: Entry, reason: str) -> None:
@@ -604,7 +604,6 @@ class Helper:
             ) as workspace,
         ):
             self.unfit.pop(job, None)
-            self._unfit_reported_to.pop(job, None)
             remote.attach(workspace.runner)
             remote.intake.leaders.append((first_leader(entry.spec), 1))
             # The leader may have changed while the workspace was being opened.
