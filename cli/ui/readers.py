@@ -68,9 +68,11 @@ class GridReader:
             jobs |= {row.id: _updated(jobs.get(row.id, row), row) for row in pulse.jobs}
             rows = sorted(jobs.values(), key=lambda row: (row.state in FINAL, -row.submitted_s))
             self._status.jobs = rows[:JOBS_LISTED_MAX]
-            for machine in self._status.peers:
-                machine.slots = pulse.peers.get(machine.id, machine).slots
-            status, loads = plain(self._status), plain(pulse.loads)
+            peers = [
+                replace(machine, slots=pulse.peers.get(machine.id, machine).slots)
+                for machine in self._status.peers
+            ]
+            status, loads = plain(replace(self._status, peers=peers)), plain(pulse.loads)
             return {
                 "status": status,
                 "jobs": status["jobs"],

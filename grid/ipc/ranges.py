@@ -209,8 +209,6 @@ class RangeSet:
             return NotImplemented
         return self._lows == other._lows and self._highs == other._highs
 
-    __hash__ = None  # type: ignore[assignment]  # mutable
-
     def __repr__(self) -> str:
         return f"RangeSet({list(self)!r})"
 

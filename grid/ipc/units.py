@@ -40,16 +40,15 @@ def parse_size(text: str) -> int:
 def parse_duration(text: str) -> float:
     """Convert text such as "90s", "24h", "1h30m", "500ms" or "90" to seconds. Raises ValueError."""
     rest = text.strip()
-    total_s, position, parts = 0.0, 0, 0
+    total_s, position = 0.0, 0
     while match := _DURATION.match(rest, position):
         unit = (match[2] or "").lower()
-        if unit == "" and (parts or match.end() != len(rest)):
+        if unit == "" and (position or match.end() != len(rest)):
             # A number without a unit is valid only if it is the whole text.
             break
         total_s += float(match[1]) * _SECONDS[unit]
         position = match.end()
-        parts += 1
-    if position != len(rest) or not parts or not 0 < total_s < 1e9:
+    if position != len(rest) or not 0 < total_s < 1e9:
         raise ValueError(
             f"{text!r} is not a duration: write a number with a unit, such as 90s, 15m or 24h"
         )

@@ -129,7 +129,7 @@ def stage(found: dict[str, str], archived: Container[Path], staging: Path) -> St
     manifest = staging / "manifest.json"
     with manifest.open("w", encoding="ascii") as out:
         json.dump(_manifest_rows(writer.entries, found), out, separators=(",", ":"))
-    return Staged(manifest, writer.packs)
+    return Staged(manifest, list(writer.packs.values()))
 
 
 def _manifest_rows(entries: list[Entry], found: dict[str, str]) -> list[tuple[Any, ...]]:
@@ -205,9 +205,9 @@ class _PackWriter:
         self._parts: list[bytes] = []
         self._names: list[tuple[str, int, int]] = []
         self._size = 0
-        self.packs: list[Path] = []
+        self.packs: dict[str, Path] = {}
+        """The path of each pack, by its hash."""
         self.entries: list[Entry] = []
-        self._known: set[str] = set()
 
     def add(self, name: str, path: str) -> None:
         """Add the file at `path` under `name`. A large file gets a pack of its own."""
@@ -259,11 +259,10 @@ class _PackWriter:
         """Record the files in a new pack. `name` is the pack's hash. If an identical pack exists,
         delete the new one.
         """
-        if name in self._known:
+        if name in self.packs:
             path.unlink()
         else:
-            self._known.add(name)
-            self.packs.append(path)
+            self.packs[name] = path
         self.entries += [(member, size, name, offset) for member, size, offset in members]
 
     def finish(self) -> None:

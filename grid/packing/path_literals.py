@@ -24,6 +24,7 @@ only writes to a path, the path's folder is created on other machines but no fil
 from __future__ import annotations
 
 import ast
+import math
 import os
 import re
 from collections.abc import Iterable, Iterator
@@ -549,9 +550,7 @@ def _combinations(parts: list[tuple[str, ...]]) -> Iterable[tuple[str, ...]]:
     """Return every way to pick one value from each part. If there would be more than `VALUES_MAX`
     combinations, each part with several values is replaced by `UNKNOWN`.
     """
-    count = 1
-    for part in parts:
-        count *= len(part)
+    count = math.prod(map(len, parts))
     return (
         product(*parts)
         if count <= VALUES_MAX
