@@ -16,7 +16,6 @@ import re
 from collections.abc import Callable
 from typing import Any
 
-from grid.data.sql.arrow import pa
 from grid.data.sql.errors import SqlError
 
 SHOWN_CHARS = 60
@@ -125,6 +124,9 @@ def register(session: Any) -> None:
 
 @functools.cache
 def _functions() -> list[Any]:
+    # DataFusion pickles `on_batch` into the plan, together with `pa`. That must be the real module,
+    # because the stand-in from `arrow.py` can't be unpickled, and earlier releases lack it.
+    import pyarrow as pa
     from datafusion import udf
 
     def by_row(name: str, function: Callable[..., Any], inputs: list[Any], output: Any) -> Any:
