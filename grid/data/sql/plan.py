@@ -247,6 +247,16 @@ def column(index: int, name: str) -> bytes:
     return field(COLUMN, field(COLUMN_NAME, name) + field(COLUMN_INDEX, index))
 
 
+def semi_join(left: Node, right: Node, keys: list[bytes], null_equality: int) -> Node:
+    """Return a plan for the rows of `right` that have a match in `left`.
+
+    `keys` and `null_equality` are values of the fields `JOIN_KEYS` and `JOIN_NULL_EQUALITY`.
+    """
+    settings = b"".join(field(JOIN_KEYS, pair) for pair in keys)
+    settings += field(JOIN_TYPE, RIGHT_SEMI) + field(JOIN_NULL_EQUALITY, null_equality)
+    return Node(Kind.HASH_JOIN, settings, (left, right), right.partitions)
+
+
 def stage_reader(stage: int, partitions: int, schema: bytes, names: list[str]) -> Node:
     """Return a plan that reads the output of an earlier stage.
 

@@ -181,7 +181,7 @@ def _check_supported(text: str, given: Mapping[str, Any]) -> None:
     """Raise SqlError for a statement that is no query."""
     if is_parsed(text):
         return
-    words = [token.key for token in tokens(text)]
+    words = tokens(text)
     if words[:2] == ["show", "tables"] and not given:
         raise SqlError(
             "SHOW TABLES lists the tables that are given with --table, and there are none. "

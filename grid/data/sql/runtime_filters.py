@@ -223,14 +223,9 @@ def _filtered(node: Node, column: _Column, keys: _Keys) -> Node:
             for at, below in enumerate(node.inputs)
         )
         return replace(node, inputs=tuple(inputs))
-    settings = field(
-        plan.JOIN_KEYS, field(1, plan.column(0, "key")) + field(2, plan.column(*column))
-    )
-    settings += field(plan.JOIN_TYPE, plan.RIGHT_SEMI)
-    settings += field(plan.JOIN_NULL_EQUALITY, keys.null_equality)
-    return Node(
-        Kind.HASH_JOIN, settings, (keys.distinct, node), node.partitions, is_runtime_filter=True
-    )
+    pair = field(1, plan.column(0, "key")) + field(2, plan.column(*column))
+    join = plan.semi_join(keys.distinct, node, [pair], keys.null_equality)
+    return replace(join, is_runtime_filter=True)
 
 
 def _stage_scan(node: Node) -> Node | None:

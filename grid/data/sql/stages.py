@@ -156,10 +156,7 @@ class Cutter:
         # Of these joins, only a FULL join emits the unmatched rows of the large side. For the
         # others, drop those rows before the shuffle.
         if join.join_type != plan.FULL:
-            semi = b"".join(field(plan.JOIN_KEYS, pair) for pair in keys)
-            semi += field(plan.JOIN_TYPE, plan.RIGHT_SEMI)
-            semi += field(plan.JOIN_NULL_EQUALITY, get(join.settings, plan.JOIN_NULL_EQUALITY))
-            right = Node(Kind.HASH_JOIN, semi, (left, right), right.partitions)
+            right = plan.semi_join(left, right, keys, get(join.settings, plan.JOIN_NULL_EQUALITY))
         inputs = []
         for side, node in enumerate((left, right), 1):
             by = b"".join(field(plan.HASH_KEYS, get(pair, side)) for pair in keys)

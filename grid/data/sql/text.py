@@ -11,39 +11,26 @@ from __future__ import annotations
 
 import itertools
 from collections.abc import Iterable
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from grid.data.sql.language.parsing import Source
 
 
-class Token(NamedTuple):
-    """The token at characters `[start, end)` of a query. `value` doesn't include any quotes."""
-
-    value: str
-    start: int
-    end: int
-    is_string: bool
-
-    @property
-    def key(self) -> str:
-        """The token's text in lower case, or "" if it is a string."""
-        return "" if self.is_string else self.value.lower()
-
-
-def tokens(text: str) -> list[Token]:
-    """Return the query's tokens, without comments."""
+def tokens(text: str) -> list[str]:
+    """Return the query's tokens in lower case, without comments or quotes. A string gives ""."""
     from grid.data.sql.language import parsing
 
-    return [
-        Token(each.text, each.start, each.end + 1, each.token_type.name == "STRING")
-        for each in parsing.tokens(text)
-    ]
+    return ["" if _is_string(each) else each.text.lower() for each in parsing.tokens(text)]
+
+
+def _is_string(token: Any) -> bool:
+    return bool(token.token_type.name == "STRING")
 
 
 def first_word(text: str) -> str:
     """Return the query's first token in lower case, or "" if it has none."""
-    return next((token.key for token in tokens(text)), "")
+    return next(iter(tokens(text)), "")
 
 
 def is_describe(text: str) -> bool:
@@ -70,7 +57,7 @@ def quoted(name: str) -> str:
 
 def names(text: str) -> set[str]:
     """Return all words that may name a table or a column, in lower case."""
-    return {token.key for token in tokens(text)} - {""}
+    return set(tokens(text)) - {""}
 
 
 def summed(text: str) -> set[str]:
@@ -97,9 +84,9 @@ def sources(text: str) -> list[Source]:
         found = [parsing.source_of(table, text) for table in tree.find_all(exp.Table, bfs=False)]
     else:
         found = [
-            parsing.Source(token.value, (token.value,), Reader())
-            for before, token in itertools.pairwise(tokens(text))
-            if token.is_string and before.key in ("from", "join")
+            parsing.Source(token.text, (token.text,), Reader())
+            for before, token in zip(tokens(text), parsing.tokens(text)[1:], strict=False)
+            if _is_string(token) and before in ("from", "join")
         ]
     return list({source.key: source for source in found if source}.values())
 
@@ -117,9 +104,7 @@ def table_names(text: str) -> list[str]:
 
     if not (tree := _tree(text)):
         pairs = itertools.pairwise(tokens(text))
-        return [
-            token.key for before, token in pairs if token.key and before.key in ("from", "join")
-        ]
+        return [word for before, word in pairs if word and before in ("from", "join")]
     own = {cte.alias.lower() for cte in tree.find_all(exp.CTE)}
     found = (
         table.name.lower()

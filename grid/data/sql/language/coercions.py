@@ -30,12 +30,11 @@ def _equality(node: exp.Expr, context: Context) -> exp.Expr | None:
 
 
 @rule(exp.Where, exp.Not, exp.And, exp.Or)
-def _condition(node: exp.Expr, context: Context) -> exp.Expr | None:
+def _condition(node: exp.Expr, context: Context) -> None:
     """Treat an integer column as true unless it is 0."""
     for side in list(node.iter_expressions()):
         if isinstance(side.unnest(), exp.Column) and is_a(side, "integer"):
             side.replace(operand(build("$1 <> 0", side.copy())))
-    return None
 
 
 def with_seconds(node: exp.Expr) -> exp.Expr | None:

@@ -25,23 +25,18 @@ ANSWERS_KEPT_MAX = 4096
 """The number of answers about types that a process remembers for later queries."""
 
 
-class Engine:
-    """Answers questions about one query. `plan` returns the `DataFrame` for a SQL text, in the
-    session that has the query's tables.
+def fields_of(query: str, plan: Callable[[str], Any]) -> list[Field] | None:
+    """Return the columns of the SQL text `query`, or None if DataFusion can't plan it.
+
+    `plan` returns the `DataFrame` for a SQL text, in the session that has the query's tables.
     """
-
-    def __init__(self, plan: Callable[[str], Any]) -> None:
-        self._plan = plan
-
-    def fields(self, query: str) -> list[Field] | None:
-        """Return the columns of the SQL text `query`, or None if DataFusion can't plan it."""
-        try:
-            schema = self._plan(query).schema()
-        # DataFusion raises plain `Exception`s. If the query is invalid, the user gets the error
-        # when the whole of it is planned.
-        except Exception:
-            return None
-        return [Field(each.name, type=each.type) for each in schema]
+    try:
+        schema = plan(query).schema()
+    # DataFusion raises plain `Exception`s. If the query is invalid, the user gets the error when
+    # the whole of it is planned.
+    except Exception:
+        return None
+    return [Field(each.name, type=each.type) for each in schema]
 
 
 def type_of(node: exp.Expr) -> Any:

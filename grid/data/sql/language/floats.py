@@ -156,12 +156,10 @@ def _distinct(node: exp.Expr, context: Context) -> None:
 def _sort_key(node: exp.Expr, context: Context) -> None:
     assert node.parent is not None
     query = node.parent.parent
-    if isinstance(query, exp.Query):
-        if _is_distinct(query):
-            return
-        _normalize_key(node.this, query, context)
-    else:
+    if not isinstance(query, exp.Query):
         normalize([node.this], context)
+    elif not _is_distinct(query):
+        _normalize_key(node.this, query, context)
 
 
 def _is_distinct(query: exp.Expr) -> bool:

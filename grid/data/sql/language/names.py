@@ -15,7 +15,8 @@ If the columns of a table can't be determined, the names that may refer to them 
 from __future__ import annotations
 
 import itertools
-from collections.abc import Collection, Iterator
+from collections.abc import Callable, Collection, Iterator
+from typing import Any
 
 from sqlglot import exp
 
@@ -23,7 +24,7 @@ from grid.data.sql import errors
 from grid.data.sql.errors import SqlError
 from grid.data.sql.language import parsing
 from grid.data.sql.language.dialect import identifier, operand, write
-from grid.data.sql.language.engine import Engine
+from grid.data.sql.language.engine import fields_of
 from grid.data.sql.language.from_clauses import FromClauses
 from grid.data.sql.language.scopes import Cte, Ctes, Field, Scope, matching, named, unused
 from grid.data.sql.language.tree import (
@@ -45,13 +46,14 @@ each use the previous one twice would otherwise grow without bound.
 class Resolver:
     """Resolves the names of the query `text`, which may use `tables`.
 
-    Its methods raise SqlError for a name that matches nothing, or is ambiguous.
+    `plan` returns the `DataFrame` for a SQL text that uses those tables. The methods raise SqlError
+    for a name that matches nothing, or is ambiguous.
     """
 
-    def __init__(self, text: str, tables: Collection[str], engine: Engine) -> None:
-        self.text, self._engine = text, engine
+    def __init__(self, text: str, tables: Collection[str], plan: Callable[[str], Any]) -> None:
+        self.text, self._plan = text, plan
         self.tables = {
-            name: engine.fields(f"SELECT * FROM {write(identifier(name))}") for name in tables
+            name: fields_of(f"SELECT * FROM {write(identifier(name))}", plan) for name in tables
         }
         self._columns = [each.name for fields in self.tables.values() for each in fields or ()]
         self._from = FromClauses(self)
@@ -127,7 +129,7 @@ class Resolver:
         text = text if isinstance(node, exp.Query) or not node.parent else f"SELECT * FROM {text}"
         for cte in reversed(ctes):
             text = f"WITH {write(cte.node)} ({text})"
-        return self._engine.fields(text)
+        return fields_of(text, self._plan)
 
     def error(self, message: str, node: exp.Expr) -> SqlError:
         return parsing.error_at(message, self.text, node)

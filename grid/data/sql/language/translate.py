@@ -24,7 +24,6 @@ from grid.data.sql.language import (  # noqa: F401
     workarounds,
 )
 from grid.data.sql.language.dialect import write
-from grid.data.sql.language.engine import Engine
 from grid.data.sql.language.names import Resolver
 from grid.data.sql.language.syntax import rewritten
 
@@ -49,7 +48,7 @@ def translate(
     try:
         with parsing.deep_recursion():
             tree = rewritten(statement.tree.copy(), text)
-            Resolver(text, tables, Engine(plan)).query(tree, None, ())
+            Resolver(text, tables, plan).query(tree, None, ())
             outer_joins.rename_namesakes(tree)
             return statement.prefix + write(rules.applied(tree, rules.Context(text, huge)))
     except UnsupportedError as error:

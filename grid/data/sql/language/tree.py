@@ -30,6 +30,13 @@ def whole_call(node: exp.Expr) -> exp.Expr:
     return node
 
 
+def bare_call(node: exp.Expr) -> exp.Expr:
+    """Return `node` without the clauses that follow a call. This reverses `whole_call`."""
+    while isinstance(node, MODIFIERS):
+        node = node.this
+    return node
+
+
 def with_filter(call: exp.Expr, condition: exp.Expr) -> None:
     """Add `condition` to the FILTER of the aggregate `call`, which must have a parent."""
     call = call.parent if isinstance(call.parent, exp.WithinGroup) else call
@@ -57,10 +64,7 @@ def in_aggregate(node: exp.Expr) -> bool:
     """Return whether `node` is part of an aggregate call in its own query."""
     parent = node.parent
     while parent and not isinstance(parent, exp.Query):
-        function = parent
-        while isinstance(function, MODIFIERS):
-            function = function.this
-        if is_aggregate(function):
+        if is_aggregate(bare_call(parent)):
             return True
         parent = parent.parent
     return False

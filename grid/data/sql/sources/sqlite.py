@@ -105,7 +105,7 @@ class Sqlite:
             f"coalesce(group_concat(DISTINCT ({each}) COLLATE BINARY), '')" for each in classes
         )
         (found,) = rows(f"SELECT {lists} FROM {quoted(table)}")
-        is_utf8 = rows("PRAGMA encoding") == [("UTF-8",)]
+        ((encoding,),) = rows("PRAGMA encoding")
         # SQLite refuses to pass on a column whose collation only the file's own program has.
         schema = rows("SELECT CAST(sql AS text) FROM sqlite_master WHERE sql LIKE '%collate%'")
         collation = " COLLATE BINARY" * any(_CUSTOM_COLLATION.search(sql) for (sql,) in schema)
@@ -116,12 +116,11 @@ class Sqlite:
                 f"SELECT hex(substr({quoted(name)}, 1, {CELL_CHARS})) FROM {quoted(table)} "
                 f"WHERE {condition.format(quoted(name))} LIMIT 1"
             ) or [("",)]
-            encoding = rows("PRAGMA encoding")[0][0]
             return bytes.fromhex(data).decode(encoding, "replace")
 
         columns, why_text = {}, {}
         for (name, kind), held in zip(declared.items(), found, strict=True):
-            columns[name] = _column(quoted(name) + collation, kind, held, is_utf8)
+            columns[name] = _column(quoted(name) + collation, kind, held, encoding == "UTF-8")
             if self.used is not None and name.lower() not in self.used:
                 continue
             if columns[name].kind == "string" and re.search("integer|real", held):

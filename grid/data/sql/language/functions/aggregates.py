@@ -62,12 +62,11 @@ def _sum(call: Call) -> exp.Expr | None:
 
 
 @aggregate("avg")
-def _avg(call: Call) -> exp.Expr | None:
+def _avg(call: Call) -> None:
     """Give a type to a column of nothing but nulls, which DataFusion can't average by groups."""
     for value in call.arguments:
         if is_a(value, "null"):
             value.replace(cast(value.copy(), "DOUBLE"))
-    return None
 
 
 def _like(

@@ -17,7 +17,8 @@ from grid.data.sql.errors import SqlError
 from grid.data.sql.language.dialect import build
 from grid.data.sql.language.engine import builtin_functions
 from grid.data.sql.language.rules import Context, rule
-from grid.data.sql.language.tree import MODIFIERS, whole_call
+from grid.data.sql.language.tree import MODIFIERS, bare_call, whole_call
+from grid.ipc.phrases import series
 
 
 @dataclass(frozen=True)
@@ -68,8 +69,7 @@ class Call:
     def counted(self, *counts: int) -> list[exp.Expr]:
         """Return the arguments. Raises SqlError unless their number is one of `counts`."""
         if len(self.arguments) not in counts:
-            *others, last = map(str, sorted(counts))
-            wanted = f"{', '.join(others)} or {last}" if others else last
+            wanted = series(map(str, sorted(counts)), conjunction="or")
             noun = "argument" if wanted == "1" else "arguments"
             raise self.error(f"{self.name} takes {wanted} {noun}, not {len(self.arguments)}")
         return self.arguments
@@ -132,9 +132,7 @@ def _filled(call: Call) -> exp.Expr | None:
 
 @rule(exp.Anonymous, *MODIFIERS)
 def _call(whole: exp.Expr, context: Context) -> exp.Expr | None:
-    node = whole
-    while isinstance(node, MODIFIERS):
-        node = node.this
+    node = bare_call(whole)
     if not isinstance(node, exp.Anonymous) or whole_call(node) is not whole:
         return None
     call = Call(node, whole, context)

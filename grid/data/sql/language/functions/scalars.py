@@ -96,10 +96,9 @@ def _similar_to(node: exp.Expr, context: Context) -> None:
 
 
 @function("substr")
-def _substr(call: Call) -> exp.Expr | None:
+def _substr(call: Call) -> None:
     text, start, *_ = call.plain(2, 3)
     _count_from_end(text, start)
-    return None
 
 
 @rule(exp.Substring)

@@ -38,8 +38,13 @@ def _table(pairs: str) -> dict[str, str]:
 
 
 _DUCKDB = _table("%f=%6f %g=%3f %n=%9f %h=%b")
-_SHORTHANDS = {"%x": "%Y-%m-%d", "%F": "%Y-%m-%d", "%X": "%H:%M:%S", "%T": "%H:%M:%S"}
-_SHORTHANDS["%c"] = "%Y-%m-%d %H:%M:%S"
+_SHORTHANDS = {
+    "%x": "%Y-%m-%d",
+    "%F": "%Y-%m-%d",
+    "%X": "%H:%M:%S",
+    "%T": "%H:%M:%S",
+    "%c": "%Y-%m-%d %H:%M:%S",
+}
 _POSTGRES = _table(
     "YYYY=%Y YY=%y IYYY=%G Q=%q MM=%m MON=%b MONTH=%B IW=%V WW=%j DDD=%j DD=%d D=%w ID=%u DY=%a "
     "DAY=%A HH24=%H HH12=%I HH=%I MI=%M SS=%S MS=%3f US=%6f FF3=%3f FF6=%6f AM=%p PM=%p OF=%z TZ=%Z"
@@ -157,8 +162,10 @@ _READERS: Mapping[str, tuple[str, str, str]] = {
 """Maps the last letter of each directive to three things: the field that the directive reads, a
 regular expression with one group, and the SQL that turns this group into the field's text.
 """
-_ISO = "{year} || '-' || {month} || '-' || {day} || ' ' || {hour} || ':' || {minute} || ':' || "
-_ISO += "{second} || '.' || {fraction} || {offset}"
+_ISO = (
+    "{year} || '-' || {month} || '-' || {day} || ' ' || {hour} || ':' || {minute} || ':' || "
+    "{second} || '.' || {fraction} || {offset}"
+)
 _DEFAULTS = _table(
     "year='1900' month='01' day='01' hour='00' minute='00' second='00' fraction='0' offset=''"
 )
