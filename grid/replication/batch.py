@@ -18,10 +18,11 @@ commit them.
 from __future__ import annotations
 
 import math
-import struct
 from collections import deque
 from collections.abc import Sequence
 from typing import Final
+
+import msgspec
 
 from grid.protocol import codec
 from grid.replication.raft.limits import ENTRY_BYTES_MAX
@@ -132,16 +133,16 @@ class Batch:
         `proposed`.
         """
         entries: list[tuple[bytes, int]] = []
-        part: list[bytes] = []
+        part: list[msgspec.Raw] = []
         size = 0
         for number, data in self._waiting:
             if part and (size + len(data) > BATCH_BYTES or len(part) >= BATCH_EVENTS):
-                entries.append((_join(part), number - 1))
+                entries.append((codec.encode(part), number - 1))
                 part, size = [], 0
-            part.append(data)
+            part.append(msgspec.Raw(data))
             size += len(data)
         if part:
-            entries.append((_join(part), self._waiting[-1][0]))
+            entries.append((codec.encode(part), self._waiting[-1][0]))
         return entries
 
     def proposed(self, first_index: int, entries: Sequence[tuple[bytes, int]]) -> None:
@@ -175,13 +176,3 @@ class Batch:
     def is_lost(self, sequence: int) -> bool:
         """Return whether the event was still uncommitted when its leadership ended."""
         return any(after < sequence <= last for after, last in self._lost)
-
-
-def _join(encoded: list[bytes]) -> bytes:
-    """Join encoded events into one msgpack array. The result is the same as if the whole list of
-    events had been encoded at once.
-    """
-    count = len(encoded)
-    assert 0 < count < 1 << 16, f"{count} events do not fit into one entry"
-    head = bytes([0x90 | count]) if count < 16 else b"\xdc" + struct.pack(">H", count)
-    return head + b"".join(encoded)

@@ -39,7 +39,6 @@ from collections.abc import Callable, Collection, Iterable
 from typing import Final
 
 import msgspec
-import trio
 
 from dht.core.identity import PeerId
 from grid.protocol.branches import Branch, Standing, precedes, wins
@@ -185,20 +184,12 @@ class BranchChoice:
         A branch starts out provisional, and holds back its output until it is confirmed (made
         permanent). After that, users see the branch's output, so the old history must not resume.
         """
-        found: list[Surveyed] = []
-
-        async def ask(peer: PeerId) -> None:
-            answer = await self._client.survey(
-                peer, Survey(replica.job, replica.branch.name), SURVEY_TIMEOUT_S
-            )
-            if answer is not None and answer.overtaken:
-                found.append(answer)
-
-        async with trio.open_nursery() as nursery:
-            for peer in replica.members:
-                if peer != self._me:
-                    nursery.start_soon(ask, peer)
-        return bool(found)
+        survey = Survey(replica.job, replica.branch.name)
+        surveys = {
+            node: survey for node in replica.raft.log.config.members if node.peer != self._me
+        }
+        answers = await self._client.survey_all(surveys, SURVEY_TIMEOUT_S)
+        return any(answer.overtaken for answer in answers.values())
 
     async def give_way(self, replica: Replica, announced: Standing) -> None:
         """Stop `replica` if the announced winner still leads the job or has stored its outcome."""

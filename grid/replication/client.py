@@ -11,7 +11,7 @@ callers react to all three in the same way.
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Final, Protocol
 
 import trio
@@ -191,6 +191,22 @@ class ReplicaClient:
         """Ask `peer` about its replica of a job. Return None if it does not answer."""
         answer = await self.request(peer, survey, timeout_s)
         return answer if isinstance(answer, Surveyed) else None
+
+    async def survey_all(
+        self, surveys: Mapping[NodeId, Survey], timeout_s: float
+    ) -> dict[NodeId, Surveyed]:
+        """Send each member its survey, all at once, and return the answers that arrive in time."""
+        answers: dict[NodeId, Surveyed] = {}
+
+        async def ask(node: NodeId) -> None:
+            answer = await self.survey(PeerId(node.peer), surveys[node], timeout_s)
+            if answer is not None:
+                answers[node] = answer
+
+        async with trio.open_nursery() as nursery:
+            for node in surveys:
+                nursery.start_soon(ask, node)
+        return answers
 
     async def enlist(
         self, peer: PeerId, enlist: Enlist, timeout_s: float = ENLIST_LATE_S

@@ -37,8 +37,8 @@ from grid.protocol import codec
 from grid.protocol.branches import Branch, Standing
 from grid.protocol.errors import RefusedError
 from grid.protocol.job import JobId
-from grid.protocol.messages import Survey, Surveyed
-from grid.replication.raft.messages import NodeId
+from grid.protocol.messages import Survey
+from grid.replication.client import ReplicaClient
 from grid.replication.replica import Replica
 from grid.replication.state.snapshot import encode_state
 from grid.replication.survey import ANNOUNCEMENT_SLACK, RECOVERY_S, Step, Verdict, judge
@@ -104,7 +104,7 @@ class QuorumRecovery:
         self,
         replica: Replica,
         clock: Callable[[], float],
-        ask: Callable[[PeerId, Survey, float], Awaitable[Surveyed | None]],
+        client: ReplicaClient,
         open_branch: Callable[
             [Replica, Branch, bytes, tuple[bytes, ...], list[PeerId]], Awaitable[None]
         ],
@@ -114,9 +114,9 @@ class QuorumRecovery:
     ) -> None:
         """Prepare to watch `replica`. `found` is true if the replica was loaded from disk.
 
-        `ask` sends a survey to a peer. `open_branch` founds a branch. It is called with the
-        replica, the new branch, the encoded state of the job, the log entries after that state, and
-        the surviving peers. `name` returns a machine's name for a message to the user.
+        `client` sends the surveys. `open_branch` founds a branch. It is called with the replica,
+        the new branch, the encoded state of the job, the log entries after that state, and the
+        surviving peers. `name` returns a machine's name for a message to the user.
         """
         self._name = name
         self.waiting = ""
@@ -127,7 +127,7 @@ class QuorumRecovery:
         """
         self._replica = replica
         self._clock = clock
-        self._ask = ask
+        self._client = client
         self._open = open_branch
         self._knowledge = knowledge
         self._awake_s = self._checked_s = clock()
@@ -199,18 +199,12 @@ class QuorumRecovery:
     async def _survey(self) -> None:
         """Ask the other members about their logs, and act on the answers."""
         replica = self._replica
-        others = [node for node in replica.raft.log.config.members if node != replica.node]
-        answers: dict[NodeId, Surveyed] = {}
-
-        async def ask(node: NodeId) -> None:
-            survey = Survey(replica.job, replica.branch.name, *replica.final_end, node.incarnation)
-            answer = await self._ask(PeerId(node.peer), survey, SURVEY_TIMEOUT_S)
-            if answer is not None:
-                answers[node] = answer
-
-        async with trio.open_nursery() as nursery:
-            for node in others:
-                nursery.start_soon(ask, node)
+        surveys = {
+            node: Survey(replica.job, replica.branch.name, *replica.final_end, node.incarnation)
+            for node in replica.raft.log.config.members
+            if node != replica.node
+        }
+        answers = await self._client.survey_all(surveys, SURVEY_TIMEOUT_S)
         if replica.loop.hears_leader() or replica.closed.is_set():
             return
         if any(answer.overtaken for answer in answers.values()):

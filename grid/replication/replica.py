@@ -291,11 +291,6 @@ class Replica:
 
     # ---- actions of the leader ----
 
-    @property
-    def pending_bytes(self) -> int:
-        """The total size of the events that were proposed but are not committed yet."""
-        return self._batch.pending_bytes
-
     def propose(self, proposed: Sequence[JobEvent], patient: bool = False) -> int:
         """Propose events for the log, and return the last one's sequence number for `committed`.
 
@@ -414,8 +409,6 @@ class Replica:
                 self._lose(effect.why.value)
             case fx.Refused():
                 log.debug("%r: refused: %s", self, effect.why.value)
-            case _:
-                pass
 
     # ---- the state machine ----
 

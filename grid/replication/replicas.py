@@ -293,7 +293,7 @@ class ReplicaManager:
         recovery = QuorumRecovery(
             replica,
             self._clock,
-            self._client.survey,
+            self._client,
             self._open_branch,
             self._knowledge,
             loaded,

@@ -115,7 +115,8 @@ class RaftLog:
     def __init__(self, durable: Durable) -> None:
         self.snapshot = durable.snapshot
         self.trail_bytes_max = LOG_TRAIL_BYTES_MAX
-        self._base_index = durable.snapshot.index
+        self.base_index = durable.snapshot.index
+        """The index just before the first entry that is in memory."""
         self._base_term = durable.snapshot.term
         self._entries: list[Entry] = list(durable.entries)
         self._configs = [
@@ -125,14 +126,9 @@ class RaftLog:
         self.bytes_after_snapshot = sum(entry.size_bytes for entry in self._entries)
 
     @property
-    def base_index(self) -> int:
-        """The index just before the first entry that is in memory."""
-        return self._base_index
-
-    @property
     def last_index(self) -> int:
         """The index of the last entry, or the snapshot's index if there are no entries."""
-        return self._base_index + len(self._entries)
+        return self.base_index + len(self._entries)
 
     @property
     def last_term(self) -> int:
@@ -168,26 +164,26 @@ class RaftLog:
 
         The term is known for the entries in memory, and for the entry at `base_index`.
         """
-        position = index - self._base_index
+        position = index - self.base_index
         if not 0 <= position <= len(self._entries):
             return None
         return self._entries[position - 1].term if position else self._base_term
 
     def slice(self, first: int, last: int) -> tuple[Entry, ...]:
         """Return the entries [first, last]. Raises InvariantError unless all are in memory."""
-        if not self._base_index < first or last > self.last_index:
+        if not self.base_index < first or last > self.last_index:
             raise InvariantError(
                 f"entries {first} to {last} were requested, but only entries "
-                f"{self._base_index + 1} to {self.last_index} are in memory"
+                f"{self.base_index + 1} to {self.last_index} are in memory"
             )
-        return tuple(self._entries[first - self._base_index - 1 : last - self._base_index])
+        return tuple(self._entries[first - self.base_index - 1 : last - self.base_index])
 
     def batch(self, first: int, entries_max: int, bytes_max: int) -> tuple[Entry, ...]:
         """Return as many entries as fit within both limits, starting at index `first`.
 
         The first entry is returned even if it is larger than `bytes_max`.
         """
-        start = first - self._base_index - 1
+        start = first - self.base_index - 1
         batch = self._entries[start : start + entries_max]
         size = 0
         for number, entry in enumerate(batch):
@@ -211,12 +207,12 @@ class RaftLog:
         has a higher term, the result is `base_index - 1`, but at least 0.
         """
         index = min(index, self.last_index)
-        while index > self._base_index:
+        while index > self.base_index:
             entry_term = self.term_at(index)
             if entry_term is not None and entry_term <= term:
                 return index
             index -= 1
-        if index == self._base_index and self._base_term > term:
+        if index == self.base_index and self._base_term > term:
             return max(0, index - 1)
         return index
 
@@ -226,11 +222,11 @@ class RaftLog:
         Raises InvariantError if that would leave a gap or replace an entry at or before `commit`.
         """
         first = entries[0].index
-        if first <= commit or not self._base_index < first <= self.last_index + 1:
+        if first <= commit or not self.base_index < first <= self.last_index + 1:
             raise InvariantError(
                 f"appending at {first} would replace committed entries or leave a gap ({commit=})"
             )
-        position = first - self._base_index - 1
+        position = first - self.base_index - 1
         self.bytes_after_snapshot -= sum(entry.size_bytes for entry in self._entries[position:])
         self._entries[position:] = entries
         while self._configs and self._configs[-1][0] >= first:
@@ -256,7 +252,7 @@ class RaftLog:
             keep += 1
         drop = len(self._entries) - keep
         if drop:
-            self._base_index, self._base_term = (
+            self.base_index, self._base_term = (
                 self._entries[drop - 1].index,
                 self._entries[drop - 1].term,
             )
@@ -268,6 +264,6 @@ class RaftLog:
 
     def install(self, snapshot: Snapshot) -> None:
         """Replace the whole log with a snapshot received from the leader (section 5.1)."""
-        self._base_index, self._base_term = snapshot.index, snapshot.term
+        self.base_index, self._base_term = snapshot.index, snapshot.term
         self._entries, self._configs, self.bytes_after_snapshot = [], [], 0
         self.snapshot = snapshot

@@ -37,21 +37,18 @@ class Row(NamedTuple):
     payload: bytes | None
 
 
-class _Block:
+class _Block(NamedTuple):
     """Consecutive rows: their `lo` values, their other integers, and their payloads."""
 
-    __slots__ = ("lows", "payloads", "rest")
-
-    def __init__(self, lows: array[int], rest: array[int], payloads: list[bytes | None]) -> None:
-        self.lows = lows
-        self.rest = rest
-        self.payloads = payloads
+    lows: array[int]
+    rest: array[int]
+    payloads: list[bytes | None]
 
 
 class RangeTable:
     """A table of disjoint ranges, sorted by their start."""
 
-    __slots__ = ("_blocks", "_starts", "count", "rows", "weight")
+    __slots__ = ("_blocks", "_starts", "count", "weight")
 
     def __init__(self) -> None:
         self._blocks: list[_Block] = []
@@ -59,8 +56,6 @@ class RangeTable:
         """The `lo` of each block's first row."""
         self.count = 0
         """The number of tasks that the rows cover."""
-        self.rows = 0
-        """The number of rows."""
         self.weight = 0
         """The total size of the payloads. A payload that two rows share is counted twice."""
 
@@ -119,7 +114,6 @@ class RangeTable:
         """Add a row. It must not overlap another row, and its numbers must fit into 64 bits."""
         starts = self._starts
         self.count += hi - lo
-        self.rows += 1
         if payload is not None:
             self.weight += len(payload)
         at = bisect_right(starts, lo) - 1
@@ -174,7 +168,6 @@ class RangeTable:
                     block.payloads[first:last],
                 )
                 self._starts[at] = block.lows[0]
-        self.rows -= len(rows)
         for row in rows:
             self.count -= row.hi - row.lo
             if row.payload is not None:
@@ -194,7 +187,7 @@ class RangeTable:
             _Block(block.lows[:], block.rest[:], block.payloads.copy()) for block in self._blocks
         ]
         twin._starts = self._starts.copy()
-        twin.count, twin.rows, twin.weight = self.count, self.rows, self.weight
+        twin.count, twin.weight = self.count, self.weight
 
     def _split(self, at: int) -> None:
         block = self._blocks[at]

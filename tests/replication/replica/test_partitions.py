@@ -127,7 +127,7 @@ async def test_room_waits_while_too_much_is_not_committed(
         for disk in gates:
             disk.gate = trio.Event()
         data = b"x" * (512 << 10)
-        while replica.pending_bytes <= PENDING_BYTES_MAX:
+        while replica._batch.pending_bytes <= PENDING_BYTES_MAX:
             last = replica.propose([output(0, data)])
         with trio.move_on_after(0.5) as waited:
             await replica.room()
@@ -139,7 +139,7 @@ async def test_room_waits_while_too_much_is_not_committed(
         with trio.fail_after(5):
             await replica.room()
             await replica.committed(last)
-        assert replica.pending_bytes == 0
+        assert replica._batch.pending_bytes == 0
 
 
 async def test_a_lossy_wire_delays_and_loses_nothing(peers: Peers, autojump_clock: object) -> None:

@@ -402,8 +402,8 @@ def test_other_declaration_voids_whole_segments() -> None:
     ]
     job_state.apply(cut(0, 5, salt=2))
     job_state.apply(cut(15, 5, salt=3))
-    assert not stage.left_segments.rows
-    assert not stage.left_results.rows
+    assert not list(stage.left_segments)
+    assert not list(stage.left_results)
 
 
 def test_completion_of_what_is_not_declared_is_ignored() -> None:
