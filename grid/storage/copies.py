@@ -298,7 +298,6 @@ class CopyManager:
         self._copies = copies
         self._result_copies = min(result_copies, core.RESULT_COPIES)
         self._plan = core.CopyPlan(me)
-        self._replicas: tuple[PeerId, ...] = ()
         self._silent: dict[PeerId, float] = {}
         self._wake = trio.lowlevel.ParkingLot()
         self._changed = trio.lowlevel.ParkingLot()
@@ -378,7 +377,7 @@ class CopyManager:
         ]
         self._copy_holder.trim(self.job, needed)
         message = Release(self.job, next_stage, needed.pack())
-        for peer in dict.fromkeys([*self._replicas, *helpers, *holders]):
+        for peer in dict.fromkeys([*self._plan.replicas, *helpers, *holders]):
             if (
                 peer != self._me
                 and self._plan.is_up(peer)
@@ -413,8 +412,7 @@ class CopyManager:
 
     def set_replicas(self, replicas: Iterable[PeerId]) -> None:
         """Record a change of the job's replicas, which are the preferred peers for new copies."""
-        self._replicas = tuple(replicas)
-        self._plan.set_replicas(self._replicas)
+        self._plan.set_replicas(replicas)
         self._wake.unpark_all()
 
     def set_departing(self, peers: Iterable[PeerId]) -> None:
@@ -538,7 +536,7 @@ class CopyManager:
         """Wait until no blob is waiting for a copy, for at most `timeout_s`."""
         with trio.move_on_after(timeout_s):
             while self.uncopied_bytes and any(
-                peer != self._me and self.is_up(peer) for peer in self._replicas
+                peer != self._me and self.is_up(peer) for peer in self._plan.replicas
             ):
                 await self._changed.park()
 
@@ -635,7 +633,7 @@ class CopyManager:
         tiers: list[list[PeerId]] = []
         seen = {self._me}
         silent: list[PeerId] = []
-        for group in (recorded, self._replicas, self._plan.others(stored.blob)):
+        for group in (recorded, self._plan.replicas, self._plan.others(stored.blob)):
             tier: list[PeerId] = []
             for peer in group:
                 if peer not in seen:

@@ -171,7 +171,7 @@ class CopyPlan:
     def __init__(self, me: PeerId) -> None:
         self.me = me
         self._peers: dict[PeerId, _Peer] = {}
-        self._replicas: tuple[PeerId, ...] = ()
+        self.replicas: tuple[PeerId, ...] = ()
         self._departing: dict[PeerId, None] = {}
         self._blobs: dict[bytes, _Blob] = {}
         self._results = 0
@@ -223,7 +223,7 @@ class CopyPlan:
 
     def set_replicas(self, replicas: Iterable[PeerId]) -> None:
         """Set the job's replicas, which are preferred for new copies."""
-        self._replicas = tuple(replicas)
+        self.replicas = tuple(replicas)
         self._unblock()
 
     def set_departing(self, peers: Iterable[PeerId]) -> bool:
@@ -496,7 +496,7 @@ class CopyPlan:
         """
         yield from list(blob.required)
         yield from list(blob.unconfirmed)
-        yield from _rotated(self._replicas, name)
+        yield from _rotated(self.replicas, name)
         if sourced:
             yield from self.others(name)
 

@@ -107,11 +107,6 @@ def total_bytes(buffers: tuple[Buffer, ...]) -> int:
     return sum(b.nbytes if isinstance(b, memoryview) else len(b) for b in buffers)
 
 
-def hash_list_name(blob: BlobId) -> bytes:
-    """Return the name to put in a read request in order to get the blob's list of chunk hashes."""
-    return blob + HASH_LIST_SUFFIX
-
-
 def chunk_count(size: int) -> int:
     """Return the number of chunks in a blob of `size` bytes. An empty blob has no chunks."""
     return -(-size // CHUNK_BYTES)

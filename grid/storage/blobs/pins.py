@@ -68,16 +68,15 @@ class Pins:
         """
         pins = self._owners.get(owner, {})
         dropped = list(pins) if blob is None else [blob] if blob in pins else []
-        for each in dropped:
-            self.bytes_of[owner] -= pins.pop(each)
-        if not pins:
-            self._owners.pop(owner, None)
-            self.bytes_of.pop(owner, None)
         freed = []
         for each in dropped:
+            self.bytes_of[owner] -= pins.pop(each)
             self._counts[each] -= 1
             if not self._counts[each]:
                 del self._counts[each]
                 self.total_bytes -= self._sizes.pop(each)
                 freed.append(each)
+        if not pins:
+            self._owners.pop(owner, None)
+            self.bytes_of.pop(owner, None)
         return freed

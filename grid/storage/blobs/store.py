@@ -28,6 +28,7 @@ import stat
 import time
 from collections import OrderedDict
 from collections.abc import Callable, Container, Sequence
+from dataclasses import dataclass
 from pathlib import Path
 
 from grid.storage.blobs import disk as files
@@ -60,6 +61,7 @@ READ_BYTES_MAX = 16 << 20
 """The largest range that `read` returns. Other peers request at most 1 MiB at a time."""
 
 
+@dataclass(slots=True)
 class _Entry:
     """The store's record of one blob.
 
@@ -67,15 +69,13 @@ class _Entry:
     verified yet.
     """
 
-    __slots__ = ("durable", "size", "small", "stamp")
-
-    def __init__(self, size: int, *, small: bool, stamp: int | None = None) -> None:
-        self.size = size
-        # A small blob has no file of its own. It is in memory or in a pack, which is a file that
-        # holds many small blobs.
-        self.small = small
-        self.stamp = stamp
-        self.durable = False
+    size: int
+    small: bool
+    """A small blob has no file of its own. It is in memory or in a pack, which is a file that holds
+    many small blobs.
+    """
+    stamp: int | None = None
+    durable: bool = False
 
 
 class BlobStore:
@@ -243,9 +243,9 @@ class BlobStore:
         room.release(self._partials.take(blob))
         room.reserve(taken)
 
-        async def publish(path: Path, durable: bool, owner: str) -> None:
-            synced = self._publish(path, blob, size) and durable
-            await self._pin_and_sync(blob, durable=durable, synced=synced, owner=owner)
+        async def publish(path: Path, owner: str) -> None:
+            self._publish(path, blob, size)
+            await self._pin_and_sync(blob, durable=False, synced=False, owner=owner)
 
         def ended(published: bool, kept: bool) -> None:
             self.writing.pop(blob, None)
@@ -413,11 +413,6 @@ class BlobStore:
     def used_bytes(self) -> int:
         """The disk space that is used or reserved, rounded up to whole blocks for each file."""
         return self._room.used_bytes
-
-    @property
-    def memory_bytes(self) -> int:
-        """The memory that small blobs take."""
-        return self._small.memory_bytes
 
     def __len__(self) -> int:
         return len(self._entries)

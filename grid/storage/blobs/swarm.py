@@ -32,7 +32,7 @@ import trio
 from dht.core.identity import PeerId
 from grid.ipc.ranges import RangeSet
 from grid.protocol.messages import Chunks
-from grid.storage.blobs.blob import BLOB_ID_BYTES, BlobId, chunk_span
+from grid.storage.blobs.blob import BLOB_ID_BYTES, chunk_span
 from grid.storage.blobs.writer import Writer
 
 SOURCES_AT_ONCE = 6
@@ -174,7 +174,6 @@ class Swarm:
 
     def __init__(
         self,
-        blob: BlobId,
         ask: Ask,
         look: Look,
         chunk_slots: trio.Semaphore,
@@ -190,7 +189,6 @@ class Swarm:
         downloads. `holders` are the peers that have the whole blob, best first. The download starts
         at chunk `first`, modulo the number of chunks.
         """
-        self._blob = blob
         self._ask = ask
         self._look = look
         self._chunk_slots = chunk_slots
@@ -387,7 +385,7 @@ class Swarm:
         at = index * BLOB_ID_BYTES
         async with self._chunk_slots:
             asked_s = trio.current_time()
-            data = await self._ask(source, self._blob, offset, length)
+            data = await self._ask(source, self._writer.blob, offset, length)
             if data is None:
                 return
             took_s = trio.current_time() - asked_s

@@ -39,13 +39,13 @@ from grid.storage.blobs.blob import (
     CHECKED_SUFFIX,
     CHUNK_BYTES,
     HASH_LIST_CHUNKS_MAX,
+    HASH_LIST_SUFFIX,
     BadBlob,
     BlobId,
     BlobMissing,
     BlobUnavailable,
     blob_id,
     chunk_count,
-    hash_list_name,
 )
 from grid.storage.blobs.store import BlobStore
 from grid.storage.blobs.swarm import Look, Source, Swarm
@@ -269,14 +269,7 @@ class Transfer:
                 )
                 return False
             await Swarm(
-                self.blob,
-                self.ask,
-                self._look,
-                self._chunk_slots,
-                writer,
-                hashes,
-                holders,
-                self._first,
+                self.ask, self._look, self._chunk_slots, writer, hashes, holders, self._first
             ).run()
         try:
             await writer.publish(owner=self._owner)
@@ -295,7 +288,7 @@ class Transfer:
             while len(hashes) < total:
                 part = await self.ask(
                     list_source,
-                    hash_list_name(self.blob),
+                    self.blob + HASH_LIST_SUFFIX,
                     len(hashes),
                     min(page, total - len(hashes)),
                 )

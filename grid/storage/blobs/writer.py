@@ -52,7 +52,7 @@ class Writer:
         path: Path,
         blob: BlobId,
         size: int,
-        publish: Callable[[Path, bool, str], Awaitable[None]],
+        publish: Callable[[Path, str], Awaitable[None]],
         ended: Callable[[bool, bool], None],
     ) -> None:
         self.blob = blob
@@ -122,13 +122,13 @@ class Writer:
         """True if every chunk has been written."""
         return self.have.covers(0, self.chunks)
 
-    async def publish(self, durable: bool = False, owner: str = "") -> None:
+    async def publish(self, owner: str = "") -> None:
         """Verify the whole file and move it into the store.
 
         Raises BadBlob if the content does not match the blob's name. The writer then stays open.
         Also raises OSError.
         """
-        found = await self._disk.run(self._whole, durable)
+        found = await self._disk.run(self._whole)
         if found != self.blob:
             self.have.clear()
             raise BadBlob(
@@ -136,7 +136,7 @@ class Writer:
             )
         self._shut()
         self._ended(True, False)
-        await self._publish(self._path, durable, owner)
+        await self._publish(self._path, owner)
 
     def close(self) -> None:
         """Close the file if it is open, and keep its chunks for later if `resumable` is true."""
@@ -162,17 +162,11 @@ class Writer:
         write_all(self._disk, self._fd, data, offset)
         return True
 
-    def _whole(self, durable: bool) -> BlobId:
-        """Return the hash of the whole file.
-
-        If the hash is correct, the file is made read-only, and is also flushed if `durable` is
-        true.
-        """
+    def _whole(self) -> BlobId:
+        """Return the hash of the whole file, and make the file read-only if the hash is correct."""
         found = hash_file(self._disk, self._path)
         if found == self.blob:
             os.fchmod(self._fd, FILE_MODE)
-            if durable:
-                self._disk.fsync(self._fd)
         return found
 
     def _matching(self, hashes: bytes) -> list[tuple[int, int]]:

@@ -27,7 +27,7 @@ async def test_small_blobs_are_bounded_in_memory_and_spill_into_few_files(
 ) -> None:
     store = spilling(make, 100)
     blobs = [store.put_now([bytes_of(1000, seed)]) for seed in range(1000)]
-    assert store.memory_bytes <= 102 * (1000 + OVERHEAD_BYTES)
+    assert store._small.memory_bytes <= 102 * (1000 + OVERHEAD_BYTES)
     assert len(list((store.root / "packs").iterdir())) <= 10
     for seed, blob in enumerate(blobs):
         assert await store.read(blob, 0, 1000) == bytes_of(1000, seed)
@@ -49,7 +49,7 @@ async def test_packs_go_with_their_last_blob(make: Callable[..., BlobStore]) -> 
         assert store.discard(blob)
     assert store.used_bytes == 0
     assert list((store.root / "packs").iterdir()) == []
-    assert store.memory_bytes == 0
+    assert store._small.memory_bytes == 0
 
 
 async def test_sparse_packs_are_compacted_when_room_is_short(
@@ -88,7 +88,7 @@ async def test_full_disk_drops_small_blobs_nobody_needs(
     disk.free_bytes = 0
     for seed in range(100):
         store.put_now([bytes_of(1000, seed)])
-    assert store.memory_bytes <= 12 * (1000 + OVERHEAD_BYTES)
+    assert store._small.memory_bytes <= 12 * (1000 + OVERHEAD_BYTES)
     assert await store.read(needed, 0, 6) == b"needed"
 
 
@@ -115,6 +115,6 @@ async def test_small_blob_that_got_a_file_leaves_memory(make: Callable[..., Blob
         store.put_now([each])
     blob = await store.put(data[0], durable=True)
     assert await content(store, blob_id(data[1])) == data[1]
-    assert store.memory_bytes == 0
+    assert store._small.memory_bytes == 0
     assert await store.read(blob, 0, 3) == data[0]
     assert store.read_now(blob) is None

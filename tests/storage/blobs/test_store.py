@@ -12,12 +12,12 @@ import trio
 from grid.storage.blobs.blob import (
     BLOB_ID_BYTES,
     CHUNK_BYTES,
+    HASH_LIST_SUFFIX,
     SMALL_BYTES_MAX,
     BlobMissing,
     StoreFull,
     blob_id,
     blob_id_from_hex,
-    hash_list_name,
 )
 from grid.storage.blobs.disk import allocated
 from grid.storage.blobs.serving import BlobServer
@@ -143,14 +143,14 @@ async def test_serve_answers_peers_and_never_raises(make: Callable[..., BlobStor
         == data[CHUNK_BYTES : 2 * CHUNK_BYTES]
     )
     hashes = b"".join(blob_id(data[i : i + CHUNK_BYTES]) for i in range(0, len(data), CHUNK_BYTES))
-    name = hash_list_name(blob)
+    name = blob + HASH_LIST_SUFFIX
     assert await BlobServer(store).read(name, 0, 3 * BLOB_ID_BYTES) == hashes
     assert (
         await BlobServer(store).read(name, BLOB_ID_BYTES, BLOB_ID_BYTES)
         == hashes[BLOB_ID_BYTES : 2 * BLOB_ID_BYTES]
     )
     small = await store.put(b"abc")
-    assert await BlobServer(store).read(hash_list_name(small), 0, BLOB_ID_BYTES) == small
+    assert await BlobServer(store).read(small + HASH_LIST_SUFFIX, 0, BLOB_ID_BYTES) == small
     for bad_name, offset, length in [
         (b"", 0, 1),
         (blob[:-1], 0, 1),

@@ -45,7 +45,8 @@ async def test_writer_is_taken_up_after_a_crash(
             index, data[index * CHUNK_BYTES : (index + 1) * CHUNK_BYTES], hashes[index]
         )
     assert writer.complete
-    await writer.publish(durable=True)
+    await writer.publish()
+    await store.secure(blob, "job")
     assert await content(store, blob) == data
     assert leftovers(store) == []
     assert store.used_bytes == allocated(len(data))
