@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Collection, Iterable
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar
 
 import trio
 
@@ -47,33 +47,28 @@ class NoAnswer(PeerError):
     """The peer is unreachable, or it cannot serve the request (if its disk has failed, say)."""
 
 
-class Members:
-    """The daemon's knowledge of the grid's members. This base class knows of none."""
+class Members(Protocol):
+    """The daemon's knowledge of the grid's members."""
 
     def all(self) -> Collection[PeerId]:
         """Return the members that this peer has heard of, including those that are switched off."""
-        return ()
 
     def revoked(self) -> Collection[PeerId]:
         """Return the machines that were thrown out of the grid."""
-        return ()
 
     def creator(self) -> PeerId | None:
         """Return the machine that created the grid. All other members have joined it."""
-        return None
 
     def name(self, peer: PeerId) -> str:
-        return peer.hex()[:8]
+        """Return a machine's name for a message to the user."""
 
     def beyond(self) -> dict[PeerId, list[PeerId]]:
         """Return the members that this peer's neighbours are connected to, each with those
         neighbours.
         """
-        return {}
 
     def cut_off(self) -> dict[PeerId, str]:
         """Return the members that are running but can't be reached, each with the reason."""
-        return {}
 
     async def test(self) -> None:
         """Bring `cut_off` up to date, which may take several seconds."""
@@ -90,7 +85,7 @@ class Peers:
         mesh: Mesh,
         contacts: Callable[[], Iterable[PeerId]],
         may_submit: Callable[[PeerId], bool],
-        members: Members | None = None,
+        members: Members,
     ) -> None:
         self.me = mesh.id
         self.mesh = mesh
@@ -98,7 +93,7 @@ class Peers:
         """A function that takes a peer's id, and returns whether that peer is allowed to submit
         jobs. It can answer for the local peer and for connected peers.
         """
-        self.members = members or Members()
+        self.members = members
         self._last: tuple[float, list[PeerId], dict[PeerId, Status]] = -RECENT_S, [], {}
         self._contacts = contacts
         self._silent: dict[PeerId, float] = {}

@@ -12,6 +12,7 @@ from typing import Any
 import msgspec
 import trio
 
+from dht.core.identity import PeerId
 from dht.supervision import Overseer
 from grid.filesystem.node import FileNode
 from grid.filesystem.peers import NoAnswer, Peers
@@ -27,6 +28,31 @@ from grid.transport.errors import BlobMissing, PeerUnreachable, RemoteError
 from tests.doubles.material import MEMBERSHIP
 
 JOB = b"job"
+
+
+class NoMembers:
+    """The knowledge of a daemon that has heard of no other member."""
+
+    def all(self) -> list[PeerId]:
+        return []
+
+    def revoked(self) -> list[PeerId]:
+        return []
+
+    def creator(self) -> None:
+        return None
+
+    def name(self, peer: PeerId) -> str:
+        return peer.hex()[:8]
+
+    def beyond(self) -> dict[PeerId, list[PeerId]]:
+        return {}
+
+    def cut_off(self) -> dict[PeerId, str]:
+        return {}
+
+    async def test(self) -> None:
+        pass
 
 
 class QuickDisk(RealDisk):
@@ -61,7 +87,7 @@ class Host:
             store.unpin("restart")
             self._server = BlobServer(store)
             peers, rng = (
-                Peers(self, list, lambda peer: peer not in self.world.workers),
+                Peers(self, list, lambda peer: peer not in self.world.workers, NoMembers()),
                 self.world.rng,
             )
             parts = peers, Fetcher(store, self.read_blob), self.quota_bytes, self.world.works_for
