@@ -107,7 +107,7 @@ class LostBlobs:
 
         If the blob can be recovered, this also starts the recovery.
         """
-        stage = next((stage for stage in self._ledger.stages if stage.index == task[0]), None)
+        stage = self._ledger.stage(task[0]) if task[0] in self._ledger else None
         if stage is None or not stage.has(task[1], task[1] + 1):
             # An earlier leader handed out this task, and the restarted script has not created the
             # task again yet. It is too early to let the task fail.

@@ -220,9 +220,7 @@ class Producer(StageOwner):
             function = function._replace(same=blake3(function.same + repr(place).encode()).digest())
         index, submitted = None, message.kind == wire.CALLS
         if self._replayer is not None:
-            index = self._replayer.open(
-                function.same, name, message.ordered, parent, options, first
-            )
+            index = self._replayer.open(function.same, message.ordered, parent, first)
         stage = self._scheduler.open_stage(
             self, function, name, message.ordered, options, parent, index, submitted
         )

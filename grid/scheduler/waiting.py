@@ -139,9 +139,7 @@ def _under_way(
     names: Callable[[Iterable[PeerId]], str],
 ) -> Iterator[Reason]:
     """Yield the reasons for the unfinished tasks that are not in the leader's own queue."""
-    running = sum(
-        bundle.hi - bundle.at for worker in runner.workers for bundle in worker.bundles.values()
-    )
+    running = runner.assigned_tasks
     if running:
         yield _counted("running", running, f"is running on {here}", f"are running on {here}")
     if reserved := sum(stage.reserved.count for stage in scheduler.ledger.live):

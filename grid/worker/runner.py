@@ -86,7 +86,7 @@ class TaskRunner:
         """A function that returns the current value for `wire.Run.stores_results`."""
         self.checkpoints = CheckpointCourier(spool, nursery)
         self.spool = spool
-        self.fetches = Fetches(nursery, fetch, self._fetched)
+        self.fetches = Fetches(nursery, fetch, lambda works: self.push(works, head=True))
         self.tracer = WorkerTracer(self.store, slots.totals)
         self.supervisor = WorkerSupervisor(self, processes, nursery, requests)
         self.workers = self.supervisor.workers
@@ -460,12 +460,6 @@ class TaskRunner:
         threads, stores = self.slots.threads * cpus, self.stores_results()
         worker.run(bundle, stage, held, self.spool, cpus, threads, checks_late, stores)
         return 1
-
-    def _fetched(self, works: list[TaskRange]) -> None:
-        """Queue ranges again after their arguments have been downloaded."""
-        for work in works:
-            self.put_back(work)
-        self.slots.fill()
 
     def _runs_long(self, stage: int) -> bool:
         """Return True unless a task of this stage is known to take at most `GRAIN_S`."""

@@ -45,7 +45,6 @@ from grid.ipc.segment_format import CALL
 from grid.ipc.wire import ACTOR_CALLS
 from grid.protocol import limits
 from grid.protocol.job import Stored
-from grid.protocol.signed import StageOptions
 from grid.replication.state.actors import SCRIPT
 from grid.replication.state.events import RangeDone, TaskFailed, Where
 from grid.replication.state.job_state import JobState
@@ -166,13 +165,7 @@ class RecordMatcher:
     # ---- stages ----
 
     def open(
-        self,
-        function: bytes,
-        name: str,
-        ordered: bool,
-        parent: Parent,
-        options: StageOptions,
-        first: tuple[int, bytes] | None,
+        self, function: bytes, ordered: bool, parent: Parent, first: tuple[int, bytes] | None
     ) -> int | None:
         """Return the index of the recorded stage that a new stage continues.
 

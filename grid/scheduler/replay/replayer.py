@@ -43,7 +43,6 @@ from grid.storage.payload import FileSlice, Payload
 from grid.storage.stored_blobs import StoredBlobs
 
 if TYPE_CHECKING:
-    from grid.protocol.signed import StageOptions
     from grid.replication.state.job_state import JobState
     from grid.scheduler.ledger import StageState
     from grid.scheduler.recorder import EventRecorder
@@ -189,10 +188,8 @@ class Replayer:
     def open(
         self,
         function: bytes,
-        name: str,
         ordered: bool,
         parent: tuple[int, int] | None,
-        options: StageOptions,
         first: tuple[int, bytes] | None,
     ) -> int | None:
         """Return the index of the recorded stage that a new stage continues, or None.
@@ -201,7 +198,7 @@ class Replayer:
         stage has no segment.
         """
         short = (first[0], first[1][:DIGEST_BYTES]) if first is not None else None
-        return self._replay.open(function, name, ordered, parent, options, short)
+        return self._replay.open(function, ordered, parent, short)
 
     def opened(self, stage: StageState) -> None:
         """Note a stage that does not continue a recorded one."""

@@ -358,7 +358,6 @@ class ForkServer:
 
     async def _end(self) -> None:
         """Wait for the zygote to exit, and kill it if it takes longer than `END_S_MAX`."""
-        self.close()
         with trio.move_on_after(END_S_MAX):
             await _wait(self._process)
         if self._process.poll() is None:

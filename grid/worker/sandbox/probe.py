@@ -138,7 +138,4 @@ def _hint() -> str:
 
 def _setting(name: str) -> str:
     """Return the value of a sysctl setting, or "" if this kernel lacks it."""
-    try:
-        return Path("/proc/sys", *name.split(".")).read_text("ascii").strip()
-    except OSError:
-        return ""
+    return features.read_kernel_file("/proc/sys/" + name.replace(".", "/")).decode().strip()

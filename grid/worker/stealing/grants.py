@@ -195,9 +195,7 @@ class Granter:
     def _return(self, number: int) -> list[TaskRange]:
         if (given := self._given.pop(number, None)) is None:
             return []
-        for work in given.works:
-            self._runner.put_back(work)
-        self._runner.slots.fill()
+        self._runner.push(given.works, head=True)
         return given.works
 
     def _take(self, steal: Steal, thieves: int) -> list[TaskRange]:

@@ -80,8 +80,6 @@ def open_(
     kind = {"ordered": False, "parent": None, **kind}
     return replay.open(
         function,
-        "count",
-        options=OPTIONS,
         first=None if data is None else (count, digest(data)),
         **kind,
     )

@@ -98,7 +98,7 @@ class Epoch:
         ordered: bool = False,
     ) -> int:
         name = function.encode() * 32
-        stage = self.replay.open(name, function, ordered, parent, OPTIONS, (count, digest(first)))
+        stage = self.replay.open(name, ordered, parent, (count, digest(first)))
         if stage is None:
             stage = self.job_state.next_stage
             self.propose(StageOpened(stage, name, 10, function, ordered, OPTIONS, parent))
