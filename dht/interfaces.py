@@ -79,7 +79,7 @@ def _read(period: float) -> Mapping[Interface, bool]:
                 if isinstance(ip.ip, str)
                 else IPv6Interface((ip.ip[0], ip.network_prefix))
             )
-            if each.version == 4 or each.is_link_local or _is_usable(str(each.ip)):
+            if each.version == 4 or each.is_link_local or can_bind_ipv6(str(each.ip)):
                 bridged[each] = adapter.nice_name.startswith(BRIDGES)
     default = _default_hosts()
 
@@ -89,12 +89,14 @@ def _read(period: float) -> Mapping[Interface, bool]:
     return {each: bridged[each] for each in sorted(bridged, key=rank)}
 
 
-def _is_usable(ipv6_host: str) -> bool:
-    """Return False for an address that the kernel lists although it is still checking for a
-    duplicate on the network, or has found one.
+def can_bind_ipv6(host: str) -> bool:
+    """Return whether a socket can be bound to an IPv6 address.
+
+    It can't if the system lacks IPv6. The kernel also lists addresses that can't be used, because
+    it is still checking for a duplicate on the network, or has found one.
     """
     with suppress(OSError), socket.socket(socket.AF_INET6, socket.SOCK_DGRAM) as probe:
-        probe.bind((ipv6_host, 0))
+        probe.bind((host, 0))
         return True
     return False
 

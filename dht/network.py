@@ -137,7 +137,6 @@ class RealDatagramSocket:
     def __init__(self, sock: socket.SocketType) -> None:
         self._socket = sock
         self.address: Address = _address(sock.getsockname())
-        self.send_failures = 0
         self._received: deque[tuple[bytes, tuple[object, ...]]] = deque()
 
     async def send_to(self, data: bytes, address: Address) -> None:
@@ -147,10 +146,10 @@ class RealDatagramSocket:
         try:
             await self._socket.sendto(data, (host, port))
         except (OSError, ValueError, OverflowError, UnicodeError) as error:
+            # Unless the socket is closed, the address is unreachable, unresolvable or invalid.
+            # The datagram then counts as lost.
             if isinstance(error, OSError) and error.errno == errno.EBADF:
                 raise trio.ClosedResourceError from None
-            # The address is unreachable, unresolvable or invalid. Treat the datagram as lost.
-            self.send_failures += 1
 
     async def receive_from(self) -> tuple[bytes, Address]:
         while not self._received:
@@ -260,7 +259,7 @@ def _address(name: tuple[object, ...]) -> Address:
 async def _bind(address: Address, kind: int, other_kind: int) -> socket.SocketType:
     """Return a bound socket of type `kind`. For port 0, pick a port also free for `other_kind`."""
     host, port = address
-    if host == "::" and not _has_ipv6():
+    if host == "::" and not interfaces.can_bind_ipv6(host):
         host = "0.0.0.0"
     found = await socket.getaddrinfo(host, port, type=kind, flags=socket.AI_PASSIVE)
     family, name = found[0][0], found[0][4]
@@ -279,15 +278,6 @@ async def _bind(address: Address, kind: int, other_kind: int) -> socket.SocketTy
             raise
         sock.close()
     raise OSError(errno.EADDRINUSE, f"no port of {host} is free for both TCP and UDP")
-
-
-def _has_ipv6() -> bool:
-    try:
-        with stdlib_socket.socket(socket.AF_INET6, socket.SOCK_DGRAM) as probe:
-            probe.bind(("::", 0))
-    except OSError:
-        return False
-    return True
 
 
 def _is_free(family: int, kind: int, name: tuple[object, ...]) -> bool:

@@ -9,8 +9,8 @@ complement. The key and its complement are called the key's places.
   contacts have been notified that this peer is leaving.
 - Results are verified. A returned contact has proven its address, and a returned record has a valid
   signature by a member.
-- A published record is stored again periodically until it expires or is withdrawn. The number of
-  published records is bounded.
+- A published record is stored again periodically until it expires. The number of published records
+  is bounded.
 """
 
 from __future__ import annotations
@@ -35,13 +35,13 @@ from dht.kademlia.contact import Contact, Target
 from dht.kademlia.crawling import Census, ContactCrawl, Crawl, ValueCrawl
 from dht.kademlia.hearsay import Report
 from dht.kademlia.protocol import Protocol
-from dht.kademlia.rpc import Rpc, Unanswered
+from dht.kademlia.rpc import Unanswered
 from dht.kademlia.saved import SavedContacts
 from dht.kademlia.storage import Storage
 from dht.kademlia.tuning import Tuning
 from dht.kademlia.tunnel import TUNNEL, Tunnel, Tunnelled
 from dht.kademlia.upkeep import REPLICAS, Upkeep, places
-from dht.network import Address, Network
+from dht.network import Address, DatagramSocket, Network
 from dht.supervision import Overseer
 
 __all__ = ["Contact", "Node", "Unanswered"]
@@ -149,9 +149,7 @@ class Node:
         socket = await self._network.open_datagram(self._address)
         try:
             self.address: Address = socket.address
-            protocol = self._protocol_at(socket.address)
-            protocol.attach(Rpc(self.membership, socket, self._rng, protocol.handle))
-            protocol.rpc.tunnel = self._tunnel
+            protocol = self._protocol_on(socket)
             self.known = [*bootstrap, *(contact.address for contact in self._saved.load())]
             upkeep = Upkeep(protocol, self._tuning, self.known, self.ready)
             self._running = protocol
@@ -168,16 +166,17 @@ class Node:
             self._running = None
             socket.close()
 
-    def _protocol_at(self, address: Address) -> Protocol:
-        source = Contact(self.membership.identity.public, self._advertise or address)
+    def _protocol_on(self, socket: DatagramSocket) -> Protocol:
+        source = Contact(self.membership.identity.public, self._advertise or socket.address)
         return Protocol(
             self.membership,
             source,
             self._storage,
+            socket,
+            self._tunnel,
             rng=self._rng,
             clock=self.clock,
-            info=self._info,
-            info_for=lambda asker: self.info_for(asker),
+            info_for=lambda asker: self.info_for(asker) or self._info(),
             advertise=self._advertise,
         )
 
@@ -205,11 +204,6 @@ class Node:
     def counters(self) -> Counter[str]:
         """The numbers of datagrams received, sent and dropped (by reason), for diagnosis."""
         return self._protocol.rpc.counters
-
-    @property
-    def versions_seen(self) -> Counter[int]:
-        """The number of received datagrams per protocol version, excluding our own version."""
-        return self._protocol.rpc.versions_seen
 
     # ---- the tunnel ----
 
@@ -253,15 +247,6 @@ class Node:
         """
         return {} if self._running is None else self._running.hearsay.reports
 
-    def neighbours(self, n: int) -> list[Contact]:
-        """Return the `n` contacts nearest to this peer's id."""
-        return self._protocol.router.find_neighbors(self._protocol.source_node, n)
-
-    def sample(self, n: int) -> list[Contact]:
-        """Return up to `n` random contacts."""
-        contacts = self.contacts()
-        return self._rng.sample(contacts, min(n, len(contacts)))
-
     async def locate(self, peer: PeerId) -> Contact | None:
         """Find `peer` in the routing table or by a lookup. Return None if it does not answer."""
         # The id may come from another member's message, so its length cannot be trusted.
@@ -292,22 +277,20 @@ class Node:
         raise Unanswered(f"no answer from {format_address(contact.address)} within {timeout_s} s")
 
     async def add(
-        self, address: Address, key: bytes | None = None, chain: Chain = (), *, or_tcp: bool = False
+        self, address: Address, key: bytes | None = None, *, or_tcp: bool = False
     ) -> Contact | None:
         """Ping the peer at `address`, and add it to the routing table if it answers as a member.
 
-        Pass the peer's public `key` and certificate `chain` if they are known, which saves
-        requests. With `or_tcp`, a peer that doesn't answer by UDP is greeted through the tunnel.
-        Return the contact, or None if no member answered.
+        Pass the peer's public `key` if it is known, which saves a request. With `or_tcp`, a peer
+        that doesn't answer by UDP is greeted through the tunnel. Return the contact, or None if no
+        member answered.
         """
         protocol = self._protocol
         try:
-            if chain:
-                protocol.introductions.trust.learn(chain, self.clock())
             find = protocol.rpc.identify if or_tcp else protocol.rpc.probe
             contact = Contact(key, address) if key is not None else await find(address)
             await protocol.call_ping(contact)
-        except (Unanswered, MembershipError):
+        except Unanswered:
             return None
         return protocol.router.get(contact) or contact
 
@@ -316,7 +299,7 @@ class Node:
         member's first datagrams would fall under the rate limit for non-members.
         """
         with suppress(MembershipError):
-            self._protocol.introductions.trust.learn(chain, self.clock())
+            self._protocol.trust.learn(chain, self.clock())
 
     def chain_of(self, key: bytes) -> Chain | None:
         """Return the verified chain of a peer or of a record's issuer, or None if it is unknown."""
@@ -356,12 +339,6 @@ class Node:
         )
         protocol.keep(record, self.membership.chain)
         return await self._store(record)
-
-    def withdraw(self, record_kind: str, key: bytes) -> None:
-        """Stop renewing a record and drop the local copy. Other copies stay until they expire."""
-        published = self._published.pop((key, record_kind), None)
-        if published is not None:
-            self._storage.remove(published.record)
 
     async def lookup(self, key: bytes, kind: str | None = None) -> list[Record]:
         """Ask the peers nearest to `key`, and return each issuer's newest record of each kind."""

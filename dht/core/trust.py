@@ -44,9 +44,6 @@ class Trust:
         self._chains = BoundedTable[bytes, Chain](keys_max)
         self._former = BoundedTable[bytes, Chain](FORMER_MAX)
 
-    def __len__(self) -> int:
-        return len(self._chains)
-
     def __contains__(self, key: bytes) -> bool:
         """Return whether `key` was a member when it was last checked."""
         return key in self._chains

@@ -63,9 +63,6 @@ class Contact(KademliaNode):  # type: ignore[misc]
 class Target(KademliaNode):  # type: ignore[misc]
     """The id that a lookup searches for."""
 
-    def __init__(self, id_: bytes) -> None:
-        super().__init__(id_)
-
 
 @dataclass
 class PeerState:

@@ -35,23 +35,22 @@ class _Introduction:
 
 
 class Introductions:
-    """Holds the known members' chains and fetches missing ones. `clock` returns the Unix time."""
-
-    rpc: Rpc
+    """Finds members' chains, and fetches the missing ones. `clock` returns the Unix time."""
 
     def __init__(
-        self, membership: Membership, storage: Storage, clock: Callable[[], float]
+        self,
+        membership: Membership,
+        trust: Trust,
+        rpc: Rpc,
+        storage: Storage,
+        clock: Callable[[], float],
     ) -> None:
-        self.trust = Trust(membership)
+        self._trust = trust
+        self._rpc = rpc
         self._membership = membership
         self._storage = storage
         self._clock = clock
         self._going_on: dict[bytes, _Introduction] = {}
-
-    @property
-    def going_on(self) -> int:
-        """The number of introductions in progress."""
-        return len(self._going_on)
 
     def chain_of(self, key: bytes) -> Chain | None:
         """Return the valid certificate chain of `key`, or None if there is none.
@@ -59,7 +58,7 @@ class Introductions:
         The key may belong to a peer, or to the issuer of a DHT record that this node stores.
         """
         now_s = self._clock()
-        chain = self.trust.chain(key, now_s)
+        chain = self._trust.chain(key, now_s)
         if chain is None and (chain := self._storage.chain_of(key)) is not None:
             try:
                 self._membership.check(chain, now_s)
@@ -76,13 +75,13 @@ class Introductions:
             await going_on.over.wait()
             if going_on.failed:
                 raise Unanswered("a concurrent introduction to the same peer has just failed")
-            if self.trust.member(contact.key, self._clock()) is not None:
+            if self._trust.member(contact.key, self._clock()) is not None:
                 return
         introduction = self._going_on[contact.id] = _Introduction()
         try:
-            if not self.rpc.has_token(contact):
+            if not self._rpc.has_token(contact):
                 # Confirm the address with a small datagram before sending certificates to it.
-                await self.rpc.confirm(contact)
+                await self._rpc.confirm(contact)
             await self.push(contact, self._membership.chain)
             await self.pull(contact, contact.key)
         except Unanswered:
@@ -99,7 +98,7 @@ class Introductions:
         """
         for start in range(0, len(chain), CERTIFICATES_MAX):
             hello = Hello(tuple(chain[start : start + CERTIFICATES_MAX]), contact.key)
-            packet = await self.rpc.ask(contact, Kind.HELLO, encode(hello))
+            packet = await self._rpc.ask(contact, Kind.HELLO, encode(hello))
             if packet.kind == Kind.ANSWER and start == 0:
                 self._learn(packet.body)
         if packet.kind != Kind.ANSWER:
@@ -112,9 +111,9 @@ class Introductions:
         """
         try:
             welcome = decode(body, Welcome)
-            self.trust.learn(welcome.certificates, self._clock())
+            self._trust.learn(welcome.certificates, self._clock())
         except (CodecError, MembershipError) as error:
-            self.rpc.counters["bad_certificate"] += 1
+            self._rpc.counters["bad_certificate"] += 1
             raise Unanswered(f"the peer did not prove that it is a member: {error}") from None
         return welcome.length
 
@@ -124,10 +123,13 @@ class Introductions:
         Raises `Unanswered` if the contact doesn't supply a valid chain.
         """
         offset = 0
-        while self.trust.member(key, self._clock()) is None:
-            packet = await self.rpc.ask(contact, Kind.HELLO, encode(Hello((), key, offset)))
+        while self._trust.member(key, self._clock()) is None:
+            packet = await self._rpc.ask(contact, Kind.HELLO, encode(Hello((), key, offset)))
             if packet.kind != Kind.ANSWER:
                 raise Unanswered("the remote peer does not accept this peer as a member")
             offset += CERTIFICATES_MAX
-            if self._learn(packet.body) <= offset and self.trust.member(key, self._clock()) is None:
+            if (
+                self._learn(packet.body) <= offset
+                and self._trust.member(key, self._clock()) is None
+            ):
                 raise Unanswered("the peer sent no valid certificate chain for the requested key")

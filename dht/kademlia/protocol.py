@@ -50,13 +50,15 @@ from dht.core.messages import (
     Welcome,
 )
 from dht.core.records import Record, RecordError, antipode, verify_record
+from dht.core.trust import Trust
 from dht.kademlia.contact import Contact, Target
 from dht.kademlia.hearsay import Hearsay, Report
 from dht.kademlia.introductions import Introductions
 from dht.kademlia.routing import Table
 from dht.kademlia.rpc import Rpc, Unanswered
 from dht.kademlia.storage import Storage
-from dht.network import Address
+from dht.kademlia.tunnel import Tunnel
+from dht.network import Address, DatagramSocket
 
 K = 20
 """The number of contacts in a bucket and in an answer (k in the Kademlia paper)."""
@@ -94,7 +96,7 @@ T = TypeVar("T")
 
 
 class Protocol(KademliaProtocol):  # type: ignore[misc]
-    """The request handlers and calls of one node. Call `attach` before using it.
+    """The request handlers and calls of one node.
 
     `source` is this peer's own contact, and `clock` returns the Unix time. The queues `suspects`,
     `claims` and `named` hold contacts that `dht.kademlia.upkeep` must ping. Setting the event
@@ -106,23 +108,24 @@ class Protocol(KademliaProtocol):  # type: ignore[misc]
         membership: Membership,
         source: Contact,
         storage: Storage,
+        socket: DatagramSocket,
+        tunnel: Tunnel,
         *,
         rng: random.Random,
         clock: Callable[[], float],
-        info: Callable[[], bytes],
-        info_for: Callable[[PeerId], bytes | None] = lambda asker: None,
-        advertise: Address | None = None,
+        info_for: Callable[[PeerId], bytes],
+        advertise: Address | None,
     ) -> None:
         # The base class's __init__ is skipped, because its routing table uses the system clock.
-        self.rpc: Rpc
-        self.introductions = Introductions(membership, storage, clock)
+        self.trust = Trust(membership)
+        self.rpc = Rpc(membership, socket, tunnel, rng, self.handle, self.trust)
+        self.introductions = Introductions(membership, self.trust, self.rpc, storage, clock)
         self.router = Table(K, source, trio.current_time)
         self.storage: Storage = storage
         self.source_node: Contact = source
         self.membership = membership
         self.rng = rng
         self.clock = clock
-        self.info = info
         self.info_for = info_for
         self.advertise = advertise
         self.suspects: OrderedDict[bytes, Contact] = OrderedDict()
@@ -140,11 +143,6 @@ class Protocol(KademliaProtocol):  # type: ignore[misc]
     def __getattr__(self, name: str) -> NoReturn:
         """Raise AttributeError, because the base class would turn a typo into a remote call."""
         raise AttributeError(name)
-
-    def attach(self, rpc: Rpc) -> None:
-        """Use `rpc` for all requests."""
-        self.rpc = self.introductions.rpc = rpc
-        rpc.is_known = self.introductions.trust.__contains__
 
     # ---- maintaining the routing table ----
 
@@ -250,7 +248,7 @@ class Protocol(KademliaProtocol):  # type: ignore[misc]
         """
         if kind is Kind.HELLO:
             return self.rpc_hello(sender, decode(packet.body, Hello))
-        if self.introductions.trust.member(sender.key, self.clock()) is None:
+        if self.trust.member(sender.key, self.clock()) is None:
             self.rpc.counters["not_a_member"] += 1
             return Kind.WHO, b""
         is_repeated = self.rpc.is_repeated(sender, packet)
@@ -283,10 +281,10 @@ class Protocol(KademliaProtocol):  # type: ignore[misc]
         Only a member gets the chain. A long chain is sent in parts, one for each request.
         """
         try:
-            self.introductions.trust.learn(hello.certificates, self.clock())
+            self.trust.learn(hello.certificates, self.clock())
         except MembershipError:
             self.rpc.counters["bad_certificate"] += 1
-        if self.introductions.trust.member(sender.key, self.clock()) is None:
+        if self.trust.member(sender.key, self.clock()) is None:
             return Kind.WHO, b""
         chain = self.chain_of(hello.want) or ()
         return Kind.ANSWER, encode(
@@ -340,7 +338,7 @@ class Protocol(KademliaProtocol):  # type: ignore[misc]
         return is_kept
 
     def rpc_info(self, sender: Contact) -> bytes:
-        return (self.info_for(sender.id) or self.info())[:INFO_BYTES_MAX]
+        return self.info_for(sender.id)[:INFO_BYTES_MAX]
 
     def _infos(self, target: bytes, asker: Contact, count: int) -> tuple[ContactInfo, ...]:
         """Return up to `count` contacts nearest to `target`, as many as fit into a datagram.
@@ -375,7 +373,7 @@ class Protocol(KademliaProtocol):  # type: ignore[misc]
     async def _call(self, contact: Contact, kind: Kind, body: bytes) -> bytes:
         if contact.id == self.source_node.id:
             raise Unanswered("the contact is this peer itself")
-        if self.introductions.trust.member(contact.key, self.clock()) is None:
+        if self.trust.member(contact.key, self.clock()) is None:
             await self.introductions.introduce(contact)
         for _ in range(INTRODUCTIONS_MAX):
             packet = await self.rpc.ask(contact, kind, body)

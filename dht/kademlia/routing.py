@@ -11,6 +11,7 @@ The classes extend those of the `kademlia` package, with these guarantees:
 
 from __future__ import annotations
 
+import bisect
 import heapq
 from collections.abc import Callable, Iterator
 
@@ -77,14 +78,7 @@ class Table(RoutingTable):  # type: ignore[misc]
 
     def get_bucket_for(self, node: KademliaNode) -> int:
         """Return the index of the bucket whose range contains `node`."""
-        low, high = 0, len(self.buckets) - 1
-        while low < high:
-            middle = (low + high) // 2
-            if node.long_id > self.buckets[middle].range[1]:
-                low = middle + 1
-            else:
-                high = middle
-        return low
+        return bisect.bisect_left(self.buckets, node.long_id, key=lambda bucket: bucket.range[1])
 
     def get(self, node: KademliaNode) -> Contact | None:
         """Return the contact that has `node`'s id, or None if it is not in the table."""

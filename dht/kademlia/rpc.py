@@ -47,6 +47,7 @@ from dht.core.datagram import parse as parse_datagram
 from dht.core.identity import BadSignature, PeerId, peer_id
 from dht.core.membership import Membership
 from dht.core.tokens import Tokens
+from dht.core.trust import Trust
 from dht.kademlia.contact import Contact, PeerStates
 from dht.kademlia.throttle import Throttle
 from dht.kademlia.tunnel import TUNNEL, Tunnel, Tunnelled
@@ -110,7 +111,13 @@ class Rpc:
     """Sends and receives the requests of one peer over `socket`."""
 
     def __init__(
-        self, membership: Membership, socket: DatagramSocket, rng: random.Random, handler: Handler
+        self,
+        membership: Membership,
+        socket: DatagramSocket,
+        tunnel: Tunnel,
+        rng: random.Random,
+        handler: Handler,
+        trust: Trust,
     ) -> None:
         self._membership = membership
         self._socket = socket
@@ -122,17 +129,11 @@ class Rpc:
         self._seen = BoundedTable[tuple[bytes, bytes], None](SEEN_MAX)
         self._slots = trio.Semaphore(REQUESTS_MAX)
         self._throttle = Throttle()
-        self.is_known: Callable[[bytes], bool] = lambda key: False
-        """A cheap test of whether a key belongs to a member. It only selects a rate limit."""
-        self.tunnel = Tunnel()
+        self._trust = trust
+        """The keys that were members when they were last checked. They only select a rate limit."""
+        self.tunnel = tunnel
         self.states = PeerStates()
         self.counters: Counter[str] = Counter()
-        self.versions_seen: Counter[int] = Counter()
-
-    @property
-    def pending(self) -> int:
-        """The number of outgoing requests in flight."""
-        return len(self._pending)
 
     async def serve(self) -> None:
         """Receive until cancelled."""
@@ -167,8 +168,7 @@ class Rpc:
         try:
             envelope = parse_datagram(data)
             kind = Kind(envelope.packet.kind)
-        except OtherVersion as version:
-            self.versions_seen[version.args[0]] += 1
+        except OtherVersion:
             raise Dropped("other_version") from None
         except (CodecError, ValueError):
             raise Dropped("malformed") from None
@@ -213,7 +213,7 @@ class Rpc:
         return state.heard_at
 
     def _is_within_share(self, key: bytes, address: Address, has_token: bool, now_s: float) -> bool:
-        if self.is_known(key):
+        if key in self._trust:
             state = self.states.get(peer_id(key))
             is_tunnelled = address[1] == TUNNEL[1]
             is_there = has_token if is_tunnelled else state and state.heard_at == address

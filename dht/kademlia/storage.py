@@ -63,9 +63,6 @@ class Storage:
         if validator is not None:
             validator(record)
 
-    def __len__(self) -> int:
-        return sum(len(slots) for slots in self._keys.values())
-
     def held_keys(self) -> list[bytes]:
         return list(self._keys)
 
@@ -147,11 +144,6 @@ class Storage:
         share.records, share.bytes = share.records - 1, share.bytes - size
         if not share.records:
             del self._shares[record.issuer]
-
-    def remove(self, record: Record) -> None:
-        """Remove `record`, unless another version has replaced it."""
-        if self._keys.get(record.key, {}).get(record.slot) == record:
-            self._drop(record)
 
     def cull(self, key: bytes | None = None) -> None:
         """Drop the expired records under `key`, or under all keys if `key` is None."""

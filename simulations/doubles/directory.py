@@ -76,7 +76,6 @@ class DirectoryNode:
         self.contact = Contact(membership.identity.public, address)
         self.running = False
         self.counters: Counter[str] = Counter()
-        self.versions_seen: Counter[int] = Counter()
         self.records: dict[tuple[bytes, str, bytes], Record] = {}
         self._directory = directory
         self._network = network
@@ -146,18 +145,9 @@ class DirectoryNode:
         """See `Node.hearsay`. These nodes tell each other nothing."""
         return {}
 
-    def neighbours(self, n: int) -> list[Contact]:
-        """See `Node.neighbours`."""
-        return self._nearest(self._me)[:n]
-
     def _nearest(self, key: bytes) -> list[Contact]:
         at = int.from_bytes(key, "big")
         return sorted(self.contacts(), key=lambda contact: int.from_bytes(contact.id, "big") ^ at)
-
-    def sample(self, n: int) -> list[Contact]:
-        """See `Node.sample`."""
-        contacts = self.contacts()
-        return self._rng.sample(contacts, min(n, len(contacts)))
 
     async def locate(self, peer: PeerId) -> Contact | None:
         """See `Node.locate`."""
@@ -177,9 +167,7 @@ class DirectoryNode:
             raise Unanswered("the peer is unreachable")
         return node._info()
 
-    async def add(
-        self, address: Address, key: bytes | None = None, chain: Chain = ()
-    ) -> Contact | None:
+    async def add(self, address: Address, key: bytes | None = None) -> Contact | None:
         """See `Node.add`."""
         await trio.sleep(LOOKUP_S)
         return next((contact for contact in self.contacts() if contact.address == address), None)
@@ -231,10 +219,6 @@ class DirectoryNode:
                 node.records[name] = record
                 stored += 1
         return stored
-
-    def withdraw(self, record_kind: str, key: bytes) -> None:
-        """See `Node.withdraw`."""
-        self.records.pop((key, record_kind, self.membership.identity.public), None)
 
     def held(self, key: bytes, kind: str) -> list[Record]:
         """See `Node.held`."""

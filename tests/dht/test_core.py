@@ -267,7 +267,7 @@ def test_trust_is_bounded() -> None:
     trust = Trust(founder(), keys_max=3)
     for number in range(1, 10):
         trust.learn(member(FOUNDER, number).chain, NOW_S)
-    assert len(trust) == 3
+    assert [number for number in range(1, 10) if identity(number).public in trust] == [7, 8, 9]
     assert trust.member(identity(9).public, NOW_S) is not None
     assert trust.member(identity(1).public, NOW_S) is None
 

@@ -159,8 +159,8 @@ async def test_cancelled_lookup_leaves_nothing_behind(autojump_clock: MockClock)
             with trio.move_on_after(patience_s):
                 await node.lookup(bytes(20))
                 await node.crawl()
-        await until(lambda: protocol_of(node).rpc.pending == 0, 5)
-        assert protocol_of(node).introductions.going_on == 0
+        await until(lambda: protocol_of(node).rpc._pending == {}, 5)
+        assert protocol_of(node).introductions._going_on == {}
         await trio.sleep(30)
         assert node.counters["failed"] == 0
         assert len(node.contacts()) == 5
@@ -274,7 +274,8 @@ async def test_a_newcomer_gets_every_key_it_should_hold(autojump_clock: MockCloc
             assert await grid.nodes[1].publish("test", key, b"v", 3_600) == 2
         grid.stop(1)  # only holders are left to tell the newcomer
         newcomer = await grid.start(3)
-        await until(lambda: len(protocol_of(newcomer).storage) == 30, 60)
+        storage = protocol_of(newcomer).storage
+        await until(lambda: sum(len(storage.records(key)) for key in storage.held_keys()) == 30, 60)
         grid.stop(0)
         grid.stop(2)
         for key in keys:
@@ -665,7 +666,6 @@ async def test_another_protocol_version_is_dropped_and_counted(autojump_clock: M
         for version in (0, 2, 2, 255):
             await socket.send_to(MAGIC + bytes([version]) + bytes(300), node.address)
         await trio.sleep(0.1)
-        assert dict(node.versions_seen) == {0: 1, 2: 2, 255: 1}
         assert node.counters["other_version"] == 4
         assert node.counters["sent"] == 0
         nursery.cancel_scope.cancel()

@@ -51,7 +51,6 @@ async def test_what_can_not_be_sent_is_lost_and_the_socket_lives() -> None:
         await socket.send_to(b"x", ("127.0.0.1", 0))
         await socket.send_to(b"x", ("127.0.0.1", 99_999))
         await socket.send_to(b"x", ("not..a..host", 1))
-        assert socket.send_failures == 4
         await socket.send_to(b"x", ("127.0.0.1", 9))  # nobody there: an ICMP error may follow
         await socket.send_to(b"hello", other.address)
         assert await other.receive_from() == (b"hello", socket.address)

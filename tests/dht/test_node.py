@@ -28,7 +28,9 @@ from dht.kademlia.storage import (
     RECORDS_PER_KEY_MAX,
     Storage,
 )
+from dht.kademlia.tunnel import Tunnel
 from dht.node import Node, Unanswered
+from simulations.doubles.network import MemoryNetwork
 from tests import PATIENCE_S
 from tests.dht.world import (
     EPOCH_S,
@@ -55,7 +57,7 @@ def is_settled(node: Node) -> bool:
     protocol = protocol_of(node)
     return (
         not protocol.named
-        and not protocol.introductions.going_on
+        and not protocol.introductions._going_on
         and protocol.rpc.states.usual_rtt_s < 0.1
     )
 
@@ -305,9 +307,12 @@ def test_loopback_addresses_are_told_on_loopback_only() -> None:
             membership,
             source,
             Storage(source.id, wall_clock),
+            await MemoryNetwork(random.Random(1)).host("h0").open_datagram(("h0", 1)),
+            Tunnel(),
             rng=random.Random(1),
             clock=wall_clock,
-            info=bytes,
+            info_for=lambda asker: b"",
+            advertise=None,
         )
         near, far = (
             Contact(identity(1).public, ("127.0.0.1", 2)),
@@ -460,17 +465,14 @@ async def test_crawl_and_info_tell_about_everybody(autojump_clock: MockClock) ->
         nursery.cancel_scope.cancel()
 
 
-async def test_neighbours_sample_and_add(autojump_clock: MockClock) -> None:
+async def test_add(autojump_clock: MockClock) -> None:
     async with trio.open_nursery() as nursery:
         grid = memory_grid(nursery)
         await grid.start_all(6)
         await grid.complete()
-        node = grid.nodes[0]
-        assert len(node.neighbours(3)) == 3
-        assert len(node.sample(3)) == len({c.id for c in node.sample(3)}) == 3
-        assert len(node.sample(99)) == 5
         late = await grid.start(8, [])
-        added = await late.add(grid.nodes[2].address, identity(2).public, grid.membership(2).chain)
+        late.expect(grid.membership(2).chain)
+        added = await late.add(grid.nodes[2].address, identity(2).public)
         assert added is not None
         assert added.id == identity(2).id
         assert await late.add(("h77", 1)) is None
@@ -587,8 +589,6 @@ async def test_an_issuer_renews_its_record_until_the_end_of_its_life(
         await grid.start_all(2)
         await grid.complete()
         await grid.nodes[0].publish("test", bytes(20), b"v", 2_000)
-        await grid.nodes[0].publish("gone", bytes(20), b"v", 2_000)
-        grid.nodes[0].withdraw("gone", bytes(20))
         grid.stop(1, polite=False)
         await trio.sleep(100)
         fresh = await grid.start(5)  # nobody holds it but the issuer
@@ -673,7 +673,7 @@ def test_storage_bounds_its_bytes(monkeypatch: pytest.MonkeyPatch) -> None:
     assert (1).to_bytes(20, "big") in storage.held_keys()
     for key in storage.held_keys():
         for record in storage.records(key):
-            storage.remove(record)
+            storage._drop(record)
     assert storage.bytes_held == 0
     assert not storage._shares
 

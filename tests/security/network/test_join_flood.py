@@ -27,7 +27,7 @@ async def test_joiners_get_in_beside_a_strangers_loops(lab: Lab) -> None:
     own, held, unknown = [Invite.decode(await each.invite()) for each in (door, other, other)]
     node, network, rng = door.members.admission.node, lab.network.host("shared"), random.Random(1)
     (record,) = node.held(unknown.key.id, "grant")
-    node._storage.remove(record)
+    node._storage._drop(record)
 
     async def call(invite: Invite) -> None:
         await Applicant(
