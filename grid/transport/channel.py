@@ -67,7 +67,6 @@ from grid.transport.limits import (
     REKEY_RECORDS,
 )
 from grid.transport.noise import (
-    MESSAGE_BYTES_MAX,
     TAG_BYTES,
     Buffer,
     CipherState,
@@ -472,9 +471,8 @@ async def _drain(stream: HalfCloseableStream) -> None:
 
 
 async def _read_framed(source: _Input) -> bytes:
+    """Return the next handshake message. Its 16-bit length can't exceed Noise's own limit."""
     (size,) = _SHORT.unpack(await source.exactly(_SHORT.size))
-    if size > MESSAGE_BYTES_MAX:
-        raise NotAPeer("a handshake message is too long")
     return bytes(await source.exactly(size))
 
 

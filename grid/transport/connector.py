@@ -23,7 +23,6 @@ from grid.transport.hello import (
     Code,
 )
 from grid.transport.limits import (
-    CLOSE_S,
     HANDSHAKE_S,
     KEEP_S,
 )
@@ -95,16 +94,6 @@ class Connector:
 
     def unkeep(self, peer: PeerId) -> None:
         self._remotes.of(peer).wanted = False
-
-    async def close(self, peer: PeerId) -> None:
-        """Send the messages that are queued for `peer`, and then close its control connection."""
-        self.unkeep(peer)
-        link = self._remotes.of(peer).link
-        if link is not None:
-            link.finish("closed")
-            with trio.move_on_after(2 * CLOSE_S):
-                await link.ended.wait()
-            link.end("closed")
 
     def dial_if_due(self, remote: Remote, addresses: Sequence[Address] = ()) -> None:
         if not (remote.link or remote.dial) and trio.current_time() >= remote.retry_at:

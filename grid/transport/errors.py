@@ -86,7 +86,6 @@ class PeerUnreachable(TransportError):
         """Create the error. `protocol` is the peer's protocol version, if it differs from ours."""
         super().__init__(f"peer {peer.hex()[:10]} can't be reached: {why}")
         self.protocol = protocol
-        self.peer = peer
         self.why = why
 
 
@@ -99,8 +98,6 @@ class BlobMissing(TransportError):
 
     def __init__(self, peer: PeerId, blob: bytes) -> None:
         super().__init__(f"peer {peer.hex()[:10]} does not hold blob {blob.hex()[:10]}")
-        self.peer = peer
-        self.blob = blob
 
 
 class JoinError(_Coded):

@@ -179,7 +179,7 @@ class Mesh:
         self.hello, self.path, self.channels = remotes.hello, remotes.path, remotes.channels
         self.failure, self.incompatible = remotes.failure, remotes.incompatible
         self.learn = remotes.addresses.learn
-        self.connect, self.close = connector.connect, connector.close
+        self.connect = connector.connect
         self.keep, self.unkeep = connector.keep, connector.unkeep
         self.keep_relays = connector.keep_relays
         self.admit, self.codes = self._reception.admit, self._reception.codes

@@ -151,10 +151,7 @@ class Reception:
         """
         source = source_of(path.address[0])
         if len(self._half_open) >= HALF_OPEN_MAX:
-            ((greediest, _),) = Counter(self._half_open.values()).most_common(1)
-            oldest = next(scope for scope, its in self._half_open.items() if its == greediest)
-            del self._half_open[oldest]
-            oldest.cancel()
+            cut_greediest(self._half_open)
             self._counters["half_open_cut"] += 1
         scope = trio.CancelScope()
         self._half_open[scope] = source
@@ -245,3 +242,14 @@ class Reception:
                 await channel.send(codec.encode(verdict))
         finally:
             await channel.aclose()
+
+
+def cut_greediest(callers: dict[trio.CancelScope, str]) -> None:
+    """Cancel and remove the oldest connection of the source that has the most.
+
+    `callers` maps the scope of each connection to its source, oldest first.
+    """
+    ((greediest, _),) = Counter(callers.values()).most_common(1)
+    oldest = next(scope for scope, source in callers.items() if source == greediest)
+    del callers[oldest]
+    oldest.cancel()

@@ -17,6 +17,7 @@ from simulations import world
 from simulations.host import Host, memberships
 from simulations.scenario import Scenario
 from tests.simulations import test_takeover
+from tests.transport.support import hang_up
 
 SETTLE_S = 15.0
 
@@ -261,7 +262,7 @@ def test_status_dials_unconnected_members_once_for_their_resources(play, monkeyp
         host = min(hosts, key=lambda host: len(host.peer.mesh.neighbours()))
         mesh = host.peer.mesh
         for idle in sorted({*mesh.connected()} - {*mesh.neighbours()}):
-            await mesh.close(idle)
+            await hang_up(mesh, idle)
         dials, unconnected = mesh.counters["dials"], len(hosts) - 1 - len(mesh.connected())
         assert unconnected
         assert await host.peer.inventory.count_slots() == (2 * len(hosts), "")

@@ -14,6 +14,7 @@ from dht.core.membership import Chain, Membership, Role
 from dht.network import Address, Network, RealNetwork
 from grid.transport.errors import RemoteError
 from grid.transport.hello import Credentials, Hello, HelloInfo
+from grid.transport.limits import CLOSE_S
 from grid.transport.mesh import Mesh
 from grid.transport.noise import Buffer
 from simulations.doubles.network import MemoryNetwork
@@ -200,3 +201,14 @@ class Peer:
     def knows(self, *others: Peer) -> None:
         for other in others:
             self.known[other.id] = [other.address]
+
+
+async def hang_up(mesh: Mesh, peer: PeerId) -> None:
+    """Send the messages that are queued for `peer`, and then close its control connection."""
+    mesh.unkeep(peer)
+    link = mesh._remotes.link(peer)
+    if link is not None:
+        link.finish("closed")
+        with trio.move_on_after(2 * CLOSE_S):
+            await link.ended.wait()
+        link.end("closed")

@@ -41,7 +41,7 @@ async def test_missing(clock: Any, world: World, grid: Grid) -> None:
         two.handler.blobs[NAME] = bytes(1000)
         with pytest.raises(BlobMissing) as caught:
             await one.mesh.read_blob(two.id, b"x" * 32, 0, 10)
-        assert (caught.value.peer, caught.value.blob) == (two.id, b"x" * 32)
+        assert str(caught.value) == f"peer {two.id.hex()[:10]} does not hold blob 7878787878"
         with pytest.raises(BlobMissing):
             await one.mesh.read_blob(two.id, NAME, 0, 1001)
         assert await one.mesh.read_blob(two.id, NAME, 0, 1000) == bytes(1000)  # the link is fine

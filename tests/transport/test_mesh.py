@@ -26,7 +26,7 @@ from grid.transport.limits import (
     REQUESTS_RUNNING_MAX,
     REQUESTS_WAITING_MAX,
 )
-from tests.transport.support import NOW_S, Grid, Peer, World, within
+from tests.transport.support import NOW_S, Grid, Peer, World, hang_up, within
 
 
 @asynccontextmanager
@@ -57,7 +57,7 @@ async def test_messages_in_order_between_up_and_down(clock: Any, world: World, g
             await one.mesh.send(two.id, b"%d" % number)
         await two.handler.until(lambda: two.handler.count("message") == 3000)
         assert two.handler.messages() == [b"%d" % number for number in range(3000)]
-        await one.mesh.close(two.id)
+        await hang_up(one.mesh, two.id)
         await two.handler.until(lambda: two.handler.count("down"))
         assert two.handler.kinds(one.id) == ["up", *["message"] * 3000, "down"]
         await one.handler.until(lambda: one.handler.count("down"))
@@ -532,7 +532,7 @@ async def test_garbage_and_half_open_connections_are_bounded(
         await two.mesh.connect(one.id)  # an honest peer gets in all the same
         assert one.mesh.counters["half_open_cut"] >= 40
         assert one.mesh.counters["NotAPeer"] == 1
-        await two.mesh.close(one.id)
+        await hang_up(two.mesh, one.id)
         await trio.sleep(HANDSHAKE_S + 1)
         for stream in held:
             with trio.fail_after(1):

@@ -10,7 +10,6 @@ and only a machine that has proven its membership can end the wait.
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Callable
 from typing import Final
 
@@ -24,7 +23,7 @@ from grid.transport.errors import HandshakeError, JoinError, Refused
 from grid.transport.hello import Code
 from grid.transport.join.applicant import Applicant, Joined
 from grid.transport.join.failures import UNANSWERED
-from grid.transport.reception import ACCEPT_PAUSE_S
+from grid.transport.reception import ACCEPT_PAUSE_S, cut_greediest
 
 PASSING_CODES: Final = (*UNANSWERED, "unknown", Code.FULL)
 """The wait goes on after these failures, because the inviter might still admit this machine."""
@@ -71,10 +70,7 @@ async def wait(
                 await trio.sleep(ACCEPT_PAUSE_S)
                 continue
             if len(callers) >= CALLERS_MAX:
-                ((greediest, _),) = Counter(callers.values()).most_common(1)
-                oldest = next(scope for scope, source in callers.items() if source == greediest)
-                del callers[oldest]
-                oldest.cancel()
+                cut_greediest(callers)
             scope = trio.CancelScope()
             callers[scope] = source_of(remote[0])
             nursery.start_soon(serve, stream, remote, scope)

@@ -22,7 +22,7 @@ from grid.transport.frames import PATH_NOTE, PATH_REQUEST, Frame
 from grid.transport.hello import TICKET, HelloInfo
 from grid.transport.link import Link
 from grid.transport.paths.messages import TICKET_BYTES, Note, OpenCircuit, Request
-from tests.transport.support import Grid, Peer, World
+from tests.transport.support import Grid, Peer, World, hang_up
 
 BYSTANDER: Address = ("bystander", 80)
 """A server that is no member. It closes each connection, and `Homes.bothered` counts them."""
@@ -93,7 +93,7 @@ class Homes:
 
     async def check_others_are_served(self) -> None:
         """Check that Alice gets a new circuit to Bob, and an answer through it."""
-        await self.alice.mesh.close(self.bob.id)
+        await hang_up(self.alice.mesh, self.bob.id)
         assert await self.alice.mesh.request(self.bob.id, b"hello", 2) == b"hello"
         assert self.alice.mesh.path(self.bob.id).way is Way.RELAYED
 

@@ -26,6 +26,7 @@ from grid.transport.paths import direct, paths, routes
 from grid.transport.paths.messages import DialBack, DialledBack, GoDirect, GoingDirect, Neighbours
 from tests.security.network.homes import BYSTANDER, Machine, homes, ticket
 from tests.security.network.test_relays import outcomes
+from tests.transport.support import hang_up
 
 ODD_HOSTS = ["::1\0junk", "a b", "\x1b[2J", "ü" * 64, "[bystander]"]
 
@@ -41,7 +42,7 @@ async def test_a_dial_back_goes_only_to_the_callers_own_address(autojump_clock: 
     async with homes() as net:
         net.mallory.offers = (format_address(BYSTANDER),)
         net.mallory.address = BYSTANDER
-        await net.mallory.mesh.close(net.relay.id)
+        await hang_up(net.mallory.mesh, net.relay.id)
         dialled = []
 
         async def ask(number: int) -> None:
@@ -77,7 +78,7 @@ async def test_new_links_give_a_member_no_more_attempts_to_move(
         for _ in range(15):
             await hostile.mesh.connect(victim.id)
             await trio.sleep(0.1)
-            await hostile.mesh.close(victim.id)
+            await hang_up(hostile.mesh, victim.id)
         per_s, burst = direct.ATTEMPTS
         most = burst + per_s * (trio.current_time() - began_s)
         await trio.sleep(2 * direct.ATTEMPT_S + 1)
@@ -89,7 +90,7 @@ async def test_new_links_give_a_member_no_more_attempts_to_move(
 async def test_requests_to_be_dialled_are_throttled(autojump_clock: Any) -> None:
     async with homes() as net:
         net.mallory.offers = (format_address(BYSTANDER),)
-        await net.mallory.mesh.close(net.relay.id)
+        await hang_up(net.mallory.mesh, net.relay.id)
         link = await net.mallory.link_to(net.relay)
         found = await outcomes(200, lambda _: link.request(b"", DIAL_ME))
         assert found["busy"] == 200 - blob_reader.REVERSE_DIALS[1]
@@ -117,7 +118,7 @@ async def test_a_member_hides_no_peer_by_saying_that_its_address_is_ours(
 ) -> None:
     async with homes() as net:
         net.alice.offers = (format_address(net.relay.address),)  # She believes a false `seen`.
-        await net.alice.mesh.close(net.relay.id)
+        await hang_up(net.alice.mesh, net.relay.id)
         await net.alice.mesh.connect(net.relay.id)
         assert net.alice.mesh.path(net.relay.id).address == net.relay.address
         await trio.sleep(1)
@@ -144,7 +145,7 @@ async def test_hosts_that_can_not_exist_are_neither_used_nor_passed_on(autojump_
 
         # A host that is too long for an endpoint would make the relay's own messages malformed.
         claim_to_see(net.mallory, f"{'x' * 200}:80")
-        await net.mallory.mesh.close(net.relay.id)
+        await hang_up(net.mallory.mesh, net.relay.id)
         await net.mallory.mesh.connect(net.relay.id)
         await trio.sleep(1)
         assert net.relay.mesh.paths.seen_hosts() == []
