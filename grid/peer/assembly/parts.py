@@ -26,6 +26,7 @@ from grid.peer.watching.polls import Polls
 from grid.peer.watching.stacks import Stacks
 from grid.peer.watching.traces import Traces
 from grid.peer.wiring import Part
+from grid.storage.exchange import Exchange
 
 
 class Parts:
@@ -106,7 +107,7 @@ class Parts:
             lead.hosted,
             lead.manners,
             lead.quarantine,
-            FileCommands(work.files, home),
+            FileCommands(work.files, Exchange(home.staging, home.staging)),
             net.relays,
             Traces(jobs, lead.queries, work.services, mesh),
             Upkeep(lead.hosted, lead.retention),

@@ -129,7 +129,8 @@ class FileCommands:
     """Handles other peers' requests for files, and the user's commands such as `grid fsck`."""
 
     files: FileService
-    home: Home
+    staging: Exchange
+    """All commands share one exchange, because two would give their files the same names."""
 
     def declare(self, wiring: Wiring) -> None:
         """Handle the requests, and tell the catalogue's Raft group of connections."""
@@ -140,5 +141,4 @@ class FileCommands:
         wiring.on_down.append(node.group.down)
 
     async def _command(self, call: Call) -> str:
-        staging = Exchange(self.home.staging, self.home.staging)
-        return await self.files.answer(b"", staging, call.params["request"])
+        return await self.files.answer(b"", self.staging, call.params["request"])
