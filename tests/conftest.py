@@ -1,4 +1,4 @@
-"""Configures all tests: sets the number of test processes, and undoes harmful shell settings."""
+"""Configures all tests: chooses their clocks, and undoes harmful shell settings."""
 
 from __future__ import annotations
 
@@ -11,6 +11,10 @@ import sys
 
 import hypothesis
 import pytest
+
+from tests import clocks
+
+pytest_plugins = ["tests.tiers"]
 
 # A shell without job control starts background jobs with SIGINT ignored, and that is inherited:
 # tests of Ctrl-C would hang.
@@ -45,14 +49,21 @@ def same_order_of_tasks(request: pytest.FixtureRequest) -> None:
         patch.setattr("trio._core._run._r", random.Random(request.node.name))
 
 
-def pytest_xdist_auto_num_workers(config: pytest.Config) -> int | None:
-    """Return the number of test processes.
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption(
+        "--users-clocks",
+        action="store_true",
+        help="run real peers with all the timeouts, second copies and progress lines that users have",
+    )
 
-    Tests spend a third of their time waiting, so the whole suite gets 1.5 processes per core.
-    Selected files or tests run in the main process, which starts at once and allows a debugger.
-    """
-    whole = config.args_source is pytest.Config.ArgsSource.TESTPATHS
-    return (os.cpu_count() or 2) * 3 // 2 if whole else 0
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    """Choose the clocks of the test's peers and commands, before its fixtures start any."""
+    wanted = {name for mark in item.iter_markers("clocks") for name in mark.args}
+    assert wanted <= clocks.CLOCKS.keys(), f"the clocks are {list(clocks.CLOCKS)}, not {wanted}"
+    clocks.stoppable = frozenset(() if item.config.getoption("users_clocks") else clocks.CLOCKS)
+    clocks.stopped = clocks.stoppable - wanted
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
@@ -67,15 +78,6 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
         )
         if "autojump_clock" in getattr(item, "fixturenames", ()) and "autojump_clock" not in own:
             raise pytest.UsageError(f"{item.nodeid} must take autojump_clock, too")
-
-
-def pytest_itemcollected(item: pytest.Item) -> None:
-    """Mark the `full` tests and Hypothesis's state machines as long tests.
-
-    A state machine takes seconds, and ordinary tests cover the same behaviour with examples.
-    """
-    if item.name == "runTest" or item.get_closest_marker("full"):
-        item.add_marker(pytest.mark.long)
 
 
 def pytest_collection_finish() -> None:

@@ -32,14 +32,16 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import NoReturn, TypeVar
 
-from cli.main import COMMANDS, main
 from grid.platform import features
 from grid.platform.memory import anonymous_file
-from tests import PATIENCE_S
+from tests import PATIENCE_S, clocks
 
 T = TypeVar("T")
 
-PROGRAM = [sys.executable, "-P", "-c", "import sys; from cli.main import main; sys.exit(main())"]
+MAIN = "import sys; from cli.main import main; sys.exit(main())"
+STOP_CLOCKS = "import sys, tests.clocks; tests.clocks.stop('join' in sys.argv)"
+PROGRAM = [sys.executable, "-P", "-c", f"{STOP_CLOCKS}; {MAIN}"]
+"""The program `grid`, without the clocks that its environment names (see `tests.clocks`)."""
 ROOT = Path(__file__).resolve().parents[1]
 DROPPED_PREFIXES = ("GRID_", "PYTEST_", "PYTHON", "NO_COLOR", "FORCE_COLOR", "COV_")
 """Variables of the tests' own environment that a user's shell would not have."""
@@ -97,7 +99,7 @@ class Program:
         self._told, told = os.pipe()
         request = {"command": command, "environment": environment, "folder": str(folder)}
         socket.send_fds(
-            template or _template(environment["PYTHONPATH"]),
+            template or _template(environment["PYTHONPATH"], environment[clocks.VARIABLE]),
             [json.dumps(request).encode()],
             [*self._files.values(), told],
         )
@@ -173,12 +175,12 @@ class Program:
 
 
 @functools.cache
-def _template(path: str) -> socket.socket:
-    """Return a socket to the template process for the PYTHONPATH `path`.
+def _template(path: str, stopped: str) -> socket.socket:
+    """Return a socket to the template process for the PYTHONPATH `path` and the stopped clocks.
 
     The template starts on first use, and ends when the test process exits.
     """
-    return start_template(shell(path))
+    return start_template(shell(path, **{clocks.VARIABLE: stopped}))
 
 
 def start_template(environment: Mapping[str, str], prefix: Sequence[str] = ()) -> socket.socket:
@@ -217,6 +219,7 @@ def shell(path: str = str(ROOT), **more: str) -> dict[str, str]:
         name: value for name, value in os.environ.items() if not name.startswith(DROPPED_PREFIXES)
     }
     kept |= {name: os.environ.get(name, "") for name in ("GRID_SHARE", "GRID_SANDBOX")}
+    kept |= clocks.variables(clocks.stopped)
     return {**kept, **features.variables(), "PYTHONPATH": path, **more}
 
 
@@ -225,6 +228,9 @@ def shell(path: str = str(ROOT), **more: str) -> dict[str, str]:
 
 def serve(descriptor: int) -> None:
     """Fork a process for each requested command, until the test process closes the socket."""
+    clocks.stop(is_peer=True)
+    from cli.main import COMMANDS
+
     for module in [
         *(command.module for command in COMMANDS.values()),
         "cli.download",
@@ -276,7 +282,7 @@ def _run(
     os.environ.clear()
     os.environ.update(environment)
     sys.argv = ["-c", *command[len(PROGRAM) :]]
-    _exit(main())
+    _exit(importlib.import_module("cli.main").main())
 
 
 def _exit(status: int) -> NoReturn:

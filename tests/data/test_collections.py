@@ -172,6 +172,7 @@ def test_leader_dies_amid_a_shuffle(three_peers: ThreePeers) -> None:
 
 
 @pytest.mark.long
+@pytest.mark.clocks("failures")
 def test_new_leader_has_the_results_of_finished_calls(three_peers: ThreePeers) -> None:
     peers = three_peers.whole()
     job = jobs.submit(peers[0], peers, jobs.NOTE + REPLAYED, *PACKAGES)

@@ -45,7 +45,7 @@ def cables() -> Iterator[Cables]:
 
 @pytest.fixture(scope="session")
 def _one(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Peer]:
-    with Grid(tmp_path_factory.mktemp("one")) as grid:
+    with Grid(tmp_path_factory.mktemp("one"), shared=True) as grid:
         peer = grid.found()
         yield peer
         assert peer.running, peer.log.read_text()
@@ -55,7 +55,7 @@ def _one(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Peer]:
 
 @pytest.fixture(scope="session")
 def _three(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[Peer]]:
-    with Grid(tmp_path_factory.mktemp("three")) as grid:
+    with Grid(tmp_path_factory.mktemp("three"), shared=True) as grid:
         first = grid.found()
         peers = [first, grid.join(first), grid.join(first)]
         for peer in peers:

@@ -20,7 +20,7 @@ from typing import Any
 
 from grid.ipc.control_client import Client
 from grid.worker.sandbox.probe import probe
-from tests import PATIENCE_S
+from tests import PATIENCE_S, clocks
 from tests.program import PROGRAM, Program, shell, until
 
 NO_PACKAGES = "import sys, cloudpickle, msgspec; sys.path[:] = [p for p in sys.path if 'site-packages' not in p]\n"
@@ -147,11 +147,19 @@ class Peer:
     def end(self, how: Callable[[Command], object]) -> None:
         """End the peer by calling `how` on its process, and wait until its children are gone."""
         assert self.process is not None
+        self.will_fail()
         processes = self.processes()
         self._grid.orphans += processes
         how(self.process)
         self.process.wait(PATIENCE_S)
         until(lambda: not any(pid.lives for pid in processes), "the peer's children end")
+
+    def will_fail(self) -> None:
+        """Check that the other peers have the clocks by which they notice this peer's failure."""
+        is_missed = any(peer.running for peer in self._grid.peers if peer is not self)
+        assert not (is_missed and "failures" in self._grid.stopped_clocks), (
+            'a test that ends or freezes one of several peers needs @pytest.mark.clocks("failures")'
+        )
 
     @property
     def running(self) -> bool:
@@ -167,7 +175,8 @@ class Peer:
 
     def environment(self, **more: str) -> dict[str, str]:
         """Return the environment variables for commands that use this peer."""
-        return shell(**{"GRID_HOME": str(self.home), **more})
+        stopped = clocks.variables(self._grid.stopped_clocks)
+        return shell(**{"GRID_HOME": str(self.home), **stopped, **more})
 
     def __call__(
         self, *words: str, stdin: str = "", within_s: float = PATIENCE_S, **environment: str
@@ -217,8 +226,10 @@ class Peer:
 class Grid:
     """The peers of one test, or of several tests that share them."""
 
-    def __init__(self, root: Path) -> None:
+    def __init__(self, root: Path, *, shared: bool = False) -> None:
+        """A grid that several modules share ignores the current test's mark `clocks`."""
         self.root = root
+        self.stopped_clocks = clocks.stoppable if shared else clocks.stopped
         self.wrapper: list[str] = []  # The command prefix for peers that are created later.
         self.options: list[str] = []  # Extra options for each `grid join`.
         self.processes: list[Command] = []

@@ -72,6 +72,7 @@ def state(peer: Peer, job: str) -> str:
 # ---- from submission to result ----
 
 
+@pytest.mark.journey
 def test_detached_job_is_followed_from_another_machine(three: list[Peer]) -> None:
     first, second, third = three
     job = first.detached(steps(status=3), "--name", "nightly")
@@ -120,6 +121,7 @@ def test_logs_follow_a_running_job_to_its_end(three: list[Peer], gate: Gate) -> 
 
 
 @pytest.mark.long
+@pytest.mark.clocks("failures")
 def test_job_cancelled_from_another_machine(three: list[Peer], gate: Gate) -> None:
     """Machines that joined with --same-owner may cancel each other's jobs."""
     owner = three[0]
@@ -141,6 +143,7 @@ def test_job_cancelled_from_another_machine(three: list[Peer], gate: Gate) -> No
         assert other("leave").status == 0
 
 
+@pytest.mark.journey
 def test_job_of_another_owner_is_not_cancelled(three: list[Peer], endless: str) -> None:
     refused = three[1]("cancel", endless)
     assert refused.status == 1
@@ -156,6 +159,7 @@ def test_wait_gives_up_and_the_job_goes_on(three: list[Peer], endless: str) -> N
     assert state(three[0], endless) == "running"
 
 
+@pytest.mark.journey
 def test_interrupted_submit_detaches(three: list[Peer], gate: Gate) -> None:
     peer = three[2]
     command = peer.begin("submit", *gate.options, peer.script(steps(), "long.py"))
@@ -204,6 +208,7 @@ def test_two_jobs_share_the_grid(three: list[Peer]) -> None:
     assert ids.index(second) < ids.index(first)  # newest first
 
 
+@pytest.mark.journey
 def test_explain_says_why_tasks_wait(three: list[Peer]) -> None:
     script = "import grid\nprint(grid.options(tags=('gpu',)).submit(abs, -1).result())\n"
     job = three[0].detached(script)
@@ -282,7 +287,8 @@ def test_last_is_the_newest_of_this_home(three: list[Peer]) -> None:
 # ---- losses ----
 
 
-@pytest.mark.long
+@pytest.mark.clocks("failures")
+@pytest.mark.journey
 def test_job_is_followed_past_its_leaders_death(grid: Grid, gate: Gate) -> None:
     """Another machine keeps following a job whose leader dies in mid-run.
 
@@ -373,6 +379,7 @@ print(grid.submit(size, grid.files("big.bin")[0]).result())
 
 
 @pytest.mark.long
+@pytest.mark.clocks("failures")
 def test_job_of_a_peer_that_was_stopped_goes_on_when_it_is_started(grid: Grid, gate: Gate) -> None:
     peer = grid.found()
     job = peer.detached(steps(count=100), *gate.options)

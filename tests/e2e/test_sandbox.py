@@ -125,6 +125,7 @@ def test_wall_is_told_of_though_its_error_is_caught(one: Peer) -> None:
     assert "probed" not in done.err
 
 
+@pytest.mark.journey
 def test_job_sees_only_its_own_blobs_and_changes_none(one: Peer) -> None:
     script = """
 import os, subprocess, sys
@@ -356,6 +357,7 @@ os.remove(large)
 
 
 @pytest.mark.long
+@pytest.mark.clocks("failures")
 def test_leaders_death_loses_no_file_in_tmp_and_no_checkpoint(grid: Grid) -> None:
     desk = grid.home().start("--tag", "near")
     peers = [desk, grid.join(desk, "--tag", "far"), grid.join(desk)]

@@ -84,6 +84,7 @@ print(grid.submit(has_it).result())
 """
 
 
+@pytest.mark.clocks("failures")
 def test_liar_is_quarantined_and_the_script_sees_none_of_its_results(grid: Grid) -> None:
     first = grid.found()
     assert "too few owners" in first.job(LIES, "--verify", "quorum:2").error

@@ -55,6 +55,7 @@ def work(gate: Gate, *peers: Peer) -> None:
         until(lambda peer=peer: gate.seen(peer.id), f"{peer.home.name} works")  # type: ignore[misc]
 
 
+@pytest.mark.journey
 def test_every_peer_takes_part(three: list[Peer], gate: Gate) -> None:
     job = three[1].detached(SQUARES, *gate.options)
     work(gate, *three)
@@ -76,6 +77,7 @@ def test_every_peer_takes_part(three: list[Peer], gate: Gate) -> None:
 
 
 @pytest.mark.long
+@pytest.mark.clocks("failures")
 def test_newcomer_takes_part_and_a_killed_peer_costs_no_result(grid: Grid, gate: Gate) -> None:
     first = grid.found()
     second = grid.join(first)
@@ -97,6 +99,7 @@ def test_newcomer_takes_part_and_a_killed_peer_costs_no_result(grid: Grid, gate:
 
 
 @pytest.mark.long
+@pytest.mark.clocks("failures", "speculation")
 def test_stopped_peer_is_worked_around(grid: Grid, gate: Gate) -> None:
     """A peer that gets SIGSTOP stays connected but silent. When it resumes, other peers have
     already finished its tasks.
@@ -121,6 +124,7 @@ def test_stopped_peer_is_worked_around(grid: Grid, gate: Gate) -> None:
 
 
 @pytest.mark.long
+@pytest.mark.clocks("failures")
 def test_peer_that_leaves_hands_its_work_back(grid: Grid, gate: Gate) -> None:
     first = grid.found()
     second = grid.join(first)
@@ -169,7 +173,7 @@ def write_corpus(folder: Path, files: int, words: int) -> str:
     return "".join(f"{word} {number}\n" for word, number in best)
 
 
-@pytest.mark.long
+@pytest.mark.journey
 def test_word_count_over_shipped_files(three: list[Peer], gate: Gate) -> None:
     expected = write_corpus(three[0].folder, files=120, words=5_000)
     job = three[0].detached(WORDS, "--file", "corpus", *gate.options)
@@ -181,6 +185,7 @@ def test_word_count_over_shipped_files(three: list[Peer], gate: Gate) -> None:
     assert again.out == expected
 
 
+@pytest.mark.journey
 def test_plain_python_and_submit_print_the_same(three: list[Peer]) -> None:
     peer = three[2]
     expected = write_corpus(peer.folder, files=10, words=1_000)

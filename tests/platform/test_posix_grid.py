@@ -131,6 +131,7 @@ def test_process_with_linuxs_facilities_sends_large_arguments_to_such_a_peer(pos
 
 
 @pytest.mark.long
+@pytest.mark.clocks("failures")
 def test_others_work_for_a_job_and_finish_it_when_its_leader_dies(posix, tmp_path):
     first = machine(posix).start()
     others = [machine(posix).start(first.invite) for _ in range(2)]
@@ -148,6 +149,7 @@ def test_others_work_for_a_job_and_finish_it_when_its_leader_dies(posix, tmp_pat
 
 
 @pytest.mark.long
+@pytest.mark.clocks("failures")
 def test_workers_end_when_their_fork_server_is_killed(posix, tmp_path):
     peer, gate = machine(posix).start(), Gate(tmp_path / "gate")
     note = tmp_path / "note"

@@ -16,12 +16,14 @@ from uv import find_uv_bin
 
 from tests import PATIENCE_S
 from tests.e2e.grids import Command, Grid, Peer
-from tests.program import ROOT, shell
+from tests.program import MAIN, PROGRAM, ROOT, shell
 
 FIRST = "19180a6"
 """The first release. Its data folders must open, but its peers need not talk to later ones."""
 SECOND = "871222d"
 """The oldest release that must work in one grid with today's code."""
+THIRD = "b095fa27"
+"""The release 0.8.0, which has actors, checkpoints in tasks, `--reuse` and traces."""
 
 
 def in_history(commit: str) -> bool:
@@ -102,5 +104,6 @@ class Machine(Peer):
         self, command: Sequence[str], stdin: str = "", log: Path | None = None, **environment: str
     ) -> Command:
         if self.python is not None:
-            command = ["env", "-u", "PYTHONPATH", str(self.python), *command[1:]]
+            words = command[len(PROGRAM) :]
+            command = ["env", "-u", "PYTHONPATH", str(self.python), "-P", "-c", MAIN, *words]
         return super()._command(command, stdin, log, **environment)

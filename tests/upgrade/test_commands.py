@@ -4,15 +4,13 @@ import pytest
 
 from tests.e2e.grids import Grid, runs
 from tests.program import until
-from tests.upgrade.releases import SECOND, Machine, in_history, python_of
+from tests.upgrade.releases import SECOND, Machine
 
 pytestmark = [pytest.mark.real, pytest.mark.long, pytest.mark.full]
 
 
-def test_871222d_runs_no_commands(tmp_path, tmp_path_factory):
-    if not in_history(SECOND):
-        pytest.skip(f"git's history has no commit {SECOND}; run: git fetch --unshallow")
-    python = python_of(SECOND, tmp_path_factory.mktemp("release"))
+def test_871222d_runs_no_commands(tmp_path, release):
+    python = release(SECOND)
     with Grid(tmp_path) as grid:
         new, old = Machine(grid, "new", None), Machine(grid, "old", python)
         new.start()

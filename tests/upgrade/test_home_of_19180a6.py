@@ -71,6 +71,7 @@ def plant_running_job(old, peers):
     "alone_first",
     [pytest.param(False, marks=pytest.mark.long), pytest.param(True, marks=pytest.mark.full)],
 )
+@pytest.mark.clocks("failures")
 def test_three_replicas_that_are_upgraded_one_at_a_time_agree_on_one_run(tmp_path, alone_first):
     with Grid(tmp_path) as grid:
         submitter = grid.found()

@@ -9,6 +9,7 @@ from tests.upgrade.releases import SECOND
 pytestmark = pytest.mark.real
 
 
+@pytest.mark.journey
 def test_identity_jobs_and_files_survive_and_the_running_job_finishes(tmp_path):
     with Grid(tmp_path) as grid:
         peer = grid.home()

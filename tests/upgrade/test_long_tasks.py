@@ -6,7 +6,7 @@ from tests.e2e.gates import GATE, Gate
 from tests.e2e.grids import Grid, runs
 from tests.examples.harness import INSTALL_S
 from tests.program import until
-from tests.upgrade.releases import SECOND, Machine, in_history, python_of
+from tests.upgrade.releases import SECOND, Machine
 
 SCRIPT = f"""{GATE}
 import grid
@@ -24,10 +24,8 @@ print(*grid.map(count, range(4)))
 @pytest.mark.real
 @pytest.mark.long
 @pytest.mark.full
-def test_task_that_starts_on_a_peer_of_871222d_runs_elsewhere(tmp_path, tmp_path_factory):
-    if not in_history(SECOND):
-        pytest.skip(f"git's history has no commit {SECOND}")
-    python = python_of(SECOND, tmp_path_factory.mktemp("release"))
+def test_task_that_starts_on_a_peer_of_871222d_runs_elsewhere(tmp_path, release):
+    python = release(SECOND)
     with Grid(tmp_path) as peers:
         new, old = Machine(peers, "new", None), Machine(peers, "old", python)
         new.start()

@@ -7,7 +7,7 @@ import pytest
 from tests.e2e.gates import GATE, Gate
 from tests.e2e.grids import Grid, runs
 from tests.program import until
-from tests.upgrade.releases import SECOND, Machine, in_history, python_of
+from tests.upgrade.releases import SECOND, Machine
 
 pytestmark = [pytest.mark.real, pytest.mark.long, pytest.mark.full]
 
@@ -30,12 +30,8 @@ gate(2)
 """
 
 
-def test_871222d_keeps_and_helps_a_job_only_until_the_need(tmp_path, tmp_path_factory):
-    if not in_history(SECOND):
-        pytest.skip(
-            f"git's history has no commit {SECOND}; in a shallow clone, run: git fetch --unshallow"
-        )
-    python = python_of(SECOND, tmp_path_factory.mktemp("release"))
+def test_871222d_keeps_and_helps_a_job_only_until_the_need(tmp_path, release):
+    python = release(SECOND)
     with Grid(tmp_path) as grid:
         leader, old, new = (
             Machine(grid, "leader", None),

@@ -6,7 +6,7 @@ from tests.e2e.gates import GATE, Gate
 from tests.e2e.grids import Grid, runs
 from tests.e2e.survival.jobs import NOTE, Diary
 from tests.program import until
-from tests.upgrade.releases import SECOND, Machine, in_history, probe, python_of
+from tests.upgrade.releases import SECOND, Machine, probe
 
 pytestmark = [pytest.mark.real, pytest.mark.long]
 
@@ -62,12 +62,9 @@ def run_everywhere(submitter, machines, gate):
     runs(submitter("logs", job), "465\n")
 
 
-def test_a_running_job_and_stored_files_survive_a_rolling_upgrade(tmp_path, tmp_path_factory):
-    if not in_history(SECOND):
-        pytest.skip(
-            f"git's history has no commit {SECOND} to upgrade from; in a shallow clone, run: git fetch --unshallow"
-        )
-    python = python_of(SECOND, tmp_path_factory.mktemp("release"))
+@pytest.mark.clocks("failures")
+def test_a_running_job_and_stored_files_survive_a_rolling_upgrade(tmp_path, release):
+    python = release(SECOND)
     old, new = probe("pickles", python)["code"], probe("pickles")["code"]
     assert [name for name in old if new[name] != old[name]] == [], (
         "these pickles have other bytes than in 871222d"

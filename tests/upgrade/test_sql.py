@@ -18,7 +18,7 @@ from tests.e2e.gates import GATE, Gate
 from tests.e2e.grids import Grid, runs
 from tests.examples.harness import INSTALL_S, share_environments
 from tests.program import ROOT, shell, until
-from tests.upgrade.releases import SECOND, Machine, in_history, python_of
+from tests.upgrade.releases import SECOND, Machine
 
 ROWS = 300
 QUERIES = {
@@ -90,10 +90,9 @@ def write_tables(folder):
 
 @pytest.mark.real
 @pytest.mark.full
-def test_queries_of_either_release_in_a_mixed_grid(tmp_path, tmp_path_factory):
-    if not in_history(SECOND):
-        pytest.skip(f"git's history has no commit {SECOND}")
-    python = python_of(SECOND, tmp_path_factory.mktemp("release"))
+@pytest.mark.clocks("failures")
+def test_queries_of_either_release_in_a_mixed_grid(tmp_path, release):
+    python = release(SECOND)
     with Grid(tmp_path) as peers:
         old, new = Machine(peers, "old", python), Machine(peers, "new", None)
         new.folder = old.folder

@@ -63,6 +63,7 @@ def test_sum_in_a_view_goes_beyond_64_bits(here: Path) -> None:
 
 @pytest.mark.real
 @pytest.mark.long
+@pytest.mark.clocks("failures")
 def test_password_stays_on_its_machine_and_rows_outlive_it(
     postgres: Server, three_peers: ThreePeers
 ) -> None:
@@ -106,6 +107,7 @@ def test_password_stays_on_its_machine_and_rows_outlive_it(
 
 @pytest.mark.real
 @pytest.mark.long
+@pytest.mark.clocks("failures")
 def test_view_outlives_the_machine_that_had_its_files(three_peers: ThreePeers) -> None:
     first, second, _ = three_peers.whole()
     write_delta({"id": [1, 2, 2], "cents": [5, 6, 7]}, first.folder / "sales", partition_by=["id"])

@@ -21,7 +21,7 @@ from tests.e2e.grids import Grid, runs, until
 from tests.e2e.survival import jobs
 from tests.examples.harness import INSTALL_S, ThreePeers
 
-pytestmark = [pytest.mark.real, pytest.mark.long]
+pytestmark = [pytest.mark.real, pytest.mark.long, pytest.mark.clocks("failures")]
 FULL = pytest.mark.full
 
 TPCH = """
@@ -53,6 +53,7 @@ def three_peers(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ThreePeers
         yield ThreePeers(grid)
 
 
+@pytest.mark.journey
 def test_command_on_a_grid(three_peers: ThreePeers) -> None:
     peer = three_peers.whole()[0]
     for year in (2023, 2024):

@@ -107,6 +107,7 @@ print(polling.result())
     runs(python(one, COUNTER + script), "3\n")
 
 
+@pytest.mark.journey
 def test_crashed_actor_is_rebuilt_with_or_without_snapshots(one: Peer, tmp_path: Path) -> None:
     script = f"""
 for is_picklable in (True, False):
@@ -166,7 +167,9 @@ print(grid.options(retries=1).submit(work, grid.actor(Counter)).result())
 
 
 @pytest.mark.long
-def test_replayed_script_must_repeat_all_its_calls(one: Peer, tmp_path: Path) -> None:
+@pytest.mark.clocks("failures")
+def test_replayed_script_must_repeat_all_its_calls(grid: Grid, tmp_path: Path) -> None:
+    one = grid.found()
     script = """
 is_replay = os.path.exists("{path}")
 counter = grid.actor(Counter)

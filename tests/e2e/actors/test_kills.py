@@ -54,6 +54,7 @@ print(summed, sorted(tickets) == list(range(1, 601)), table.add(0).result())
 """
 
 
+@pytest.mark.clocks("failures")
 def test_total_is_exact_when_the_actors_machine_and_the_leader_die(
     grid: Grid, tmp_path: Path
 ) -> None:

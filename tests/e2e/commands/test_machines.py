@@ -26,6 +26,7 @@ def all_see_each_other(*peers: Peer) -> None:
 @pytest.mark.parametrize(
     "count", [60, pytest.param(1000, marks=[pytest.mark.long, pytest.mark.full])]
 )
+@pytest.mark.clocks("failures")
 def test_gzip_with_odd_names_survives_the_leader(grid: Grid, tmp_path: Path, count: int) -> None:
     leader = grid.found()
     others = grid.join(leader), grid.join(leader)

@@ -49,6 +49,7 @@ def python(peer: Peer, text: str, **environment: str) -> Done:
     return Done(done.returncode, done.stdout, done.stderr)
 
 
+@pytest.mark.journey
 def test_a_folder_is_listed_and_fetched_elsewhere(peers: tuple[Peer, Peer]) -> None:
     _, worker = peers
     runs(
@@ -84,6 +85,21 @@ def test_a_file_is_written_once_renamed_and_removed(peers: tuple[Peer, Peer]) ->
     assert "add -r" in desk("rm", "grid://done").error
     assert desk("rm", "-r", "--json", "grid://done").json["files"] == 1
     assert "grid://done: No such file" in desk("ls", "grid://done").error
+
+
+@pytest.mark.journey
+def test_uploads_at_the_same_time_keep_their_own_contents(peers: tuple[Peer, Peer]) -> None:
+    script = """
+from concurrent.futures import ThreadPoolExecutor
+import fsspec
+fs = fsspec.filesystem("grid")
+contents = {f"together/{number}": bytes([number]) * 300_000 for number in range(24)}
+with ThreadPoolExecutor(8) as pool:
+    list(pool.map(fs.pipe_file, contents, contents.values()))
+print([name for name, content in contents.items() if fs.cat_file(name) != content])
+fs.rm("together", recursive=True)
+"""
+    runs(python(peers[0], script), "[]\n")
 
 
 @pytest.mark.long
@@ -204,6 +220,7 @@ def test_five_libraries_read_what_each_other_wrote(peers: tuple[Peer, Peer]) -> 
 
 
 @pytest.mark.long
+@pytest.mark.clocks("failures")
 def test_two_of_three_are_killed_right_after_a_put(grid: Grid) -> None:
     first = grid.found()
     second, last = grid.join(first), grid.join(first)
@@ -227,6 +244,7 @@ grid.submit(work).result()
 
 
 @pytest.mark.long
+@pytest.mark.clocks("failures")
 def test_a_worker_writes_on_the_grant_of_a_leader_that_has_died(grid: Grid, tmp_path: Path) -> None:
     desk, gate = grid.found(), Gate(tmp_path / "gate")
     others = grid.join(desk), grid.join(desk)

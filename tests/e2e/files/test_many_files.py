@@ -107,6 +107,7 @@ def check_fetched(peer: Peer, job: str, count: int) -> None:
 
 
 @pytest.mark.long
+@pytest.mark.clocks("failures")
 def test_long_list_of_files_outlives_a_takeover_and_a_restart(grid: Grid, tmp_path: Path) -> None:
     first = grid.found()
     second, third = grid.join(first), grid.join(first)

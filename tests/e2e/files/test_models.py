@@ -46,6 +46,7 @@ def stored(peer: Peer) -> tuple[int, int]:
     return path.stat().st_ino, path.stat().st_mtime_ns
 
 
+@pytest.mark.clocks("failures")
 def test_private_model_outlives_its_submitter_and_serves_the_next_job(
     grid: Grid, hub: Hub, tmp_path: Path
 ) -> None:

@@ -41,6 +41,7 @@ def stopped_afterwards(peer: Peer) -> Iterator[None]:
 
 
 @pytest.mark.long
+@pytest.mark.clocks("failures")
 def test_failed_join_offers_both_ways_out(grid: Grid) -> None:
     inviter, new = grid.found(), grid.home()
     invite = leading_nowhere(inviter)
@@ -55,6 +56,7 @@ def test_failed_join_offers_both_ways_out(grid: Grid) -> None:
         assert done.status == 0, done.err
 
 
+@pytest.mark.clocks("failures")
 def test_detached_join_returns_when_admitted_and_connected(grid: Grid) -> None:
     inviter, new = grid.found(), grid.home()
     with stopped_afterwards(new):
@@ -89,6 +91,7 @@ def test_service_is_installed_once_admitted(grid: Grid, tmp_path: Path) -> None:
         until(lambda: len(new.status()["peers"]) == 2, "the inviter is listed")
 
 
+@pytest.mark.clocks("failures")
 def test_terminal_waits_by_itself_until_ctrl_c(grid: Grid) -> None:
     new = grid.home()
     screen, terminal = pty.openpty()

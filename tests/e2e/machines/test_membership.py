@@ -63,6 +63,7 @@ def test_three_peers_all_listed_alive_on_each(grid: Grid) -> None:
 
 
 @pytest.mark.long
+@pytest.mark.clocks("failures")
 def test_founder_leaves_and_a_newcomer_still_finds_everybody(grid: Grid) -> None:
     first = grid.found()
     second = grid.join(first)
@@ -83,6 +84,7 @@ def test_founder_leaves_and_a_newcomer_still_finds_everybody(grid: Grid) -> None
 
 
 @pytest.mark.long
+@pytest.mark.clocks("failures")
 def test_others_say_that_a_machine_left(grid: Grid) -> None:
     first = grid.found()
     second = grid.join(first)
@@ -97,6 +99,7 @@ def test_others_say_that_a_machine_left(grid: Grid) -> None:
 
 
 @pytest.mark.long
+@pytest.mark.clocks("failures")
 def test_peer_comes_back_to_its_grid_by_itself(grid: Grid) -> None:
     first = grid.found()
     second = grid.join(first)
@@ -111,6 +114,7 @@ def test_peer_comes_back_to_its_grid_by_itself(grid: Grid) -> None:
 
 
 @pytest.mark.long
+@pytest.mark.clocks("failures")
 def test_grid_that_was_down_finds_itself_again(grid: Grid) -> None:
     peers = [first := grid.found(), grid.join(first)]
     runs(first.job("import grid\nprint(sum(grid.map(abs, range(50))))"), "1225\n")
@@ -168,6 +172,7 @@ def test_expired_invite(three: list[Peer], grid: Grid) -> None:
     assert "expired" in fails(grid.home(), "join", "--listen", "127.0.0.1:0", invite, status=1)
 
 
+@pytest.mark.journey
 def test_invite_is_for_one_use(three: list[Peer], grid: Grid) -> None:
     founder = grid.found()
     invite = founder.invite
@@ -187,6 +192,7 @@ def test_invite_of_another_grid(three: list[Peer], grid: Grid) -> None:
 
 
 @pytest.mark.long
+@pytest.mark.clocks("failures")
 def test_roles_bound_what_a_member_may_do(three: list[Peer], grid: Grid) -> None:
     worker = grid.home().start(three[0]("invite", "--role", "worker", "--json").json["invite"])
     worker.script("print('never')")
@@ -200,6 +206,7 @@ def test_roles_bound_what_a_member_may_do(three: list[Peer], grid: Grid) -> None
         assert peer("leave").status == 0
 
 
+@pytest.mark.clocks("failures")
 def test_nobody_answers_an_invite(grid: Grid) -> None:
     founder = grid.found()
     invite = founder.invite

@@ -45,6 +45,7 @@ def machine(grid: Grid, name: str, index: str, **variables: str) -> Peer:
     return peer
 
 
+@pytest.mark.clocks("failures")
 def test_machines_without_an_index_run_a_job_and_pass_its_wheels_on(
     grid: Grid, tmp_path: Path, closed: str, hanging: str
 ) -> None:

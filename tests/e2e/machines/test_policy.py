@@ -46,6 +46,7 @@ def shown(peer: Peer, job: str, key: str) -> list[str] | str:
     return (jobs.ask(peer, "show", job=job) or {}).get(key) or ""
 
 
+@pytest.mark.clocks("failures")
 def test_without_a_sandbox_only_trusted_jobs_run_also_after_a_takeover(
     grid: Grid, tmp_path: Path
 ) -> None:
@@ -111,6 +112,7 @@ def test_a_job_that_asks_for_the_network_runs_only_where_that_is_allowed(grid: G
     assert out == f"{server.id}\n"
 
 
+@pytest.mark.clocks("failures")
 def test_env_values_are_on_no_disk_and_outlive_all_who_first_had_them(
     grid: Grid, tmp_path: Path
 ) -> None:

@@ -62,6 +62,7 @@ def test_an_older_machine_is_named_on_both_machines(grid: Grid):
     assert any(text.startswith("lap (this machine) should be updated") for text in notes(lap))
 
 
+@pytest.mark.clocks("failures")
 def test_machines_that_cannot_talk_name_each_other_until_they_can(grid: Grid):
     desk = grid.home("desk").start()
     lap = grid.home("lap").start(desk.invite)

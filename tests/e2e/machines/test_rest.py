@@ -57,6 +57,7 @@ def test_pause_ends_impure_tasks_and_their_programs_without_counting_a_failure(g
     runs(leader.job("import grid; print(grid.slots())"), "1\n")
 
 
+@pytest.mark.clocks("failures")
 def test_borrowed_machine_hands_over_the_only_copy_of_a_file_on_sigterm(grid: Grid):
     borrowed = grid.home().start("--until", "1h", "--hours", "19:00-07:00")
     assert borrowed("put", borrowed.script("kept\n", "a.txt"), "grid://a.txt").status == 0
@@ -79,6 +80,7 @@ def test_wrong_time_is_one_line_and_starts_nothing(grid: Grid, words):
     assert not peer.home.exists()
 
 
+@pytest.mark.clocks("failures")
 def test_join_and_status_say_when_a_borrowed_machine_leaves(grid: Grid):
     peer = grid.home()
     words = "--until", "2050-01-31T17:30", "--memory", "8", "--tag", "a,b", "--tag", "c"

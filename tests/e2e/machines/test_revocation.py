@@ -14,7 +14,7 @@ from tests import PATIENCE_S
 from tests.e2e.gates import GATE, Gate
 from tests.e2e.grids import PROGRAM, Grid, runs, tree, until
 
-pytestmark = [pytest.mark.real, pytest.mark.long]
+pytestmark = [pytest.mark.real, pytest.mark.long, pytest.mark.clocks("failures")]
 JOB = (
     GATE
     + "import grid\nprint(sum(grid.map(abs, range(50))), flush=True)\ngate()\nprint(sum(grid.map(abs, range(10))))"

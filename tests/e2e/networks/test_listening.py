@@ -51,6 +51,7 @@ def test_a_machine_without_ipv6_avoids_ports_that_are_taken_for_tcp_or_udp(lab: 
     see_each_other([peer, other.start("--no-discovery", peer.invite)])
 
 
+@pytest.mark.clocks("failures")
 def test_members_meet_again_on_an_ipv6_lan_that_lets_in_only_tcp_and_mdns(lab: Lab) -> None:
     lan = lab.public()
     machines = [lab.machine(name, lan, (6,)) for name in "ab"]

@@ -40,6 +40,7 @@ def test_two_homes_and_a_vm_and_a_laptop_that_moves(lab: Lab) -> None:
     all_read_from(laptop, [desk])
 
 
+@pytest.mark.clocks("failures", "speculation")
 def test_jobs_between_relayed_homes_outlive_a_relay_and_their_submitter(lab: Lab) -> None:
     """The routers pick a new port for each connection, so the homes stay relayed."""
     relays = [lab.machine(f"vm{i}", lab.public()) for i in range(2)]

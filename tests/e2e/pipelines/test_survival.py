@@ -45,6 +45,7 @@ for call in concurrent.futures.as_completed(calls):
 )
 
 
+@pytest.mark.clocks("failures")
 def test_no_finished_call_runs_again_after_the_leader_is_killed(grid: Grid) -> None:
     peers = grow(grid, 3, slots=3)
     job = submit(peers[0], peers, CHAINS)
@@ -147,6 +148,7 @@ def large_blobs(peers: list[Peer]) -> set[str]:
     return found
 
 
+@pytest.mark.clocks("failures")
 def test_a_chain_frees_its_large_values_and_survives_its_leader(grid: Grid) -> None:
     peers = grow(grid, 3)
     job = submit(peers[0], peers, LARGE)

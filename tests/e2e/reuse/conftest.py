@@ -24,7 +24,7 @@ def unshared(grid: Grid, *words: str) -> Peer:
 @pytest.fixture(scope="session")
 def closed(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Peer]:
     """A grid of one peer that shares no folder."""
-    with Grid(tmp_path_factory.mktemp("closed")) as grid:
+    with Grid(tmp_path_factory.mktemp("closed"), shared=True) as grid:
         yield unshared(grid, "--allow-network")
 
 

@@ -44,6 +44,7 @@ main()
 """
 
 
+@pytest.mark.journey
 def test_after_a_typo_the_offered_command_runs_no_task_again(peer: Peer) -> None:
     job = peer.detached(TYPO, "--env", "MODE=fast")
     offers = {peer(*words, job).err.splitlines()[-1] for words in (["wait"], ["logs", "-f"])}
@@ -308,6 +309,7 @@ earlier job makes it last, and the new job takes it before the second machine is
 
 
 @long
+@pytest.mark.clocks("failures")
 def test_reuse_survives_the_loss_of_the_earlier_leader_and_of_its_own(
     grid: Grid, tmp_path: Path
 ) -> None:

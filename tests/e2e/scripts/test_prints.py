@@ -127,6 +127,7 @@ print(list(grid.options(pure=False).map(work, range(4), return_exceptions=True))
 
 
 @pytest.mark.long
+@pytest.mark.clocks("failures")
 def test_what_is_told_of_tasks_that_failed_or_printed_nothing(grid: Grid) -> None:
     first = grid.found()
     second = grid.join(first)

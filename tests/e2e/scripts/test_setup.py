@@ -392,6 +392,7 @@ print(seen)
 
 
 @pytest.mark.long
+@pytest.mark.clocks("failures")
 def test_setup_runs_once_in_each_worker_across_a_takeover(grid: Grid, tmp_path: Path) -> None:
     leader = grid.found()
     others = [grid.join(leader), grid.join(leader)]

@@ -213,6 +213,7 @@ def revive(peers: Sequence[Peer], slots: int = 1) -> None:
 def freeze(peer: Peer) -> list[Pid]:
     """Send SIGSTOP to a peer and all its children, as if a laptop's lid had closed."""
     assert peer.process is not None
+    peer.will_fail()
     peer.process.send_signal(signal.SIGSTOP)  # first, so that it asks for no more children
     stopped: list[Pid] = []
     while more := [pid for pid in peer.processes() if pid not in stopped]:
@@ -331,6 +332,7 @@ class Watched:
         """
         processes = [peer.process for peer in peers if peer.process is not None]
         trees = [pid for peer in peers for pid in peer.processes()]
+        peers[0].will_fail()
         at_s = self.lose()
         for process in processes:
             process.kill()

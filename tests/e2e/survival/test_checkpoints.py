@@ -19,7 +19,7 @@ from tests.e2e.gates import GATE
 from tests.e2e.grids import Grid, Peer, until
 from tests.e2e.survival.jobs import NOTE, Watched, become_idle, can_come_back, grow, revive, submit
 
-pytestmark = pytest.mark.real
+pytestmark = [pytest.mark.real, pytest.mark.clocks("failures")]
 
 EVERYTHING = """
 import dataclasses, os, pathlib, random, sys

@@ -38,6 +38,7 @@ print(open("log.txt").read().split() == [str(i) for i in range(40)], len(os.list
 )
 
 
+@pytest.mark.clocks("failures")
 def test_files_outlive_leader_and_worker(grid: Grid) -> None:
     peers = grow(grid, 3)
     job = submit(peers[0], peers, SCRIPT)

@@ -14,9 +14,11 @@ import pytest
 
 from grid.platform.processes import inner_pid
 from tests.e2e.gates import GATE, Gate
-from tests.e2e.grids import Peer, until
+from tests.e2e.grids import Grid, Peer, until
+from tests.e2e.survival.jobs import grow
 
-pytestmark = pytest.mark.real
+# A leader whose script is killed resigns, and the next election waits for its timeout.
+pytestmark = [pytest.mark.real, pytest.mark.clocks("failures")]
 
 SCRIPT = (
     GATE
@@ -57,7 +59,8 @@ def shown(peer: Peer, job: str) -> str:
 
 
 @pytest.mark.parametrize("victim", [0, 1], ids=["script", "fork-server"])
-def test_script_starts_again_elsewhere(three: list[Peer], tmp_path: Path, victim: int) -> None:
+def test_script_starts_again_elsewhere(grid: Grid, tmp_path: Path, victim: int) -> None:
+    three = grow(grid, 3)
     gate, pids = Gate(tmp_path / "gate"), tmp_path / "pids"
     job = three[0].detached(SCRIPT, *gate.options, "--env", f"PIDS={pids}")
     processes = start_of(pids, 1)
@@ -75,7 +78,8 @@ def test_script_starts_again_elsewhere(three: list[Peer], tmp_path: Path, victim
 
 
 @pytest.mark.long
-def test_script_that_is_killed_each_time_fails_with_the_reason(one: Peer, tmp_path: Path) -> None:
+def test_script_that_is_killed_each_time_fails_with_the_reason(grid: Grid, tmp_path: Path) -> None:
+    one = grid.found()
     gate, pids = Gate(tmp_path / "gate"), tmp_path / "pids"
     job = one.detached(SCRIPT, *gate.options, "--env", f"PIDS={pids}")
     for start in (1, 2, 3):

@@ -14,7 +14,7 @@ import pytest
 from tests.e2e.grids import Grid, Peer
 from tests.e2e.survival.jobs import can_come_back, grow, printed, revive, steady, submit
 
-pytestmark = [pytest.mark.real, pytest.mark.long]
+pytestmark = [pytest.mark.real, pytest.mark.long, pytest.mark.clocks("failures")]
 
 COUNT = 200
 OUT = printed(COUNT)

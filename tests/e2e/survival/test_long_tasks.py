@@ -267,6 +267,7 @@ def has_logged(peer: Peer, job: str, count: int) -> bool:
 
 
 @pytest.mark.long
+@pytest.mark.clocks("failures")
 def test_task_resumes_after_a_kill_a_pause_and_a_power_cut(tmp_path: Path) -> None:
     with Grid(tmp_path) as grid:
         # A paused leader hands the job over unless the job is its owner's. A handover restarts the
@@ -343,6 +344,7 @@ print(sqlite3.connect("data.db").execute("select * from steps").fetchall())
 """
 
 
+@pytest.mark.journey
 def test_resumed_task_has_its_log_database_folders_and_temporary_files(one: Peer) -> None:
     if probe().why:
         pytest.skip("the task needs a /tmp of its own")

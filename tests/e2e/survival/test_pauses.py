@@ -24,7 +24,7 @@ from tests.e2e.survival.jobs import (
     submit,
 )
 
-pytestmark = [pytest.mark.real, pytest.mark.long]
+pytestmark = [pytest.mark.real, pytest.mark.long, pytest.mark.clocks("failures", "speculation")]
 
 COUNT = 120
 

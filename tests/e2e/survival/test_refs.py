@@ -86,6 +86,7 @@ def files(peers: list[Peer], blob: str) -> list[Path]:
 
 
 @pytest.mark.parametrize("leads", [False, True], ids=["helper", "leader"])
+@pytest.mark.clocks("failures")
 def test_what_a_task_stored_outlives_its_peer(grid: Grid, leads: bool) -> None:
     peers = grow(grid, 3)
     job, blobs = stored(peers)
@@ -113,6 +114,7 @@ def test_what_a_task_stored_is_made_again_when_all_copies_are_lost(grid: Grid) -
     assert "3" in job.wasted()
 
 
+@pytest.mark.clocks("failures")
 def test_what_the_script_stored_is_there_again_with_its_next_leader(grid: Grid) -> None:
     peers = grow(grid, 3)
     job = submit(peers[0], peers, DRIVER_STORES)
@@ -129,6 +131,7 @@ def test_what_the_script_stored_is_there_again_with_its_next_leader(grid: Grid) 
     ), (done, job.logs())
 
 
+@pytest.mark.clocks("failures")
 def test_connected_process_reads_what_was_stored_on_a_peer_that_died(
     grid: Grid, tmp_path: Path
 ) -> None:

@@ -38,6 +38,7 @@ print("last", last)
 
 
 @pytest.mark.parametrize("count", [1_500, pytest.param(6_000, marks=pytest.mark.full)])
+@pytest.mark.clocks("failures")
 def test_leaders_of_a_serial_script_die_and_nothing_shown_changes(
     tmp_path: Path, count: int
 ) -> None:

@@ -44,6 +44,7 @@ def explained(peer, job):
     )
 
 
+@pytest.mark.clocks("failures")
 def test_a_job_waits_on_machines_that_cannot_install_it_until_another_joins(grid, online, tmp_path):
     gate = Gate(tmp_path / "gate")
     laptop = start(grid, "laptop", online)
@@ -71,6 +72,7 @@ def test_a_job_waits_on_machines_that_cannot_install_it_until_another_joins(grid
     assert one.show(job)["leader"] == late.id
 
 
+@pytest.mark.clocks("failures")
 def test_the_laptop_can_be_closed_once_one_replica_has_prepared_the_job(grid, online, tmp_path):
     gate = Gate(tmp_path / "gate")
     laptop = start(grid, "laptop", online)

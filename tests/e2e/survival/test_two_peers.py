@@ -22,7 +22,7 @@ from tests.e2e.survival.jobs import (
     submit,
 )
 
-pytestmark = [pytest.mark.real, pytest.mark.long]
+pytestmark = [pytest.mark.real, pytest.mark.long, pytest.mark.clocks("failures")]
 
 COUNT = 60
 OUT = printed(COUNT)

@@ -14,7 +14,7 @@ from tests.e2e.gates import Gate
 from tests.e2e.grids import Done, Grid
 from tests.e2e.survival.jobs import Diary, Watched, grow, printed, steady, submit
 
-pytestmark = pytest.mark.real
+pytestmark = [pytest.mark.real, pytest.mark.clocks("failures", "speculation")]
 
 COUNT = 120
 OUT = printed(COUNT)

@@ -15,6 +15,7 @@ pytestmark = [pytest.mark.real, pytest.mark.long]
 SCRIPT = GATE + "import acme, grid\nprint(*set(grid.map(lambda _: gate() or acme.WHO, range(9))))"
 
 
+@pytest.mark.clocks("failures")
 def test_private_wheel_outlives_its_submitter_and_skips_another_platform(grid, tmp_path):
     tag = "py3-none-" + sysconfig.get_platform().replace("-", "_").replace(".", "_")
     gate = Gate(tmp_path / "gate")

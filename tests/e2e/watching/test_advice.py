@@ -57,6 +57,7 @@ def peers(grid: Grid) -> list[Peer]:
 
 
 @pytest.mark.long
+@pytest.mark.clocks("failures")
 def test_one_slow_task(peers: list[Peer]) -> None:
     found = advice_after_a_kill(
         peers, "slow_task", "if i == 19: gate()", "list(grid.map(work, range(20)))"
@@ -66,6 +67,7 @@ def test_one_slow_task(peers: list[Peer]) -> None:
 
 
 @pytest.mark.long
+@pytest.mark.clocks("failures")
 def test_serial_script(peers: list[Peer]) -> None:
     advice_after_a_kill(peers, "serial_script", "pass", "list(grid.map(work, range(20))); gate()")
     # The third peer's copy of the trace may be older than the one that has just shown the cause.
@@ -75,6 +77,7 @@ def test_serial_script(peers: list[Peer]) -> None:
 
 
 @pytest.mark.long
+@pytest.mark.clocks("failures")
 def test_slow_machine(peers: list[Peer]) -> None:
     task = f"time.sleep(0.4 if grid.context().peer == {peers[2].id!r} else 0.05)"
     found = advice_after_a_kill(peers, "slow_machine", task, ENDLESS)
@@ -82,6 +85,7 @@ def test_slow_machine(peers: list[Peer]) -> None:
 
 
 @pytest.mark.long
+@pytest.mark.clocks("failures")
 def test_task_that_grows(peers: list[Peer]) -> None:
     task = "if i == 19: [(b'x' * (3 << 20), time.sleep(0.1)) for _ in range(300)]; gate()"
     found = advice_after_a_kill(peers, "memory", task, "list(grid.map(work, range(20)))")
@@ -89,6 +93,7 @@ def test_task_that_grows(peers: list[Peer]) -> None:
 
 
 @pytest.mark.long
+@pytest.mark.clocks("failures")
 def test_slow_link(lab: Lab) -> None:
     subnet = lab.public()
     first, second, third = (lab.machine(name, subnet) for name in ("first", "second", "third"))
@@ -100,6 +105,7 @@ def test_slow_link(lab: Lab) -> None:
     assert "third" in found["text"]
 
 
+@pytest.mark.journey
 def test_tasks_lists_running_and_failed_tasks(one: Peer, tmp_path: Path) -> None:
     gate = Gate(tmp_path / "gate")
     task = "gate() if i == 2 else 1 / (i * grid.context().attempt)"

@@ -24,7 +24,7 @@ from tests.e2e.gates import GATE, Gate
 from tests.e2e.grids import Grid, Peer, runs
 from tests.program import until
 
-pytestmark = pytest.mark.real
+pytestmark = [pytest.mark.real, pytest.mark.clocks("failures")]
 
 JOB = """
 import os, time, grid

@@ -272,6 +272,7 @@ os.execv(sys.executable, [sys.executable, "-S", "-c", f"import os; os.write({opt
 
 
 @pytest.mark.parametrize("killed", ["bubblewrap", "the peer"])
+@pytest.mark.clocks("failures")
 def test_nothing_is_left_of_a_sandbox_that_was_starting(bwrap: str, killed: str) -> None:
     read, write = os.pipe()  # holds bubblewrap between making its child and letting that go on
     held = [bwrap, "--unshare-user", "--unshare-pid", "--userns-block-fd", str(read), "true"]
