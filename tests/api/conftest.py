@@ -7,15 +7,20 @@ from pathlib import Path
 
 import pytest
 
-from grid.api.settings.modules import MODULES
 from tests.api.fake_peer import FakePeer, driving
 
 
+@pytest.fixture(autouse=True)
+def no_earlier_modules(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Hide the test modules from the check for changes in a script's own modules.
+
+    Each call would otherwise take milliseconds to scan them, and would depend on earlier tests.
+    """
+    monkeypatch.setattr("grid.api.settings.modules.MODULES._imported", {})
+    monkeypatch.setattr("grid.api.settings.modules.MODULES._last", (None, []))
+
+
 @pytest.fixture
-def peer(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[FakePeer]:
-    # Each submit checks the script's own modules for changes. Here those would be all the test
-    # modules that pytest has collected, which would take milliseconds for each call.
-    monkeypatch.setattr(MODULES, "_imported", {})
-    monkeypatch.setattr(MODULES, "_last", (None, []))
+def peer(tmp_path: Path) -> Iterator[FakePeer]:
     with driving(tmp_path / "peer") as fake:
         yield fake
