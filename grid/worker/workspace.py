@@ -420,9 +420,12 @@ class _Builder:
         # to compute a lost one again.
         if not spec.options.verify and not _is_connected(spec):
             runner.stores_results = lambda: features.FUTURES in services.needs(spec)
-        runner.separates_gpu_tasks = not self._all_see_gpus
+        # The callback must not refer to `self`. It outlives the job, and would keep the job's data
+        # in memory.
+        all_see_gpus = self._all_see_gpus
+        runner.separates_gpu_tasks = not all_see_gpus
         processes.gpu_variables = lambda leased, asked: gpu_devices.variables(
-            services.slots.gpus, leased, asked or self._all_see_gpus
+            services.slots.gpus, leased, asked or all_see_gpus
         )
         processes.free_idle = partial(idle.free, runner.workers)
         processes.on_exceeded = lambda error: nursery.start_soon(_give_up, error)
