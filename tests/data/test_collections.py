@@ -20,7 +20,7 @@ from tests.examples.conftest import three_peers as three_peers
 from tests.examples.harness import INSTALL_S, ThreePeers
 from tests.program import shell
 
-pytestmark = pytest.mark.real
+pytestmark = [pytest.mark.real, pytest.mark.clocks("failures")]
 
 COLLECTIONS = Path(__file__).with_name("collections_script.py")
 PACKAGES = ("--with", f"dask[array,dataframe]=={version('dask')}", "--with", "joblib")
@@ -172,7 +172,6 @@ def test_leader_dies_amid_a_shuffle(three_peers: ThreePeers) -> None:
 
 
 @pytest.mark.long
-@pytest.mark.clocks("failures")
 def test_new_leader_has_the_results_of_finished_calls(three_peers: ThreePeers) -> None:
     peers = three_peers.whole()
     job = jobs.submit(peers[0], peers, jobs.NOTE + REPLAYED, *PACKAGES)

@@ -227,7 +227,7 @@ async def test_a_lookup_finds_a_peer_by_its_id(autojump_clock: MockClock) -> Non
 
 @pytest.mark.long
 async def test_no_store_storm(autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setitem(Protocol.__init__.__kwdefaults__, "k", 2)
+    monkeypatch.setattr("dht.kademlia.protocol.K", 2)
     # full buckets: most contacts are replacements only
     monkeypatch.setattr("dht.kademlia.routing.DEPTH_STEP", 1)
     async with trio.open_nursery() as nursery:

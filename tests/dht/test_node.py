@@ -187,7 +187,7 @@ async def test_no_subtree_of_ids_stays_unknown(
     half.
     """
     # With such small buckets, 60 peers behave like 200 peers with buckets of the usual size.
-    monkeypatch.setitem(Protocol.__init__.__kwdefaults__, "k", 6)
+    monkeypatch.setattr("dht.kademlia.protocol.K", 6)
     async with trio.open_nursery() as nursery:
         grid = memory_grid(nursery, latency_s=0.01, jitter_s=0.04)
         await grid.start_all(60)

@@ -11,6 +11,7 @@ from tests.examples.harness import INSTALL_S, ThreePeers
 from tests.program import ROOT
 
 pytestmark = [
+    pytest.mark.clocks("failures"),
     pytest.mark.real,
     pytest.mark.long,
     pytest.mark.full,

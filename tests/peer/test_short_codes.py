@@ -26,9 +26,9 @@ async def test_the_invite_is_revoked_if_the_machine_never_joins(autojump_clock: 
         admission.sync = Mock(**{"roster.uses.return_value": []})
         profile = Mock(listening=peer.address, hosts=list, addresses=tuple)
 
-        def type_code(event: str, data: dict[str, Any]) -> None:
+        def type_code(event: str, data: Any) -> None:
             admission.invite.assert_not_called()
-            code = ShortCode.parse(data["code"])
+            code = ShortCode.parse(data.code)
             nursery.start_soon(redeem, world.network("new"), code, [peer.address])
 
         call, began_s = Mock(params={}, event=AsyncMock(side_effect=type_code)), trio.current_time()

@@ -148,7 +148,13 @@ def test_names_and_encodings_of_scripts(peer: Peer, name: str, source: bytes, ou
     ],
     ids=["exit 3", "exit text", "raises", "SIGTERM", "SIGKILL", "os._exit", "abort"],
 )
-def test_exit_status_is_the_scripts(peer: Peer, script: str, status: int, told: str) -> None:
+@pytest.mark.clocks("failures")
+def test_exit_status_is_the_scripts(
+    request: pytest.FixtureRequest, script: str, status: int, told: str
+) -> None:
+    # A leader whose script is killed resigns, and the shared peers have no election timeout.
+    resigns = told == "SIGKILL"
+    peer = request.getfixturevalue("grid").found() if resigns else request.getfixturevalue("peer")
     done = peer.job(script)
     assert (done.status, done.out) == (status, "out\n"), done
     assert told in done.err
