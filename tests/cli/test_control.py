@@ -101,12 +101,15 @@ class Server:
             raise
 
     async def torn(self, call: Call) -> None:
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(self.flood, call)
-            # The client reads nothing, so the flood blocks in the middle of an event.
-            await trio.testing.wait_all_tasks_blocked()
-            nursery.cancel_scope.cancel()
-        self.finished.set()
+        try:
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(self.flood, call)
+                # The client reads nothing, so the flood blocks in the middle of an event.
+                await trio.testing.wait_all_tasks_blocked()
+                nursery.cancel_scope.cancel()
+        finally:
+            # The torn event closes the connection, which may cancel this handler at once.
+            self.finished.set()
         await trio.sleep_forever()
 
     async def own_network(self, call: Call) -> None:
