@@ -1,8 +1,7 @@
 """Fixtures that provide real grids for the end-to-end tests.
 
 The grids `one` and `three` are shared, so a test must leave them as it found them. Each test module
-gets empty working folders on them. Chance decides which modules share a test process, and a file
-that one module has left could shadow an import in another module's script.
+gets its own, except among the journeys (see `_lifetime`).
 """
 
 from __future__ import annotations
@@ -13,6 +12,7 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from pathlib import Path
+from typing import Literal
 
 import pytest
 
@@ -43,7 +43,18 @@ def cables() -> Iterator[Cables]:
         made.remove()
 
 
-@pytest.fixture(scope="session")
+def _lifetime(fixture_name: str, config: pytest.Config) -> Literal["session", "module"]:
+    """Return the scope of the shared grids.
+
+    Chance decides which modules run in the same test process, so a grid that outlived its module
+    could fail another module by chance. In a long run, it would also use more processor time while
+    idle than a new grid needs to start. Only the journeys, which are a test or two from each of
+    many modules, keep their grids, so that the README's command stays quick.
+    """
+    return "session" if config.option.markexpr in ("quick", "journey") else "module"
+
+
+@pytest.fixture(scope=_lifetime)
 def _one(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Peer]:
     with Grid(tmp_path_factory.mktemp("one"), shared=True) as grid:
         peer = grid.found()
@@ -53,7 +64,7 @@ def _one(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Peer]:
         assert "this peer failed on" not in peer.log.read_text(), peer.log.read_text()
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope=_lifetime)
 def _three(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[Peer]]:
     with Grid(tmp_path_factory.mktemp("three"), shared=True) as grid:
         first = grid.found()
@@ -70,7 +81,10 @@ def _three(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[Peer]]:
 
 
 def _with_module_folder(peer: Peer, request: pytest.FixtureRequest) -> Peer:
-    """Make the peer's commands run in a folder that belongs to the requesting test module."""
+    """Make the peer's commands run in a folder that belongs to the requesting test module.
+
+    A file that one module has left could otherwise shadow an import in another module's script.
+    """
     peer.folder = peer.home.with_name(f"{peer.home.name}-{request.module.__name__}")
     peer.folder.mkdir(exist_ok=True)
     return peer
