@@ -9,7 +9,7 @@ the test asks for them with a mark:
     def test_job_outlives_its_leader(grid): ...
 
 A grid keeps the clocks of the test that created it, so a module with a shared grid is marked as a
-whole. `pytest --users-clocks` turns all clocks on for all tests. Outside pytest, as in the
+whole. `pytest --users-clocks` turns all clocks on for all tests. Outside the tests, as in the
 benchmarks, all clocks run.
 
 `tests.program.PROGRAM` calls `stop` before it imports the command line. The values that the product
@@ -42,8 +42,10 @@ CLOCKS = {
 }
 """For each clock, the names in the product and the values that stop it."""
 
-stopped: frozenset[str] = frozenset()
-"""The clocks that are stopped in the current test. `tests/conftest.py` sets this."""
+stopped = frozenset(filter(None, os.environ.get(VARIABLE, "").split(",")))
+"""The clocks that are stopped in the current test. `tests/conftest.py` sets this, and a program
+that a test starts gets it from its environment.
+"""
 stoppable: frozenset[str] = frozenset()
 """The clocks that are stopped in a test without a mark, and in the grids that all tests share."""
 
@@ -59,7 +61,7 @@ def stop(is_peer: bool) -> None:
     Other commands than `grid join` don't import the daemon, and this function doesn't make them.
     Raises AttributeError if the product no longer has one of the names in `CLOCKS`.
     """
-    for clock in filter(None, os.environ.get(VARIABLE, "").split(",")):
+    for clock in sorted(stopped):
         for target, value in CLOCKS[clock].items():
             module, _, path = target.partition(":")
             if module.startswith("grid.") and not is_peer:
