@@ -33,14 +33,20 @@ async def until_copied(
 ) -> bool:
     """Wait until a majority of the job's replicas has all its files, and return True.
 
-    Return False if the job ends or `DURABLE_S` passes first. `report_missing` is called
-    periodically with the number of bytes that remain to be copied.
+    Return False if the job ends, this peer stops leading it, or `DURABLE_S` passes first.
+    `report_missing` is called periodically with the number of bytes that remain to be copied.
     """
     blobs, copied = dict(replica.info.blobs), False
 
     async def until_over() -> None:
         while output.outcome is None:
             await output.updated.park()
+        nursery.cancel_scope.cancel()
+
+    async def until_deposed() -> None:
+        # `copies` belongs to this leadership, and hears of no further copies once that has ended.
+        while replica.leads():
+            await replica.progress.park()
         nursery.cancel_scope.cancel()
 
     async def keep_reporting() -> None:
@@ -50,6 +56,7 @@ async def until_copied(
 
     async with trio.open_nursery() as nursery:
         nursery.start_soon(until_over)
+        nursery.start_soon(until_deposed)
         nursery.start_soon(keep_reporting)
         copied = await copies.durable(blobs, replica.voters, DURABLE_S)
         nursery.cancel_scope.cancel()
