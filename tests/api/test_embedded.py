@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import os
 import signal
 import subprocess
@@ -13,6 +14,8 @@ import pytest
 
 import grid
 from tests import PATIENCE_S
+from tests.e2e.cases import case, outcome  # noqa: F401 - the fixture `done`
+from tests.e2e.grids import Done
 
 ROOT = Path(grid.__file__).parent.parent
 
@@ -161,25 +164,6 @@ def test_header_options_hold_and_tags_dont_choose(tmp_path: Path) -> None:
     assert once.stdout.endswith("] sevens\n")
 
 
-@pytest.mark.real
-def test_memory_of_a_call_is_its_limit(tmp_path: Path) -> None:
-    done = run(
-        tmp_path,
-        """
-        import grid
-
-        def take(size):
-            return len(bytearray(size))
-
-        small, large = grid.options(memory="200M"), grid.options(memory="1G")
-        for calls in (small, large, small):
-            print(calls.submit(take, 300 << 20).exception())
-        """,
-    )
-    lines = done.stdout.splitlines()
-    assert [line == "None" for line in lines] == [False, True, False], done.stdout + done.stderr
-
-
 def test_header_that_is_wrong_is_said(tmp_path: Path) -> None:
     done = run(tmp_path, HEADER.replace("retries", "retrys"))
     assert done.returncode == 1
@@ -188,16 +172,6 @@ def test_header_that_is_wrong_is_said(tmp_path: Path) -> None:
     )
     assert (
         "GridError: the embedded grid did not start (exit status 2): stderr says why" in done.stderr
-    )
-
-
-@pytest.mark.long
-@pytest.mark.real
-def test_connect_after_the_first_map_says_what_to_do(tmp_path: Path) -> None:
-    done = run(tmp_path, "import grid\nprint(*grid.map(abs, [-1]))\ngrid.connect()\n")
-    assert done.stdout == "1\n"
-    assert done.stderr.rstrip().endswith(
-        "on an embedded grid already: call grid.connect() before the first map or submit"
     )
 
 
@@ -225,10 +199,9 @@ def test_script_that_fails_does_not_wait_for_its_stages(tmp_path: Path) -> None:
         tmp_path,
         """
         import grid, time
-        futures = [grid.submit(time.sleep, 100) for _ in range(4)]
+        futures = [grid.submit(time.sleep, 1000) for _ in range(4)]
         raise RuntimeError("enough")
         """,
-        timeout_s=40.0,
     )
     assert done.returncode == 1
     assert done.stderr.rstrip().endswith("RuntimeError: enough")
@@ -240,7 +213,7 @@ def test_embedded_grid_killed_in_mid_job_is_one_line(tmp_path: Path) -> None:
         tmp_path,
         """
         import grid, os, signal, time
-        future = grid.submit(time.sleep, 100)
+        future = grid.submit(time.sleep, 1000)
         from grid.api.session import current
         os.kill(current._embedded.process.pid, signal.SIGKILL)
         try:
@@ -248,7 +221,6 @@ def test_embedded_grid_killed_in_mid_job_is_one_line(tmp_path: Path) -> None:
         except grid.GridError as error:
             print(error)
         """,
-        timeout_s=40.0,
     )
     assert (
         done.stdout
@@ -264,7 +236,7 @@ def test_interrupt_reaches_the_script_alone(tmp_path: Path) -> None:
         textwrap.dedent(
             """
             import grid, time
-            future = grid.submit(time.sleep, 100)
+            future = grid.submit(time.sleep, 1000)
             try:
                 print("ready", flush=True)
                 future.result()
@@ -346,31 +318,6 @@ def test_what_an_installed_package_has_only_once(tmp_path: Path) -> None:
 
 
 @pytest.mark.real
-def test_warning_names_the_line_of_the_script(tmp_path: Path) -> None:
-    done = run(
-        tmp_path,
-        """
-        import grid
-        data = bytes(11 << 20)
-        def one(x): return len(data)
-        def two(x): return len(data)
-        def three(x): return len(data)
-        list(grid.map(one, [0]))
-        grid.submit(two, 0).result()
-        with grid.Executor() as executor: executor.submit(three, 0).result()
-        """,
-    )
-    lines = [
-        line.rpartition("job.py:")[2].partition(" captures")[0]
-        for line in done.stderr.splitlines()
-        if "captures" in line
-    ]
-    assert lines == ["7: UserWarning: one", "8: UserWarning: two", "9: UserWarning: three"], (
-        done.stderr
-    )
-
-
-@pytest.mark.real
 @pytest.mark.parametrize("ending", ["future.result()", "pass"])
 def test_internal_error_ends_the_script_with_a_message(tmp_path: Path, ending: str) -> None:
     script = f"""
@@ -403,3 +350,52 @@ def test_executors_and_callbacks_work_where_python_starts_no_more_threads(tmp_pa
         """
     done = run(tmp_path, script)
     assert (done.returncode, done.stdout) == (0, "190\n7\n"), done.stderr
+
+
+# ---- cases that share a job ----
+
+embedded = functools.partial(case, ways=["python"], python_slots=2)
+
+
+@embedded("""
+import grid
+
+def take(size):
+    return len(bytearray(size))
+
+small, large = grid.options(memory="200M"), grid.options(memory="1G")
+for calls in (small, large, small):
+    print(calls.submit(take, 300 << 20).exception())
+""")
+def test_memory_of_a_call_is_its_limit(done: Done) -> None:
+    lines = done.out.splitlines()
+    assert [line == "None" for line in lines] == [False, True, False], done.out + done.err
+
+
+@embedded("""
+import grid
+data = bytes(11 << 20)
+def one(x): return len(data)
+def two(x): return len(data)
+def three(x): return len(data)
+list(grid.map(one, [0]))
+grid.submit(two, 0).result()
+with grid.Executor() as executor: executor.submit(three, 0).result()
+""")
+def test_warning_names_the_line_of_the_script(done: Done) -> None:
+    lines = [
+        line.rpartition("line_of_the_script.py:")[2].partition(" captures")[0]
+        for line in done.err.splitlines()
+        if "captures" in line
+    ]
+    assert lines == ["7: UserWarning: one", "8: UserWarning: two", "9: UserWarning: three"], (
+        done.err
+    )
+
+
+@embedded("import grid\nprint(*grid.map(abs, [-1]))\ngrid.connect()\n")
+def test_connect_after_the_first_map_says_what_to_do(done: Done) -> None:
+    assert done.out == "1\n"
+    assert done.err.rstrip().endswith(
+        "on an embedded grid already: call grid.connect() before the first map or submit"
+    )

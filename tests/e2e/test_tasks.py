@@ -10,6 +10,9 @@ from pathlib import Path
 
 import pytest
 
+from grid.ipc.frames import BODY_BYTES_MAX
+from grid.protocol.limits import ARGUMENT_MEMORY_BYTES_MAX, RESULT_MEMORY_BYTES_MAX
+from tests import PATIENCE_S
 from tests.e2e.cases import case, outcome  # noqa: F401 - the fixture `done`
 from tests.e2e.grids import NO_PACKAGES, Done, Grid, Peer, runs
 
@@ -23,8 +26,8 @@ def peer(three: list[Peer]) -> Peer:
 
 
 @pytest.mark.long
-def test_what_scripts_define_does_in_tasks_what_it_does_at_home(peer: Peer) -> None:
-    runs(peer.job((Path(__file__).parents[1] / "api" / "names_script.py").read_text()), "done\n")
+def test_what_scripts_define_does_in_tasks_what_it_does_at_home(one: Peer) -> None:
+    runs(one.job((Path(__file__).parents[1] / "api" / "names_script.py").read_text()), "done\n")
 
 
 def catching(body: str, call: str = "grid.submit(work).result()") -> str:
@@ -212,7 +215,7 @@ def test_task_that_exits_its_process(one: Peer) -> None:
 
 
 def test_task_over_its_time(one: Peer) -> None:
-    body = "def work():\n    time.sleep(60)"
+    body = "def work():\n    time.sleep(1000)"
     assert caught(one.job(catching(body), "--task-timeout", "300ms")).startswith("TaskTimeout")
     call = "grid.options(task_timeout=0.3).submit(work).result()"
     assert caught(one.job(catching(body, call))).startswith("TaskTimeout")
@@ -238,7 +241,7 @@ print([type(x).__name__ for x in found if isinstance(x, Exception)], sum(x for x
     runs(peer.job(script), f"['WorkerDied'] {sum(range(100)) - 37}\n")
 
 
-def test_retries(peer: Peer, one: Peer) -> None:
+def test_retries(one: Peer) -> None:
     script = """
 import grid
 def work(i):
@@ -248,14 +251,14 @@ def work(i):
 # The failure of a slow task's twin would use up a retry, and only pure tasks get twins.
 print(list(grid.options(pure=False).map(work, range(6))))
 """
-    runs(peer.job(script, "--retries", "2"), "[2, 2, 2, 2, 2, 2]\n")
+    runs(one.job(script, "--retries", "2"), "[2, 2, 2, 2, 2, 2]\n")
     failed = one.job(script, "--retries", "1")
     assert failed.status == 1
     assert "RuntimeError: not yet" in failed.err
 
 
 def test_job_over_its_time(one: Peer) -> None:
-    done = one.job("import time\nprint('begun', flush=True)\ntime.sleep(60)", "--timeout", "1s")
+    done = one.job("import time\nprint('begun', flush=True)\ntime.sleep(1000)", "--timeout", "1s")
     assert done.status == 124
     assert "begun\n".startswith(done.out)
     assert "1 s" in done.error
@@ -267,19 +270,20 @@ def test_empty_script(one: Peer) -> None:
 
 
 @pytest.mark.long
-def test_argument_of_200_megabytes(peer: Peer) -> None:
-    script = """
+def test_argument_and_result_that_fit_neither_a_frame_nor_the_peers_memory(peer: Peer) -> None:
+    large = max(BODY_BYTES_MAX, ARGUMENT_MEMORY_BYTES_MAX, RESULT_MEMORY_BYTES_MAX) + (1 << 20)
+    script = f"""
 import grid
 def size(data, i): return len(data), data[i], data[-1]
-data = bytes(200 << 20)[:-1] + b"x"
+data = bytes({large})[:-1] + b"x"
 print(grid.submit(size, data, 5).result())
 ref = grid.put(data)
 print(set(grid.map(size, [ref] * 4, range(4))))
 def back(n): return bytes(n)
-print(len(grid.submit(back, 200 << 20).result()))
+print(len(grid.submit(back, {large}).result()))
 """
     done = peer.job(script)
-    runs(done, f"({200 << 20}, 0, 120)\n{{({200 << 20}, 0, 120)}}\n{200 << 20}\n")
+    runs(done, f"({large}, 0, 120)\n{{({large}, 0, 120)}}\n{large}\n")
 
 
 def test_prints_of_tasks_are_prefixed_and_kept(peer: Peer) -> None:
@@ -315,7 +319,7 @@ with grid.connect() as connection:
         env=peer.environment(),
         capture_output=True,
         text=True,
-        timeout=60,
+        timeout=PATIENCE_S,
         check=False,
     )
     assert (done.returncode, done.stdout) == (0, "45 64\n"), done.stderr
