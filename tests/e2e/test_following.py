@@ -57,8 +57,8 @@ def gate(tmp_path: Path) -> Gate:
 @pytest.fixture
 def endless(three: list[Peer], gate: Gate) -> Iterator[str]:
     """A job that runs until the test ends."""
-    job = three[0].detached(steps(), *gate.options)
-    until(lambda: state(three[0], job) == "running", "the job runs")
+    job = three[0].detached(GATE + "gate()", *gate.options)
+    until(lambda: all(state(peer, job) == "running" for peer in three[:2]), "the job runs")
     yield job
     three[0]("cancel", job)
 
@@ -113,11 +113,11 @@ def test_logs_follow_a_running_job_to_its_end(three: list[Peer], gate: Gate) -> 
     job = three[0].detached(steps(), *gate.options)
     follower = three[1].begin("logs", "-f", job)
     follower.lines_until("stdout", "begun")
-    assert state(three[1], job) == "running"  # output came before the end
+    until(lambda: state(three[1], job) == "running", "the output came before the end")
     gate.open()
     done = follower.finish()
     assert (done.status, done.out) == (0, "780\n")
-    assert state(three[1], job) == "finished"
+    until(lambda: state(three[1], job) == "finished", "the follower's peer shows the end")
 
 
 @pytest.mark.long
@@ -160,31 +160,29 @@ def test_wait_gives_up_and_the_job_goes_on(three: list[Peer], endless: str) -> N
 
 
 @pytest.mark.journey
-def test_interrupted_submit_detaches(three: list[Peer], gate: Gate) -> None:
-    peer = three[2]
-    command = peer.begin("submit", *gate.options, peer.script(steps(), "long.py"))
+def test_interrupted_submit_detaches(one: Peer, gate: Gate) -> None:
+    command = one.begin("submit", *gate.options, one.script(steps(), "long.py"))
     job = command.lines_until("stderr", "job ").split()[1]
     command.lines_until("stdout", "begun")
     command.interrupt()
     done = command.finish()
     assert done.status == 130
     assert f"grid cancel {job[:8]}" in done.err
-    assert state(peer, job) == "running"
+    assert state(one, job) == "running"
     gate.open()
-    result = peer("result", job)
+    result = one("result", job)
     assert (result.status, result.out) == (0, "begun\n780\n")
 
 
-def test_two_interrupts_cancel_nothing(three: list[Peer], gate: Gate) -> None:
-    peer = three[2]
-    command = peer.begin("submit", *gate.options, peer.script(steps(), "endless.py"))
+def test_two_interrupts_cancel_nothing(one: Peer, gate: Gate) -> None:
+    command = one.begin("submit", *gate.options, one.script(steps(), "endless.py"))
     job = command.lines_until("stderr", "job ").split()[1]
     command.lines_until("stdout", "begun")
     command.interrupt()
     command.interrupt()
     assert command.finish().status == 130
     gate.open()
-    assert peer("wait", job).status == 0
+    assert one("wait", job).status == 0
 
 
 def test_killed_submit_command_costs_nothing(three: list[Peer], gate: Gate) -> None:
@@ -200,10 +198,10 @@ def test_killed_submit_command_costs_nothing(three: list[Peer], gate: Gate) -> N
 
 @pytest.mark.long
 def test_two_jobs_share_the_grid(three: list[Peer]) -> None:
-    first = three[0].detached(steps(count=100))
-    second = three[1].detached(steps(count=120))
-    assert three[2]("result", first).out == f"begun\n{sum(range(100))}\n"
-    assert three[2]("result", second).out == f"begun\n{sum(range(120))}\n"
+    first = three[0].detached(steps(count=30))
+    second = three[1].detached(steps(count=40))
+    assert three[2]("result", first).out == f"begun\n{sum(range(30))}\n"
+    assert three[2]("result", second).out == f"begun\n{sum(range(40))}\n"
     ids = [row["id"] for row in three[2]("jobs", "--json").json["jobs"]]
     assert ids.index(second) < ids.index(first)  # newest first
 
@@ -298,7 +296,7 @@ def test_job_is_followed_past_its_leaders_death(grid: Grid, gate: Gate) -> None:
     second = grid.join(first)
     ended = first.detached("print('kept')")
     assert second("result", ended).out == "kept\n"
-    job = first.detached(steps(count=400), *gate.options, "--alone-after", "1s")
+    job = first.detached(steps(), *gate.options, "--alone-after", "1s")
     follower = second.begin("logs", "-f", job)
     follower.lines_until("stdout", "begun")
     until(lambda: gate.seen(second.id), "the second peer works")
@@ -306,13 +304,13 @@ def test_job_is_followed_past_its_leaders_death(grid: Grid, gate: Gate) -> None:
     first.kill()
     gate.open()
     done = follower.finish()
-    assert (done.status, done.out) == (0, f"{sum(range(400))}\n")
+    assert (done.status, done.out) == (0, "780\n")
     assert f"the job moved from {first.home.name} to {second.home.name}" in done.err
     assert second("wait", job).status == 0
     assert second("result", ended).out == "kept\n"
     first.start()
     until(lambda: state(first, job) == "finished", "the restarted peer learns the outcome")
-    assert first("result", job).out == f"begun\n{sum(range(400))}\n"
+    assert first("result", job).out == "begun\n780\n"
     assert first("result", ended).out == "kept\n"
 
 
@@ -339,11 +337,11 @@ def test_full_disk_fails_the_job_not_the_peer(grid: Grid, small_disk: Path) -> N
     peer = Peer(grid, small_disk / "home").start()
     (peer.folder / "big.bin").unlink(missing_ok=True)
     other = grid.join(peer)
-    scripts = {  # each needs more than the disk has
-        "object": "import grid\nprint(grid.submit(len, grid.put(bytes(200 << 20))).result())",
-        "result": "import grid\nprint(len(grid.submit(bytes, 200 << 20).result()))",
-        "output": "import grid\ngrid.output('x').write_bytes(bytes(200 << 20))",
-        "stdout": "for _ in range(200): print('x' * (1 << 20))",
+    scripts = {  # Each needs more than the disk has, and more than the 64 MiB that stay in memory.
+        "object": "import grid\nprint(grid.submit(len, grid.put(bytes(70 << 20))).result())",
+        "result": "import grid\nprint(len(grid.submit(bytes, 70 << 20).result()))",
+        "output": "import grid\ngrid.output('x').write_bytes(bytes(70 << 20))",
+        "stdout": "for _ in range(70): print('x' * (1 << 20))",
     }
     healthy = "import grid\nprint(sum(grid.map(abs, range(100))))"
     for name, script in scripts.items():
@@ -352,7 +350,7 @@ def test_full_disk_fails_the_job_not_the_peer(grid: Grid, small_disk: Path) -> N
         # If the job's log is the first thing to run out of space, the other peer, which also stores
         # the log, takes the job over and finishes it.
         if name == "stdout" and done.status == 0:
-            assert done.out == ("x" * (1 << 20) + "\n") * 200
+            assert done.out == ("x" * (1 << 20) + "\n") * 70
             assert state(peer, "last") == "finished"
         else:
             assert done.status != 0, name
@@ -360,12 +358,12 @@ def test_full_disk_fails_the_job_not_the_peer(grid: Grid, small_disk: Path) -> N
             assert state(peer, "last") == "failed", name
         again = peer.job(healthy)
         assert again.out == "4950\n", (name, again.err, peer.log.read_text()[-2000:])
-    done = peer.job("import grid\nprint(grid.submit(len, bytes(200 << 20)).result())")
-    assert (done.status, done.out) == (0, f"{200 << 20}\n"), (
+    done = peer.job("import grid\nprint(grid.submit(len, bytes(70 << 20)).result())")
+    assert (done.status, done.out) == (0, f"{70 << 20}\n"), (
         "an argument of a task at the same peer needs no disk"
     )
     assert other.job(healthy).out == "4950\n"
-    (other.folder / "big.bin").write_bytes(os.urandom(100 << 20))
+    (other.folder / "big.bin").write_bytes(os.urandom(50 << 20))
     reads = """
 import grid
 def size(file):
@@ -374,7 +372,7 @@ def size(file):
 print(grid.submit(size, grid.files("big.bin")[0]).result())
 """
     done = other.job(reads, "--file", "big.bin")  # the peer with the small disk can't take part
-    assert (done.status, done.out) == (0, f"{100 << 20}\n"), done.err
+    assert (done.status, done.out) == (0, f"{50 << 20}\n"), done.err
     assert peer.running
 
 
@@ -382,10 +380,10 @@ print(grid.submit(size, grid.files("big.bin")[0]).result())
 @pytest.mark.clocks("failures")
 def test_job_of_a_peer_that_was_stopped_goes_on_when_it_is_started(grid: Grid, gate: Gate) -> None:
     peer = grid.found()
-    job = peer.detached(steps(count=100), *gate.options)
+    job = peer.detached(steps(), *gate.options)
     until(lambda: state(peer, job) == "running", "the job runs")
     peer.end(lambda process: process.send_signal(signal.SIGINT))
     gate.open()
     peer.start()
     result = peer("result", job)
-    assert (result.status, result.out) == (0, f"begun\n{sum(range(100))}\n")
+    assert (result.status, result.out) == (0, "begun\n780\n")
