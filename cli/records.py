@@ -33,7 +33,7 @@ class WaitingToJoin(Struct):
     event: str
     """Always `waiting`."""
     reason: str
-    """Why the invite's addresses didn't work."""
+    """The reason why the invite's addresses didn't work."""
     addresses: list[str]
     """Each `HOST:PORT` at which this machine waits for `grid admit`."""
 
@@ -42,9 +42,9 @@ class InviteTerms(Struct):
     """The keys that `grid invite` adds to the invite."""
 
     uses: int
-    """How many machines it admits."""
+    """The number of machines that it admits."""
     expires_s: float
-    """For how many seconds it is valid."""
+    """The number of seconds for which it is valid."""
     role: str
     """The role of the machines that join with it."""
 
@@ -122,11 +122,11 @@ class UnreadableItem(Struct):
     """A file or folder of the home that can't be read."""
 
     path: str
-    """Where the file or folder is."""
+    """The path of the file or folder."""
     reason: str
-    """Why it can't be read."""
+    """The reason why it can't be read."""
     hint: str
-    """What to do about it."""
+    """A remedy to try."""
 
 
 class JobList(Struct):
@@ -225,7 +225,7 @@ class Untraced(Struct):
     name: str
     """The machine's name."""
     tasks: int
-    """How many tasks it finished."""
+    """The number of tasks that it finished."""
     reason: str
     """`outdated` if it is known to run a release without traces, and otherwise `unknown`."""
 
@@ -234,8 +234,8 @@ class Findings(Struct):
     """The keys that `grid show` and `grid explain` add from the job's trace."""
 
     advice: Advice | None
-    """[Where the time went](../use/watching.md#find-out-why-a-job-is-slow). It is null if the trace
-    shows no cause, or can't be had.
+    """Advice on [where the time went](../use/watching.md#find-out-why-a-job-is-slow). It is null if
+    the trace shows no cause, or can't be had.
     """
     missing: list[Untraced]
     """The machines that worked on the job, but are missing from its trace."""
@@ -257,7 +257,7 @@ class TaskOn(Struct):
     machine: str
     """The machine's name, or `""` in that case."""
     seconds: float
-    """How long the run took, or has taken so far."""
+    """The time that the run took, or has taken so far."""
 
     @property
     def key(self) -> tuple[int, int]:
@@ -268,13 +268,13 @@ class TaskRun(TaskOn):
     """One recorded run of a task."""
 
     state: str
-    """[How the run ended](../use/watching.md#list-a-jobs-tasks): `running`, `done`, `failed`,
+    """The [state of the run](../use/watching.md#list-a-jobs-tasks): `running`, `done`, `failed`,
     `retried`, `raised` or `lost`.
     """
     row: int | None
     """The number of the worker on that machine, from 0."""
     start_s: float
-    """When the run began, in seconds since the job's start."""
+    """The time at which the run began, in seconds since the job's start."""
     cpu_s: float | None
     """Its CPU time."""
     start_bytes: int | None
@@ -317,11 +317,11 @@ class Thread(Struct):
     frames: list[Frame]
     """The unfinished calls, with the most recent last."""
     waits_for: str
-    """What the thread waits for if it waits for the grid, or `""`."""
+    """A phrase such as `the results of grid.map` if the thread waits for the grid, or `""`."""
     is_cut: bool
     """True if the oldest frames are left out."""
     count: int
-    """How many of the process's threads are at this same place."""
+    """The number of the process's threads that are at this same place."""
 
 
 class ScriptStack(Place):
@@ -335,7 +335,7 @@ class TaskStack(TaskOn):
     """The threads of a running task."""
 
     threads: list[Thread]
-    """The same as for the script."""
+    """Its threads, in the same form as the script's."""
 
 
 class Stacks(Struct):
@@ -346,7 +346,7 @@ class Stacks(Struct):
     tasks: list[TaskStack]
     """The running tasks, with the longest-running first."""
     omitted: int
-    """How many stacks did not fit into their machine's answer."""
+    """The number of stacks that did not fit into their machine's answer."""
     notes: list[str]
     """Sentences for people about what is not shown."""
 
@@ -383,7 +383,7 @@ class Transferred(Struct):
     """The object of `grid put` and `grid get`."""
 
     files: int
-    """How many files were stored or fetched."""
+    """The number of files that were stored or fetched."""
     bytes: int
     """Their total size."""
     copies: int | Later
@@ -394,7 +394,7 @@ class Changed(Struct):
     """The object of `grid mv` and `grid rm`."""
 
     files: int
-    """How many files were moved or removed."""
+    """The number of files that were moved or removed."""
 
 
 class Entry(Struct):
@@ -407,9 +407,9 @@ class Entry(Struct):
     size: int
     """The size in bytes, or 0 for a folder."""
     modified_s: float | Later = UNSET
-    """When the file was written."""
+    """The time at which the file was written."""
     copies: int | Later = UNSET
-    """How many machines are recorded as having a copy."""
+    """The number of machines that are recorded as having a copy."""
     holders: list[str] | Later = UNSET
     """The ids of those machines."""
     blake3: str | Later = UNSET

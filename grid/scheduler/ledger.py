@@ -54,7 +54,7 @@ class StageState:
     attempts: dict[int, int] = field(default_factory=dict)
     """The number of failures of each unsettled task, not counting deaths of its worker."""
     lost: dict[int, int] = field(default_factory=dict)
-    """How often each unsettled task's worker has died. These deaths have their own retry limit."""
+    """The number of worker deaths of each unsettled task. They have their own retry limit."""
     reruns: dict[int, int] = field(default_factory=dict)
     """The number of runs that each unsettled task has lost with their machine. It has no limit."""
 

@@ -15,7 +15,7 @@ class Store(Named):
     quota_bytes: int
     """Its quota (`grid join --storage`)."""
     damaged: int
-    """How many of its copies are damaged and not repaired yet."""
+    """The number of its copies that are damaged and not repaired yet."""
     cache_bytes: int | None = None
     """The size of its [read cache](../use/filesystem.md#the-read-cache). It is null for a release
     before 0.6.
@@ -35,19 +35,20 @@ class FileReport(Struct):
     """The answer to `file_requests.Check`."""
 
     files: int
-    """How many files `grid://` has."""
+    """The number of files in `grid://`."""
     bytes: int
     """Their total size, without copies."""
     wanted: int
-    """How many copies each file should have: 3, or fewer if fewer machines store files."""
+    """The number of copies that each file should have: 3, or fewer if fewer machines store files.
+    """
     under_replicated: int
-    """How many files are readable but have fewer reachable copies than that."""
+    """The number of files that are readable but have fewer reachable copies than that."""
     unavailable: int
-    """How many files have no reachable copy."""
+    """The number of files that have no reachable copy."""
     examples: tuple[str, ...]
     """The paths of up to 10 unavailable files."""
     only_here: int
-    """How many files have a reachable copy only on this machine."""
+    """The number of files that have a reachable copy only on this machine."""
     stale: bool
     """True if the answer may be out of date, because most replicas of the catalogue are
     unreachable.

@@ -82,9 +82,9 @@ class Problem(Struct):
     code: str
     """The kind of error, for programs."""
     message: str
-    """What went wrong, for people."""
+    """A description of the error, for people."""
     hint: str
-    """What to do about it, or `""`."""
+    """A remedy to try, or `""`."""
 
 
 class Ending(Struct):
@@ -99,8 +99,8 @@ class Ending(Struct):
     signal: Annotated[int, Meta(ge=0, le=127)] | None
     """The signal that ended the script."""
     error: Problem | None
-    """Why the grid failed the job. Its `code` is `timeout`, `killed`, `disk`, `verify`,
-    `leader-stopped` or `failed`.
+    """The error with which the grid failed the job. Its `code` is `timeout`, `killed`, `disk`,
+    `verify`, `leader-stopped` or `failed`.
     """
     recovered: bool | Later = UNSET
     """True if the job continued on a branch, after most of its replicas were lost."""

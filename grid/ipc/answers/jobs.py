@@ -19,25 +19,25 @@ class Stage(Struct, kw_only=True):
     name: str
     """The name of the stage's function."""
     total: Count
-    """How many tasks the stage has so far."""
+    """The number of tasks that the stage has so far."""
     open: bool = False
     """True if the script may still add tasks."""
     done: Count
-    """How many of its tasks have a result."""
+    """The number of its tasks that have a result."""
     failed: Count
-    """How many of its tasks have failed after all retries."""
+    """The number of its tasks that have failed after all retries."""
 
 
 class Tally(Struct):
     """The work that one machine did for a job."""
 
     done: Count
-    """How many tasks got their result from that machine."""
+    """The number of tasks that got their result from that machine."""
     executed: Count = 0
-    """How many runs it reported, including failed and duplicate ones."""
+    """The number of runs that it reported, including failed and duplicate ones."""
     stolen: Count = 0
-    """How many tasks it took from the leader. For the leader, this counts the tasks that it took
-    back.
+    """The number of tasks that it took from the leader. For the leader, this counts the tasks that
+    it took back.
     """
 
 
@@ -70,7 +70,7 @@ class Verification(Struct):
     outvoted: Count | UnsetType = UNSET
     """The checked results for which some machine reported a different one."""
     runs: Count | UnsetType = UNSET
-    """How often tasks have run in all."""
+    """The total number of runs of tasks."""
     quarantined: list[Hex] | UnsetType = UNSET
     """The ids of the machines that were quarantined."""
     failing: list[Failing] | UnsetType = UNSET
@@ -85,7 +85,7 @@ class Conflict(Struct):
     branch: Name = ""
     """The id of the branch."""
     state: Name = ""
-    """How the job ended there."""
+    """The state in which the job ended on that branch."""
     leader: Name = ""
     """The id of the branch's leader."""
 
@@ -125,17 +125,17 @@ class Description(Struct):
     exit_code: int | None = None
     """The script's exit status."""
     error: str = ""
-    """Why the grid failed the job, or `""`. An exception of the script is in the job's stderr
-    instead.
+    """The error with which the grid failed the job, or `""`. An exception of the script is in the
+    job's stderr instead.
     """
     submitted_s: Time = 0.0
-    """When the job was submitted."""
+    """The time at which the job was submitted."""
     ended_s: Time | None = None
-    """When the job ended."""
+    """The time at which the job ended, or null if it has not ended or the time is unknown."""
     files: Count = 0
-    """How many output files the job left."""
+    """The number of output files that the job left."""
     verify: Verification | UnsetType = UNSET
-    """It is present if the job was submitted with `--verify`."""
+    """The statistics of the checks, if the job was submitted with `--verify`."""
     priority: int | UnsetType = UNSET
     """The job's `--priority`, unless it is 0."""
     gpus: float | UnsetType = UNSET
@@ -145,8 +145,8 @@ class Description(Struct):
     uncopied_bytes: Count | UnsetType = UNSET
     """The bytes of a running job that have no second copy yet."""
     kept_until_s: Time | UnsetType = UNSET
-    """Until when an ended job is kept, if there is room. This is the date of this machine if it
-    keeps the job, and otherwise of one that does.
+    """The time until which an ended job is kept, if there is room. This is the date of this machine
+    if it keeps the job, and otherwise of one that does.
     """
     conflicts: list[Conflict] | UnsetType = UNSET
     """The outcomes of a job that ended on more than one branch."""
@@ -174,21 +174,21 @@ class JobRow(Struct, kw_only=True):
     epoch: Count = 1
     """The number of the job's current term of leadership, from 1."""
     submitted_s: Time
-    """When the job was submitted."""
+    """The time at which the job was submitted."""
     ended_s: Time | None = None
-    """When the job ended."""
+    """The time at which the job ended, or null if it has not ended or the time is unknown."""
     files: Count = 0
-    """How many output files the job left."""
+    """The number of output files that the job left."""
     replicas: Count = 0
-    """How many machines keep the job's log."""
+    """The number of machines that keep the job's log."""
     conflict: bool | Later = UNSET
     """True if the job ended on more than one branch."""
     total: Count = 0
-    """How many tasks the job has so far."""
+    """The number of tasks that the job has so far."""
     done: Count = 0
-    """How many of them have a result."""
+    """The number of those tasks that have a result."""
     failed: Count = 0
-    """How many of them have failed after all retries."""
+    """The number of those tasks that have failed after all retries."""
     open: bool = False
     """True if a stage may still get more tasks."""
     peers: dict[Hex, Count] = {}
@@ -198,15 +198,15 @@ class JobRow(Struct, kw_only=True):
     reachable: bool = True
     """False if the leader of a running job has not been heard from for 20 seconds."""
     verify: Verification | UnsetType = UNSET
-    """It is present if the job was submitted with `--verify`."""
+    """The statistics of the checks, if the job was submitted with `--verify`."""
     priority: int | UnsetType = UNSET
     """The job's `--priority`, unless it is 0."""
     gpus: float | UnsetType = UNSET
     """The job's `--gpus`, unless it is 0."""
     kept_until_s: Time | UnsetType = UNSET
-    """Until when an ended job is kept, if there is room."""
+    """The time until which an ended job is kept, if there is room."""
     removed_s: Time | UnsetType = UNSET
-    """When a removed job was removed."""
+    """The time at which a removed job was removed."""
     ended_as: str | UnsetType = UNSET
     """The state of a removed job before its removal."""
 
@@ -234,7 +234,7 @@ class Keeper(Named):
     """A machine that has not deleted its copy of a job."""
 
     reason: str
-    """Why it still has the copy."""
+    """The reason why it still has the copy."""
 
 
 class Forgotten(Struct):
@@ -262,7 +262,7 @@ class Holding(Struct):
     memory_bytes: int
     """Their declared memory."""
     since_s: float
-    """Since when the longest-held of these slots has been busy."""
+    """The time since which the longest-held of these slots has been busy."""
 
 
 class Reason(Struct):
@@ -273,10 +273,12 @@ class Reason(Struct):
     text: str = ""
     """The reason, for people."""
     tasks: int = 0
-    """How many tasks it applies to. It is 0 for reasons that concern the job or a machine."""
+    """The number of tasks to which it applies. It is 0 for reasons that concern the job or a
+    machine.
+    """
     holder: Holding | UnsetType = UNSET
-    """With the code `busy`: what one other job holds on the machines that could run the waiting
-    tasks.
+    """The resources that one other job holds on the machines that could run the waiting tasks. It
+    is present with the code `busy`.
     """
 
 
@@ -284,6 +286,6 @@ class Explanation(Struct):
     """The answer to "explain"."""
 
     reasons: list[Reason]
-    """Why the job or its tasks wait. It is empty for a job that has ended."""
+    """The reasons why the job or its tasks wait. The list is empty for a job that has ended."""
     updates: list[Update] | Later = UNSET
     """The machines that should be updated."""

@@ -9,9 +9,9 @@ class SlotUse(Struct):
     """A machine's capacity."""
 
     total: int = 0
-    """How many slots it has."""
+    """The number of its slots."""
     busy: int = 0
-    """How many of them are in use."""
+    """The number of its slots that are in use."""
 
 
 class Gpu(Struct):
@@ -33,7 +33,7 @@ class Quarantined(Struct):
     job: str
     """The id of the job in which it was caught."""
     until_s: float
-    """When the quarantine ends."""
+    """The time at which the quarantine ends."""
 
 
 class Machine(Named):
@@ -52,25 +52,25 @@ class Machine(Named):
     `incompatible` (it has another version of the protocol).
     """
     link: str | None = None
-    """How this machine reaches it: `direct`, `relayed`, or `unreachable` (it is running, but no
-    connection can be made). It is null for this machine, for one that is gone, and for one to which
-    no connection is needed at the moment. An unreachable machine is `alive` if it answers by UDP,
-    and otherwise `silent`.
+    """The way in which this machine reaches it: `direct`, `relayed`, or `unreachable` (it is
+    running, but no connection can be made). It is null for this machine, for one that is gone, and
+    for one to which no connection is needed at the moment. An unreachable machine is `alive` if it
+    answers by UDP, and otherwise `silent`.
     """
     relay: str = ""
     """The id of the member that relays the link, or `""`."""
     relay_name: str = ""
     """That member's name, or `""`."""
     unreachable_because: str = ""
-    """Why it is unreachable, for people, or `""`."""
+    """The reason why it is unreachable, for people, or `""`."""
     gone_s: float | UnsetType = UNSET
-    """For how many seconds the machine has been gone. It is listed for an hour."""
+    """The number of seconds for which the machine has been gone. It is listed for an hour."""
     left: bool | UnsetType = UNSET
     """True if a machine that is gone announced that it was leaving."""
     slots: SlotUse = field(default_factory=SlotUse)
     """Its capacity."""
     idle_because: str = ""
-    """Why it can't take a job's tasks, or `""`."""
+    """The reason why it can't take a job's tasks, or `""`."""
     tags: list[str] | None = None
     """Its tags, without the automatic `peer:` and `machine:` ones. This key and the following ones
     about memory and GPUs are null if the machine has not told them, as an older release can't.
@@ -80,7 +80,7 @@ class Machine(Named):
     gpus: list[Gpu] | None = None
     """The GPUs that it offers."""
     gpus_busy: float | None = None
-    """How many of them running tasks use. It may be a fraction."""
+    """The number of those GPUs that running tasks use. It may be a fraction."""
     until_s: float | None = None
     """The time by which it leaves, if it is [borrowed](../start/borrowed.md) and has told that."""
     leads: list[str] = []
@@ -90,7 +90,7 @@ class Machine(Named):
     allows_network: bool | None = None
     """True if it runs jobs that ask for the network."""
     runs: str | None = None
-    """Whose jobs it runs: `all`, `trusted` (its own and those of machines that it trusts) or
+    """The jobs that it runs: `all`, `trusted` (its own and those of machines that it trusts) or
     `own`.
     """
     version: str = ""
@@ -100,7 +100,7 @@ class Machine(Named):
     features: list[str] | None = None
     """Its features, if they are known."""
     update: str = ""
-    """Why it should be updated, or `""`."""
+    """The reason why it should be updated, or `""`."""
     copy: str | UnsetType = UNSET
     """The address of a second machine with the same identity, which was turned away within the last
     hour.
@@ -123,27 +123,27 @@ class Update(Struct):
     can_talk: bool
     """False if its version of the protocol is too old to connect to newer machines."""
     reason: str
-    """Why it should be updated."""
+    """The reason why it should be updated."""
     text: str
     """The name and the reason as one sentence."""
     hint: str
-    """How to update it."""
+    """The instructions for updating it."""
 
 
 class Check(Struct):
     """One finding of `grid doctor`."""
 
     name: str
-    """What was checked, such as `python`, `sandbox`, `ports` or
-    [a check of the network](troubleshooting.md#what-grid-doctor-says-about-the-network). A name may
-    occur several times.
+    """The name of the check, such as `python`, `sandbox`, `ports` or [a check of the
+    network](troubleshooting.md#what-grid-doctor-says-about-the-network). A name may occur several
+    times.
     """
     ok: bool | None
     """True if the check passed, false if it failed, and null for a note."""
     text: str
-    """What was found, for people."""
+    """The result of the check, for people."""
     hint: str = ""
-    """What to do about it, or `""`."""
+    """A remedy to try, or `""`."""
 
 
 class Checks(Struct):
@@ -170,7 +170,9 @@ class Trust(Struct):
     trusted: list[Trusted]
     """The machines that this machine trusts."""
     warning: str
-    """Why this machine has no sandbox and whose jobs it runs, or `""` if it has one."""
+    """A warning that says why this machine has no sandbox and whose jobs it runs, or `""` if it has
+    a sandbox.
+    """
 
 
 class Rest(Struct):
@@ -181,7 +183,7 @@ class Rest(Struct):
     until_s: float | None
     """The Unix time at which the pause ends, if it has an end."""
     rests_because: str
-    """Why the machine runs no tasks, for people to read, or `""` if it works."""
+    """The reason why the machine runs no tasks, for people to read, or `""` if it works."""
     busy: int
     """The slots in which tasks are still running."""
 

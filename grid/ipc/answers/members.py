@@ -22,11 +22,11 @@ class OpenInvite(Struct):
     same_owner: bool
     """True if those machines get this machine's owner."""
     uses: int
-    """How many machines it admits in all."""
+    """The number of machines that it admits in all."""
     used_by: list[str]
     """The names of the machines that have joined with it."""
     expires_at_s: int
-    """When it expires."""
+    """The time at which it expires."""
 
 
 class OpenInvites(Struct):
@@ -44,7 +44,7 @@ class RevokedInvite(Struct):
     used_by: list[str]
     """The names of the machines that joined with it. They stay members."""
     told: int
-    """How many other machines have confirmed the revocation."""
+    """The number of other machines that have confirmed the revocation."""
 
 
 class ShownCode(Struct):
@@ -53,7 +53,7 @@ class ShownCode(Struct):
     code: str
     """First object: the short code. It is a secret."""
     expires_s: float
-    """First object: for how many seconds it is valid."""
+    """First object: the number of seconds for which it is valid."""
     announced: bool
     """First object: true if the code's number is announced on the local network."""
     address: str
@@ -100,7 +100,9 @@ class Revoked(Struct):
     kept: list[Member]
     """The machines that joined through it and stay."""
     told: int | Later = UNSET
-    """How many other machines have confirmed the revocation. If it is 0, leave this machine on."""
+    """The number of other machines that have confirmed the revocation. If it is 0, leave this
+    machine on.
+    """
 
 
 class RecoveryKey(Struct):
@@ -111,4 +113,4 @@ class RecoveryKey(Struct):
     key: str
     """The recovery key, which is a secret. It is present only if `FILE` is `-`."""
     told: int
-    """How many other machines have confirmed that they know of the key."""
+    """The number of other machines that have confirmed that they know of the key."""

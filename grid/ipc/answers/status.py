@@ -11,9 +11,9 @@ class News(Struct):
     """A recent event in the grid."""
 
     at_s: float
-    """When the event happened."""
+    """The time at which the event happened."""
     text: str
-    """What happened, for people."""
+    """A description of the event, for people."""
 
 
 class Metrics(Struct):
@@ -22,7 +22,7 @@ class Metrics(Struct):
     address: str = ""
     """The `HOST:PORT` at which it listens, or `""`."""
     problem: str = ""
-    """Why its port can't be opened, or `""`."""
+    """The reason why its port can't be opened, or `""`."""
 
 
 class Ready(Struct, kw_only=True):
@@ -41,10 +41,12 @@ class Ready(Struct, kw_only=True):
     invite: str = ""
     """An invite for the next machine, or `""` if the peer made none. It is a secret."""
     warning: str = ""
-    """Why this machine has no sandbox and whose jobs it runs, or `""` if it has one."""
+    """A warning that says why this machine has no sandbox and whose jobs it runs, or `""` if it has
+    a sandbox.
+    """
     alone: str | Later = UNSET
-    """Why this machine reaches no other member so far, or `""` if it reaches one or knows of
-    none.
+    """The reason why this machine reaches no other member so far, or `""` if it reaches one or
+    knows of none.
     """
     note: str = ""
     """Remarks for the user, such as why the peer avoided the default port, or `""`."""
@@ -73,9 +75,11 @@ class Status(Struct):
     jobs: list[JobRow] = []
     """Up to 100 jobs: those that run, and then the newest."""
     jobs_known: int = 0
-    """How many jobs this machine knows, including those that aren't listed."""
+    """The number of jobs that this machine knows, including those that aren't listed."""
     alone: str = ""
-    """Why this machine reaches no other member, or `""` if it reaches one or knows of none."""
+    """The reason why this machine reaches no other member, or `""` if it reaches one or knows of
+    none.
+    """
     updates: list[Update] = []
     """The machines that should be updated."""
     news: list[News] = []
