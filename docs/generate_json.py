@@ -8,6 +8,7 @@ stands for the table of an object that has the keys of these structs. `records` 
 and any other module is in `grid.ipc.answers`. A key's type comes from its field's annotation, and
 its meaning from the field's docstring. The keys of a nested struct follow its own row, unless a
 section that is not about a command describes that struct. The row then links to that section.
+A field that is marked `Unprinted` gets no row.
 """
 
 from __future__ import annotations
@@ -103,6 +104,8 @@ def rows(kind: kinds.Type, links: Mapping[type, str], path: str = "") -> Iterato
             if field.name not in declared:
                 raise ValueError(f"the field {kind.cls.__name__}.{field.name} needs a docstring")
             annotation, text = declared[field.name]
+            if "Unprinted" in annotation:
+                continue
             key = f"{path}.{field.encode_name}".removeprefix(".")
             optional = "*Optional.* " * ("UnsetType" in annotation)
             yield f"`{key}`", in_words(field.type, links), optional + text

@@ -8,7 +8,7 @@ from typing import Annotated
 from msgspec import UNSET, Meta, Struct, UnsetType
 
 from grid.ipc.answers.machines import Update
-from grid.ipc.answers.values import Count, Hash, Hex, Later, Name, Named, Time
+from grid.ipc.answers.values import Count, Hash, Hex, Later, Name, Named, Time, Unprinted
 
 
 class Stage(Struct, kw_only=True):
@@ -150,8 +150,10 @@ class Description(Struct):
     """
     conflicts: list[Conflict] | UnsetType = UNSET
     """The outcomes of a job that ended on more than one branch."""
-    errors: dict[str, str] | UnsetType = UNSET
-    """The tracebacks of up to 100 failed tasks of an ended job, by `STAGE:INDEX`."""
+    errors: dict[str, str] | Unprinted = UNSET
+    """The tracebacks of up to 100 failed tasks, by `STAGE:INDEX`. A stored description has them,
+    and so may that of a trace. The answer to "show" does not.
+    """
     names: dict[Hex, Name] | Later = UNSET
     """The names of the job's machines, by their ids."""
 

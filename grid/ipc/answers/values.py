@@ -18,6 +18,8 @@ Later: TypeAlias = UnsetType
 """Marks a key that some messages lack, but that is filled in before a command prints it. Unlike
 `UnsetType` itself, it doesn't make the key optional in the manual.
 """
+Unprinted: TypeAlias = UnsetType
+"""Marks an optional key that no command prints. The manual leaves it out."""
 
 
 class Named(Struct):
