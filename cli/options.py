@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import inspect
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Annotated, Any, TypeVar
 
 import typer
@@ -16,6 +16,7 @@ from cli.display.console import console
 from cli.display.text import clean, short
 from cli.errors import Failure
 from grid.ipc.answers.jobs import JobRow, Resolved
+from grid.ipc.answers.values import NAME_CHARS_MAX
 from grid.ipc.control_client import Client, ControlError, typed
 from grid.peer.home import Home
 
@@ -97,7 +98,7 @@ def _complete_job(incomplete: str) -> list[tuple[str, str]]:
         _home, client = open_client()
         with client:
             found: dict[str, str] = {"last": "the newest job submitted from this machine"}
-            for job in client.ask(list[JobRow], "jobs"):
+            for job in job_rows(client.call("jobs")):
                 name, id_ = job.name, short(job.id)
                 by_id = " " in name or name in found or (incomplete and id_.startswith(incomplete))
                 found[id_ if by_id else name] = f"{clean(name)}, {job.state}"
@@ -144,6 +145,14 @@ def unless_json(kind: type[Record], answer: Any) -> Record:
     return typed(kind, answer)
 
 
+def job_rows(rows: Iterable[dict[str, Any]]) -> list[JobRow]:
+    """Return the rows of a list of jobs as structs. Raises as `typed`.
+
+    A peer of release 19180a6 doesn't limit the length of a job's name, so the name is cut here.
+    """
+    return [typed(JobRow, row | {"name": row["name"][:NAME_CHARS_MAX]}) for row in rows]
+
+
 def resolve_job(home: Home, client: Client, text: str, *, own: bool = False) -> str:
     """Return the full id of the job that `text` names: a name, a prefix of an id, or "last".
 
@@ -151,7 +160,7 @@ def resolve_job(home: Home, client: Client, text: str, *, own: bool = False) -> 
     job, unless `own` is true. Raises ControlError if the job is unknown or ambiguous.
     """
     if text == "last":
-        return home.last_job or _job_of_grid([] if own else client.ask(list[JobRow], "jobs"))
+        return home.last_job or _job_of_grid([] if own else job_rows(client.call("jobs")))
     return client.ask(Resolved, "resolve", prefix=text).id
 
 

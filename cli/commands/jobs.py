@@ -17,10 +17,10 @@ from cli.display.console import console, is_terminal, size
 from cli.display.overview import LIVE_STATES, in_order, job_lines, owner_of, plain_jobs
 from cli.display.text import Cell, Line, format_age, listed, short, table
 from cli.display.verify import checks_of, name_in
-from cli.options import Debug, JobArgument, Json, LastJob, open_client, open_job
+from cli.options import Debug, JobArgument, Json, LastJob, job_rows, open_client, open_job
 from cli.records import JobList, JobState, OfJob, UnreadableItem
 from cli.trace.findings import read_findings
-from grid.ipc.answers.jobs import Cancelled, Description, Explanation, JobRow
+from grid.ipc.answers.jobs import Cancelled, Description, Explanation
 from grid.ipc.control_client import typed
 from grid.ipc.phrases import format_size
 from grid.replication import aside
@@ -44,10 +44,10 @@ def jobs(json: Json = False, debug: Debug = False) -> None:
     unreadable = aside.unreadable(home.path)
     if json:
         if older:
-            rows.sort(key=lambda row: -typed(JobRow, row).submitted_s)
+            rows.sort(key=lambda row: -row["submitted_s"])
         console.record(JobList(rows, [UnreadableItem(*item) for item in unreadable]))
         return
-    found = in_order(typed(list[JobRow], rows))
+    found = in_order(job_rows(rows))
     if not found:
         console.say("no jobs yet. Submit one: grid submit JOB.py")
     elif is_terminal(sys.stdout):

@@ -5,8 +5,8 @@ from __future__ import annotations
 import contextlib
 import sys
 import time
-from collections.abc import Callable, Mapping
-from typing import Annotated
+from collections.abc import Callable
+from typing import Annotated, Any
 
 import typer
 
@@ -14,7 +14,7 @@ from cli.display.console import console, is_terminal, size
 from cli.display.keys import closed_by_q
 from cli.display.links import alone_warning
 from cli.display.overview import in_order, overview, plain_jobs, plain_machines
-from cli.options import Debug, Json, open_client
+from cli.options import Debug, Json, job_rows, open_client
 from grid.ipc.answers.status import Status
 from grid.ipc.control_client import Client, typed
 
@@ -43,12 +43,12 @@ def status(
                 sleep(WATCH_INTERVAL_S)
 
 
-def show(answer: Mapping[str, object]) -> None:
+def show(answer: dict[str, Any]) -> None:
     """Print a reply to the `status` request. On a terminal, it is shortened to fit the screen."""
     if console.json:
         console.record(answer)
         return
-    found = typed(Status, answer)
+    found = _status(answer)
     if is_terminal(sys.stdout):
         width, height = size()
         # Two lines are left for the shell's prompts before and after the output.
@@ -62,12 +62,16 @@ def show(answer: Mapping[str, object]) -> None:
             console.say(f"warning: {alone_warning(found.alone)}. See: grid doctor", "yellow")
 
 
+def _status(answer: dict[str, Any]) -> Status:
+    return typed(Status, answer | {"jobs": job_rows(answer["jobs"])})
+
+
 def _watch_on_screen(client: Client, sleep: Callable[[float], None]) -> None:
     """Redraw the status on the whole screen every second, until KeyboardInterrupt is raised."""
     rate = Rate()
     with console.whole_screen():
         while True:
-            found = client.ask(Status, "status")
+            found = _status(client.call("status"))
             width, height = size()
             console.frame(
                 overview(found, width, height, rate=rate.update(found), footer=WATCH_FOOTER)

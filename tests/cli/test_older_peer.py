@@ -25,11 +25,11 @@ SECOND = (*FIRST, "files")
 @pytest.fixture
 def start(tmp_path: Path, nursery: trio.Nursery, monkeypatch: pytest.MonkeyPatch) -> Any:
     """Return a function that starts a peer with some methods, and returns the list of those it has
-    served.
+    served. A method returns its value in `answers`, or else an empty list.
     """
     monkeypatch.setattr(release.NOTICE, "_shown", "")
 
-    async def start(methods: tuple[str, ...], version: str = "") -> list[str]:
+    async def start(methods: tuple[str, ...], version: str = "", **answers: Any) -> list[str]:
         served: list[str] = []
 
         async def answer(call: Call) -> Any:
@@ -38,7 +38,7 @@ def start(tmp_path: Path, nursery: trio.Nursery, monkeypatch: pytest.MonkeyPatch
             if call.method == "attach":
                 raise AttributeError("a module of the new package met one of the old")
             served.append(call.method)
-            return []
+            return answers.get(call.method, [])
 
         async def tell_release(call: Call) -> Any:
             if not version:
@@ -76,6 +76,16 @@ async def test_a_command_that_works_adds_one_line_on_stderr(
     (line,) = done.stderr.splitlines()
     assert said in line
     assert ("grid leave, then grid join -d" in line) == (not version)
+
+
+@pytest.mark.parametrize("command", ["jobs", "status", "show"])
+async def test_a_job_with_an_overlong_name_is_shown(start, grid: Grid, command):
+    row = {"id": "ab" * 32, "name": "n" * 300, "state": "running", "leader": "", "submitted_s": 1.0}
+    status = {"grid": "cd", "self": "ef", "peers": [], "jobs": [row]}
+    await start((*FIRST, "status", "show"), jobs=[row], status=status, show=row)
+    done = await trio.to_thread.run_sync(grid, command)
+    assert done.returncode == 0, done.stderr
+    assert "n" * 255 in done.stdout
 
 
 async def test_a_peer_of_this_release_is_not_mentioned(start, tmp_path, capsys):
