@@ -94,15 +94,13 @@ def _complete_job(incomplete: str) -> list[tuple[str, str]]:
 
     The newest job with a given name is offered by its name, and older ones by their ids.
     """
-    with contextlib.suppress(ControlError):
-        _home, client = open_client()
-        with client:
-            found: dict[str, str] = {"last": "the newest job submitted from this machine"}
-            for job in job_rows(client.call("jobs")):
-                name, id_ = job.name, short(job.id)
-                by_id = " " in name or name in found or (incomplete and id_.startswith(incomplete))
-                found[id_ if by_id else name] = f"{clean(name)}, {job.state}"
-            return [(text, about) for text, about in found.items() if text.startswith(incomplete)]
+    with contextlib.suppress(ControlError), connect() as client:
+        found: dict[str, str] = {"last": "the newest job submitted from this machine"}
+        for job in job_rows(client.call("jobs")):
+            name, id_ = job.name, short(job.id)
+            by_id = " " in name or name in found or (incomplete and id_.startswith(incomplete))
+            found[id_ if by_id else name] = f"{clean(name)}, {job.state}"
+        return [(text, about) for text, about in found.items() if text.startswith(incomplete)]
     return []
 
 
@@ -130,10 +128,14 @@ def open_client() -> tuple[Home, Client]:
     return home, Client.open(home.path)
 
 
+def connect() -> Client:
+    """Return a connection to the peer, for a command that doesn't need the home."""
+    return open_client()[1]
+
+
 def call_peer(method: str, **params: Any) -> Any:
     """Send one request to this machine's peer, and return its answer as it arrived."""
-    _home, client = open_client()
-    with client:
+    with connect() as client:
         return client.call(method, **params)
 
 

@@ -8,7 +8,7 @@ import typer
 
 from cli.display.console import console
 from cli.display.text import clean, short
-from cli.options import Debug, Json, open_client, unless_json
+from cli.options import Debug, Json, connect, unless_json
 from grid.ipc.answers.following import Note
 from grid.ipc.answers.members import Newcomer
 from grid.ipc.control_client import typed
@@ -32,8 +32,7 @@ def admit(
     The machine still needs an invite. There, type: grid join --wait - <<<INVITE
     """
     parse_remote(address)
-    _home, client = open_client()
-    with client:
+    with connect() as client:
         for _name, data, _body in (stream := client.stream("admit", address=address)):
             if not json:
                 console.say(typed(Note, data).text, "dim")

@@ -19,7 +19,7 @@ from msgspec import UNSET
 from cli.display.console import console
 from cli.display.text import short
 from cli.errors import UsageError
-from cli.options import Debug, Json, open_client
+from cli.options import Debug, Json, connect
 from cli.peer_process.migrating import open_migrated
 from cli.records import Imported, KeyFile
 from grid.ipc.answers.members import RecoveryKey
@@ -68,8 +68,7 @@ def keys(
 
 
 def _export(file: str) -> None:
-    _home, client = open_client()
-    with client:
+    with connect() as client:
         if file == "-":
             made = typed(RecoveryKey, answer := client.call("export_key"))
             # If stdout is redirected to a file, the shell may have made that file readable by other

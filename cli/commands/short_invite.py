@@ -10,7 +10,7 @@ import sys
 
 from cli.display.console import console, is_terminal
 from cli.display.text import clean, short
-from cli.options import open_client
+from cli.options import connect
 from cli.records import CodeStep
 from grid.ipc.answers.members import Joined, ShortCode
 from grid.ipc.control_client import typed
@@ -19,8 +19,7 @@ from grid.ipc.phrases import format_duration
 
 def offer_code(role: str, same_owner: bool, expires_s: float) -> None:
     """Print a code, and return once a machine has joined with it. Raises ControlError."""
-    _home, client = open_client()
-    with client:
+    with connect() as client:
         stream = client.stream(
             "invite_short", role=role, same_owner=same_owner, expires_s=expires_s
         )

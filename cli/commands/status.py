@@ -14,7 +14,7 @@ from cli.display.console import console, is_terminal, size
 from cli.display.keys import closed_by_q
 from cli.display.links import alone_warning
 from cli.display.overview import in_order, overview, plain_jobs, plain_machines
-from cli.options import Debug, Json, job_rows, open_client
+from cli.options import Debug, Json, connect, job_rows
 from grid.ipc.answers.status import Status
 from grid.ipc.control_client import Client, typed
 
@@ -30,8 +30,7 @@ def status(
     debug: Debug = False,
 ) -> None:
     """Show the grid's jobs and machines."""
-    _home, client = open_client()
-    with client, contextlib.suppress(KeyboardInterrupt):
+    with connect() as client, contextlib.suppress(KeyboardInterrupt):
         if not watch:
             show(client.call("status"))
             return

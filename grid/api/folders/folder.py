@@ -74,8 +74,7 @@ _DATABASES: Final = (
     b"\xcf\x9a\x57\x13",
     *sqlite_wal.LOG_STARTS,
 )
-"""The first bytes of files that are updated in place: SQLite, its write-ahead log, HDF5 and GDBM.
-"""
+"""The first bytes of files that change in place: SQLite, its write-ahead log, HDF5 and GDBM."""
 
 
 class Folder:
