@@ -10,11 +10,11 @@ from typing import Annotated, Any
 import msgspec
 import typer
 
-from cli.display.verify import checked_mode
 from cli.errors import UsageError
 from cli.options import Debug, Json, Module, Overwrite, requirements_option
 from cli.reuse import check_options
 from grid.ipc.units import GPUS_MAX, PRIORITY_MAX, checked_gpus
+from grid.ipc.verification import parse_mode
 from grid.peer.home import parse_duration, parse_size
 
 SEED_MAX = (1 << 63) - 1
@@ -240,10 +240,21 @@ class SubmitFlags(msgspec.Struct, frozen=True):
             "strict": self.strict or None,
             "alone-after": parse_duration(self.alone_after) if self.alone_after else None,
             "seed": self.seed,
-            "verify": checked_mode(self.verify),
+            "verify": _verify_mode(self.verify),
             "name": self.name,
         }
         return {key: value for key, value in options.items() if value is not None}
+
+
+def _verify_mode(text: str | None) -> str | None:
+    """Return `text` unchanged if it is a valid value of `--verify`, or raise UsageError."""
+    try:
+        parse_mode(text or "")
+    except ValueError as error:
+        raise UsageError(
+            f"--verify {error}", "for example: --verify spot:10% or --verify quorum:2"
+        ) from None
+    return text
 
 
 def _gpus(text: str) -> float:

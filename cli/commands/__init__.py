@@ -6,7 +6,6 @@ record instead (see `cli.options.collected_in`).
 
 - Machines: `join.py`, `members.py` (invite, revoke, leave), `admit.py`, `keys.py`, `trust.py`,
   `status.py` and `doctor.py`.
-  `short_invite.py` is a helper of `members.py`.
 - Sharing machines: `sharing/` (set, usage).
 - Jobs: `submit.py`, `run.py`, `jobs.py` (jobs, show, cancel, explain), `results.py` (logs, wait,
   result) and `forget.py`.

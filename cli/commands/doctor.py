@@ -3,6 +3,8 @@
 The command itself checks Python, uv, the disk, the clock and the home (the peer's data folder). If
 the peer is running, the command adds the peer's own checks. Otherwise the command tests the ports
 and the sandbox directly.
+
+The checks of the home only read files, and they work even if damage keeps the peer from starting.
 """
 
 from __future__ import annotations
@@ -13,12 +15,12 @@ import sys
 import time
 from collections.abc import Iterator
 
+import msgspec
 import typer
 
 from cli.display.console import console
 from cli.errors import FAILED
 from cli.options import Debug, Json
-from cli.peer_process import unreadable
 from cli.records import Diagnosis
 from grid.ipc import release
 from grid.ipc.answers.machines import Check, Checks
@@ -27,6 +29,7 @@ from grid.ipc.phrases import format_size
 from grid.peer.home import ConfigError, Home, JoinOptions
 from grid.platform import features
 from grid.platform.memory import has_memfd
+from grid.replication.aside import Unreadable, unreadable
 
 DISK_FREE_BYTES_MIN = 1 << 30
 """The free space that the disk check requires. With less, a modest job's results fill the disk."""
@@ -77,9 +80,8 @@ def _checks() -> Iterator[Check]:
         yield Check("home", False, error.message, error.hint)
         return
     yield Check("home", True, f"{home.path}{'' if home.joined else ' (no grid joined yet)'}")
-    if damaged := unreadable.obstacle(home):
-        yield Check("data", False, damaged.message, damaged.hint)
-    for item in unreadable.findings(home):
+    yield from _keys(home)
+    for item in _unreadable(home):
         yield Check("data", None, f"{item.path} is kept but not used: {item.reason}", item.hint)
     yield _disk(home)
     yield _clock()
@@ -96,12 +98,46 @@ def _uv() -> Check:
             return Check("uv", True, str(uv.find_uv_bin()))
         except FileNotFoundError:
             pass
-    path = shutil.which("uv")
-    if path:
+    if path := shutil.which("uv"):
         return Check("uv", True, path)
     return Check(
         "uv", False, "not found, so jobs' dependencies can't be installed here", "pip install uv"
     )
+
+
+def _keys(home: Home) -> Iterator[Check]:
+    """Yield the error that damaged keys would cause when the peer starts, if there is one."""
+    from grid.peer.members import membership
+
+    try:
+        if home.identity.exists():
+            membership.read(home, membership.identity_of(home))
+    except ConfigError as error:
+        yield Check("data", False, error.message, error.hint)
+    except OSError as error:
+        text = f"{error.filename} can't be read: {error.strerror}"
+        yield Check("data", False, text, "correct the file's permissions")
+
+
+def _unreadable(home: Home) -> Iterator[Unreadable]:
+    """Yield the items that the peer has recorded as unreadable, then other damaged files."""
+    yield from unreadable(home.path)
+    for path in home.damaged_json():
+        yield Unreadable(
+            str(path), "it is damaged and is ignored", "repair it or restore it from a backup"
+        )
+    if (folder := home.path / "views").is_dir():
+        from grid.data.sql.sources.views import View
+
+        for path in sorted(folder.glob("*.json")):
+            try:
+                msgspec.json.decode(path.read_bytes(), type=View)
+            except (OSError, ValueError, RecursionError) as error:
+                yield Unreadable(
+                    str(path),
+                    f"it can't be read ({error})",
+                    f"repair the file, or define the view again: grid view {path.stem} QUERY",
+                )
 
 
 def _disk(home: Home) -> Check:

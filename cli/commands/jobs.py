@@ -11,17 +11,17 @@ from typing import Annotated
 
 import typer
 
-from cli.commands.results import time_taken
-from cli.commands.watching.ending import ending_lines
+from cli.commands.results import ending_lines, time_taken
 from cli.display.console import console, is_terminal, size
 from cli.display.overview import LIVE_STATES, in_order, job_lines, owner_of, plain_jobs
-from cli.display.text import Cell, Line, format_age, listed, short, table
+from cli.display.text import Cell, Line, format_age, listed, one_line, short, table, wrap_line
 from cli.display.verify import checks_of, name_in
 from cli.options import Debug, JobArgument, Json, LastJob, job_rows, open_client, open_job
-from cli.records import JobList, JobState, OfJob, UnreadableItem
-from cli.trace.findings import read_findings
+from cli.records import Findings, JobList, JobState, OfJob, UnreadableItem
+from cli.trace.advice import advice
+from cli.trace.reading import TraceReader
 from grid.ipc.answers.jobs import Cancelled, Description, Explanation
-from grid.ipc.control_client import typed
+from grid.ipc.control_client import Client, ControlError, typed
 from grid.ipc.phrases import format_size
 from grid.replication import aside
 
@@ -31,6 +31,10 @@ warnings, because more would push the list of jobs off the screen.
 """
 MACHINES_SHOWN_MAX = 8
 """The row "ran on" names at most this many machines. The table of finished tasks has them all."""
+TRACE_WAIT_S = 1.0
+"""The time for which `grid show` and `grid explain` wait for other machines' parts of a trace. They
+then use the parts at hand.
+"""
 RECOVERED = "yes: the job continued although most machines with a copy of it were gone"
 
 
@@ -70,7 +74,7 @@ def show(job: LastJob = "last", json: Json = False, debug: Debug = False) -> Non
     """Show a job's progress, the machines that keep it, and the work that each did."""
     with open_job(job) as (_, client, full):
         found = client.call("show", job=full)
-        findings, remarks = read_findings(client, full)
+        findings, remarks = _findings(client, full)
     if json:
         console.record(found, findings)
     else:
@@ -183,7 +187,7 @@ def explain(job: LastJob = "last", json: Json = False, debug: Debug = False) -> 
         answer = client.call("explain", job=full)
         shown = client.ask(Description, "show", job=full)
         ending = [] if json or shown.state in LIVE_STATES else ending_lines(client, full, shown)
-        findings, remarks = read_findings(client, full)
+        findings, remarks = _findings(client, full)
     if json:
         console.record(JobState(full, shown.state), answer, findings)
         return
@@ -198,3 +202,18 @@ def explain(job: LastJob = "last", json: Json = False, debug: Debug = False) -> 
         console.say(f"to see where the script and the tasks are: grid stack {short(full)}", "dim")
     for update in found.updates or ():
         console.lines([[(update.text, "yellow")]])
+
+
+def _findings(client: Client, job: str) -> tuple[Findings, list[Line]]:
+    """Return the findings from a job's trace and their lines, which are empty without a trace."""
+    try:
+        trace = TraceReader(job).read(client, TRACE_WAIT_S)
+    except ControlError:
+        return Findings(None, []), []
+    found = advice(trace)
+    lines: list[Line] = [[("advice: ", "yellow"), (found.text, "")]] if found else []
+    if missing := trace.missing_text():
+        lines.append([(one_line(missing), "dim")])
+    if is_terminal(sys.stdout):
+        lines = [part for line in lines for part in wrap_line(line, size()[0])]
+    return Findings(found, trace.missing()), lines

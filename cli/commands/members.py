@@ -15,14 +15,21 @@ from typing import Annotated
 import typer
 from msgspec import UNSET, UnsetType
 
-from cli.commands.short_invite import offer_code
 from cli.display.console import console, is_terminal
 from cli.display.text import clean, listed, short, table
 from cli.errors import UsageError
-from cli.options import Debug, Json, call_peer, unless_json
-from cli.records import InviteTerms, Left
+from cli.options import Debug, Json, call_peer, connect, unless_json
+from cli.records import CodeStep, InviteTerms, Left
 from grid.ipc.answers.following import Note
-from grid.ipc.answers.members import Member, NewInvite, OpenInvites, Revoked, RevokedInvite
+from grid.ipc.answers.members import (
+    Joined,
+    Member,
+    NewInvite,
+    OpenInvites,
+    Revoked,
+    RevokedInvite,
+    ShortCode,
+)
 from grid.ipc.control_client import Client, NoPeer, plain, typed
 from grid.ipc.phrases import format_duration, plural
 from grid.peer.home import ConfigError, Home, parse_duration
@@ -133,6 +140,10 @@ def _make_invite(uses: int, expires: str, role: RoleName, same_owner: bool) -> N
 
 
 def _invite_short(uses: int, expires: str, role: RoleName, same_owner: bool) -> None:
+    """Print a short code, and return once a machine has joined with it. Raises ControlError.
+
+    The peer keeps the code open for as long as this command stays connected, so Ctrl-C ends it.
+    """
     from grid.transport.codes.code import CODE_LIFETIME_S
 
     if uses > 1:
@@ -146,7 +157,45 @@ def _invite_short(uses: int, expires: str, role: RoleName, same_owner: bool) -> 
             f"This code lasts {CODE_LIFETIME_S / 60:.0f} minutes, not {clean(expires)}: "
             "that is the limit."
         )
-    offer_code(role.value, same_owner, min(asked_s, CODE_LIFETIME_S))
+    expires_s = min(asked_s, CODE_LIFETIME_S)
+    with connect() as client:
+        stream = client.stream(
+            "invite_short", role=role.value, same_owner=same_owner, expires_s=expires_s
+        )
+        for name, data, _body in stream:
+            if name == "code" and console.json:
+                data.pop("public_address", "")
+                console.record(CodeStep("code", role.value), data)
+            elif name == "code":
+                _show_code(typed(ShortCode, data))
+    if console.json:
+        console.record(CodeStep("joined"), stream.result)
+    else:
+        joined = typed(Joined, stream.result)
+        console.say(f"{clean(joined.name)} ({short(joined.peer)}) has joined the grid")
+
+
+def _show_code(offer: ShortCode) -> None:
+    via = f"--via {offer.address}"
+    if is_terminal(sys.stdout):
+        console.say("On the other machine, type:", "dim")
+        console.data(f"grid join {offer.code}" + ("" if offer.announced else f" {via}"))
+    else:
+        console.data(offer.code)
+    advice = (
+        f"From another network, add --via {offer.public_address or 'PUBLIC_ADDRESS'}, if this "
+        "machine can be dialled from outside. If it can't, use an ordinary invite: grid invite "
+        "here, and grid join --wait there."
+    )
+    if not offer.announced:
+        advice = (
+            f"This peer is not announced on the local network, so grid join needs {via}.\n{advice}"
+        )
+    console.say(
+        f"{advice}\nWaiting. The code admits one machine. It ends after "
+        f"{format_duration(offer.expires_s)}, after one wrong guess, or on Ctrl-C.",
+        "dim",
+    )
 
 
 def _list_invites() -> None:

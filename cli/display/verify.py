@@ -1,4 +1,4 @@
-"""Validates the option `grid submit --verify`, and summarizes a job's verification for the user.
+"""Summarizes a job's verification for the user.
 
 With `--verify`, some or all tasks run a second time, on a machine that belongs to a different
 person, to detect wrong results.
@@ -9,21 +9,8 @@ from __future__ import annotations
 from msgspec import UNSET
 
 from cli.display.text import short
-from cli.errors import UsageError
 from grid.ipc.answers.jobs import Description, Verification
 from grid.ipc.phrases import plural
-from grid.ipc.verification import parse_mode
-
-
-def checked_mode(text: str | None) -> str | None:
-    """Return `text` unchanged if it is a valid value of `--verify`, or raise UsageError."""
-    try:
-        parse_mode(text or "")
-    except ValueError as error:
-        raise UsageError(
-            f"--verify {error}", "for example: --verify spot:10% or --verify quorum:2"
-        ) from None
-    return text
 
 
 def name_in(job: Description, peer: str) -> str:

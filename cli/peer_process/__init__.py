@@ -8,5 +8,4 @@
 - `service.py` installs a peer as a systemd service.
 - `local.py` runs a temporary grid of several peers on this machine.
 - `migrating.py` upgrades a home to the current format.
-- `unreadable.py` finds damaged data in a home, for `grid doctor`.
 """

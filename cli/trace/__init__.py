@@ -2,5 +2,4 @@
 
 - `reading.py` fetches the trace from the peer, and puts the machines' lanes on one clock.
 - `advice.py` says where the time went, with the help of `growth.py` and `speeds.py`.
-- `findings.py` adds that advice to `grid show` and `grid explain`.
 """
