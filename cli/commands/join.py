@@ -21,10 +21,11 @@ import msgspec
 import typer
 
 from cli.display.console import console, is_terminal
+from cli.display.ready import announce
 from cli.errors import UsageError
 from cli.options import Debug, Json, collected_in
-from cli.peer_process import background, foreground
 from cli.peer_process.join_options import (
+    as_arguments,
     check_metrics_port,
     checked_address,
     checked_advertised,
@@ -42,6 +43,7 @@ from cli.peer_process.join_options import (
     checked_until,
 )
 from cli.peer_process.migrating import open_migrated
+from cli.peer_process.spawn import detach
 from grid.peer.home import Home, JoinOptions, parse_remote, parse_size
 from grid.peer.rest.times import in_words
 from grid.transport.codes.code import resembles_code
@@ -359,18 +361,20 @@ def _start(place: Home, options: JoinOptions, flags: JoinFlags) -> None:
     if flags.service:
         from cli.peer_process.service import install
 
-        foreground.announce(
+        announce(
             install(place, options),
             " in the background, and again after each reboot. Stop it: grid leave",
         )
     elif flags.detach:
         until = f" until {in_words(options.until_s, time.time())}" if options.until_s else ""
-        foreground.announce(
-            background.detach(place, options),
+        announce(
+            detach(place, as_arguments(options), options.invite),
             f" in the background{until} (log: {place.log}). Stop it: grid leave",
         )
     else:
-        foreground.run_peer(place, options, invites=not flags.as_service)
+        from cli.peer_process.foreground import run_peer
+
+        run_peer(place, options, invites=not flags.as_service)
 
 
 def _invite_or_code(words: list[str] | None) -> str | None:

@@ -9,5 +9,6 @@
 - `links.py` describes how other machines are reached, or why they are not.
 - `progress.py` shows a running job's progress bars and its tasks' output.
 - `verify.py` describes how a job's results were verified.
+- `ready.py` announces a peer that has started.
 - `peer_log.py` rate-limits the log of the peer, the daemon that `grid join` runs.
 """

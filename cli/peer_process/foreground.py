@@ -2,32 +2,36 @@
 
 A terminal shows the peer's log above a live overview of the grid. A peer that was started with
 `--detach` or `--service` runs this code too, in its own process.
+
+This module loads trio, so `grid join` imports it only if the peer runs in the command's process.
 """
 
 from __future__ import annotations
 
 import contextlib
+import errno
 import functools
 import gc
 import logging
+import os
 import resource
+import signal
 import sys
 import time
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, Any
+from typing import Any
+
+import trio
 
 from cli.display.console import StdoutClosed, console, is_terminal, size
-from cli.display.links import alone_warning
 from cli.display.overview import news_line, overview
 from cli.display.peer_log import LogHandler
+from cli.display.ready import announce
+from dht.supervision import contained
 from grid.ipc.answers.status import Ready, Status
 from grid.ipc.control_client import Client, ControlError, typed
 from grid.peer.home import Home, JoinOptions
 from grid.storage import trees
-
-if TYPE_CHECKING:
-    import trio
-
 
 DESCRIPTORS = 8192
 """The limit on open files that the peer asks for. It leaves room for the largest allowed number of
@@ -44,27 +48,6 @@ DEPART_S = 28.0
 FOOTER = "Add a machine: grid invite     Stop helping: Ctrl-C (jobs continue elsewhere)"
 LOG_LINES_LEAST = 6
 """The number of terminal lines above the overview that are reserved for the peer's log."""
-
-
-def announce(ready: Ready, how: str = "") -> None:
-    """Print the peer's address, and the command with which the next machine can join.
-
-    `how` continues the line with the address.
-    """
-    if console.json:
-        console.record(ready)
-        return
-    console.say(f"Serving at {ready.address}{how}")
-    if ready.note:
-        console.say(ready.note)
-    if ready.alone:
-        text = f"warning: {alone_warning(ready.alone)}. It keeps trying. See: grid doctor"
-        console.say(text, "yellow")
-    if ready.warning:
-        console.say(f"warning: {ready.warning}. See: grid doctor, grid trust", "yellow")
-    if ready.invite:
-        console.say("On the next machine, paste:", "dim")
-        console.data(f"grid join - <<<{ready.invite}")
 
 
 class Report:
@@ -99,10 +82,6 @@ class Report:
 
     async def poll(self, home: Home) -> None:
         """Ask the peer for the grid's status every second, and redraw the overview."""
-        import trio
-
-        from dht.supervision import contained
-
         while self._live:
             # The request fails while the peer is starting or stopping.
             with contained("the view of the grid"), contextlib.suppress(ControlError):
@@ -136,8 +115,6 @@ def run_peer(home: Home, options: JoinOptions, *, invites: bool) -> None:
     Invites are printed only if `invites` is true. It is false for a systemd service, whose output
     goes to a journal that other users may be able to read.
     """
-    import trio
-
     live = not console.json and is_terminal(sys.stderr) and is_terminal(sys.stdout)
     report = Report(live)
     settled = home.settle(options, save=False)
@@ -180,8 +157,6 @@ def raise_descriptor_limit() -> None:
 
 
 async def _run(home: Home, options: JoinOptions, report: Report, on_event: Any) -> None:
-    import trio
-
     from grid.peer.peer import serve
 
     gc.freeze()  # Modules are never freed, so collections need not look at them.
@@ -202,10 +177,6 @@ async def _stop_on_signal(scope: trio.CancelScope, home: Home, options: JoinOpti
     The previous signal handlers are restored after the first signal, so a second signal interrupts
     the shutdown.
     """
-    import signal
-
-    import trio
-
     with trio.open_signal_receiver(signal.SIGINT, signal.SIGTERM, signal.SIGHUP) as signals:
         number = await anext(signals)
     if number == signal.SIGTERM and options.until_s:
@@ -217,7 +188,6 @@ async def _stop_on_signal(scope: trio.CancelScope, home: Home, options: JoinOpti
 
 async def _ask(home: Home, method: str) -> object:
     """Send a request to the peer that runs in this process. Raises ControlError."""
-    import trio
 
     def ask() -> object:
         with Client.open(home.path) as client:
@@ -232,10 +202,6 @@ async def _stop_at_end_of_input(scope: trio.CancelScope) -> None:
     `grid submit --local` starts a temporary peer. This function stops that peer when the command
     exits.
     """
-    import os
-
-    import trio
-
     async with trio.lowlevel.FdStream(os.dup(0)) as stream:
         with contextlib.suppress(OSError, trio.BrokenResourceError):
             while await stream.receive_some():
@@ -248,8 +214,6 @@ def _leaf(error: BaseException) -> BaseException:
 
     A failure to bind the port is converted into a ControlError with advice.
     """
-    import errno
-
     # Prefer a ControlError, because it has a message for the user.
     while isinstance(error, BaseExceptionGroup):
         error = next(

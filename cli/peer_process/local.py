@@ -103,13 +103,7 @@ class LocalGrid:
         # Ctrl-C is deferred until the process is in `_processes`, because `_stop` would otherwise
         # not know of the process and would leave it running.
         with self._log(index).open("wb") as log, interrupted_later():
-            process = start_peer(arguments, log)
-            self._processes.append(process)
-        if invite:
-            assert process.stdin is not None
-            with contextlib.suppress(BrokenPipeError):
-                process.stdin.write(f"{invite}\n".encode())
-                process.stdin.flush()
+            self._processes.append(start_peer(arguments, log, invite))
 
     def _stop(self) -> None:
         """Stop every peer and its children, and remove the homes.

@@ -22,6 +22,7 @@ import msgspec
 from cli.records import Failed
 from grid.ipc.answers.status import Ready
 from grid.ipc.control_client import ControlError
+from grid.peer.home import Home
 
 READY_TIMEOUT_S = 60.0
 """The time to wait for a peer. It usually needs under a second, but a first start on a heavily
@@ -29,25 +30,59 @@ loaded machine can take much longer.
 """
 LINE_BYTES_MAX = 64 << 10
 """The most bytes that are read for the first line. A "ready" event is smaller than 3 KiB."""
+LOG_BYTES_MAX = 8 << 20
+"""A log above this size is rotated when a detached peer starts. One old log is kept."""
 
 
-def start_peer(arguments: Sequence[str], log: IO[bytes]) -> subprocess.Popen[bytes]:
+def detach(home: Home, arguments: Sequence[str], invite: str | None) -> Ready:
+    """Start a peer that outlives this command, and return its "ready" event."""
+    # If a peer is already running, taking the home's lock fails here with a clear message.
+    with home.lock():
+        pass
+    with contextlib.suppress(OSError):
+        if home.log.stat().st_size > LOG_BYTES_MAX:
+            home.log.replace(home.log.with_suffix(".log.1"))
+    with home.log.open("ab") as log:
+        home.log.chmod(0o600)
+        process = start_peer(["--home", str(home.path), *arguments], log, invite)
+    assert process.stdin is not None
+    with contextlib.suppress(BrokenPipeError):
+        process.stdin.close()
+    try:
+        return wait_ready(process, home.log)
+    except BaseException:
+        with contextlib.suppress(OSError):
+            process.kill()
+        process.wait()
+        raise
+
+
+def start_peer(
+    arguments: Sequence[str], log: IO[bytes], invite: str | None
+) -> subprocess.Popen[bytes]:
     """Start `grid join --json` with these arguments, in a new session.
 
-    The process's stdin and stdout are pipes, and its stderr goes to `log`.
+    The process's stdin and stdout are pipes, and its stderr goes to `log`. An `invite` is a secret,
+    so it is written to stdin, and the arguments must then end with "-".
     """
     # The child must import this `cli` package, and not a user's module of the same name. We
     # therefore pass -P, which keeps the working folder off sys.path. The child then appends this
     # package's parent folder to sys.path.
     root = str(Path(__file__).resolve().parents[2])
     program = f"import sys; sys.path.append({root!r}); from cli.main import main; sys.exit(main())"
-    return subprocess.Popen(
+    process = subprocess.Popen(
         [sys.executable, "-P", "-c", program, "join", "--json", *arguments],
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
         stderr=log,
         start_new_session=True,
     )
+    if invite:
+        assert process.stdin is not None
+        with contextlib.suppress(BrokenPipeError):
+            process.stdin.write(f"{invite}\n".encode())
+            process.stdin.flush()
+    return process
 
 
 def wait_ready(

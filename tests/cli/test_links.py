@@ -6,8 +6,8 @@ import pytest
 
 from cli.display.console import console
 from cli.display.overview import overview, plain_machines
+from cli.display.ready import announce
 from cli.display.text import Line
-from cli.peer_process.foreground import announce
 from grid.ipc.answers.status import Ready
 from tests.cli.test_terminal import machine, status_of
 
