@@ -14,7 +14,7 @@ import typer
 
 from cli.display.console import console
 from cli.display.text import clean, short
-from cli.errors import Failure
+from cli.errors import UsageError
 from grid.ipc.answers.jobs import JobRow, Resolved
 from grid.ipc.answers.values import NAME_CHARS_MAX
 from grid.ipc.control_client import Client, ControlError, typed
@@ -198,7 +198,5 @@ def parse_task(text: str) -> tuple[int, int]:
     """Parse "STAGE:INDEX", which identifies one task of a job, into two integers."""
     stage, colon, index = text.partition(":")
     if not (colon and stage.isdecimal() and index.isdecimal()):
-        raise Failure(
-            "usage", f"{text!r} is not a valid task", "write STAGE:INDEX, such as 0:17", status=2
-        )
+        raise UsageError(f"{text!r} is not a valid task", "write STAGE:INDEX, such as 0:17")
     return int(stage), int(index)

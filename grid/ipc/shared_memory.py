@@ -22,11 +22,9 @@ import mmap
 import os
 import threading
 import time
-from typing import TypeAlias
 
+from grid.ipc.frames import Buffer
 from grid.platform import memory
-
-Buffer: TypeAlias = bytes | bytearray | memoryview
 
 BLOCKS_MAX = 64
 """The most blocks in use at once. Each takes a file descriptor in this process and in the peer."""

@@ -109,13 +109,9 @@ class Machine(Named):
     """The machine's quarantines for wrong results."""
 
 
-class Update(Struct):
+class Update(Named):
     """A machine that should be updated."""
 
-    id: str
-    """The id of the machine that should be updated."""
-    name: str
-    """The machine's name."""
     version: str
     """Its version of peergrid, or `""` if that is unknown."""
     missing: list[str]
