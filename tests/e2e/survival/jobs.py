@@ -31,6 +31,8 @@ from pathlib import Path
 from typing import Any
 
 from grid.ipc.control_client import Client, ControlError
+from grid.protocol.limits import HEARTBEAT_S
+from grid.replication.raft.limits import ELECTION_S
 from tests import PATIENCE_S
 from tests.e2e.gates import GATE, Gate
 from tests.e2e.grids import Grid, Peer, Pid, until
@@ -49,6 +51,11 @@ def note(what, key):
 """
 )
 """What a script that keeps a diary begins with: one write a line, appended whole or not at all."""
+
+IDLE_LOOKS = 5
+"""The looks of `become_idle`, half a heartbeat apart. By the third, each helper has sent a
+heartbeat. By the fourth, the leader has answered, and by the fifth, the helper has the answer.
+"""
 
 PART = 20
 STEADY = """
@@ -194,14 +201,19 @@ def can_come_back(peers: Sequence[Peer]) -> None:
 
 
 def become_idle(peers: Sequence[Peer]) -> None:
-    """Wait until none of these peers has a task in one of its slots.
+    """Wait until none of these peers runs a task, or holds one that has finished elsewhere.
 
-    A task whose worker stalls gets a twin on another peer. If the twin finishes first, the stalled
-    worker may still begin the task after a loss, and the diary then shows it as run again.
+    A peer that stalls loses its lease, and another peer runs its tasks. The first peer may still
+    begin these tasks later, and the diary would then show them as run again. Its slots don't show
+    them while it has no worker yet. But the leader answers its next heartbeat with the order to
+    drop them, so we ask all peers repeatedly until that exchange must have happened. A stall can't
+    shorten this wait, because a stalled peer doesn't answer.
     """
-    for peer in peers:
-        # A peer lists itself first.
-        until(lambda peer=peer: not peer.status()["peers"][0]["slots"]["busy"], "no task runs")  # type: ignore[misc]
+    for look in range(IDLE_LOOKS):
+        time.sleep(HEARTBEAT_S / 2 if look else 0)
+        for peer in peers:
+            # A peer lists itself first.
+            until(lambda peer=peer: not peer.status()["peers"][0]["slots"]["busy"], "no task runs")  # type: ignore[misc]
 
 
 def revive(peers: Sequence[Peer], slots: int = 1) -> None:
@@ -244,6 +256,8 @@ class Watched:
     # These peers are alive but can't answer, because they are stopped or cut off.
     mute: list[Peer] = field(default_factory=list)
     losses: list[Loss] = field(default_factory=list)
+    # The time at which `is_amid` let a part begin, until the next loss.
+    amid_since_s: float | None = None
 
     # ---- what is seen ----
 
@@ -315,14 +329,23 @@ class Watched:
 
         On a slow machine, the part may already have ended.
         """
+        become_idle(self.witnesses)
         wanted = self.diary.begun() + random.randint(1, PART)
         self.parts += 1
+        self.amid_since_s = time.monotonic()
         self.gate.open(self.parts)
         until(lambda: self.diary.begun() >= wanted, f"job {self.id[:8]} is in part {self.parts}")
 
     def lose(self) -> float:
         """Record that a peer is being lost, and return the current time."""
-        self.losses.append(Loss(self.on_record(), time.monotonic()))
+        on_record = self.on_record()
+        since_s, self.amid_since_s = self.amid_since_s, None
+        if since_s is not None and time.monotonic() - since_s > ELECTION_S:
+            # A peer may have been given up during this part, and may hold tasks that are on record.
+            self.goes_on(0)
+            become_idle(self.witnesses)
+            on_record = self.on_record()
+        self.losses.append(Loss(on_record, time.monotonic()))
         return self.losses[-1].at_s
 
     def kill(self, *peers: Peer) -> float:

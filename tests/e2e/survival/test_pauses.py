@@ -13,6 +13,7 @@ from tests.e2e.cables import Cables
 from tests.e2e.gates import GATE, Gate
 from tests.e2e.grids import Grid, Peer, until
 from tests.e2e.survival.jobs import (
+    PART,
     Watched,
     ask,
     become_idle,
@@ -24,9 +25,9 @@ from tests.e2e.survival.jobs import (
     submit,
 )
 
-pytestmark = [pytest.mark.real, pytest.mark.long, pytest.mark.clocks("failures", "speculation")]
+pytestmark = [pytest.mark.real, pytest.mark.long, pytest.mark.clocks("failures")]
 
-COUNT = 120
+COUNT = 3 * PART
 
 
 def go_on_without(job: Watched) -> Peer:
@@ -56,15 +57,18 @@ def test_leader_stops_and_wakes(grid: Grid) -> None:
     short.lose()
     with long.frozen(peers[0]):
         short.mute.append(peers[0])
-        successor = long.leader()
+        long.leader()
+        epoch = long.shown()["epoch"]
         short.gate.open()
         until(lambda: short.over, "the short job is over")
         assert not long.over
     short.mute.clear()
     until(
-        lambda: peers[0].show(long.id)["leader"] == successor.id,
-        "the old leader follows the new one",
+        lambda: peers[0].show(long.id)["epoch"] >= epoch,
+        "the old leader learns of the election",
     )
+    # If a stall has caused a further election, even the old leader may have won it.
+    assert long.leader() is not peers[0] or peers[0].show(long.id)["epoch"] > epoch
     for job in (long, short):
         agree(job, peers[0])
         job.spares_finished_work()
@@ -87,7 +91,7 @@ def test_cut_in_one_direction(cables: Cables, tmp_path: Path, role: str, directi
         peers += [cables.plug(grid.home(), i, peers[0].invite) for i in (1, 2)]
         see_each_other(peers)
         job = submit(peers[0], peers, steady(COUNT))
-        job.goes_on(2)
+        job.goes_on()
         victim = 0 if role == "leader" else 2
         others = [i for i in range(3) if i != victim]
         pairs = [(victim, i) if direction == "its words are lost" else (i, victim) for i in others]
