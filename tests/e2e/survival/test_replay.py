@@ -2,7 +2,7 @@
 
 No finished task may run again, and no output that was already shown may change.
 
-A few scripts run at once. They are submitted from one peer that runs no tasks itself. That peer is
+A few scripts share a grid. They are submitted from one peer that runs no tasks itself. That peer is
 killed when every script is halfway through, which means that it has printed "half" and is waiting
 at a gate. The gate opens only after the peer's death, so the test knows exactly which tasks had
 finished.
@@ -13,8 +13,8 @@ from __future__ import annotations
 import contextlib
 import subprocess
 from collections.abc import Sequence
-from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -31,9 +31,9 @@ pytestmark = [pytest.mark.real, pytest.mark.long, pytest.mark.clocks("failures")
 TOLD = "grid: "
 """The prefix of the lines that the grid itself writes to the script's stderr."""
 ALL = ORDINARY | DIVERGENT
-TOGETHER = 4
-"""The number of scripts that run at once. If all scripts ran together, a small machine would be too
-slow to get any of them halfway.
+TOGETHER = 3
+"""The number of scripts that lose their leader together. Their replays all start at once, and more
+of them would load a small machine enough to cause further elections.
 """
 
 
@@ -77,43 +77,31 @@ def ended(tmp_path_factory: pytest.TempPathFactory) -> Halves:
 
 
 def run(names: Sequence[str], root: Path) -> dict[str, Ended]:
-    """Run these scripts at once, kill their leader halfway, and return their outcomes."""
+    """Run each of these scripts halfway, kill their leader, and return their outcomes."""
     gate = Gate(root / "gate")
-    with Grid(root) as grid, ThreadPoolExecutor(4) as pool:
+    with Grid(root) as grid:
         submitter = grid.home().start("--no-work")
-        others = [grid.home() for _ in range(3)]
-        start(others, str(submitter("invite", "--json", "--uses", "3").json["invite"]), slots=2)
+        others = [grid.home() for _ in range(2)]
+        start(others, str(submitter("invite", "--json", "--uses", "2").json["invite"]), slots=2)
         peers = [submitter, *others]
         see_each_other(peers)
 
-        def send(name: str) -> Ended:
-            script = ALL[name]
+        jobs: dict[str, Ended] = {}
+        for name in names:
+            text, arguments = HALF + ALL[name].text, ALL[name].arguments
             file = f"script{list(ALL).index(name)}.py"
-            return Ended(
-                submit(
-                    submitter,
-                    peers,
-                    HALF + script.text,
-                    gate=gate,
-                    file=file,
-                    arguments=script.arguments,
-                )
-            )
-
-        jobs = dict(zip(names, pool.map(send, names), strict=True))
-        # A script that doesn't get halfway fails only its own test.
+            job = submit(submitter, peers, text, gate=gate, file=file, arguments=arguments)
+            jobs[name] = Ended(job)
+            # A script that doesn't get halfway fails only its own test.
+            with contextlib.suppress(AssertionError):
+                until(partial(at_half, name, jobs[name], others[0]), f"{name} is at half time")
         with contextlib.suppress(AssertionError):
-            until(
-                lambda: all(at_half(name, each, others[0]) for name, each in jobs.items()),
-                "all scripts are at half time",
-            )
-            become_idle(others)
+            become_idle(peers)
         jobs[names[0]].job.kill(submitter)
         loss = jobs[names[0]].job.losses[0]
         gate.open()
 
-        def fetch(name: str) -> None:
-            each = jobs[name]
+        for each in jobs.values():
             each.job.losses[:] = [loss]
             with contextlib.suppress(subprocess.TimeoutExpired):
                 folder = others[0].folder / each.job.id
@@ -127,8 +115,6 @@ def run(names: Sequence[str], root: Path) -> dict[str, Ended]:
             with contextlib.suppress(ControlError):
                 each.stderr = each.job.output(others[0])[1]
 
-        for _ in pool.map(fetch, names):
-            pass
         assert not any("Traceback" in peer.log.read_text() for peer in peers), "\n".join(
             p.log.read_text() for p in peers
         )
@@ -141,9 +127,11 @@ def at_half(name: str, each: Ended, witness: Peer) -> bool:
     If the tasks make calls, the printed line alone counts. See `Script.nests`.
     """
     each.released = each.job.stdout(witness)
+    if not each.released.endswith("half\n"):
+        return False
     stages = (ask(witness, "show", job=each.job.id) or {"stages": []})["stages"]
     have_ended = all(stage["done"] + stage["failed"] == stage["total"] for stage in stages)
-    return each.released.endswith("half\n") and (have_ended or ALL[name].nests)
+    return have_ended or ALL[name].nests
 
 
 @pytest.mark.parametrize("name", ALL)

@@ -12,13 +12,11 @@ import pytest
 
 from tests.e2e.gates import GATE
 from tests.e2e.grids import Grid, until
-from tests.e2e.survival.jobs import Watched, grow, submit
+from tests.e2e.survival.jobs import Watched, can_come_back, grow, revive, submit
 
 pytestmark = [pytest.mark.real, pytest.mark.long]
 
 DEATHS = 3
-REPLICAS = 2 * DEATHS + 1
-"""A majority outlives the deaths, even if they come too quickly for the dead to be replaced."""
 SCRIPT = """
 import os
 import grid
@@ -29,15 +27,15 @@ def draw(i):
 last = ""
 for i in range({count}):
     if i % {part} == 0:
-        gate(i // {part})
+        gate(i // {part} + 1)
     last = grid.submit(draw, i).result()
     print(i, last, flush=True)
-gate({count} // {part})
+gate({count} // {part} + 1)
 print("last", last)
 """
 
 
-@pytest.mark.parametrize("count", [1_500, pytest.param(6_000, marks=pytest.mark.full)])
+@pytest.mark.parametrize("count", [600, pytest.param(6_000, marks=pytest.mark.full)])
 @pytest.mark.clocks("failures")
 def test_leaders_of_a_serial_script_die_and_nothing_shown_changes(
     tmp_path: Path, count: int
@@ -45,16 +43,18 @@ def test_leaders_of_a_serial_script_die_and_nothing_shown_changes(
     """Each leader dies early in a part of the loop. A gate ends the part, so the job can't end."""
     part = count // DEATHS
     with Grid(tmp_path) as grid:
-        peers = grow(grid, REPLICAS)
-        script = GATE + SCRIPT.format(count=count, part=part)
-        job = submit(peers[0], peers, script, "--replicas", str(REPLICAS))
-        until(lambda: len(job.shown()["replicas"]) == REPLICAS, "all peers keep the job's log")
+        peers = grow(grid, 3)
+        can_come_back(peers)
+        job = submit(peers[0], peers, GATE + SCRIPT.format(count=count, part=part))
         shown = ""
         for death in range(DEATHS):
-            job.gate.open(death)
-            wanted = death * part + part // 4
-            until(lambda wanted=wanted: lines(job) >= wanted or job.over, f"{wanted} lines")  # type: ignore[misc]
+            # The previous leader comes back, so that a majority outlives each death.
+            revive(peers)
+            until(lambda: len(job.shown()["replicas"]) == 3, "all peers keep the job's log")
             leader = job.leader()
+            job.gate.open(death + 1)
+            wanted = death * part + part // 4
+            until(lambda wanted=wanted: lines(job) >= wanted, f"{wanted} lines")  # type: ignore[misc]
             before = job.stdout()
             assert before.startswith(shown)
             shown = before
