@@ -9,13 +9,13 @@ from __future__ import annotations
 import os
 import re
 import sys
+from collections.abc import Sequence
 from pathlib import Path
 
 import pytest
 
 from grid.worker.sandbox.probe import probe
-from tests.e2e.gates import GATE, Gate
-from tests.e2e.grids import PROGRAM, Command, Peer, runs, until
+from tests.e2e.grids import PROGRAM, Command, Peer, runs
 
 pytestmark = pytest.mark.real
 
@@ -192,22 +192,45 @@ print(os.path.exists("90.txt"))
 grid.map(work, [120])
 """,
 }
+JOBS = [
+    ("of every kind", "that stay open", "by threads that a task leaves running"),
+    (
+        "from stage to stage",
+        "with a write-ahead log",
+        "by paths in arguments and results",
+        "that tasks leave open",
+    ),
+    (
+        "in place of folders, and with times of their own",
+        "that log handlers write",
+        "with errors and nested calls",
+    ),
+]
+"""The scripts that share a job. A script comes last if a later task could hide its fault, by
+bringing home the files that the script's own tasks should have brought.
+"""
+assert sorted(name for names in JOBS for name in names) == sorted(SCRIPTS)
 
 
-def outcome(command: list[str], peer: Peer, folder: Path, text: str) -> tuple[object, ...]:
-    """Run a script in its own folder.
+def outcome(
+    command: list[str], peer: Peer, folder: Path, scripts: Sequence[str]
+) -> dict[str | bytes, object]:
+    """Run these scripts as one, in their own folder.
 
-    Return the exit status, the output, and the files in the folder afterwards, with their modes.
+    Return each script's output by the script's name, and each file's mode, time and contents by the
+    file's path.
     """
     folder.mkdir()
-    (folder / "job.py").write_text(f"import grid{text}")
+    text = "".join(f"print('<{name}>'){SCRIPTS[name]}" for name in scripts)
+    (folder / "job.py").write_text(f"import grid\n{text}")
     process = Command([*command, "job.py"], peer.environment(), folder)
     try:
         done = process.finish()
     finally:
         process.kill()
     assert done.status == 0, done.err
-    found: dict[bytes, tuple[int, float, object]] = {}
+    outs = re.split(f"<(?:{'|'.join(scripts)})>\n", done.out)
+    found: dict[str | bytes, object] = dict(zip(("", *scripts), outs, strict=True))
     for root, folders, names in os.walk(os.fsencode(folder)):
         for name in (*folders, *names):
             path = os.path.join(root, name)
@@ -219,18 +242,19 @@ def outcome(command: list[str], peer: Peer, folder: Path, text: str) -> tuple[ob
             state = os.lstat(path)
             was_set = state.st_mtime if state.st_mtime >= 2e9 else 0
             found[os.path.relpath(path, os.fsencode(folder))] = state.st_mode, was_set, holds
-    return done.out, found
+    return found
 
 
 @pytest.mark.parametrize(
-    "name",
-    [pytest.param(name, marks=[pytest.mark.long] * (name != "of every kind")) for name in SCRIPTS],
+    "scripts",
+    [JOBS[0], *(pytest.param(scripts, marks=pytest.mark.long) for scripts in JOBS[1:])],
+    ids="; ".join,
 )
 def test_a_job_leaves_the_files_that_python_does(
-    three: list[Peer], tmp_path: Path, name: str
+    three: list[Peer], tmp_path: Path, scripts: Sequence[str]
 ) -> None:
-    here = outcome([sys.executable], three[0], tmp_path / "python", SCRIPTS[name])
-    assert outcome([*PROGRAM, "submit"], three[0], tmp_path / "submit", SCRIPTS[name]) == here
+    here = outcome([sys.executable], three[0], tmp_path / "python", scripts)
+    assert outcome([*PROGRAM, "submit"], three[0], tmp_path / "submit", scripts) == here
 
 
 @pytest.mark.journey
@@ -359,55 +383,62 @@ os.remove("large")
     ), done.err
 
 
-@pytest.mark.parametrize(
-    ("name", "add"),
-    [
-        (
-            "rows.db",
-            "with sqlite3.connect('rows.db') as base: base.execute(f'create table t{i} (i)')",
-        ),
-        ("shelf", "with shelve.open('shelf') as shelf: shelf[str(i)] = i"),
-        (
-            "sum.txt",
-            "f = open('sum.txt', 'a+'); f.seek(0); n = int(f.read()); f.truncate(0); f.write(str(n + i)); f.close()",
-        ),
-        ("sum.txt", "n = int(open('sum.txt').read()); open('sum.txt', 'w').write(str(n + 1))"),
-        (
-            "new",
-            "n = int(open('new').read()) if os.path.exists('new') else 0; open('new', 'w').write(str(n + i))",
-        ),
-        (
-            "all.csv",
-            "new = not Path('all.csv').exists(); open('all.csv', 'a').write('head,er' * new + str(i))",
-        ),
-        (
-            "sum.txt",
-            "total = int(open('sum.txt').read()); open('sum.txt', 'w').write(str(total + i))",
-        ),
-    ],
-)
-@pytest.mark.long
-def test_tasks_that_change_one_file_in_place_side_by_side_are_told(
-    three: list[Peer], tmp_path: Path, name: str, add: str
-) -> None:
-    script = f"""{GATE}
-import os, shelve, sqlite3
+IN_PLACE = """
+import os, shelve, sqlite3, time
 from pathlib import Path
 import grid
-def work(i):
-    gate()
-    {add}
-    grid.output(str(i)).touch()
-open("sum.txt", "w").write("0")
-list(grid.map(work, range(1, 7)))
+
+def database(name, i):
+    with sqlite3.connect(name) as base:
+        base.execute(f"create table t{i} (i)")
+def shelf(name, i):
+    with shelve.open(name) as opened:
+        opened[str(i)] = i
+def truncated(name, i):
+    f = open(name, "a+"); f.seek(0); n = int(f.read()); f.truncate(0); f.write(str(n + i)); f.close()
+def counter(name, i):
+    n = int(open(name).read()); open(name, "w").write(str(n + 1))
+def created(name, i):
+    n = int(open(name).read()) if os.path.exists(name) else 0; open(name, "w").write(str(n + i))
+def header(name, i):
+    new = not Path(name).exists(); open(name, "a").write("head,er" * new + str(i))
+def total(name, i):
+    n = int(open(name).read()); open(name, "w").write(str(n + i))
+
+def side_by_side(change):
+    def work(i):
+        meeting = Path(os.environ["MEETINGS"], change.__name__)
+        meeting.mkdir(exist_ok=True)
+        (meeting / grid.context().peer).touch()
+        while len(os.listdir(meeting)) < 2:
+            time.sleep(0.02)
+        change(change.__name__, i)
+        grid.output(f"{change.__name__}{i}").touch()
+    list(grid.map(work, range(1, 7)))
+
+for name in "truncated", "counter", "total":
+    open(name, "w").write("0")
+for change in database, shelf, truncated, counter, created, header:
+    try:
+        side_by_side(change)
+    except grid.GridError as error:
+        print(error)
+side_by_side(total)
 """
-    gate = Gate(tmp_path / "gate")
-    job = three[2].detached(script, *gate.options)
-    until(lambda: sum(gate.seen(peer.id) for peer in three) > 1, "tasks run side by side")
-    gate.open()
+"""Each function changes the file that has its name, once its tasks run on two machines."""
+
+
+@pytest.mark.long
+def test_tasks_that_change_one_file_in_place_side_by_side_are_told(
+    three: list[Peer], tmp_path: Path
+) -> None:
+    job = three[2].detached(IN_PLACE, "--env", f"MEETINGS={tmp_path}")
     assert three[2]("wait", job).status == 1
     done = three[2]("logs", job)
-    assert re.search(f"changed '{name}.*' in place", done.err), done.err
+    told = re.compile(r"changed '(\w+).*' in place")
+    caught = ["database", "shelf", "truncated", "counter", "created", "header"]
+    assert told.findall(done.out) == caught, done.err
+    assert "total" in told.findall(done.err), done.err
 
 
 def test_a_job_that_is_ended_before_its_time_leaves_what_there_is(three: list[Peer]) -> None:
@@ -418,7 +449,7 @@ print(grid.submit(lambda: open("made", "w").write("before")).result(), flush=Tru
 time.sleep(600)
 """
     job = three[0].detached(script)
-    until(lambda: "6" in three[0]("logs", job).out, "the file is made")
+    three[0].begin("logs", "-f", job).lines_until("stdout", "6")
     assert three[0]("cancel", job).status == 0
     three[1]("result", job, "-o", "left")
     assert (three[1].folder / "left/made").read_text() == "before"
