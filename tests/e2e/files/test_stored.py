@@ -9,7 +9,6 @@ import contextlib
 import os
 import signal
 import sys
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -17,9 +16,9 @@ from blake3 import blake3
 
 from tests.e2e.gates import GATE
 from tests.e2e.grids import Grid, Peer, Run, runs, until
-from tests.e2e.survival.jobs import NOTE, Watched, can_come_back, grow, revive, submit
+from tests.e2e.survival.jobs import NOTE, Watched, grow, submit
 
-pytestmark = [pytest.mark.real, pytest.mark.clocks("failures", "speculation")]
+pytestmark = pytest.mark.real
 
 USES = """
 import os, pathlib, random, subprocess
@@ -222,7 +221,7 @@ def test_libraries_open_a_file_as_any_path(one: Peer) -> None:
     assert (done.status, done.out) == (0, "499500 499500 499500 1000 100 True\n" * 2), done.err
 
 
-# ---- peers that die ----
+# ---- files that are lost, and peers that die ----
 
 COUNT = 3
 SHUFFLE = (
@@ -264,14 +263,6 @@ print(*grid.map(lambda part: part.read_bytes()[0], seconds))
 )
 
 
-@pytest.fixture(scope="module")
-def mortal(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[Peer]]:
-    with Grid(tmp_path_factory.mktemp("mortal")) as grid:
-        peers = grow(grid, 3)
-        can_come_back(peers)
-        yield peers
-
-
 def copies(job: Watched, which: str) -> list[list[Path]]:
     """Return the paths of the copies of each file that the group of tasks `which` has stored."""
     names = [
@@ -285,7 +276,6 @@ def copies(job: Watched, which: str) -> list[list[Path]]:
 
 def shuffled(peers: list[Peer], *options: str) -> Watched:
     """Return a job that has discarded its first map's files, and has two copies of its second's."""
-    revive(peers)
     job = submit(peers[0], peers, SHUFFLE, *options)
     job.gate.open(1)
     until(lambda: "made" in job.stdout(), "two stages are over")
@@ -306,8 +296,9 @@ def ends_well(job: Watched) -> None:
 
 
 @pytest.mark.long
-def test_next_leader_does_not_make_again_what_was_discarded(mortal: list[Peer]) -> None:
-    job = shuffled(mortal)
+@pytest.mark.clocks("failures")
+def test_next_leader_does_not_make_again_what_was_discarded(grid: Grid) -> None:
+    job = shuffled(grow(grid, 3))
     job.kill(job.leader())
     ends_well(job)
     assert not job.wasted()
@@ -315,9 +306,9 @@ def test_next_leader_does_not_make_again_what_was_discarded(mortal: list[Peer]) 
 
 @pytest.mark.long
 def test_lost_file_is_made_again_in_other_bytes_from_files_that_were_discarded(
-    mortal: list[Peer],
+    three: list[Peer],
 ) -> None:
-    job = shuffled(mortal)
+    job = shuffled(three)
     for path in copies(job, "second")[1]:
         path.unlink()
     job.lose()
@@ -326,6 +317,7 @@ def test_lost_file_is_made_again_in_other_bytes_from_files_that_were_discarded(
 
 
 @pytest.mark.long
+@pytest.mark.clocks("failures")
 def test_all_holders_of_a_file_die(grid: Grid) -> None:
     # If three peers hold the file, their deaths also cost the job its majority.
     job = shuffled(grow(grid, 5), "--alone-after", "1s")
