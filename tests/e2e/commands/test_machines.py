@@ -8,7 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.grids import Grid, Peer, runs, until
+from tests.e2e.grids import Grid, runs, until
+from tests.e2e.survival.jobs import ask, grow, see_each_other
 
 pytestmark = pytest.mark.real
 
@@ -19,24 +20,18 @@ ODD = (
 )  # fmt: skip
 
 
-def all_see_each_other(*peers: Peer) -> None:
-    until(lambda: all(len(peer.status()["peers"]) == len(peers) for peer in peers), "all connect")
-
-
 @pytest.mark.parametrize(
-    "count", [60, pytest.param(1000, marks=[pytest.mark.long, pytest.mark.full])]
+    "count", [2 * len(ODD), pytest.param(1000, marks=[pytest.mark.long, pytest.mark.full])]
 )
 @pytest.mark.clocks("failures")
 def test_gzip_with_odd_names_survives_the_leader(grid: Grid, tmp_path: Path, count: int) -> None:
-    leader = grid.found()
-    others = grid.join(leader), grid.join(leader)
-    all_see_each_other(leader, *others)
+    leader, *others = grow(grid, 3)
     (leader.folder / "sub folder").mkdir()
     texts = {ODD[n % len(ODD)].format(n) + ".txt": b"%d\n" % n * n for n in range(count)}
     for name, text in texts.items():
         (leader.folder / name).write_bytes(text)
     # The commands of the last two thirds wait for the test.
-    script = f"""[ {{#}} -le {count // 3} ] || until [ -e {tmp_path}/go ]; do sleep 0.01; done
+    script = f"""[ {{#}} -le {count // 3} ] || until [ -e {tmp_path}/go ]; do sleep 0.2; done
         gzip "$1" && echo {{#}}"""
     done = leader("submit", "-d", "--each", "**/*.txt", "--", "sh", "-c", script, "_", "{}")
     assert done.status == 0, done.err
@@ -57,16 +52,18 @@ def test_gzip_with_odd_names_survives_the_leader(grid: Grid, tmp_path: Path, cou
 def test_machines_that_lack_the_program_are_skipped(grid: Grid, tmp_path: Path) -> None:
     (tmp_path / "bin").mkdir()
     program = tmp_path / "bin" / "rare"
-    program.write_text(f"#!/bin/sh\nuntil [ -e {tmp_path}/go ]; do sleep 0.01; done; echo $1\n")
+    program.write_text(f"#!/bin/sh\nuntil [ -e {tmp_path}/go ]; do sleep 0.2; done; echo $1\n")
     program.chmod(0o755)
     lacking = grid.home("lacking").start()
     grid.wrapper = ["env", f"PATH={program.parent}:{os.environ['PATH']}"]
     having = grid.home("having").start(lacking.invite)
-    all_see_each_other(lacking, having)
+    see_each_other([lacking, having])
 
     command = lacking.begin("submit", "--array", "1-4", "rare")
     job = command.lines_until("stderr", "job ").split()[-1]
     reason = "lacking can't run the job: the program rare is not installed"
+    # A request is cheaper to repeat than a command.
+    until(lambda: "not installed" in str(ask(having, "explain", job=job)), "the leader knows")
     until(lambda: reason in " ".join(having("explain", job).out.split()), "explain says so")
     (tmp_path / "go").touch()
     runs(command.finish(), "1\n2\n3\n4\n")

@@ -17,6 +17,7 @@ import pytest
 from tests import PATIENCE_S
 from tests.e2e.gates import GATE, Gate
 from tests.e2e.grids import NO_PACKAGES, Done, Grid, Peer, runs, until
+from tests.e2e.survival.jobs import ask, grow, see_each_other
 
 pytestmark = pytest.mark.real
 BIG = random.Random(0).randbytes(2_500_000)
@@ -29,7 +30,7 @@ def peers(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Peer, Peer
         desk = grid.found()
         invite = desk("invite", "--role", "worker", "--json").json["invite"]
         worker = grid.home().start("--storage", "0", "--tag", "far", invite)
-        until(lambda: len(desk.status()["peers"]) == 2, "they meet")
+        see_each_other([desk, worker])
         (desk.folder / "in/deep").mkdir(parents=True)
         for name, data in {"a [1].txt": b"one\n", ".empty": b"", "deep/big": BIG}.items():
             (desk.folder / "in" / name).write_bytes(data)
@@ -222,9 +223,7 @@ def test_five_libraries_read_what_each_other_wrote(peers: tuple[Peer, Peer]) -> 
 @pytest.mark.long
 @pytest.mark.clocks("failures")
 def test_two_of_three_are_killed_right_after_a_put(grid: Grid) -> None:
-    first = grid.found()
-    second, last = grid.join(first), grid.join(first)
-    until(lambda: len(first.status()["peers"]) == 3, "they meet")
+    first, second, last = grow(grid, 3)
     assert first("put", "--json", "-", "grid://x", stdin="kept").json["copies"] == 3
     first.kill()
     second.kill()
@@ -246,19 +245,19 @@ grid.submit(work).result()
 @pytest.mark.long
 @pytest.mark.clocks("failures")
 def test_a_worker_writes_on_the_grant_of_a_leader_that_has_died(grid: Grid, tmp_path: Path) -> None:
-    desk, gate = grid.found(), Gate(tmp_path / "gate")
-    others = grid.join(desk), grid.join(desk)
-    until(lambda: len(desk.status()["peers"]) == 3, "they meet")
+    (desk, *others), gate = grow(grid, 3), Gate(tmp_path / "gate")
     job = desk.detached(GATE + LATE_WRITE, "--tag", "far", "--replicas", "3", *gate.options)
     worker = grid.home().start(
         "--tag", "far", desk("invite", "--role", "worker", "--json").json["invite"]
     )
     until(lambda: gate.seen(worker.id), "the task runs")
     desk.kill()
-    until(
-        lambda: all(peer.show(job).get("epoch", 1) > 1 for peer in (*others, worker)),
-        "another one leads",
-    )
+
+    def follows_another(peer: Peer) -> bool:
+        shown = ask(peer, "show", job=job) or {}
+        return shown.get("epoch", 1) > 1 and shown["leader"] != desk.id
+
+    until(lambda: all(map(follows_another, (*others, worker))), "another one leads")
     gate.open()
     runs(others[0]("wait", job), "")
     runs(others[0]("cat", "grid://late"), "written")

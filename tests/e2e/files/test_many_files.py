@@ -9,9 +9,12 @@ from pathlib import Path
 
 import pytest
 
+from grid.scheduler.output.output_files import NAMED_FILES_MAX
+from grid.transport.limits import MESSAGE_BYTES_MAX
 from tests import PATIENCE_S
 from tests.e2e.gates import GATE, Gate
 from tests.e2e.grids import PROGRAM, Grid, Peer, runs, until
+from tests.e2e.survival.jobs import grow
 
 pytestmark = pytest.mark.real
 
@@ -85,22 +88,25 @@ MANY = (
     GATE
     + """
 import os, sys, grid
-os.makedirs("out", exist_ok=True)
+folder = os.path.join("out", *sys.argv[2:])
+os.makedirs(folder, exist_ok=True)
 def write(i):
-    with open(f"out/{i}.txt", "w") as file:
+    with open(f"{folder}/{i}.txt", "w") as file:
         file.write(str(i))
-list(grid.map(write, range(500)))
+list(grid.map(write, range(100)))
 print("begun", flush=True)
 gate()
-for i in range(500, int(sys.argv[1])):
+for i in range(100, int(sys.argv[1])):
     write(i)
 """
 )
+"""A script whose arguments are a number of files, and the folders below `out` that hold them."""
 
 
-def check_fetched(peer: Peer, job: str, count: int) -> None:
+def check_fetched(peer: Peer, job: str, count: int, *folders: str) -> None:
     runs(peer("result", job, "-o", job), "begun\n")
-    assert {path.name: path.read_text() for path in (peer.folder / job / "out").iterdir()} == {
+    folder = Path(peer.folder, job, "out", *folders)
+    assert {path.name: path.read_text() for path in folder.iterdir()} == {
         f"{i}.txt": str(i) for i in range(count)
     }
     assert peer.show(job)["files"] == count
@@ -109,28 +115,28 @@ def check_fetched(peer: Peer, job: str, count: int) -> None:
 @pytest.mark.long
 @pytest.mark.clocks("failures")
 def test_long_list_of_files_outlives_a_takeover_and_a_restart(grid: Grid, tmp_path: Path) -> None:
-    first = grid.found()
-    second, third = grid.join(first), grid.join(first)
-    until(lambda: len(first.status()["peers"]) == 3, "three peers see each other")
-    gate = Gate(tmp_path / "gate")
-    job = first("submit", "-d", *gate.options, first.script(MANY), "10001").out.strip()
-    until(lambda: second("logs", job).out, "the tasks are done")
+    first, second, third = grow(grid, 3)
+    gate, count = Gate(tmp_path / "gate"), NAMED_FILES_MAX + 1
+    job = first("submit", "-d", *gate.options, first.script(MANY), str(count)).out.strip()
+    until(lambda: gate.seen(first.id), "the tasks are done")
+    until(lambda: second("logs", job).out, "that is in the log")
     first.kill()
     gate.open()
     for peer in (second, third):
         assert peer("wait", job).status == 0
     second.stop()
     third.stop()
-    check_fetched(third.start(), job, 10_001)
-    assert len(third("result", "--json", job).json["files"]) == 10_001
+    check_fetched(third.start(), job, count)
+    assert len(third("result", "--json", job).json["files"]) == count
 
 
 @pytest.mark.long
 def test_machine_without_a_replica_fetches_more_names_than_a_message_holds(grid: Grid) -> None:
-    first = grid.found()
-    job = first("submit", "-d", first.script(MANY), "8000").out.strip()
+    first, folders = grid.found(), ["x" * 250] * 3
+    count = MESSAGE_BYTES_MAX // len("".join(folders)) + 1
+    job = first("submit", "-d", first.script(MANY), str(count), *folders).out.strip()
     assert first("wait", job).status == 0
-    check_fetched(grid.join(first), job, 8_000)
+    check_fetched(grid.join(first), job, count, *folders)
 
 
 @pytest.mark.long

@@ -13,7 +13,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.grids import Done, Grid, Peer, runs
+from tests import PATIENCE_S
+from tests.e2e.grids import Done, Grid, Peer, runs, until
+from tests.e2e.survival.jobs import see_each_other
 
 pytestmark = pytest.mark.real
 
@@ -45,7 +47,7 @@ def peer(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Peer]:
     """Yield one peer of a grid of two, with a typical user's folder."""
     with Grid(tmp_path_factory.mktemp("sent")) as grid:
         first = grid.found()
-        grid.join(first, "--tag", "away")
+        see_each_other([first, grid.join(first, "--tag", "away")])
         for name, text in {
             "config.json": '{"scale": 3}',
             "photos/1.jpg": "one",
@@ -68,14 +70,14 @@ def peer(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Peer]:
 def at_home(peer: Peer, script: str, *arguments: str) -> str:
     """Run the script with plain `python job.py`, and return its output."""
     command = [sys.executable, script, *arguments]
-    environment = peer.environment(GRID_HOME=str(peer.home.parent / "none"))
+    environment = peer.environment(GRID_HOME=str(peer.home.parent / "none"), GRID_SLOTS="1")
     done = subprocess.run(
         command,
         capture_output=True,
         text=True,
         cwd=peer.folder,
         env=environment,
-        timeout=60,
+        timeout=PATIENCE_S,
         check=False,
     )
     assert done.returncode == 0, done.stderr
@@ -215,10 +217,9 @@ def test_what_is_too_large_to_go_along_is_asked_for(peer: Peer) -> None:
         "large was not sent with the job; if you have it: grid submit --file large job.py"
         in late.err
     )
+    expected = at_home(peer, script, "x")
     for arguments in ((), ("x",)):
-        runs(
-            peer("submit", "--file", "large", script, *arguments), at_home(peer, script, *arguments)
-        )
+        runs(peer("submit", "--file", "large", script, *arguments), expected)
 
 
 def test_script_in_another_folder(peer: Peer) -> None:
@@ -289,4 +290,4 @@ def test_option_after_the_script_is_told_of_unless_the_script_knows_it(one: Peer
 
 
 def test_status_shows_roles(peer: Peer) -> None:
-    assert {"admin", "member"} <= {*peer("status").out.split()}
+    until(lambda: {"admin", "member"} <= {*peer("status").out.split()}, "both roles are listed")
