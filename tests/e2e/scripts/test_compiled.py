@@ -1,4 +1,8 @@
-"""Tasks see compiled modules and ctypes libraries as the script has set them up."""
+"""Tasks see compiled modules and ctypes libraries as the script has set them up.
+
+Most scripts are only submitted, which adds the packing of the libraries, and otherwise takes the
+same path as `python job.py`. All calls run in one worker, where stale settings would show.
+"""
 
 from __future__ import annotations
 
@@ -11,12 +15,10 @@ from pathlib import Path
 import pytest
 
 from tests.compiler import compile_library
-from tests.e2e.grids import Grid, Peer, Run, runs, until
+from tests.e2e.grids import Grid, Peer, runs, until
+from tests.e2e.survival.jobs import ask
 
 pytestmark = pytest.mark.real
-
-# Submitting adds the packing of the libraries, and otherwise takes the same path as `python`.
-submitted = pytest.mark.parametrize("run", ["submit"], indirect=True)
 
 EXTENSION = """
 #include <Python.h>
@@ -71,8 +73,8 @@ def same(function):
 
 
 @pytest.fixture(scope="module", autouse=True)
-def built(three: list[Peer]) -> None:
-    folder = three[0].folder
+def built(one: Peer) -> None:
+    folder = one.folder
     compile_library(folder / "speedy.so", EXTENSION, f"-I{sysconfig.get_path('include')}")
     (folder / "boxed").mkdir()
     (folder / "boxed/__init__.py").write_text("def tune(n):\n    inner.FACTOR = n\n")
@@ -84,8 +86,7 @@ def built(three: list[Peer]) -> None:
     (folder / "binding.py").write_text(BINDING)
 
 
-@submitted
-def test_attributes_of_compiled_modules_follow_the_script(run: Run) -> None:
+def test_attributes_of_compiled_modules_follow_the_script(one: Peer) -> None:
     script = """
 import grid, importlib, speedy, boxed.inner
 def both(x):
@@ -100,14 +101,13 @@ importlib.reload(speedy)
 print(*(future.result() for future in futures), grid.submit(both, 1).result() == both(1), sep="\\n")
 """
     runs(
-        run(script),
+        one.job(script),
         "((1, {}), (1, {}))\n((3, {'last': 3}), (6, {}))\n((5, {'last': 5}), (10, {}))\n"
         "((1, {'last': 1}), (2, {}))\nTrue\n",
     )
 
 
-@submitted
-def test_prototypes_in_a_helper_module_follow_the_script(run: Run) -> None:
+def test_prototypes_in_a_helper_module_follow_the_script(one: Peer) -> None:
     script = f"""
 import grid, binding
 from ctypes import *
@@ -138,11 +138,10 @@ def unpack(packed):
     return binding.lib.unpack(packed), binding.lib.unpack(Packed(b"a", 0.5))
 print(list(grid.map(unpack, [Packed(b"a", 2.5)])))
 """
-    runs(run(script), "[1.5, -1.5, 1.5]\n[2.0, 2.0, 2.0]\n[(2.5, 0.5)]\n")
+    runs(one.job(script), "[1.5, -1.5, 1.5]\n[2.0, 2.0, 2.0]\n[(2.5, 0.5)]\n")
 
 
-@submitted
-def test_libraries_and_functions_that_the_script_holds_keep_their_prototypes(run: Run) -> None:
+def test_libraries_and_functions_that_the_script_holds_keep_their_prototypes(one: Peer) -> None:
     script = f"""
 import grid
 from ctypes import *
@@ -171,10 +170,10 @@ print(same(lambda: (
     lib.fail(),
 )))
 """
-    runs(run(script), "[0.5, 1.5]\n(3, 4.0, 2.5, (7, True))\n")
+    runs(one.job(script), "[0.5, 1.5]\n(3, 4.0, 2.5, (7, True))\n")
 
 
-def test_settings_that_precede_the_import_of_grid_and_numpys_types(three: list[Peer]) -> None:
+def test_settings_that_precede_the_import_of_grid_and_numpys_types(one: Peer) -> None:
     script = f"""
 import binding, ctypes, numpy, speedy
 speedy.FACTOR = 4
@@ -183,12 +182,11 @@ import grid
 {COMPARE}
 print(same(lambda: (binding.lib.first(numpy.array([1.5])), speedy.apply(1))))
 """
-    peer = three[0]
-    done = peer._command([sys.executable, peer.script(script)], GRID_SLOTS="1").finish()
+    done = one._command([sys.executable, one.script(script)], GRID_SLOTS="1").finish()
     runs(done, "(1.5, (4, {}))\n")
 
 
-def test_only_changes_to_compiled_code_exclude_earlier_releases(three: list[Peer]) -> None:
+def test_only_changes_to_compiled_code_exclude_earlier_releases(one: Peer) -> None:
     script = """
 import ctypes, grid, binding, speedy
 from grid.api.session.current import current
@@ -201,7 +199,7 @@ print(needs())
 print(needs())
 """
     for change in ("speedy.FACTOR = 2", "binding.lib.half.restype = ctypes.c_double"):
-        runs(three[0].job(script % change), "[]\n['compiled']\n")
+        runs(one.job(script % change), "[]\n['compiled']\n")
 
 
 @pytest.mark.skipif(not shutil.which("linux32"), reason="linux32 imitates another processor")
@@ -218,12 +216,14 @@ def test_machine_with_another_processor_is_skipped_with_a_reason(
 import ctypes, grid, os, time
 def task(_):
     while not os.path.exists("{tmp_path}/go"):
-        time.sleep(0.01)
+        time.sleep(0.1)
     return ctypes.CDLL("./libone.so").one(), os.uname().machine
 print(set(grid.map(task, range(4))))
 """
     job, machine = own.detached(script), os.uname().machine
     reason = f"other can't run the job: the job's code is compiled for Linux {machine}, and this"
+    # A request is cheaper to repeat than a command.
+    until(lambda: "is compiled for" in str(ask(own, "explain", job=job)), "the leader knows")
     until(lambda: reason in " ".join(own("explain", job).out.split()), "explain says so")
     (tmp_path / "go").touch()
     runs(own("result", job), f"{{(1, '{machine}')}}\n")

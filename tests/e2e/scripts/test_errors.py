@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 
+from tests import PATIENCE_S
 from tests.e2e.grids import Done, Peer, Run
 
 pytestmark = pytest.mark.real
@@ -72,7 +73,7 @@ def plain(folder: Path, script: str) -> Done:
         cwd=folder,
         capture_output=True,
         text=True,
-        timeout=60,
+        timeout=PATIENCE_S,
         check=False,
     )
     return Done(done.returncode, done.stdout, done.stderr.replace("plain.py", "job.py"))

@@ -47,14 +47,14 @@ sys.exit(3)
 """
 
 
-def test_threads_and_exit_handlers_that_go_on_after_the_last_line(run: Run) -> None:
-    done = run(AFTER_THE_LAST_LINE)
+def test_threads_and_exit_handlers_that_go_on_after_the_last_line(run_on_one: Run) -> None:
+    done = run_on_one(AFTER_THE_LAST_LINE)
     assert done.out == "last line\nthread 90 10\npool 2 4\nexit handler 12 42\ntold 2 4\n", done.err
     assert done.status == 3
 
 
-def test_thread_goes_on_after_the_script_failed(run: Run) -> None:
-    done = run(
+def test_thread_goes_on_after_the_script_failed(run_on_one: Run) -> None:
+    done = run_on_one(
         "import grid, threading\n"
         "failed = threading.Event()\n"
         "threading.Thread(target=lambda: print(failed.wait(), *grid.map(abs, [-1, -2]))).start()\n"
@@ -78,7 +78,7 @@ def inner(x):
 def asking(x):
     future = grid.submit(inner, x)
     while not future.done():
-        time.sleep(0.001)
+        time.sleep(0.01)
     return future.result()
 
 def asking_without_a_pause(x):
@@ -118,57 +118,48 @@ def deep(n):
         return 0
     future = grid.submit(deep, n - 1)
     while not future.done():
-        time.sleep(0.001)
+        time.sleep(0.01)
     return future.result() + 1
 
 for way in asking, asking_without_a_pause, looking_without_a_pause, by_event, by_asyncio, in_a_thread, deep:
-    print(way.__name__, *grid.map(way, range(3)))
+    print(way.__name__, *grid.map(way, [1, 2]))
 """
 
 
-@pytest.mark.parametrize("run", ["submit"], indirect=True)
-def test_tasks_that_wait_for_their_own_calls_in_ways_of_their_own(run: Run) -> None:
+def test_tasks_that_wait_for_their_own_calls_in_ways_of_their_own(one: Peer) -> None:
     """There are more waiting tasks than slots, so they would deadlock if they kept their slots."""
-    done = run(WAYS_TO_WAIT)
+    done = one.job(WAYS_TO_WAIT)
     *others, deep = done.out.splitlines()
-    assert [line.partition(" ")[2] for line in others] == ["1 2 3"] * 6, done.err
-    assert deep == "deep 0 1 2"
+    assert [line.partition(" ")[2] for line in others] == ["2 3"] * 6, done.err
+    assert deep == "deep 1 2"
     assert done.status == 0
 
 
-def test_file_that_the_script_leaves_open_is_written(run: Run, three: list[Peer]) -> None:
-    done = run(
-        "import grid\nout = open('unclosed.txt', 'w')\ndef same(x): return x\nprint(*grid.map(same, [1, 2]), file=out)"
-    )
-    assert (three[0].folder / "unclosed.txt").read_text() == "1 2\n", done.err
-
-
-def test_finalizer_at_exit_finds_the_scripts_globals(run: Run) -> None:
-    script = """
-import grid, math
+LEFT_TO_THE_END = """
+import grid, journal, math
 seen = []
 class Report:
     def __del__(self): print(WORD, math.prod(seen))
 report = Report()
 WORD = "product"
+out, notes = open("of_script.txt", "w"), open("of_function.txt", "w")
 def same(x): return x
-seen += grid.map(same, [2, grid.submit(same, 3).result()])
-"""
-    done = run(script)
-    assert done.out == "product 6\n", done.err
-
-
-def test_open_files_of_functions_and_modules_are_written(run: Run, three: list[Peer]) -> None:
-    three[0].script("out = open('of_module.txt', 'w')", "journal.py")
-    script = """
-import grid, journal
-out = open("of_function.txt", "w")
 def note(x):
-    for file in (out, journal.out):
+    for file in (notes, journal.out):
         print(x, file=file)
+seen += grid.map(same, [2, grid.submit(same, 3).result()])
+print(*grid.map(same, [1, 2]), file=out)
 note(grid.submit(lambda: 7).result())
 """
-    done = run(script)
-    assert [
-        (three[0].folder / f"of_{name}.txt").read_text() for name in ("function", "module")
-    ] == ["7\n"] * 2, done.err
+
+
+def test_open_files_are_written_and_finalizers_find_the_scripts_globals(
+    run_on_one: Run, one: Peer
+) -> None:
+    expected = {"of_script.txt": "1 2\n", "of_function.txt": "7\n", "of_module.txt": "7\n"}
+    for name in expected:
+        (one.folder / name).unlink(missing_ok=True)
+    one.script("out = open('of_module.txt', 'w')", "journal.py")
+    done = run_on_one(LEFT_TO_THE_END)
+    assert {name: (one.folder / name).read_text() for name in expected} == expected, done.err
+    assert done.out == "product 6\n", done.err

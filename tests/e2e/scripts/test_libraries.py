@@ -12,14 +12,6 @@ from tests.api.test_embedded import run
 
 pytestmark = [pytest.mark.real, pytest.mark.long]
 
-BOTH_WAYS = pytest.mark.parametrize(
-    "start", ["", "grid.submit(int).result()"], ids=["inherited", "sent"]
-)
-"""Runs a test with settings made before and after the first grid call. Workers inherit the settings
-that are made before that call. Later settings are sent to the workers, as all settings are under
-`grid submit`.
-"""
-
 
 def script(folder: Path, start: str, text: str, **libraries: str) -> tuple[str, str]:
     """Run a script that can import these libraries; return its stdout and stderr."""
@@ -43,19 +35,44 @@ import logging, warnings
 logging.getLogger("chatty").addHandler(logging.StreamHandler())
 warnings.simplefilter("always", FutureWarning)
 """
+TORCH = """
+import os
+def is_grad_enabled(): return not hasattr(os, "no_grad")
+def set_grad_enabled(on): vars(os).pop("no_grad", None) if on else setattr(os, "no_grad", 1)
+"""
 IMPORTS = """
 os.environ["BACKEND"] = "chosen"
-import early, chatty
+import early, chatty, torch
 warnings.simplefilter("ignore")
+torch.set_grad_enabled(False)
 print(*grid.submit(lambda: (early.BACKEND, len(logging.getLogger(chatty.__name__).handlers), warnings.filters[0][0])).result())
+for next_time in (True, False, None):
+    print(grid.submit(torch.is_grad_enabled).result())
+    torch.set_grad_enabled(next_time)
 """
 
 
-@BOTH_WAYS
+@pytest.fixture(scope="module", params=["", "grid.submit(int).result()"], ids=["inherited", "sent"])
+def imported(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> list[str]:
+    """The lines that `IMPORTS` prints if its settings precede or follow the first grid call.
+
+    Workers inherit the settings that are made before that call. Later settings are sent to the
+    workers, as all settings are under `grid submit`.
+    """
+    folder = tmp_path_factory.mktemp("imported")
+    out, err = script(folder, request.param, IMPORTS, early=EARLY, chatty=CHATTY, torch=TORCH)
+    assert err == ""
+    return out.splitlines()
+
+
 def test_libraries_are_imported_with_the_scripts_variables_and_set_nothing_up_twice(
-    tmp_path: Path, start: str
+    imported: list[str],
 ) -> None:
-    assert script(tmp_path, start, IMPORTS, early=EARLY, chatty=CHATTY) == ("chosen 1 ignore\n", "")
+    assert imported[0] == "chosen 1 ignore"
+
+
+def test_a_librarys_switch_is_as_it_was_at_each_call(imported: list[str]) -> None:
+    assert imported[1:] == ["False", "True", "False"]
 
 
 UNLOADABLE = """
@@ -71,24 +88,6 @@ def test_a_handler_or_filter_that_workers_cannot_load_stops_no_task(tmp_path: Pa
     out, err = script(tmp_path, "", UNLOADABLE)
     assert out == "[None, None]\n"
     assert err.count("handler Handler, which can't be loaded: No module named 'made'") == 1
-
-
-TORCH = """
-import os
-def is_grad_enabled(): return not hasattr(os, "no_grad")
-def set_grad_enabled(on): vars(os).pop("no_grad", None) if on else setattr(os, "no_grad", 1)
-"""
-SWITCHED = """
-import torch
-for on in (False, True, False):
-    torch.set_grad_enabled(on)
-    print(grid.submit(torch.is_grad_enabled).result())
-"""
-
-
-@BOTH_WAYS
-def test_a_librarys_switch_is_as_it_was_at_each_call(tmp_path: Path, start: str) -> None:
-    assert script(tmp_path, start, SWITCHED, torch=TORCH) == ("False\nTrue\nFalse\n", "")
 
 
 CAPTURED = """

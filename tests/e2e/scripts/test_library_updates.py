@@ -13,7 +13,7 @@ from tests.e2e.grids import Peer, Run
 pytestmark = pytest.mark.real
 
 # The libraries are those of the tests' own environment, which a submitted job doesn't have.
-with_local_packages = pytest.mark.parametrize("run", ["python"], indirect=True)
+with_local_packages = pytest.mark.parametrize("run_on_one", ["python"], indirect=True)
 
 HEAD = """
 import functools, itertools, pickle
@@ -290,18 +290,18 @@ with multiprocessing.Manager() as manager:
 
 @with_local_packages
 @pytest.mark.long
-def test_a_study_that_tasks_optimise_is_an_error_unless_nothing_is_lost(run: Run) -> None:
-    done = run(HEAD + STUDIES)
+def test_a_study_that_tasks_optimise_is_an_error_unless_nothing_is_lost(run_on_one: Run) -> None:
+    done = run_on_one(HEAD + STUDIES)
     assert done.out == TOLD_OF_STUDIES, done.err
 
 
 @with_local_packages
 @pytest.mark.long
-def test_changes_of_library_objects_are_told_from_their_caches(run: Run, three: list[Peer]) -> None:
-    installed = three[0].folder / "site-packages"
+def test_changes_of_library_objects_are_told_from_their_caches(run_on_one: Run, one: Peer) -> None:
+    installed = one.folder / "site-packages"
     installed.mkdir(exist_ok=True)
     (installed / "models.py").write_text(LIBRARY)
-    done = run(HEAD + OBJECTS)
+    done = run_on_one(HEAD + OBJECTS)
     assert done.out == TOLD_OF_OBJECTS, done.err
 
 

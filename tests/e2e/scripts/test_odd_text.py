@@ -12,7 +12,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.grids import PROGRAM, Peer
+from tests import PATIENCE_S
+from tests.e2e.grids import PROGRAM, Peer, until
 
 pytestmark = pytest.mark.real
 
@@ -59,7 +60,7 @@ def outcome(command: list[str], peer: Peer, folder: Path) -> tuple[int, bytes, b
         cwd=folder,
         env=environment,
         capture_output=True,
-        timeout=60,
+        timeout=PATIENCE_S,
         check=False,
     )
     error = next(
@@ -93,5 +94,10 @@ def test_odd_text_goes_all_the_way(three: list[Peer], tmp_path: Path) -> None:
         [b"output/" + ODD + b"/" + ODD],
     )
     assert found["submit"] == found["python"]
+    until(
+        lambda: (
+            os.fsdecode(ODD) in [job["name"] for job in three[1]("jobs", "--json").json["jobs"]]
+        ),
+        "another machine lists the job",
+    )
     assert three[1]("jobs").status == 0
-    assert os.fsdecode(ODD) in [job["name"] for job in three[1]("jobs", "--json").json["jobs"]]

@@ -11,6 +11,7 @@ import pytest
 
 from tests.e2e.cases import case
 from tests.e2e.grids import Done, Grid, Peer, runs
+from tests.e2e.survival.jobs import grow
 
 pytestmark = pytest.mark.real
 
@@ -129,8 +130,7 @@ print(list(grid.options(pure=False).map(work, range(4), return_exceptions=True))
 @pytest.mark.long
 @pytest.mark.clocks("failures")
 def test_what_is_told_of_tasks_that_failed_or_printed_nothing(grid: Grid) -> None:
-    first = grid.found()
-    second = grid.join(first)
+    first, second = grow(grid, 2)
     job = first.detached(FAILS)
     assert second("wait", job).status == 0
     failed = second("logs", job, "--task", "0:2")

@@ -6,7 +6,8 @@ import subprocess
 
 import pytest
 
-from tests.e2e.grids import PROGRAM, Peer, runs
+from tests import PATIENCE_S
+from tests.e2e.grids import PROGRAM, Command, Done, Peer, runs
 
 pytestmark = pytest.mark.real
 
@@ -84,26 +85,19 @@ def test_own_module_called_grid_is_named(peer: Peer) -> None:
     assert "grid.py" in refused(peer, "shadow/job.py")
 
 
-def test_own_modules_called_like_ours_are_fine(peer: Peer) -> None:
-    folder = peer.folder / "own"
-    folder.mkdir(exist_ok=True)
-    (folder / "dht.py").write_text("def twice(x): return 2 * x\n")
-    (folder / "cli.py").write_text("BASE = 5\n")
-    (folder / "job.py").write_text(
-        "import grid, dht, cli\nprint(sum(grid.map(dht.twice, range(cli.BASE))))\n"
-    )
-    runs(peer("submit", "own/job.py"), "20\n")
-
-
-def test_local_package_travels(peer: Peer) -> None:
-    folder = peer.folder / "pkg" / "helpers"
-    folder.mkdir(parents=True, exist_ok=True)
-    (folder / "__init__.py").write_text("from .deep import cube\n")
-    (folder / "deep.py").write_text("def cube(x):\n    return x ** 3\n")
-    (folder.parent / "job.py").write_text(
-        "import grid\nfrom helpers import cube\nprint(sum(grid.map(cube, range(10))))\n"
-    )
-    runs(peer("submit", "pkg/job.py"), "2025\n")
+def test_own_package_and_modules_called_like_ours_travel(peer: Peer) -> None:
+    (peer.folder / "own/helpers").mkdir(parents=True)
+    peer.script("def twice(x): return 2 * x\n", "own/dht.py")
+    peer.script("BASE = 5\n", "own/cli.py")
+    peer.script("from .deep import cube\n", "own/helpers/__init__.py")
+    peer.script("def cube(x):\n    return x ** 3\n", "own/helpers/deep.py")
+    script = """
+import grid, dht, cli
+from helpers import cube
+print("modules", sum(grid.map(dht.twice, range(cli.BASE))))
+print("package", sum(grid.map(cube, range(10))))
+"""
+    runs(peer("submit", peer.script(script, "own/job.py")), "modules 20\npackage 2025\n")
 
 
 @pytest.mark.parametrize(
@@ -111,13 +105,16 @@ def test_local_package_travels(peer: Peer) -> None:
     [
         (
             "with space ünï.py",
-            b"import sys; print(sys.argv[0].rpartition('/')[2])",
-            "with space ünï.py\n",
+            b"\xef\xbb\xbfimport sys\r\nprint(sys.argv[0].rpartition('/')[2])\r\nprint(2)\r\n",
+            "with space ünï.py\n2\n",
         ),
-        ("bom.py", b"\xef\xbb\xbfprint(1)\r\nprint(2)\r\n", "1\n2\n"),
-        ("latin.py", b"# -*- coding: latin-1 -*-\nprint('\xe9')\n", "é\n"),
-        ("no-extension", b"#!/usr/bin/env python3\nprint(__name__)\n", "__main__\n"),
+        (
+            "no-extension",
+            b"#!/usr/bin/env python3\n# -*- coding: latin-1 -*-\nprint(__name__, '\xe9')\n",
+            "__main__ é\n",
+        ),
     ],
+    ids=["odd name, byte order mark and CRLF", "no extension and Latin-1"],
 )
 def test_names_and_encodings_of_scripts(peer: Peer, name: str, source: bytes, out: str) -> None:
     (peer.folder / name).write_bytes(source)
@@ -204,13 +201,19 @@ def test_arguments_are_the_scripts_even_where_ours_are_called_alike(peer: Peer) 
     runs(done, f"{['--retries', '5', '-d', '--json', '--help', '--', '-x', 'a b', 'ünï']}\n")
 
 
-def test_stdin_environment_and_seed(peer: Peer) -> None:
-    shows = "import os, sys; print(sys.stdin.read(), os.environ.get('COLOUR'), os.environ.get('SECRET'))"
-    script = peer.script(shows, "reads.py")
+def test_stdin_and_the_environment_of_script_and_tasks(peer: Peer) -> None:
+    shows = """
+import os, sys
+def get(_=0): return os.environ.get("COLOUR"), os.environ.get("SECRET")
+print(sys.stdin.read(), *get())
+"""
+    with_tasks = peer.script(shows + "import grid\nprint(set(grid.map(get, range(9))))")
+    options = "--stdin", "-", "--env", "COLOUR=blue"
     runs(
-        peer("submit", "--stdin", "-", "--env", "COLOUR=blue", script, stdin="given", SECRET="x"),
-        "given blue None\n",
+        peer("submit", *options, with_tasks, stdin="given", SECRET="x"),
+        "given blue None\n{('blue', None)}\n",
     )
+    script = peer.script(shows, "reads.py")
     runs(peer("submit", "--env", "COLOUR", script, COLOUR="red"), " red None\n")
     (peer.folder / "input.txt").write_text("from a file")
     runs(peer("submit", "--stdin", "input.txt", script), "from a file None None\n")
@@ -218,19 +221,6 @@ def test_stdin_environment_and_seed(peer: Peer) -> None:
     assert missing.status == 2
     assert "NOT_SET_ANYWHERE" in missing.error
     assert "--stdin" in refused(peer, "--stdin", "no-such-file", script)
-
-
-def test_tasks_get_the_environment_too(peer: Peer) -> None:
-    script = """
-import os
-import grid
-def get(i): return os.environ.get("COLOUR"), os.environ.get("SECRET")
-print(set(grid.map(get, range(9))))
-"""
-    runs(
-        peer("submit", "--env", "COLOUR=blue", peer.script(script), SECRET="x"),
-        "{('blue', None)}\n",
-    )
 
 
 def test_seed_fixes_the_randomness_of_driver_and_tasks(peer: Peer) -> None:
@@ -303,26 +293,16 @@ open(sys.argv[1] + "/deep/given.txt", "w").write("y")
 """
     peer.script(text, "scripts/job.py")
 
-    def run(*words: str) -> subprocess.CompletedProcess[str]:
-        folder, environment = peer.folder / "scripts", peer.environment()
-        command = [*PROGRAM, *words]
-        return subprocess.run(
-            command,
-            cwd=folder,
-            env=environment,
-            capture_output=True,
-            text=True,
-            timeout=60,
-            check=False,
-        )
+    def run(*words: str) -> Done:
+        return Command([*PROGRAM, *words], peer.environment(), peer.folder / "scripts").finish()
 
     done = run("submit", "job.py", "../results")
-    assert done.returncode == 125
-    assert "../other.txt" in done.stderr
+    assert done.status == 125
+    assert "../other.txt" in done.err
     assert (peer.folder / "named.txt").read_text() == "x"
     assert not (peer.folder / "other.txt").exists()
     assert (peer.folder / "results/deep/given.txt").read_text() == "y"
-    assert run("result", "-o", "../all").returncode == 0
+    assert run("result", "-o", "../all").status == 0
     assert (peer.folder / "all/other.txt").exists()
 
 
@@ -334,7 +314,7 @@ def test_driver_output_is_bytes(peer: Peer) -> None:
         cwd=peer.folder,
         env=peer.environment(),
         capture_output=True,
-        timeout=60,
+        timeout=PATIENCE_S,
         check=False,
     )
     assert done.returncode == 0

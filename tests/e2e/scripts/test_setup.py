@@ -10,6 +10,7 @@ import pytest
 from tests.api.test_embedded import run as run_python
 from tests.e2e.gates import GATE, Gate
 from tests.e2e.grids import Grid, Peer, Run, runs, until
+from tests.e2e.survival.jobs import grow
 
 pytestmark = pytest.mark.real
 
@@ -93,8 +94,8 @@ with grid.Executor(2) as executor:
 """
 
 
-def test_each_worker_calls_each_setup_once_in_order_before_it_unpickles(run: Run) -> None:
-    runs(run(ORDER), "hooked\n" + "a a db\n" * 2 + "a b b db\n" * 3)
+def test_each_worker_calls_each_setup_once_in_order_before_it_unpickles(run_on_one: Run) -> None:
+    runs(run_on_one(ORDER), "hooked\n" + "a a db\n" * 2 + "a b b db\n" * 3)
 
 
 SETTINGS = """
@@ -285,8 +286,15 @@ for call in (
 """
 
 
-def test_only_errors_that_look_like_missing_setup_point_to_it(tmp_path: Path) -> None:
-    assert python(tmp_path, HINTS)[0] == [
+@pytest.fixture(scope="module")
+def errors(tmp_path_factory: pytest.TempPathFactory) -> tuple[list[str], list[str]]:
+    """The lines that `HINTS` and `UNSENDABLE` print. Neither has a set-up, so they share a job."""
+    lines, _ = python(tmp_path_factory.mktemp("errors"), f"{HINTS}print('next'){UNSENDABLE}")
+    return lines[: lines.index("next")], lines[lines.index("next") + 1 :]
+
+
+def test_only_errors_that_look_like_missing_setup_point_to_it(errors) -> None:
+    assert errors[0] == [
         """ModuleNotFoundError("No module named 'made'") True""",
         "LookupError('unsupported kind double') True",
         "RuntimeError('read before flags were parsed') True",
@@ -328,7 +336,7 @@ print(grid.submit(len, options).result(), *grid.map(lambda each: 1, shapeless), 
 """
 
 
-def test_an_object_that_cannot_be_sent_is_named(tmp_path: Path) -> None:
+def test_an_object_that_cannot_be_sent_is_named(errors) -> None:
     bar = "a registry.Bar, which can't be unpickled (RecursionError in a registry.Proxy)"
     said = [
         ("TypeError", f"work uses the global bar, {bar}: use bar only outside the task"),
@@ -342,7 +350,7 @@ def test_an_object_that_cannot_be_sent_is_named(tmp_path: Path) -> None:
         ("UnpicklableResult", "it holds result['rows'], a generator"),
         ("0 1 1", ""),
     ]
-    for line, (kind, text) in zip(python(tmp_path, UNSENDABLE)[0], said, strict=True):
+    for line, (kind, text) in zip(errors[1], said, strict=True):
         assert line.startswith(kind), line
         assert text in line
 
@@ -394,9 +402,7 @@ print(seen)
 @pytest.mark.long
 @pytest.mark.clocks("failures")
 def test_setup_runs_once_in_each_worker_across_a_takeover(grid: Grid, tmp_path: Path) -> None:
-    leader = grid.found()
-    others = [grid.join(leader), grid.join(leader)]
-    until(lambda: len(leader.status()["peers"]) == 3, "the leader sees all three")
+    leader, *others = grow(grid, 3)
     gate = Gate(tmp_path / "gate")
     job = leader.detached(TAKEOVER, *gate.options)
     until(lambda: gate.seen(leader.id), "the script has saved a checkpoint")
