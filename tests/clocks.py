@@ -8,6 +8,9 @@ the test asks for them with a mark:
     @pytest.mark.clocks("failures")
     def test_job_outlives_its_leader(grid): ...
 
+The low priority of a peer's workers is stopped in the same way, although it is no clock. It leaves
+them a tenth of a busy machine, so their tests would take ten times as long as all others.
+
 A grid keeps the clocks of the test that created it, so a module with a shared grid is marked as a
 whole. `pytest --users-clocks` turns all clocks on for all tests. Outside the tests, as in the
 benchmarks, all clocks run.
@@ -35,6 +38,7 @@ CLOCKS = {
         "grid.transport.limits:DEAD_S": SILENCE_S,
     },
     "speculation": {"grid.scheduler.tasks.speculation:Speculator.sweep": lambda *_: False},
+    "priority": {"grid.platform.priority:lower": lambda pid: True},
     "progress": {
         "cli.display.progress:LINE_INTERVAL_S": NEVER_S,
         "cli.display.progress:LONG_S": NEVER_S,

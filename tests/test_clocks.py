@@ -12,6 +12,7 @@ from tests.program import STOP_CLOCKS, shell
 REPORT = """
 import json
 from cli.display import progress
+from grid.platform import priority
 from grid.replication import repair
 from grid.replication.raft import base
 from grid.scheduler.tasks.speculation import Speculator
@@ -20,6 +21,7 @@ silences = base.ELECTION_S, repair.LOST_S, link.DEAD_S
 print(json.dumps({
     "failures": min(silences) < tests.clocks.SILENCE_S,
     "speculation": Speculator.sweep.__module__ == Speculator.__module__,
+    "priority": priority.lower.__module__ == priority.__name__,
     "progress": max(progress.LINE_INTERVAL_S, progress.LONG_S) < tests.clocks.NEVER_S,
 }))
 """

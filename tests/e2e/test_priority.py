@@ -33,7 +33,9 @@ print(read()[0])
 """
 
 
-def test_tasks_of_a_peer_and_their_sessions_have_a_low_priority(one):
+@pytest.mark.clocks("priority")
+def test_tasks_of_a_peer_and_their_sessions_have_a_low_priority(grid):
+    one = grid.found()
     script = f"""{READ}
 import grid
 
