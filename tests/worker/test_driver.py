@@ -102,48 +102,49 @@ async def test_stdin(run: Run) -> None:
     assert (await run("print(input(), input())", stdin="one\ntwo\n")).stdout == "one two\n"
 
 
-@pytest.mark.parametrize(
-    ("source", "status"),
-    [
-        ("import sys; sys.exit(3)", 3),
-        ("import sys; sys.exit()", 0),
-        ("import sys; sys.exit('a word')", 1),
-        ("raise SystemExit(True)", 1),
-        ("import os; os._exit(9)", 9),
-        ("import os; os.kill(os.getpid(), 15)", -signal.SIGTERM),
-        ("import os; os.kill(os.getpid(), 2)", -signal.SIGINT),
-        ("import atexit; atexit.register(print, 'bye'); 1/0", 1),
-        (
-            "import atexit, sys; atexit.register(lambda: print(sys.last_value)); raise ValueError('mine')",
-            1,
-        ),
-        ("import atexit; atexit.register(print, 'bye'); raise KeyboardInterrupt", -signal.SIGINT),
-        ("def f():\n    return g()\ndef g():\n    return [][1]\nf()", 1),
-        ("def f(:", 1),
-        ("import sys; sys.excepthook = lambda *_: print('mine'); 1/0", 1),
-        (
-            "import threading; threading.Thread(target=lambda: print('from a thread')).start(); print('main')",
-            0,
-        ),
-        ("print('no newline', end='')", 0),
-        ("\ufeffprint('with a mark')", 0),
-    ],
-)
+ENDINGS = [
+    ("import sys; sys.exit(3)", 3),
+    ("import sys; sys.exit()", 0),
+    ("import sys; sys.exit('a word')", 1),
+    ("raise SystemExit(True)", 1),
+    ("import os; os._exit(9)", 9),
+    ("import os; os.kill(os.getpid(), 15)", -signal.SIGTERM),
+    ("import os; os.kill(os.getpid(), 2)", -signal.SIGINT),
+    ("import atexit; atexit.register(print, 'bye'); 1/0", 1),
+    (
+        "import atexit, sys; atexit.register(lambda: print(sys.last_value)); raise ValueError('mine')",
+        1,
+    ),
+    ("import atexit; atexit.register(print, 'bye'); raise KeyboardInterrupt", -signal.SIGINT),
+    ("def f():\n    return g()\ndef g():\n    return [][1]\nf()", 1),
+    ("def f(:", 1),
+    ("import sys; sys.excepthook = lambda *_: print('mine'); 1/0", 1),
+    (
+        "import threading; threading.Thread(target=lambda: print('from a thread')).start(); print('main')",
+        0,
+    ),
+    ("print('no newline', end='')", 0),
+    ("\ufeffprint('with a mark')", 0),
+]
+"""Scripts, each with its exit status."""
+
+
 @pytest.mark.long
-async def test_ends_as_under_python(run: Run, setup: wire.Setup, source: str, status: int) -> None:
-    """Status, stdout and stderr are those of `python job.py`."""
-    outcome = await run(source)
-    python = subprocess.run(
-        [sys.executable, setup.script],
-        capture_output=True,
-        check=False,
-        cwd=setup.workdir,
-        env={"NO_COLOR": "1"},
-    )
-    assert outcome.status == status
-    assert python.returncode == status
-    assert outcome.stderr == python.stderr.decode()
-    assert outcome.stdout == python.stdout.decode()
+async def test_ends_as_under_python(run: Run, setup: wire.Setup) -> None:
+    """Status, stdout and stderr are those of `python job.py`. All scripts share a fork server."""
+    for source, status in ENDINGS:
+        outcome = await run(source)
+        python = subprocess.run(
+            [sys.executable, setup.script],
+            capture_output=True,
+            check=False,
+            cwd=setup.workdir,
+            env={"NO_COLOR": "1"},
+        )
+        assert outcome.status == status, source
+        assert python.returncode == status, source
+        assert outcome.stderr == python.stderr.decode(), source
+        assert outcome.stdout == python.stdout.decode(), source
 
 
 async def test_random_is_seeded_by_the_job(run: Run) -> None:

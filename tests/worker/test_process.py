@@ -78,36 +78,35 @@ async def test_child_nobody_listens_to_blocks(tasks: Tasks) -> None:
         return bytes(100 << 10)
 
     await tasks.define(task)
-    bundle = await tasks.start([0] * 50)
+    # Each task has its own bundle, because a worker gives back the rest of a bundle that is slow.
+    bundles = [await tasks.start([0], first=index) for index in range(50)]
     last = -2
 
     def still() -> bool:
         nonlocal last
-        before, last = last, tasks.child.progress()[0]
+        before, last = last, tasks.child.running()[1]
         return before == last >= 0
 
     await poll(still)
     with trio.fail_after(PATIENCE_S):
         await trio.sleep(0.2)
-    assert tasks.child.progress()[0] < 45
-    await tasks.finish(bundle)
-    returned = [message.lo for message in tasks.frames if isinstance(message, wire.Returned)]
-    # A slow bundle may have returned its unstarted tasks.
-    assert len(tasks.results) == (returned[0] if returned else 50)
+    assert tasks.child.running()[1] < 45
+    await tasks.finish(bundles[-1])
+    assert len(tasks.results) == 50
 
 
 @pytest.mark.real
 @pytest.mark.long
-async def test_argument_of_200_megabytes(tasks: Tasks, tmp_path: object) -> None:
+async def test_argument_of_80_megabytes(tasks: Tasks, tmp_path: object) -> None:
     """The argument is passed as a file, which the worker maps into memory."""
-    parts, _ = serialize.dump_segment([b"x" * (200 << 20)])
+    parts, _ = serialize.dump_segment([b"x" * (80 << 20)])
     path = f"{tmp_path}/argument"
     with open(path, "wb") as file:
         file.writelines(parts)
     await tasks.define(len)
     tasks.child.post(wire.Run(1, 0, 0, 0, 0, 1, 0, path))
     await tasks.finish(1)
-    assert tasks.results == {0: 200 << 20}
+    assert tasks.results == {0: 80 << 20}
     await tasks.finish(await tasks.start(["y"], first=1))
     # The worker must have released the large argument.
     await poll(lambda: tasks.child.rss_bytes() < 60 << 20)

@@ -141,7 +141,7 @@ async def test_sys_exit_ends_the_task_alone(tasks: Tasks) -> None:
 
 async def test_function_that_cannot_be_loaded(tasks: Tasks) -> None:
     tasks.child.post(wire.Function(0), b"\x80\x05cno_such_module\nfunction\n.")
-    await tasks.finish(await tasks.start([1, 2]))
+    await tasks.complete(await tasks.start([1, 2]), [1, 2])
     assert set(tasks.failures) == {0, 1}
     failed, error = tasks.failures[0]
     assert isinstance(error, ModuleNotFoundError)
@@ -160,7 +160,8 @@ async def test_arguments_that_cannot_be_loaded(tasks: Tasks) -> None:
 async def test_large_result_goes_through_the_spool(tasks: Tasks, tmp_path: Path) -> None:
     results = await tasks.run(lambda n: b"x" * n, [3 << 20, 10])
     assert [len(results[0]), len(results[1])] == [3 << 20, 10]
-    assert tasks.frames[0].path.startswith(str(tmp_path / "spool"))
+    first = next(message for message in tasks.frames if isinstance(message, wire.Done))
+    assert first.path.startswith(str(tmp_path / "spool"))
 
 
 async def test_spool_that_cannot_be_written(tasks: Tasks, tmp_path: Path) -> None:
