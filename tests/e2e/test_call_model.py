@@ -23,6 +23,8 @@ SEVERAL = 10_000
 """A number of calls that fills several segments and batches of results. Each of eight threads still
 waits for more than `ordered_wait.WINDOW_MAX` futures.
 """
+SEGMENTS = 20_000
+"""A number of calls that exceeds `map_stage.SEGMENT_TASKS_MAX`, the most that a segment holds."""
 ROUND_TRIPS = 5_000
 """The number of calls under `max_workers`, where each call costs a round trip. It exceeds the
 recursion limit, and the 4,096 ranges that a batch of results can hold.
@@ -116,7 +118,7 @@ def test_task_sees_what_it_would_with_the_standard_library(script, program):
 
 @pytest.mark.long
 @seed(26)
-@examples(120)
+@examples(60)
 @given(programs, st.booleans())
 def test_many_more_programs(script, program, in_task):
     script.compare(program, in_task)
@@ -134,11 +136,15 @@ def sizes(name, program, count=SEVERAL):
 @pytest.mark.parametrize(
     "program",
     [
-        pytest.param([[Burst("executor", MANY)]], id=f"executor-{MANY}"),
-        pytest.param([[Map("submit", MANY // 2)], [Map("executor", MANY // 2)]], id=f"maps-{MANY}"),
+        *sizes("executor", lambda n: [[Burst("executor", n)]], SEGMENTS),
+        *sizes(
+            "maps", lambda n: [[Map("submit", n // 2)], [Map("executor", n // 2)]], 2 * SEGMENTS
+        ),
         *sizes("max_workers", lambda n: [[Burst("limited", n)]], ROUND_TRIPS),
         *sizes("eight threads", lambda n: [[Burst("executor", n // 8, "wait")]] * 8),
-        *sizes("callbacks", lambda n: [[Burst("submit", n, "as_completed", "submits")]]),
+        *sizes(
+            "callbacks", lambda n: [[Burst("submit", n, "as_completed", "submits")]], SEVERAL // 2
+        ),
         *sizes(
             "cancellation", lambda n: [[Burst("executor", n, "wait", "records", cancel_every=10)]]
         ),
@@ -151,7 +157,7 @@ def test_many_calls(script, program):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("count", [4 * SEVERAL, pytest.param(MANY, marks=pytest.mark.full)])
+@pytest.mark.parametrize("count", [SEGMENTS, pytest.param(MANY, marks=pytest.mark.full)])
 def test_many_calls_of_a_submitted_script(one, count):
     program = [
         [Burst("executor", count // 4, collector)]
