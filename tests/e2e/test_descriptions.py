@@ -19,7 +19,7 @@ list(grid.options(pure=False).map(gate, [1, 1, 1]))
 """
 
 RAISES_ON_PEER2 = """
-import grid
+import time, grid
 
 def square(n):
     if grid.context().peer_name == "peer2":
@@ -28,6 +28,7 @@ def square(n):
 
 while True:
     assert list(grid.map(square, range(20))) == [n * n for n in range(20)]
+    time.sleep(0.2)  # The job must go on, but need not keep the machine busy.
 """
 
 FAILS = """
@@ -57,9 +58,9 @@ def test_finished_job_names_all_of_its_machines(three: list[Peer], tmp_path: Pat
     assert re.match(r"job.py finished in .*: 3 tasks on ", first("explain", job).out)
 
 
-def test_explain_gives_the_exception_of_a_failed_job(three: list[Peer]) -> None:
-    assert three[0].job(FAILS).status == 1
-    text = three[0]("explain").out
+def test_explain_gives_the_exception_of_a_failed_job(one: Peer) -> None:
+    assert one.job(FAILS).status == 1
+    text = one("explain").out
     assert text.startswith("job.py failed with exit status 1 after ")
     assert "\n1 task of parse failed\nits stderr ends with:\n" in text
     assert "\n  ValueError: first line\n  second line\n" in text
@@ -74,8 +75,8 @@ def test_machine_whose_failures_are_outvoted_is_named(three: list[Peer]) -> None
     assert first("explain", job).out.startswith("job.py was cancelled after ")
     assert first("explain", "--json", job).json["reasons"] == []
     assert len(notice.findall(first("logs", job).err)) == 1
-    text = three[1]("show", job).out
-    assert re.search(r"peer2 failed \d+ tasks? that succeeded elsewhere \(OSError: no libm", text)
+    named = re.compile(r"peer2 failed \d+ tasks? that succeeded elsewhere \(OSError: no libm")
+    until(lambda: named.search(three[1]("show", job).out), "another peer names the machine")
     verify = first.show(job)["verify"]
     assert (verify["outvoted"], verify["quarantined"]) == (0, [])
     assert [each["peer"] for each in verify["failing"]] == [three[2].id]

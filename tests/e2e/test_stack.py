@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -28,13 +29,24 @@ print(sum(grid.map(work, range(3))))
 def test_stack_shows_the_script_and_the_tasks_of_all_machines(three: list[Peer], tmp_path: Path):
     gate = Gate(tmp_path / "gate")
     job = three[0].detached(GATE + HANGING, *gate.options)
+
+    # `grid stack` gives up on a process or a machine that answers slowly, and says so in a note.
+    def as_json() -> Any:
+        found = three[2]("stack", "--json", job).json
+        return not found["notes"] and found
+
+    def as_text() -> str:
+        text = three[1]("stack", job).out
+        wanted = ["waiting for", *(f"Task 0:{index} work" for index in range(3))]
+        return text if all(words in text for words in wanted) else ""
+
     try:
         until(lambda: gate.seen(*(peer.id for peer in three)), "each machine runs a task")
-        found = three[2]("stack", "--json", job).json
-        shown = three[1]("stack", job)
+        found = until(as_json, "all processes answer")
+        shown = until(as_text, "the script and all tasks are shown")
     finally:
         gate.open()
-    assert (found["script"]["peer"], found["notes"]) == (three[0].id, [])
+    assert found["script"]["peer"] == three[0].id
     assert {task["peer"] for task in found["tasks"]} == {peer.id for peer in three}
     assert sorted(task["index"] for task in found["tasks"]) == [0, 1, 2]
     for task in found["tasks"]:
@@ -47,8 +59,7 @@ def test_stack_shows_the_script_and_the_tasks_of_all_machines(three: list[Peer],
             "source": "gate()",
         }
         assert (guard["name"], guard["frames"][0]["function"]) == ("guard", "guard")
-    assert "range(3))))\n  waiting for the results of grid.map\n" in shown.out
-    assert all(f"Task 0:{index} work" in shown.out for index in range(3))
+    assert "range(3))))\n  waiting for the results of grid.map\n" in shown
     assert three[0]("wait", job).status == 0
     assert three[0]("logs", job).out == "3\n"
     assert "has ended (finished)" in three[0]("stack", job).err
