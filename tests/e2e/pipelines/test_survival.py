@@ -10,7 +10,7 @@ import pytest
 
 from tests.e2e.grids import Grid, Peer, runs, until
 from tests.e2e.survival.jobs import NOTE, grow, see_each_other, submit
-from tests.program import PROGRAM
+from tests.program import PROGRAM, STOP_CLOCKS
 
 pytestmark = [pytest.mark.real, pytest.mark.long]
 
@@ -92,7 +92,8 @@ def test_a_call_runs_on_the_machine_that_made_its_large_argument(grid: Grid) -> 
     # An idle helper gets a call once it has waited as long as moving the argument would take. On
     # loopback that is about 50 ms, so this leader is made to believe that the network is slow.
     lines = (
-        "import sys, cli.main, grid.storage.job_blobs as blobs",
+        STOP_CLOCKS,
+        "import cli.main, grid.storage.job_blobs as blobs",
         "blobs.JobData.bytes_per_s = 100_000",
         f"sys.exit(cli.main.main(sys.argv[{1 + len(PROGRAM)}:]))",
     )
