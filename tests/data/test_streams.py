@@ -14,9 +14,9 @@ import pytest
 
 from tests import PATIENCE_S
 from tests.data.test_stream_parts import append, kafka_topic
-from tests.e2e.grids import Grid, until
+from tests.e2e.grids import Grid
 from tests.e2e.survival.jobs import Watched, submit
-from tests.examples.harness import ThreePeers
+from tests.examples.harness import ThreePeers, reaches
 
 pytestmark = [pytest.mark.real, pytest.mark.long, pytest.mark.clocks("failures")]
 
@@ -69,11 +69,7 @@ def start(three: ThreePeers, source: object, options: str, *words: str) -> Watch
 
 
 def shows(job: Watched, start_s: int) -> None:
-    until(
-        lambda: f"from {start_s} " in job.stdout() or job.over,
-        f"the window from {start_s} is shown",
-    )
-    assert not job.over, job.output()
+    reaches(job, lambda: f"from {start_s} " in job.stdout(), f"the window from {start_s} is shown")
 
 
 @pytest.mark.parametrize(

@@ -12,7 +12,8 @@ from __future__ import annotations
 
 import shutil
 import tempfile
-from collections.abc import Sequence
+import time
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -37,6 +38,29 @@ EXTRA_PACKAGES = {
 """A package that the example doesn't use, but with which it has the same packages as another
 example. Building an environment takes longer than running an example, so the two then share one.
 """
+SMALLER = {
+    "digits.py": ("MOMENTUM = 6,", "MOMENTUM = 3,"),
+    "gridsearch.py": ("load_digits(return_X_y=True)", "load_digits(n_class=3, return_X_y=True)"),
+    "landslides.py": ("BATCHES, BLOCKS = 2, 200", "BATCHES, BLOCKS = 1, 100"),
+    "sweep.py": ("KEPT = 1000, 100", "KEPT = 1000, 10"),
+}
+"""The edit that gives an example less work. Its way through the grid stays the same."""
+ONE_THREAD = ("--env", "OMP_NUM_THREADS=1")
+"""The options that keep a job's numerical libraries to one thread. Each peer assumes that it has
+the machine to itself, and OpenBLAS's idle threads keep spinning for a while.
+"""
+END_POLL_S = 5.0
+"""The pause between two checks that a job has not ended too early. A check asks every peer."""
+
+
+def source(example: str) -> str:
+    """Return the text of a file of examples/, with its edit from `SMALLER`."""
+    text = (ROOT / "examples" / example).read_text()
+    if example not in SMALLER:
+        return text
+    before, after = SMALLER[example]
+    assert text.count(before) == 1, f"{example} must contain {before!r} once"
+    return text.replace(before, after)
 
 
 def extra_options(example: str) -> list[str]:
@@ -54,6 +78,35 @@ def share_environments(peer: Peer) -> None:
     (peer.home / "envs").symlink_to(shared)
 
 
+def sharing_peers(grid: Grid, count: int) -> list[Peer]:
+    """Start peers of one slot each, which share their environments and allow network access."""
+    grid.options = ["--allow-network"]
+    peers = jobs.grow(grid, count)
+    for peer in peers:
+        share_environments(peer)
+    return peers
+
+
+def reaches(job: jobs.Watched, look: Callable[[], object], what: str) -> None:
+    """Wait until `look` returns a true value. Fail with the job's output if the job ends."""
+    checked_s = time.monotonic()
+
+    def has_reached() -> bool:
+        nonlocal checked_s
+        found = bool(look())
+        if found or time.monotonic() > checked_s + END_POLL_S:
+            assert not job.over, (what, *job.output())
+            checked_s = time.monotonic()
+        return found
+
+    until(has_reached, what, INSTALL_S)
+
+
+def reaches_gate(job: jobs.Watched) -> None:
+    """Wait until the job's script or one of its tasks has called `gate()`."""
+    reaches(job, lambda: any(job.gate.seen(peer.id) for peer in job.peers), "it is at its gate")
+
+
 @dataclass(frozen=True)
 class Survived:
     """A job that succeeded. `folder` holds its output files."""
@@ -68,10 +121,7 @@ class ThreePeers:
     """Three peers that each run one task at a time. A killed peer is restarted for the next job."""
 
     def __init__(self, grid: Grid) -> None:
-        grid.options = ["--allow-network"]
-        self.peers = jobs.grow(grid, 3)
-        for peer in self.peers:
-            share_environments(peer)
+        self.peers = sharing_peers(grid, 3)
         jobs.can_come_back(self.peers)
 
     def whole(self) -> list[Peer]:
@@ -98,7 +148,7 @@ class ThreePeers:
             dirs_exist_ok=True,
             ignore=shutil.ignore_patterns("__pycache__"),
         )
-        lines = [*(ROOT / "examples" / example).read_text().splitlines(), ""]
+        lines = [*source(example).splitlines(), ""]
         (at,) = (
             [at for at, line in enumerate(lines) if line.lstrip().startswith(before)]
             if before
@@ -115,13 +165,9 @@ class ThreePeers:
     ) -> Survived:
         """Run a script, and kill its leader once the script or one of its tasks calls `gate()`."""
         peers = self.whole()
+        options += ONE_THREAD
         job = jobs.submit(peers[0], peers, text, *options, file=file, arguments=arguments)
-        until(
-            lambda: any(job.gate.seen(peer.id) for peer in peers) or job.over,
-            "the job is at its gate",
-            INSTALL_S,
-        )
-        assert not job.over, job.output()
+        reaches_gate(job)
         job.kill(job.leader())
         job.gate.open()
         return self.result(job)

@@ -15,10 +15,10 @@ import pytest
 
 from cli.commands.run import python_for
 from tests.e2e.grids import Grid, Peer
-from tests.examples.harness import extra_options, share_environments
+from tests.examples.harness import extra_options, share_environments, source
 from tests.program import PROGRAM, ROOT, Program
 
-pytestmark = [pytest.mark.real, pytest.mark.long, pytest.mark.clocks("failures")]
+pytestmark = [pytest.mark.real, pytest.mark.long]
 
 EXAMPLES = (
     "thumbnails",
@@ -30,10 +30,6 @@ EXAMPLES = (
     "checkpoints",
     "project/main",
 )
-SMALLER = {
-    "gridsearch": ("load_digits(return_X_y=True)", "load_digits(n_class=3, return_X_y=True)")
-}
-"""The edit that gives an example less work. Its way through the grid stays the same."""
 PLAIN = "import builtins\nmap = builtins.map\n"
 """The source of a substitute `grid` module, for the run in plain Python."""
 RUN_S = 600.0
@@ -61,10 +57,7 @@ def test_example_means_the_same_everywhere(peer: Peer, tmp_path: Path, example: 
     def run(name: str, *command: str) -> tuple[str, dict[str, bytes]]:
         folder = tmp_path / name
         shutil.copytree(ROOT / "examples", folder, ignore=shutil.ignore_patterns("__pycache__"))
-        if example in SMALLER:
-            before, after = SMALLER[example]
-            head, tail = (folder / script).read_text().split(before)
-            (folder / script).write_text(head + after + tail)
+        (folder / script).write_text(source(script))
         with closing(Program(command, peer.environment(), folder)) as program:
             try:
                 assert program.wait(RUN_S) == 0, program.read("stderr")

@@ -17,9 +17,9 @@ from benchmarks.data import tpch
 from tests.data.sql.test_parquet import FAR, SPARK
 from tests.data.sql.test_tables import write
 from tests.e2e.gates import GATE
-from tests.e2e.grids import Grid, runs, until
+from tests.e2e.grids import Grid, runs
 from tests.e2e.survival import jobs
-from tests.examples.harness import INSTALL_S, ThreePeers
+from tests.examples.harness import INSTALL_S, ThreePeers, reaches
 
 pytestmark = [pytest.mark.real, pytest.mark.long, pytest.mark.clocks("failures")]
 FULL = pytest.mark.full
@@ -138,12 +138,7 @@ def test_tpch_gives_the_rows_of_duckdb(
     script = GATE + TPCH.format(tables=tpch.TABLES, queries=tpch.QUERIES)
     job = jobs.submit(peers[0], peers, script, "--file", "data", "--alone-after", "1s")
     for number in (5, 18):
-        until(
-            lambda number=number: f"amid {number}" in job.stdout() or job.over,
-            "a query is under way",
-            INSTALL_S,
-        )
-        assert not job.over, job.output()
+        reaches(job, lambda n=number: f"amid {n}" in job.stdout(), f"query {number} is under way")
         leader = job.leader()
         job.kill(leader if number == 18 else next(peer for peer in peers if peer is not leader))
         job.gate.open(number)
