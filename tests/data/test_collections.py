@@ -14,16 +14,23 @@ from pathlib import Path
 import pytest
 
 from tests import PATIENCE_S
-from tests.e2e.grids import runs, until
+from tests.e2e.grids import Grid, runs
 from tests.e2e.survival import jobs
-from tests.examples.conftest import three_peers as three_peers
-from tests.examples.harness import INSTALL_S, ThreePeers
+from tests.examples.harness import (
+    INSTALL_S,
+    ONE_THREAD,
+    Survived,
+    ThreePeers,
+    reaches,
+    reaches_gate,
+    sharing_peers,
+)
 from tests.program import shell
 
-pytestmark = [pytest.mark.real, pytest.mark.clocks("failures")]
+pytestmark = pytest.mark.real
 
 COLLECTIONS = Path(__file__).with_name("collections_script.py")
-PACKAGES = ("--with", f"dask[array,dataframe]=={version('dask')}", "--with", "joblib")
+OPTIONS = ("--with", f"dask[array,dataframe]=={version('dask')}", "--with", "joblib", *ONE_THREAD)
 BY_NAME = """
 with joblib.parallel_config(backend="grid"):
     print(joblib.Parallel()(joblib.delayed(abs)(-n) for n in range(3)), dask.delayed(abs)(-3).compute(scheduler="grid"))
@@ -115,16 +122,15 @@ def test_collections_on_this_machine(tmp_path: Path) -> None:
 
 
 @pytest.mark.long
-def test_collections_on_three_peers(three_peers: ThreePeers) -> None:
-    peer = three_peers.whole()[0]
-    runs(
-        peer("submit", *PACKAGES, peer.script(COLLECTIONS.read_text()), within_s=INSTALL_S),
-        "all equal\n",
-    )
+def test_collections_on_three_peers(tmp_path: Path) -> None:
+    with Grid(tmp_path) as grid:
+        peer = sharing_peers(grid, 3)[0]
+        script = peer.script(COLLECTIONS.read_text())
+        runs(peer("submit", *OPTIONS, script, within_s=INSTALL_S), "all equal\n")
 
 
 REPLAYED = """
-import dask, dask.bag, joblib
+import dask, dask.bag, dask.dataframe, joblib, pandas
 
 def work(key, *_):
     note("+", key)
@@ -145,39 +151,40 @@ def compute():
         yield dask.delayed(large)("wanted").compute()[:16]
         yield dask.bag.range(12, 3).map(work).groupby(min).map(lambda group: work(group[0], group)).compute()
 
-found = list(compute())
-print(found, flush=True)
-gate()
-print(found)
-"""
-
-AMID = """
-import dask.dataframe, pandas
-
 def held(rows):
     gate()
     return rows
 
+found = list(compute())
+print(found, flush=True)
 frame = dask.dataframe.from_pandas(pandas.DataFrame({"n": range(100_000)}), 6)
 shuffled = frame.shuffle("n").map_partitions(held, meta={"n": int})
 print(shuffled.merge(frame, on="n").n.sum().compute(scheduler="grid"))
+print(found)
 """
 
 
-@pytest.mark.long
-def test_leader_dies_amid_a_shuffle(three_peers: ThreePeers) -> None:
-    assert (
-        three_peers.script_survives(jobs.NOTE + AMID, *PACKAGES).out == f"{sum(range(100_000))}\n"
-    )
+@pytest.fixture(scope="module")
+def survived(tmp_path_factory: pytest.TempPathFactory) -> Survived:
+    """A job whose leader died amid a shuffle, after the script had printed other calls' results."""
+    with Grid(tmp_path_factory.mktemp("three")) as grid:
+        three = ThreePeers(grid)
+        job = jobs.submit(three.peers[0], three.peers, jobs.NOTE + REPLAYED, *OPTIONS)
+        reaches_gate(job)
+        reaches(job, lambda: "\n" in job.stdout(), "the finished calls' results are on record")
+        job.kill(job.leader())
+        job.gate.open()
+        return three.result(job)
 
 
 @pytest.mark.long
-def test_new_leader_has_the_results_of_finished_calls(three_peers: ThreePeers) -> None:
-    peers = three_peers.whole()
-    job = jobs.submit(peers[0], peers, jobs.NOTE + REPLAYED, *PACKAGES)
-    until(lambda: job.stdout() or job.over, "all results are on record", INSTALL_S)
-    job.kill(job.leader())
-    job.gate.open()
-    run = three_peers.result(job)
-    before, after = run.out.splitlines()
-    assert before == after, run.err  # a call that is made again returns other bytes
+@pytest.mark.clocks("failures")
+def test_leader_dies_amid_a_shuffle(survived: Survived) -> None:
+    assert survived.out.splitlines()[1:-1] == [str(sum(range(100_000)))]
+
+
+@pytest.mark.long
+@pytest.mark.clocks("failures")
+def test_new_leader_has_the_results_of_finished_calls(survived: Survived) -> None:
+    before, _, after = survived.out.splitlines()
+    assert before == after, survived.err  # A call that is made again returns other bytes.

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import re
 import ssl
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -26,9 +27,8 @@ from tests.data.sources.remote.conftest import (
 from tests.data.sources.remote.test_web import CITIES, CSV, everything
 from tests.data.sources.test_lakes import append, write_delta, write_delta_with_deletion_vector
 from tests.data.sources.test_lakes import iceberg as iceberg
-from tests.e2e.grids import runs
-from tests.examples.conftest import three_peers as three_peers
-from tests.examples.harness import INSTALL_S, ThreePeers
+from tests.e2e.grids import Grid, Peer, runs
+from tests.examples.harness import INSTALL_S, sharing_peers
 
 pytestmark = pytest.mark.long
 
@@ -201,13 +201,19 @@ def test_iceberg_with_absolute_urls(minio: Minio, gateway: Server, scheme: str) 
     assert everything(first) == [(0, "a b/é"), CITIES[0]]
 
 
+@pytest.fixture
+def two_peers(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[Peer]]:
+    with Grid(tmp_path_factory.mktemp("two")) as machines:
+        yield sharing_peers(machines, 2)
+
+
 @pytest.mark.real
-def test_keys_stay_on_their_machine(minio: Minio, three_peers: ThreePeers) -> None:
+def test_keys_stay_on_their_machine(minio: Minio, two_peers: list[Peer]) -> None:
     data, total = wide_parquet()
     # Each kind of task that reads objects must run: these files are rewritten and converted.
     others = {"grid/upper.parquet": parquet({"C7": [0]}), "grid/cities.csv": CSV}
     minio.put({"grid/all.parquet": data, **others})
-    first, second, third = three_peers.whole()
+    first, second = two_peers
     query = "SELECT sum(c7) AS n FROM w, c WHERE city = 'Oslo'"
     answer, endpoint = f"n\n{total}\n", f"http://127.0.0.1:{minio.port}"
 
@@ -217,14 +223,14 @@ def test_keys_stay_on_their_machine(minio: Minio, three_peers: ThreePeers) -> No
 
     shell = {"AWS_ENDPOINT_URL": endpoint, "AWS_REGION": REGION}
     keys = {"AWS_ACCESS_KEY_ID": KEY_ID, "AWS_SECRET_ACCESS_KEY": SECRET_KEY}
-    runs(third("sql", query, *tables(), within_s=INSTALL_S, **shell, **keys), answer)
+    runs(second("sql", query, *tables(), within_s=INSTALL_S, **shell, **keys), answer)
     runs(first("secret", "lake", stdin=f"{KEY_ID}:{SECRET_KEY}\n"), "")
     runs(first("view", "total", query, *tables("?secret=lake"), **shell), "")
     if not first.trusts_all:
         assert first("trust", second.id).status == 0
     runs(second("sql", "SELECT n FROM total"), answer)
     holding = []
-    for peer in three_peers.peers:
+    for peer in two_peers:
         for path in (peer.log, *peer.home.glob("**/*")):
             # The path may be a socket or a folder, or may have been deleted.
             with contextlib.suppress(OSError):
