@@ -12,6 +12,7 @@ from benchmarks.limits import main as limits
 from benchmarks.rivals.program import main as rivals
 from benchmarks.rivals.session import Failed, Session
 from benchmarks.shapes import main as shapes
+from tests import clocks
 
 pytestmark = [pytest.mark.real, pytest.mark.long]
 
@@ -49,7 +50,9 @@ def test_engines_of_the_standard_library(
     assert "grid / best of all" in capsys.readouterr().out
 
 
-def test_ours_in_both_ways(tmp_path: Path) -> None:
+def test_ours_in_both_ways(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    # Another process starts the peers, and it rejects a measurement if the leader changes.
+    monkeypatch.setenv(clocks.VARIABLE, clocks.variables(clocks.stopped)[clocks.VARIABLE])
     found = run(tmp_path, "--engines", "grid,embedded", "--only", "round_trip")
     assert sorted(found["round_trip"]) == ["embedded", "grid"]
     assert found["round_trip"]["grid"]["replicas"] == 3
