@@ -5,12 +5,10 @@ from __future__ import annotations
 import contextlib
 import logging
 from collections.abc import Callable, Iterator, Sequence
-from functools import lru_cache
 from typing import Any, get_args
 
 import trio
 
-from dht.core import identity
 from dht.core.identity import PeerId
 from grid.ipc.ranges import TaskRange
 from grid.peer.jobs.hosted_jobs import HostedJobs
@@ -45,22 +43,6 @@ ARRAY_16 = b"\xdc"
 """The first byte of a msgpack array whose length follows in two bytes. A shorter array encodes its
 length within the first byte.
 """
-
-
-_real_sign_open = identity.crypto_sign_open  # type: ignore[attr-defined]
-
-
-@lru_cache(maxsize=4096)
-def _sign_open(signed: bytes, public: bytes) -> bytes:
-    """Verify a signature. All simulated peers share this cache, so each is verified only once."""
-    opened: bytes = _real_sign_open(signed, public)
-    return opened
-
-
-CHEAP: list[tuple[Any, str, Any]] = [
-    (identity, "crypto_sign_open", _sign_open),
-]
-"""The pure functions that are replaced with cached versions, for speed."""
 
 
 def _name(message: bytes) -> str:
@@ -141,7 +123,6 @@ def installed(scene: Scene, checks: Checks) -> Iterator[None]:
         (Scheduler, "sweep", checked_sweep),
         *_ledger(scene),
         *_paths(scene, name_of),
-        *CHEAP,
         *(SMALL if scene.scenario.small_batches else []),
     ]
     before = [(owner, name, getattr(owner, name)) for owner, name, _ in replaced]

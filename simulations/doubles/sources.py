@@ -26,7 +26,7 @@ import trio._path as trio_path
 from grid.api.folders import changes
 from grid.platform.host import BOOT_CLOCK
 from grid.scheduler.output import output_files, output_search
-from simulations.doubles import timers
+from simulations.doubles import signatures, timers
 from simulations.doubles.clock import WorldClock
 
 EPOCH_S = 1_700_000_000.0
@@ -130,6 +130,7 @@ def installed(seed: int, freezes: bool = True) -> Iterator[None]:
         # trio advances a clock automatically only if it is an instance of `MockClock`.
         (trio._core, "MockClock", WorldClock),
         *timers.SHORTCUTS,
+        *signatures.SHORTCUTS,
         *([(trio_run.Runner, "reschedule", _reschedule)] if freezes else []),
     ]
     before = [(owner, name, getattr(owner, name)) for owner, name, _ in replaced]

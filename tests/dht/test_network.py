@@ -88,7 +88,7 @@ async def test_a_process_that_was_stopped_does_not_blame_the_others() -> None:
 
 
 @pytest.mark.real
-async def test_three_nodes_on_loopback_know_each_other() -> None:
+async def test_three_nodes_on_loopback_know_each_other(steady_clock: object) -> None:
     async with trio.open_nursery() as nursery:
         grid = loopback_grid(nursery)
         await grid.start_all(3)

@@ -28,6 +28,7 @@ from dht.kademlia.storage import (
     RECORDS_PER_KEY_MAX,
     Storage,
 )
+from dht.kademlia.tuning import Tuning
 from dht.kademlia.tunnel import Tunnel
 from dht.node import Node, Unanswered
 from simulations.doubles.network import MemoryNetwork
@@ -186,12 +187,13 @@ async def test_no_subtree_of_ids_stays_unknown(
     """If peers know only their own half of the id space, lookups alone never find the other
     half.
     """
-    # With such small buckets, 60 peers behave like 200 peers with buckets of the usual size.
-    monkeypatch.setattr("dht.kademlia.protocol.K", 6)
+    # With such small buckets, 30 peers behave like 200 peers with buckets of the usual size.
+    monkeypatch.setattr("dht.kademlia.protocol.K", 3)
+    quiet = Tuning(alive_for_s=60)  # No peer fails here, so the contacts need no pings.
     async with trio.open_nursery() as nursery:
-        grid = memory_grid(nursery, latency_s=0.01, jitter_s=0.04)
-        await grid.start_all(60)
-        await trio.sleep(20)
+        grid = memory_grid(nursery, tuning=quiet, latency_s=0.01, jitter_s=0.04)
+        await grid.start_all(30)
+        await trio.sleep(5)
         ids = [Target(node.membership.identity.id) for node in grid.nodes.values()]
         for node in grid.nodes.values():
             for bucket in protocol_of(node).router.buckets:
@@ -400,7 +402,9 @@ async def test_with_many_gone_every_lookup_answers_in_two_seconds(
 @pytest.mark.parametrize(
     ("count", "gone"), [(8, 2), pytest.param(50, 15, marks=[pytest.mark.long, pytest.mark.full])]
 )
-async def test_with_many_gone_every_lookup_answers_on_loopback(count: int, gone: int) -> None:
+async def test_with_many_gone_every_lookup_answers_on_loopback(
+    steady_clock: object, count: int, gone: int
+) -> None:
     async with trio.open_nursery() as nursery:
         grid = loopback_grid(nursery)
         await grid.start_all(count)

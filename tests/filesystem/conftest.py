@@ -10,6 +10,7 @@ import pytest
 import trio
 
 from tests.filesystem.world import World
+from tests.simulations.virtual_time import shortcuts  # noqa: F401
 
 
 @pytest.fixture

@@ -12,7 +12,7 @@ import trio
 
 from dht.network import RealNetwork
 from grid.transport.mesh import Mesh
-from tests.transport.support import Grid, Recorder
+from tests.transport.support import Grid, Recorder, slow_clock
 
 
 async def main(number: int) -> None:
@@ -27,4 +27,4 @@ async def main(number: int) -> None:
 
 
 if __name__ == "__main__":
-    trio.run(main, int(sys.argv[1]))
+    trio.run(main, int(sys.argv[1]), clock=slow_clock())

@@ -7,25 +7,46 @@ arguments.
 
 from __future__ import annotations
 
+import socket
+from collections.abc import Iterator
+
 import pytest
 import trio.testing
 
+from dht.network import Address
+from tests.dht.steady_clock import SteadyClock
+from tests.simulations.virtual_time import shortcuts  # noqa: F401
 from tests.transport.support import Grid, World
 
 
 @pytest.fixture(params=["memory", "real"])
-def clock(request: pytest.FixtureRequest) -> trio.testing.MockClock | None:
-    return trio.testing.MockClock(autojump_threshold=0) if request.param == "memory" else None
+def clock(request: pytest.FixtureRequest) -> trio.abc.Clock:
+    if request.param == "memory":
+        return trio.testing.MockClock(autojump_threshold=0)
+    return SteadyClock()
 
 
 @pytest.fixture
-def world(clock: trio.testing.MockClock | None) -> World:
-    return World(memory=clock is not None)
+def steady_clock() -> SteadyClock:
+    return SteadyClock()
+
+
+@pytest.fixture
+def world(clock: trio.abc.Clock) -> World:
+    return World(memory=isinstance(clock, trio.testing.MockClock))
 
 
 @pytest.fixture
 def memory_world(autojump_clock: trio.testing.MockClock) -> World:
     return World(memory=True)
+
+
+@pytest.fixture
+def refusing() -> Iterator[Address]:
+    """Hold a loopback port without listening, so that no other program can answer there."""
+    with socket.socket() as held:
+        held.bind(("127.0.0.1", 0))
+        yield held.getsockname()
 
 
 @pytest.fixture

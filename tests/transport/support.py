@@ -14,7 +14,7 @@ from dht.core.membership import Chain, Membership, Role
 from dht.network import Address, Network, RealNetwork
 from grid.transport.errors import RemoteError
 from grid.transport.hello import Credentials, Hello, HelloInfo
-from grid.transport.limits import CLOSE_S
+from grid.transport.limits import CLOSE_S, HANDSHAKE_S
 from grid.transport.mesh import Mesh
 from grid.transport.noise import Buffer
 from simulations.doubles.network import MemoryNetwork
@@ -63,6 +63,11 @@ class World:
 
     def any_port(self, name: str) -> Address:
         return (name if self.memory is not None else "127.0.0.1", 0)
+
+
+def slow_clock() -> MockClock:
+    """Return a clock for a peer in a process of its own, whose timeouts outlast any stall."""
+    return MockClock(rate=HANDSHAKE_S / PATIENCE_S)
 
 
 def within(virtual_s: float) -> float:

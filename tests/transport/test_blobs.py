@@ -192,7 +192,7 @@ async def test_abandoned_read_frees_its_place(clock: Any, world: World, grid: Gr
 
 
 @pytest.mark.long
-async def test_200_megabytes_over_loopback(grid: Grid) -> None:
+async def test_200_megabytes_over_loopback(steady_clock: Any, grid: Grid) -> None:
     async with peers(World(memory=False), grid, 2) as (one, two):
         data = two.handler.blobs[NAME] = random.Random(3).randbytes(1 << 20) * 200
         for at in range(0, len(data), BLOB_CHUNK_BYTES):

@@ -32,8 +32,13 @@ from grid.transport.limits import DEAD_S, QUEUE_BYTES_MAX
 from grid.transport.link import Link
 from grid.transport.mesh import Mesh
 from tests import PATIENCE_S
-from tests.transport.support import Grid, Peer, Recorder, World, identity
+from tests.transport.support import Grid, Peer, Recorder, World, identity, slow_clock
 from tests.transport.test_mesh import peers
+
+
+@pytest.fixture
+def slowed() -> trio.testing.MockClock:
+    return slow_clock()
 
 
 @asynccontextmanager
@@ -67,7 +72,7 @@ async def real_mesh(number: int) -> AsyncIterator[tuple[Mesh, Recorder]]:
 
 
 @pytest.mark.real
-async def test_process_killed() -> None:
+async def test_process_killed(slowed: trio.testing.MockClock) -> None:
     async with process(2) as (child, address), real_mesh(1) as (mesh, handler):
         peer = Grid().member(2).identity.id
         await mesh.connect(peer, [address])
@@ -83,16 +88,17 @@ async def test_process_killed() -> None:
 
 @pytest.mark.long
 @pytest.mark.real
-async def test_process_stopped() -> None:
+async def test_process_stopped(slowed: trio.testing.MockClock) -> None:
     """After SIGSTOP the kernel still acknowledges all data, so only a timeout reveals the fault."""
     async with process(2) as (child, address), real_mesh(1) as (mesh, handler):
         peer = Grid().member(2).identity.id
         await mesh.connect(peer, [address])
         child.send_signal(signal.SIGSTOP)
-        start = time.monotonic()
-        await handler.until(lambda: handler.count("down"))
+        start_s, rate, slowed.rate = trio.current_time(), slowed.rate, 5.0
+        await handler.until(lambda: handler.count("down"), PATIENCE_S * slowed.rate)
+        slowed.rate = rate
         assert f"no sign of life from the other end for {DEAD_S:g} s" in handler.events[-1][2]
-        assert time.monotonic() - start > DEAD_S - 3
+        assert trio.current_time() - start_s > DEAD_S - 3
         child.send_signal(signal.SIGCONT)
         await mesh.connect(peer, [address])
         assert await mesh.request(peer, b"back", PATIENCE_S) == b"back"

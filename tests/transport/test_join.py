@@ -91,25 +91,27 @@ async def test_unknown_here_is_tried_elsewhere(clock: Any, world: World, grid: G
         assert membership.chain[-2].key == two.mesh._membership.identity.public
 
 
-async def test_dead_addresses_are_passed_over(clock: Any, world: World, grid: Grid) -> None:
+async def test_dead_addresses_are_passed_over(
+    clock: Any, world: World, grid: Grid, refusing: Address
+) -> None:
     async with peers(world, grid, 2) as (one, two):
         await two.stop()
         one.handler.admitter = admit_by(one.mesh._membership)
-        invite = invite_to(grid, two.address, ("127.0.0.1", 1), one.address)
+        invite = invite_to(grid, two.address, refusing, one.address)
         _, known, _ = await Applicant(world.network("new"), invite, JOINER, NOW_S).dial()
         assert known[0] == one.address
 
 
-async def test_nobody_answers(clock: Any, world: World, grid: Grid) -> None:
+async def test_nobody_answers(clock: Any, world: World, grid: Grid, refusing: Address) -> None:
     async with peers(world, grid, 1) as (one,):
         await one.stop()
         with pytest.raises(JoinError) as caught:
             await Applicant(
-                world.network("new"), invite_to(grid, one.address, ("127.0.0.1", 1)), JOINER, NOW_S
+                world.network("new"), invite_to(grid, one.address, refusing), JOINER, NOW_S
             ).dial()
         assert caught.value.code == "unreachable"
         assert f"{one.address[0]}:{one.address[1]} " in str(caught.value)
-        assert "127.0.0.1:1 is an address of this machine itself" in str(caught.value)
+        assert f"127.0.0.1:{refusing[1]} is an address of this machine itself" in str(caught.value)
         with pytest.raises(JoinError, match="names no address"):
             await Applicant(world.network("new"), invite_to(grid), JOINER, NOW_S).dial()
 

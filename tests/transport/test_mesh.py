@@ -596,9 +596,11 @@ async def test_port_taken(clock: Any, world: World, grid: Grid) -> None:
         assert caught.group_contains(OSError)
 
 
-async def test_why_an_address_leads_nowhere(clock: Any, world: World, grid: Grid) -> None:
+async def test_why_an_address_leads_nowhere(
+    clock: Any, world: World, grid: Grid, refusing: Any
+) -> None:
     async with peers(world, grid, 1) as (one,), peers(world, Grid(root=2000), 1) as (foreign,):
-        free = ("host-9", 9) if world.memory is not None else ("127.0.0.1", 1)
+        free = ("host-9", 9) if world.memory is not None else refusing
         for number, (address, why) in enumerate(
             (
                 (free, "no route to host|refused|failed"),
