@@ -13,15 +13,12 @@ from typer.testing import CliRunner
 
 from simulations import scenario, world
 from simulations.cli import app
-from simulations.doubles import timers
+from simulations.doubles import signatures, timers
 from simulations.faults import POINTS
 from simulations.programs import PROGRAMS, serial
 from tests import PATIENCE_S
 
-LONG_ONES = [
-    pytest.param(name, marks=pytest.mark.long)
-    for name in ("leaders", "partitions", "suspend", "dht", "nats")
-]
+LONG_ONES = ("leaders", "partitions", "suspend", "dht", "nats")
 """The scenarios that are replayed although their worlds take several seconds."""
 SEEDS = {
     # These worlds have revealed faults of the product.
@@ -46,27 +43,34 @@ def _world(name: str, seed: int) -> world.Report:
     return world.run(scenario.load(name), seed)
 
 
-def _hash(name: str, seed: int, hash_seed: int) -> str:
-    """Run a world in a separate process, and return the hash of its trace."""
-    code = f"from simulations import scenario, world; print(world.run(scenario.load({name!r}), {seed}).trace_hash)"
-    environment = {**os.environ, "PYTHONHASHSEED": str(hash_seed)}
-    command = [sys.executable, "-c", code]
-    done = subprocess.run(
-        command, env=environment, capture_output=True, text=True, check=True, timeout=PATIENCE_S
+@cache
+def _hashes_elsewhere(names: tuple[str, ...]) -> dict[str, str]:
+    """Run worlds in one process with another hash seed, and return the hashes of their traces."""
+    code = "from simulations import scenario, world"
+    for name in names:
+        code += f"; print(world.run(scenario.load({name!r}), {seeds_of(name)[0]}).trace_hash)"
+    other_hash_seed = "2" if os.environ.get("PYTHONHASHSEED") == "1" else "1"
+    output = subprocess.check_output(
+        [sys.executable, "-c", code],
+        env={**os.environ, "PYTHONHASHSEED": other_hash_seed},
+        text=True,
+        timeout=3 * PATIENCE_S,
     )
-    return done.stdout.strip()
+    return dict(zip(names, output.split(), strict=True))
 
 
-@pytest.mark.parametrize("name", ["pair", *LONG_ONES])
+@pytest.mark.parametrize(
+    "name", ["pair", *(pytest.param(name, marks=pytest.mark.long) for name in LONG_ONES)]
+)
 def test_one_seed_replays_one_run_whatever_the_hash_seed(name: str) -> None:
-    other_hash_seed = 2 if os.environ.get("PYTHONHASHSEED") == "1" else 1
-    seed = seeds_of(name)[0]
-    assert _hash(name, seed, other_hash_seed) == _world(name, seed).trace_hash
+    hashes = _hashes_elsewhere(LONG_ONES if name in LONG_ONES else (name,))
+    assert hashes[name] == _world(name, seeds_of(name)[0]).trace_hash
 
 
-def test_shortcuts_through_trio_change_no_run(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_shortcuts_change_no_run(monkeypatch: pytest.MonkeyPatch) -> None:
     with_shortcuts = _world("pair", 1)
     monkeypatch.setattr(timers, "SHORTCUTS", [])
+    monkeypatch.setattr(signatures, "SHORTCUTS", [])
     assert world.run(scenario.load("pair"), 1).trace_hash == with_shortcuts.trace_hash
 
 
