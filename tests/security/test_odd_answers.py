@@ -14,7 +14,6 @@ from contextlib import suppress
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
-from unittest.mock import AsyncMock
 
 import pytest
 import trio
@@ -57,6 +56,10 @@ class Events(list[Any]):
     result: Any
 
 
+async def none_outdated(*_: object, **__: object) -> list[Any]:
+    return []
+
+
 def job_list(*told: Any) -> JobList:
     """Return the job list of a peer that has no jobs itself, and gets `told` from other peers."""
 
@@ -95,7 +98,7 @@ class Asker:
             presence=PRESENCE,
             job_list=job_list(self.odd.get("jobs")),
         )
-        commands.releases = SimpleNamespace(outdated=AsyncMock(return_value=[]))
+        commands.releases = SimpleNamespace(outdated=none_outdated)
         commands.owner_requests = SimpleNamespace(result_sent=lambda job, files: None)
         events.result = trio.run(
             getattr(commands, method), LocalCall(params, lambda *event: events.append(event))

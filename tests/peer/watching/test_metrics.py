@@ -24,7 +24,7 @@ from tests.e2e.gates import GATE, Gate
 from tests.e2e.grids import Grid, Peer, runs
 from tests.program import until
 
-pytestmark = [pytest.mark.real, pytest.mark.clocks("failures")]
+pytestmark = pytest.mark.real
 
 JOB = """
 import os, time, grid
@@ -44,15 +44,16 @@ grid.submit(os._exit, 1, retries=0).result()
 """
 
 
-@pytest.fixture(scope="module")
-def grid(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Grid]:
-    with Grid(tmp_path_factory.mktemp("metrics")) as made:
+@pytest.fixture
+def grid(tmp_path: Path) -> Iterator[Grid]:
+    with Grid(tmp_path) as made:
         yield made
 
 
 @pytest.fixture(scope="module")
-def peer(grid: Grid) -> Peer:
-    return grid.home().start("--metrics", "127.0.0.1:0", "--allow-network")
+def peer(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Peer]:
+    with Grid(tmp_path_factory.mktemp("metrics")) as made:
+        yield made.home().start("--metrics", "127.0.0.1:0", "--allow-network")
 
 
 def scrape(peer: Peer) -> str:
@@ -124,7 +125,9 @@ def test_only_a_job_with_the_network_reaches_the_metrics(peer: Peer) -> None:
     runs(peer.job(script, "--network"), "True\n")
 
 
-def test_taken_port_fails_when_typed_but_not_when_remembered(grid: Grid, peer: Peer) -> None:
+@pytest.mark.clocks("failures")
+def test_taken_port_fails_when_typed_but_not_when_remembered(grid: Grid) -> None:
+    peer = grid.home().start()
     with socket.create_server(("127.0.0.1", 0)) as other:
         address = other.getsockname()
         text, second = f"127.0.0.1:{address[1]}", grid.home()
