@@ -3,26 +3,18 @@
 from __future__ import annotations
 
 import json
-import time
 
 import pytest
 
 from grid.peer.archive.folders import FETCHED
 from grid.peer.job_registry import RECENT_JOBS
 from tests.e2e.gates import GATE, Gate
-from tests.e2e.grids import Grid, Peer, runs
+from tests.e2e.grids import Grid, Peer, runs, until
 from tests.peer.test_archive import stored_job
 
 pytestmark = [pytest.mark.real, pytest.mark.long, pytest.mark.clocks("failures")]
 
 JOB = "open('made.txt', 'w').write('a file')\nprint('done')\n"
-
-
-def until(condition) -> None:
-    deadline = time.monotonic() + 60
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.05)
 
 
 def is_called_removed(peer: Peer, job: str) -> None:
@@ -41,7 +33,7 @@ def is_called_removed(peer: Peer, job: str) -> None:
 def test_owner_forgets_a_job_on_every_machine(grid: Grid) -> None:
     laptop = grid.found()
     desk, away = grid.join(laptop), grid.join(laptop)
-    until(lambda: len(laptop.status()["peers"]) == 3)
+    until(lambda: len(laptop.status()["peers"]) == 3, "the peers meet")
     running = laptop.detached("import time\ntime.sleep(600)\n")
     assert "still running" in laptop("forget", running).err
     assert laptop("cancel", running).status == 0
@@ -49,11 +41,14 @@ def test_owner_forgets_a_job_on_every_machine(grid: Grid) -> None:
     gate = Gate(grid.root / "gate")
     submit = laptop.begin("submit", *gate.options, laptop.script(f"{GATE}gate()\n{JOB}"))
     job = submit.lines_until("stderr", "job ").split()[1]
-    until(lambda: len(laptop.show(job)["replicas"]) == 3)
+    until(lambda: len(laptop.show(job)["replicas"]) == 3, "each peer is a replica")
     gate.open()
     runs(submit.finish(), "done\n")
     folders = [peer.home / "jobs" / job for peer in (laptop, desk, away)]
-    until(lambda: all((each / FETCHED).exists() and (each / "kept").exists() for each in folders))
+    until(
+        lambda: all((each / FETCHED).exists() and (each / "kept").exists() for each in folders),
+        "each peer keeps the job",
+    )
     assert "kept until" in laptop("show").out
     refused = desk("forget", job)
     assert (refused.status, "only its owner" in refused.err) == (1, True)
@@ -68,13 +63,13 @@ def test_owner_forgets_a_job_on_every_machine(grid: Grid) -> None:
     is_called_removed(desk, job)
 
     away.start()
-    until(lambda: desk("result", job).out == "done\n")  # a replica that still has the job serves it
+    until(lambda: desk("result", job).out == "done\n", "the replica that has the job serves it")
     runs(desk("result", job, "-o", "fetched"), "done\n")
     assert (desk.folder / "fetched" / "made.txt").read_text() == "a file"
     assert [row["state"] for row in desk("jobs", "--json").json["jobs"] if row["id"] == job] == [
         "finished"
     ]
-    until(lambda: laptop("show", job).status == 0)
+    until(lambda: laptop("show", job).status == 0, "the owner finds the job again")
     assert "is removed from" in laptop("forget", job, running).err
     assert not folders[2].exists()
     assert "already been removed" in laptop("forget", job).err
@@ -91,7 +86,7 @@ def test_keep_is_remembered_and_ends_a_jobs_time(grid: Grid) -> None:
     assert peer("join", "--keep", "soon", "--listen", "127.0.0.1:0").status == 2
     assert "--keep 30d" in peer("join", "--keep", "30", "--listen", "127.0.0.1:0").error
     peer.start("--keep", "1s")
-    until(lambda: not (peer.home / "jobs" / shown["id"]).exists())
+    until(lambda: not (peer.home / "jobs" / shown["id"]).exists(), "the job is removed")
     is_called_removed(peer, shown["id"])
 
 
@@ -111,7 +106,10 @@ def test_a_damaged_file_comes_from_another_machine_or_is_named(grid: Grid, tmp_p
         desk.start()
 
     damage()
-    until(lambda: len([peer for peer in desk.status()["peers"] if peer["state"] == "alive"]) == 2)
+    until(
+        lambda: len([peer for peer in desk.status()["peers"] if peer["state"] == "alive"]) == 2,
+        "the peers meet again",
+    )
     runs(desk("result", "job.py", "-o", str(tmp_path / "mended")), "done\n")
     assert (tmp_path / "mended/big.txt").read_text() == "result" * 500_000
     laptop.stop()
@@ -126,7 +124,7 @@ def test_lost_output_is_not_blamed_on_the_network(grid: Grid) -> None:
     peer = grid.found()
     runs(peer.job(JOB), "done\n")
     job = peer.show("last")["id"]
-    until(lambda: not any((peer.home / "jobs" / job).glob("raft-*")))
+    until(lambda: not any((peer.home / "jobs" / job).glob("raft-*")), "the job's log is deleted")
     peer.stop()
     (peer.home / "jobs" / job / "stdout").unlink()
     assert "the stored output of job.py is incomplete" in peer.start()("result", job).error
@@ -143,6 +141,6 @@ def test_old_jobs_of_a_long_list_are_listed_and_found_from_any_machine(grid: Gri
 
     assert listed(desk) == jobs[::-1]
     # `grid jobs` waits only two seconds for another machine's list.
-    until(lambda: listed(laptop) == jobs[::-1])
+    until(lambda: listed(laptop) == jobs[::-1], "the other machine lists all jobs")
     runs(desk("result", "job0.py"), "out")
     assert desk.status()["jobs_known"] == len(jobs)

@@ -136,8 +136,8 @@ def test_no_device_is_overbooked_across_jobs_deaths_retries_and_cancellation(
 @pytest.mark.long
 @pytest.mark.clocks("failures")
 def test_task_goes_to_the_machine_with_gpus_which_remembers_them(grid: Grid) -> None:
-    with_devices(grid, None)
     first = grid.found()
+    with_devices(grid, None)
     second = grid.join(first, "--gpus", "5")
     second.stop()
     second.start()

@@ -10,13 +10,14 @@ from tests.e2e.grids import Grid, Peer, runs, until
 pytestmark = pytest.mark.long
 
 LIES = """
-import grid
+import time, grid
 
 def square(n):
     return n * n + (grid.context().peer_name == "peer2")  # as a machine with a hostile owner would
 
 while True:
     assert list(grid.map(square, range(40))) == [n * n for n in range(40)]
+    time.sleep(0.3)  # The job must go on, but need not keep the machine busy.
 """
 
 KINDS = """

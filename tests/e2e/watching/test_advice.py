@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import subprocess
 import sys
+import time
 from pathlib import Path
 from typing import Any
 
@@ -31,6 +32,10 @@ def work(i):
 {script}
 """
 ENDLESS = "for _ in grid.map(work, range(100_000)): pass"
+LOOK_PAUSE_S = 1.0
+"""The pause before each `grid show`, which fetches and analyses the whole trace. A cause takes
+seconds to be named, and stays named.
+"""
 
 
 def advice_after_a_kill(peers: list[Peer], code: str, task: str, script: str) -> Any:
@@ -43,6 +48,7 @@ def advice_after_a_kill(peers: list[Peer], code: str, task: str, script: str) ->
     leader.kill()
 
     def named() -> Any:
+        time.sleep(LOOK_PAUSE_S)
         shown = second.show(job)
         has_leader = shown["leader"] not in ("", leader.id)
         return has_leader and (shown["advice"] or {}).get("code") == code and shown["advice"]
