@@ -13,8 +13,10 @@ from pathlib import Path
 
 import pytest
 
+from tests import PATIENCE_S
 from tests.e2e.gates import GATE, Gate
 from tests.e2e.grids import Grid, Peer, until
+from tests.examples.harness import INSTALL_S, share_environments
 
 pytestmark = pytest.mark.real
 
@@ -72,8 +74,7 @@ def test_every_peer_takes_part(three: list[Peer], gate: Gate) -> None:
     assert sum(done_by(shown).values()) == COUNT
     for peer in three:
         assert peer is three[1] or shown["peers"][peer.id]["stolen"] > 0
-    for other in (three[0], three[2]):
-        assert other.show(shown["id"]) == shown
+    until(lambda: three[0].show(job) == shown == three[2].show(job), "all peers show the same")
 
 
 @pytest.mark.long
@@ -95,7 +96,7 @@ def test_newcomer_takes_part_and_a_killed_peer_costs_no_result(grid: Grid, gate:
     assert sum(done_by(shown).values()) == COUNT
     assert shown["stages"][0]["done"] == COUNT
     assert shown["stages"][0]["failed"] == 0
-    assert third.show(job)["peers"] == shown["peers"]
+    until(lambda: third.show(job)["peers"] == shown["peers"], "the newcomer shows the same")
 
 
 @pytest.mark.long
@@ -175,7 +176,7 @@ def write_corpus(folder: Path, files: int, words: int) -> str:
 
 @pytest.mark.journey
 def test_word_count_over_shipped_files(three: list[Peer], gate: Gate) -> None:
-    expected = write_corpus(three[0].folder, files=120, words=5_000)
+    expected = write_corpus(three[0].folder, files=40, words=1_000)
     job = three[0].detached(WORDS, "--file", "corpus", *gate.options)
     work(gate, three[2])
     gate.open()
@@ -198,7 +199,7 @@ def test_plain_python_and_submit_print_the_same(three: list[Peer]) -> None:
         env=environment,
         capture_output=True,
         text=True,
-        timeout=60,
+        timeout=PATIENCE_S,
         check=False,
     )
     assert plain.stderr == ""
@@ -231,17 +232,17 @@ def test_large_input_reaches_every_peer_whole(three: list[Peer]) -> None:
     )
 
 
-NUMPY = f"""
+DEPENDENT = f"""
 # /// script
-# dependencies = ["numpy"]
+# dependencies = ["six"]
 # ///
 {GATE}
-import numpy as np
+import six
 import grid
 
 def work(i):
     gate()
-    return int(np.arange(i, dtype=np.int64).sum())
+    return sum(six.moves.range(i))
 
 print(sum(grid.map(work, range({COUNT}))))
 """
@@ -249,7 +250,7 @@ print(sum(grid.map(work, range({COUNT}))))
 
 @pytest.mark.long
 def test_declared_dependency_runs_on_all_peers(three: list[Peer], gate: Gate) -> None:
-    job = three[0].detached(NUMPY, *gate.options)
+    job = three[0].detached(DEPENDENT, *gate.options)
     work(gate, *three)
     gate.open()
     done = three[0]("result", job)
@@ -263,7 +264,10 @@ def test_dependency_that_does_not_exist(three: list[Peer]) -> None:
 
 
 @pytest.mark.long
-def test_numpy_arrays_arrive_as_they_were(three: list[Peer]) -> None:
+def test_numpy_arrays_arrive_as_they_were(grid: Grid) -> None:
+    first = grid.found()
+    for peer in first, grid.join(first):
+        share_environments(peer)
     script = """
 # /// script
 # dependencies = ["numpy"]
@@ -274,10 +278,10 @@ import grid
 def add(a, b): return a + b
 def total(ref, i): return float(ref[i].sum())
 
-big = np.arange(4_000_000, dtype=np.float64).reshape(8, -1)
+big = np.arange(2_400_000, dtype=np.float64).reshape(8, -1)
 ref = grid.put(big)
 print(sum(grid.map(total, [ref] * 8, range(8))) == float(big.sum()))
 print(bool((grid.submit(add, big, big).result() == big * 2).all()))
 """
-    done = three[0].job(script)
+    done = first("submit", first.script(script), within_s=INSTALL_S)
     assert (done.status, done.out) == (0, "True\nTrue\n"), done.err

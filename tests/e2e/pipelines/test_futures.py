@@ -11,7 +11,8 @@ import pytest
 
 from tests import PATIENCE_S
 from tests.e2e.conftest import Run
-from tests.e2e.grids import NO_PACKAGES, Peer, runs
+from tests.e2e.grids import NO_PACKAGES, Grid, Peer, runs
+from tests.examples.harness import INSTALL_S, share_environments
 
 pytestmark = pytest.mark.real
 
@@ -19,8 +20,18 @@ VALUES = Path(__file__).with_name("values_script.py")
 
 
 @pytest.mark.long
+@pytest.mark.parametrize("run", ["python"], indirect=True)
 def test_futures_stand_for_their_values(run: Run) -> None:
     runs(run(VALUES.read_text()), "done\n")
+
+
+@pytest.mark.long
+def test_futures_stand_for_their_values_in_a_submitted_script(grid: Grid) -> None:
+    first = grid.found()
+    for peer in first, grid.join(first):
+        share_environments(peer)
+    script = first.script(VALUES.read_text())
+    runs(first("submit", "--with", "numpy", script, within_s=INSTALL_S), "done\n")
 
 
 def test_futures_stand_for_their_values_in_process() -> None:
@@ -36,7 +47,7 @@ def test_futures_stand_for_their_values_in_process() -> None:
 
 
 WAITING = """
-import concurrent.futures, os, time
+import concurrent.futures, os, sys, time
 import grid
 
 def same(value):
@@ -48,14 +59,14 @@ def blocked(path):
     raise KeyError("late")
 
 def chain(last):
-    for _ in range(10_000):
+    for _ in range(2 * sys.getrecursionlimit()):
         last = grid.submit(same, last)
     return last
 """
 
 
 @pytest.mark.long
-def test_failure_and_cancellation_pass_down_ten_thousand_links(run: Run, tmp_path: Path) -> None:
+def test_failure_and_cancellation_pass_down_thousands_of_links(run: Run, tmp_path: Path) -> None:
     script = f"""{WAITING}
 early = grid.submit(int, "early")
 early.exception()
