@@ -1,8 +1,9 @@
 """Tests that a machine with only POSIX facilities can do everything that a peer normally does.
 
-It must run scripts, submit and follow jobs, run tasks and keep replicas. Each scenario runs twice:
-once with Linux's facilities really removed from every process, and once with the environment
-variable that forces the fallbacks.
+It must run scripts, submit and follow jobs, run tasks and keep replicas. Each scenario runs with
+Linux's facilities really removed from every process. The environment variable that forces the
+fallbacks leads to the same code, so it runs only the scenarios that show that it reaches every
+process.
 """
 
 from __future__ import annotations
@@ -51,12 +52,23 @@ grid.output("result.txt").write_text("done")
 PRINTED = "task 1\ntask 2\n[False, False] False\nabab\n[20971520]\nWorkerDied\n"
 
 
-@pytest.fixture(params=["removed", pytest.param("forced", marks=pytest.mark.long)])
-def posix(request, tmp_path, monkeypatch):
+both_ways = pytest.mark.parametrize(
+    "way", ["removed", pytest.param("forced", marks=pytest.mark.long)]
+)
+
+
+@pytest.fixture
+def way():
+    """The key in `WAYS` of a test that is not marked `both_ways`."""
+    return "removed"
+
+
+@pytest.fixture
+def posix(way, tmp_path, monkeypatch):
     """Provide an empty grid of POSIX-only machines, whose paths are too long for a Unix socket."""
     environment = Peer.environment
     monkeypatch.setattr(
-        Peer, "environment", lambda peer, **more: environment(peer, **more) | WAYS[request.param]
+        Peer, "environment", lambda peer, **more: environment(peer, **more) | WAYS[way]
     )
     (root := tmp_path / ("deep" * 25)).mkdir()
     with Grid(root) as grid:
@@ -75,6 +87,7 @@ def machine(grid: Grid) -> Peer:
     return peer
 
 
+@both_ways
 def test_script_runs_on_the_embedded_grid(posix):
     peer = machine(posix)
     command = [sys.executable, peer.script(ORDINARY)]
@@ -90,6 +103,7 @@ def test_script_runs_on_the_embedded_grid(posix):
 
 
 @pytest.mark.long
+@both_ways
 def test_doctor_and_a_submitted_script(posix):
     peer = machine(posix).start("--cores", "1")
     checks = {check["name"]: check for check in peer("doctor", "--json").json["checks"]}
@@ -145,7 +159,7 @@ def test_others_work_for_a_job_and_finish_it_when_its_leader_dies(posix, tmp_pat
     first.kill()
     gate.open()
     runs(follower.finish(), "435\n")
-    assert others[1].show(job)["leader"] != first.id
+    until(lambda: others[1].show(job)["leader"] != first.id, "the third peer knows the new leader")
 
 
 @pytest.mark.long
