@@ -71,7 +71,8 @@ def boot_s() -> float:
     return _now_s() if host is None else host.boot_s()
 
 
-async def _inline(function: Callable[..., Any], *arguments: Any, **_options: Any) -> Any:
+async def inline(function: Callable[..., Any], *arguments: Any, **_options: Any) -> Any:
+    """Stand in for `trio.to_thread.run_sync`, because virtual time waits for no thread."""
     await trio.lowlevel.checkpoint()
     return function(*arguments)
 
@@ -123,8 +124,8 @@ def installed(seed: int, freezes: bool = True) -> Iterator[None]:
         # The files are real, so their modification times would differ between runs. Use 0 instead.
         (output_files, "left_in", _left_in),
         (changes, "explicit_mtime_ns", lambda *_: 0),
-        (trio.to_thread, "run_sync", _inline),
-        (trio_path, "run_sync", _inline),
+        (trio.to_thread, "run_sync", inline),
+        (trio_path, "run_sync", inline),
         (trio_run, "_ALLOW_DETERMINISTIC_SCHEDULING", True),
         (trio_run, "_r", random.Random(f"scheduler {seed}")),
         # trio advances a clock automatically only if it is an instance of `MockClock`.
