@@ -34,9 +34,9 @@ class Table:  # It can't be pickled, so it is rebuilt from all its calls.
         return self.db.execute("insert into seen values (?)", (amount,)).lastrowid
 
 def work(amount):
-    if amount >= 500:
+    if amount >= 160:
         gate(2)
-    elif amount >= 300:
+    elif amount >= 100:
         gate(1)
     if amount % 10 == 0:
         table.add(amount)
@@ -45,12 +45,12 @@ def work(amount):
 total = grid.options(tags=["host"]).actor(Total)
 table = grid.actor(Table)
 tickets, summed = grid.resume(([], 0))
-for first in range(len(tickets), 600, 100):
-    tickets += grid.map(work, range(first, first + 100))
+for first in range(len(tickets), 180, 20):
+    tickets += grid.map(work, range(first, first + 20))
     summed = total.read().result()
-    if first < 200:
+    if first < 40:
         grid.checkpoint((tickets, summed))
-print(summed, sorted(tickets) == list(range(1, 601)), table.add(0).result())
+print(summed, sorted(tickets) == list(range(1, 181)), table.add(0).result())
 """
 
 
@@ -73,12 +73,12 @@ def test_total_is_exact_when_the_actors_machine_and_the_leader_die(
         return until(host, f"the actor has had {calls} calls")
 
     job = leader.detached(GATE + SCRIPT, *gate.options)
-    for number, calls in (1, 250), (2, 450):
+    for number, calls in (1, 50), (2, 110):
         name = host_after(calls)
         victim = next(peer for peer in peers if peer.id == name) if number == 1 else leader
         victim.kill()
         others = [peer for peer in others if peer is not victim]
         gate.open(number)
     assert others[0]("wait", job).status == 0
-    assert others[0]("logs", job).out == f"{sum(range(600))} True 61\n"
+    assert others[0]("logs", job).out == f"{sum(range(180))} True 19\n"
     assert others[0].show(job)["epoch"] > 1

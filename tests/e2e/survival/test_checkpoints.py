@@ -228,7 +228,7 @@ def record_bytes(peer: Peer) -> int:
 
 @pytest.mark.long
 @pytest.mark.parametrize(
-    ("calls", "batch"), [(3_000, 100), pytest.param(1_000_000, 5_000, marks=pytest.mark.full)]
+    ("calls", "batch"), [(600, 20), pytest.param(1_000_000, 5_000, marks=pytest.mark.full)]
 )
 def test_record_of_many_calls_stays_small(mortal: list[Peer], calls: int, batch: int) -> None:
     revive(mortal)

@@ -187,7 +187,8 @@ def test_tasks_with_equal_arguments_have_their_own_checkpoints(
 
 @pytest.mark.long
 def test_retry_after_a_timeout_resumes(one: Peer, tmp_path: Path) -> None:
-    text = f"OPTIONS = dict(task_timeout=3)\n{SAME_ARGUMENTS.replace('HOW', 'time.sleep(1e6)')}"
+    # The healthy steps must beat the timeout, even on a machine that stalls for ten seconds.
+    text = f"OPTIONS = dict(task_timeout=12)\n{SAME_ARGUMENTS.replace('HOW', 'time.sleep(1e6)')}"
     assert run(one, tmp_path, text) == "(2, True) (2, True)\n"
 
 

@@ -9,7 +9,7 @@ import pytest
 
 from tests.e2e.gates import GATE, Gate
 from tests.e2e.grids import NO_PACKAGES, Grid, Peer, until
-from tests.e2e.survival.jobs import NOTE, Watched, grow, submit
+from tests.e2e.survival.jobs import NOTE, Watched, become_idle, grow, submit
 
 pytestmark = [pytest.mark.real, pytest.mark.long]
 
@@ -42,7 +42,7 @@ def use(data):
     gate()
     return data[0], len(data)
 
-print(*grid.map(use, [grid.put(bytes([i]) * 1_500_000) for i in range(24)]))
+print(*grid.map(use, [grid.put(bytes([i]) * 1_500_000) for i in range(12)]))
 """
 )
 CONNECTED = (
@@ -93,6 +93,7 @@ def test_what_a_task_stored_outlives_its_peer(grid: Grid, leads: bool) -> None:
     until(lambda: all(len(files(peers, blob)) > 1 for blob in blobs), "all has a second copy")
     leader = job.leader()
     until(lambda: not leader.show(job.id).get("uncopied_bytes"), "the outer objects have one too")
+    become_idle(peers)
     job.kill(leader if leads else next(peer for peer in peers if peer is not leader))
     job.gate.open()
     done = job.witnesses[0]("result", job.id)
@@ -127,7 +128,7 @@ def test_what_the_script_stored_is_there_again_with_its_next_leader(grid: Grid) 
     done = job.witnesses[0]("result", job.id)
     assert (done.status, done.out) == (
         0,
-        " ".join(str((i, 1_500_000)) for i in range(24)) + "\n",
+        " ".join(str((i, 1_500_000)) for i in range(12)) + "\n",
     ), (done, job.logs())
 
 

@@ -11,6 +11,7 @@ import pytest
 
 from tests.e2e.grids import Grid, Peer, until
 from tests.e2e.survival.jobs import (
+    PART,
     Watched,
     ask,
     become_idle,
@@ -24,7 +25,7 @@ from tests.e2e.survival.jobs import (
 
 pytestmark = [pytest.mark.real, pytest.mark.long, pytest.mark.clocks("failures")]
 
-COUNT = 60
+COUNT = 2 * PART
 OUT = printed(COUNT)
 
 

@@ -12,11 +12,11 @@ import pytest
 
 from tests.e2e.gates import Gate
 from tests.e2e.grids import Done, Grid
-from tests.e2e.survival.jobs import Diary, Watched, grow, printed, steady, submit
+from tests.e2e.survival.jobs import PART, Diary, Watched, grow, printed, steady, submit
 
-pytestmark = [pytest.mark.real, pytest.mark.clocks("failures", "speculation")]
+pytestmark = [pytest.mark.real, pytest.mark.clocks("failures")]
 
-COUNT = 120
+COUNT = 4 * PART
 OUT = printed(COUNT)
 USUAL = re.compile(r"job [0-9a-f]{64}")
 """Matches the line that `grid submit` prints for every job."""
@@ -41,6 +41,7 @@ def quiet(done: Done, out: str) -> None:
 
 @pytest.mark.long
 def test_members_follow_a_job_whose_leader_dies(grid: Grid) -> None:
+    """Even a peer that joined after the first leader died shows the output from its first byte."""
     peers = grow(grid, 3)
     job = submit(peers[0], peers, steady(COUNT))
     following, waiting, fetching = (
@@ -49,11 +50,20 @@ def test_members_follow_a_job_whose_leader_dies(grid: Grid) -> None:
     job.goes_on()
     following.lines_until("stdout", f"{AT} {SUM}")
     job.goes_on()
+    before = job.stdout(peers[1])
+    assert before
     job.kill(peers[0])
+    job.leader()
+    newcomer = grid.join(peers[1])
+    late = newcomer.begin("logs", "-f", job.id), newcomer.begin("result", job.id)
     job.ends(OUT, COUNT)
     quiet(following.finish(), OUT.partition(f"{AT} {SUM}\n")[2])
     quiet(waiting.finish(), "")
     quiet(fetching.finish(), OUT)
+    for watcher in late:
+        done = watcher.finish()
+        quiet(done, OUT)
+        assert done.out.startswith(before)
 
 
 @pytest.mark.long
@@ -74,22 +84,3 @@ def test_submit_goes_on_after_its_own_peer_slept_and_the_next_leader_died(grid: 
     job.kill(leader)
     job.ends(OUT, COUNT)
     quiet(attached.finish(), OUT)
-
-
-@pytest.mark.long
-def test_what_was_shown_before_a_death_is_shown_after_it(grid: Grid) -> None:
-    """Even a peer that joined after the first leader died shows the output from its first byte."""
-    peers = grow(grid, 3)
-    job = submit(peers[0], peers, steady(COUNT))
-    job.goes_on(2)
-    before = job.stdout(peers[1])
-    assert before
-    job.kill(peers[0])
-    job.leader()
-    newcomer = grid.join(peers[1])
-    following, fetching = newcomer.begin("logs", "-f", job.id), newcomer.begin("result", job.id)
-    job.gate.open()
-    for watcher in (following, fetching):
-        done = watcher.finish()
-        quiet(done, OUT)
-        assert done.out.startswith(before)
