@@ -235,6 +235,7 @@ def serve(descriptor: int) -> None:
         *(command.module for command in COMMANDS.values()),
         "cli.download",
         "cli.option_types",
+        "cli.peer_process.foreground",
         "grid.packing.pack",
         "grid.peer.peer",
     ]:
