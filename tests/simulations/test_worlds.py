@@ -27,7 +27,8 @@ SEEDS = {
     "oneway": (2,),
     "overnet": (20008, 30004),
     # `test_planted.py` needs to know that these worlds are clean.
-    "elections": (2,),
+    "actors": (8,),
+    "elections": (8,),
     "pipeline": (2,),
 }
 
