@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shutil
+import signal
 from pathlib import Path
 
 import pytest
@@ -13,7 +14,7 @@ from tests.e2e.survival.jobs import PART, ask, grow, printed, steady, submit
 
 pytestmark = [pytest.mark.real]
 
-COUNT = 3 * PART
+COUNT = 2 * PART
 
 
 def copied(peer: Peer) -> set[str]:
@@ -27,12 +28,15 @@ def test_copy_of_a_machine_leaves_its_jobs_alone_and_becomes_another(
 ) -> None:
     peers = grow(grid, 3)
     first, original, _ = peers
-    job = submit(original, peers, steady(COUNT))
+    job = submit(original, peers, steady(COUNT, task_s=0))
     job.goes_on()
     copy = grid.home("copy")
-    # The running peer writes each file as ".NAME-RANDOM", and may rename it during the copy.
+    # The original is paused, because a file that it renames during the copy would be an error.
+    assert original.process is not None
+    original.process.send_signal(signal.SIGSTOP)
     ignored = shutil.ignore_patterns("*.sock", "control*", ".*-*")
     shutil.copytree(original.home, copy.home, symlinks=True, ignore=ignored)
+    original.process.send_signal(signal.SIGCONT)
     command = copy.begin("join", "--listen", "127.0.0.1:0", "--slots", "1", "--name", "copy")
     assert command.wait(PATIENCE_S) == 3
     assert "grid join --new-identity" in command.read("stderr")

@@ -11,7 +11,6 @@ import json
 import os
 import secrets
 import socket
-import subprocess
 import time
 from pathlib import Path
 from typing import Any
@@ -19,7 +18,9 @@ from typing import Any
 import pytest
 
 from dht.core.invite import Invite
-from tests.e2e.grids import PROGRAM, Grid, Peer, runs, until
+from tests import PATIENCE_S
+from tests.e2e.grids import Grid, Peer, runs, until
+from tests.e2e.survival.jobs import can_come_back, grow
 
 pytestmark = pytest.mark.real
 
@@ -41,11 +42,9 @@ def fails(peer: Peer, *words: str, status: int) -> str:
     return done.error
 
 
-def test_three_peers_all_listed_alive_on_each(grid: Grid) -> None:
-    first = grid.found()
+def test_three_peers_all_listed_alive_on_each(three: list[Peer]) -> None:
+    first, second, third = three
     assert set(first.ready) >= {"schema", "event", "grid", "peer", "address", "invite"}
-    second = grid.home().start(first.ready["invite"])
-    third = grid.join(first)
     everybody = {first.id, second.id, third.id}
 
     def complete_status(peer: Peer) -> Any:
@@ -65,14 +64,16 @@ def test_three_peers_all_listed_alive_on_each(grid: Grid) -> None:
 @pytest.mark.long
 @pytest.mark.clocks("failures")
 def test_founder_leaves_and_a_newcomer_still_finds_everybody(grid: Grid) -> None:
-    first = grid.found()
-    second = grid.join(first)
-    third = grid.join(first)
-    until(lambda: len(alive(second)) == 3, "second sees all")
+    first, second, third = grow(grid, 3)
     issued_by_the_founder = first.invite
     first.end(lambda process: first("leave"))
     assert first.process is not None
     assert first.process.returncode == 0
+    until(
+        lambda: "peer0 has left" in [item["text"] for item in second.status()["news"]],
+        "the others say that it has left",
+    )
+    assert next(row["left"] for row in second.status()["peers"] if row["id"] == first.id)
     fourth = grid.join(second)
     survivors = {second.id, third.id, fourth.id}
     for peer in (second, third, fourth):
@@ -85,24 +86,9 @@ def test_founder_leaves_and_a_newcomer_still_finds_everybody(grid: Grid) -> None
 
 @pytest.mark.long
 @pytest.mark.clocks("failures")
-def test_others_say_that_a_machine_left(grid: Grid) -> None:
-    first = grid.found()
-    second = grid.join(first)
-    until(lambda: len(alive(first)) == 2, "the first sees the second")
-    second.end(lambda process: second("leave"))
-    name = second.home.name
-    until(
-        lambda: f"{name} has left" in [item["text"] for item in first.status()["news"]],
-        "it is told",
-    )
-    assert next(row["left"] for row in first.status()["peers"] if row["id"] == second.id)
-
-
-@pytest.mark.long
-@pytest.mark.clocks("failures")
 def test_peer_comes_back_to_its_grid_by_itself(grid: Grid) -> None:
     first = grid.found()
-    second = grid.join(first)
+    second = grid.home().start(first.ready["invite"])
     id_before = second.id
     second.stop()
     second.start()
@@ -119,6 +105,7 @@ def test_grid_that_was_down_finds_itself_again(grid: Grid) -> None:
     peers = [first := grid.found(), grid.join(first)]
     runs(first.job("import grid\nprint(sum(grid.map(abs, range(50))))"), "1225\n")
     addresses = [peer.address for peer in peers]
+    can_come_back(peers)
     for peer in peers:
         peer.kill()
     # This is the folder that a peer leaves behind if it is killed while running tasks.
@@ -173,7 +160,7 @@ def test_expired_invite(three: list[Peer], grid: Grid) -> None:
 
 
 @pytest.mark.journey
-def test_invite_is_for_one_use(three: list[Peer], grid: Grid) -> None:
+def test_invite_is_for_one_use(grid: Grid) -> None:
     founder = grid.found()
     invite = founder.invite
     grid.home().start(invite)
@@ -192,15 +179,13 @@ def test_invite_of_another_grid(three: list[Peer], grid: Grid) -> None:
 
 
 @pytest.mark.long
-@pytest.mark.clocks("failures")
-def test_roles_bound_what_a_member_may_do(three: list[Peer], grid: Grid) -> None:
-    worker = grid.home().start(three[0]("invite", "--role", "worker", "--json").json["invite"])
+def test_roles_bound_what_a_member_may_do(grid: Grid) -> None:
+    founder = grid.found()
+    worker = grid.home().start(founder("invite", "--role", "worker", "--json").json["invite"])
     worker.script("print('never')")
     assert "invite" in fails(worker, "submit", "job.py", status=125)
     assert "may not invite" in fails(worker, "invite", status=1)
-    submitter = grid.home().start(
-        three[0]("invite", "--role", "submitter", "--json").json["invite"]
-    )
+    submitter = grid.home().start(founder("invite", "--role", "submitter", "--json").json["invite"])
     assert submitter.job("print('mine')").out == "mine\n"
     for peer in (worker, submitter):
         assert peer("leave").status == 0
@@ -254,7 +239,7 @@ def test_garbage_and_half_open_connections_at_both_ports(three: list[Peer]) -> N
     try:
         for length in (1, 16, 4096, 1 << 20):
             with socket.create_connection(address) as stream:
-                stream.settimeout(10)
+                stream.settimeout(PATIENCE_S)
                 # The peer may close the connection while we are still sending.
                 with contextlib.suppress(ConnectionError):
                     stream.sendall(secrets.token_bytes(length))
@@ -323,10 +308,7 @@ def test_version_and_help_need_no_peer(grid: Grid) -> None:
     assert home("submit", "--help").status == 0
     assert home("--version").status == 0
     assert home("nonsense").status == 2
-    done = subprocess.run(
-        [*PROGRAM], capture_output=True, text=True, check=False, env=home.environment(), timeout=30
-    )
-    assert "Traceback" not in done.stderr
+    assert "Traceback" not in home().err
 
 
 def test_doctor_says_that_no_other_member_was_found(one: Peer) -> None:

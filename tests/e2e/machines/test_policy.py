@@ -63,7 +63,7 @@ def test_without_a_sandbox_only_trusted_jobs_run_also_after_a_takeover(
     assert f"grid trust {desk.id[:16]}" in done.err
     assert "Leave this machine on" in done.err
     until(lambda: gate.seen(desk.id), "tasks run")
-    assert "no-trust" in reasons(bare, job)
+    until(lambda: "no-trust" in reasons(bare, job), "it says why it does not help")
     assert not gate.seen(bare.id)
 
     assert bare("trust", "--json", desk.id[:16]).json["trusted"] == [
@@ -148,6 +148,7 @@ def test_only_trusted_jobs_see_a_peers_secrets(grid: Grid) -> None:
     server = grid.join(laptop, "--allow-network", "--trust", laptop.home.name)
     if server.ready["warning"]:
         pytest.skip(server.ready["warning"])
+    jobs.see_each_other([laptop, server])
     runs(server("secret", "shop", stdin="a decoy"), "")
     script = f"import os\nprint(os.access('{server.home}/secrets/shop', os.R_OK))"
     runs(laptop.job(script, "--network"), "True\n")

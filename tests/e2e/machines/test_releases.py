@@ -7,6 +7,7 @@ peer's log must name them.
 from __future__ import annotations
 
 import sys
+from functools import partial
 
 import pytest
 
@@ -39,6 +40,10 @@ def notes(peer: Peer) -> list[str]:
     ]
 
 
+def is_incompatible(peer: Peer, name: str) -> bool:
+    return (name, "incompatible") in [(row["name"], row["state"]) for row in peer.status()["peers"]]
+
+
 def test_an_older_machine_is_named_on_both_machines(grid: Grid):
     desk = grid.home("desk").start()
     job = desk.detached("print(1)")
@@ -50,7 +55,8 @@ def test_an_older_machine_is_named_on_both_machines(grid: Grid):
         ),
         "they connect",
     )
-    (text,) = notes(desk)
+    until(lambda: desk.status()["updates"], "the newer machine knows")
+    (text,) = until(lambda: notes(desk), "its doctor says so")
     assert text.startswith("lap should be updated: it runs peergrid 0.1.0 and can't prepare")
     assert text in desk("explain", job).out
     assert [each["id"] for each in desk("explain", "--json", job).json["updates"]] == [lap.id]
@@ -59,7 +65,8 @@ def test_an_older_machine_is_named_on_both_machines(grid: Grid):
     until(lambda: advice in desk("status").out, "the newer machine's status names it")
     updates = until(lambda: lap.status()["updates"], "its own status names it")
     assert [each["name"] for each in updates] == ["lap"]
-    assert any(text.startswith("lap (this machine) should be updated") for text in notes(lap))
+    own = until(lambda: notes(lap), "its own doctor says so")
+    assert any(text.startswith("lap (this machine) should be updated") for text in own)
 
 
 @pytest.mark.clocks("failures")
@@ -71,9 +78,9 @@ def test_machines_that_cannot_talk_name_each_other_until_they_can(grid: Grid):
     until(lambda: "lap runs a newer peergrid" in desk.log.read_text(), "the older machine logs it")
     until(lambda: "desk runs an older peergrid" in lap.log.read_text(), "the newer machine logs it")
     for peer, other in ((desk, "lap"), (lap, "desk")):
-        status = peer.status()
-        assert {row["name"]: row["state"] for row in status["peers"]}[other] == "incompatible"
-        assert [(each["name"], each["can_talk"]) for each in status["updates"]] == [("desk", False)]
+        until(partial(is_incompatible, peer, other), f"{other} is listed as incompatible")
+        updates = peer.status()["updates"]
+        assert [(each["name"], each["can_talk"]) for each in updates] == [("desk", False)]
     assert "too old to talk to lap" in notes(desk)[0]
     lap.stop()
     lap.wrapper = []

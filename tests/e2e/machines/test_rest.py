@@ -27,15 +27,7 @@ print(sorted(grid.options(pure=False).map(task, range(4))))
 
 
 def sleepers(peer):
-    from psutil import NoSuchProcess, Process
-
-    def is_sleeper(pid):
-        try:
-            return "987654" in Process(pid.number).cmdline()
-        except NoSuchProcess:
-            return False
-
-    return [pid for pid in peer.processes() if is_sleeper(pid)]
+    return [pid for pid in peer.processes() if "987654" in pid.arguments]
 
 
 def test_pause_ends_impure_tasks_and_their_programs_without_counting_a_failure(grid: Grid):
@@ -44,6 +36,7 @@ def test_pause_ends_impure_tasks_and_their_programs_without_counting_a_failure(g
     gate = Gate(grid.root / "gate")
     job = leader.detached(JOB, *gate.options)
     until(lambda: gate.seen(leader.id, helper.id), "both machines run a task")
+    until(lambda: sleepers(leader) and sleepers(helper), "both tasks have started a program")
     programs = [*sleepers(leader), *sleepers(helper)]
     assert len(programs) == 2
     for peer in (leader, helper):

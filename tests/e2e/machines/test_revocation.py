@@ -13,6 +13,7 @@ from dht.core.invite import Invite
 from tests import PATIENCE_S
 from tests.e2e.gates import GATE, Gate
 from tests.e2e.grids import PROGRAM, Grid, runs, tree, until
+from tests.e2e.survival.jobs import ask
 
 pytestmark = [pytest.mark.real, pytest.mark.long, pytest.mark.clocks("failures")]
 JOB = (
@@ -28,6 +29,7 @@ def test_revoked_leader_loses_its_own_job_and_others_finish(grid: Grid, tmp_path
     gate = Gate(tmp_path / "gate")
     job = founder.detached(JOB, *gate.options)
     until(lambda: gate.seen(founder.id), "the job runs")
+    until(lambda: len(ask(founder, "show", job=job)["replicas"]) == 3, "all three keep the job")
     founder.end(lambda process: founder("leave"))
     until(lambda: any(gate.seen(peer.id) for peer in admins), "another one leads")
     good, bad = sorted(admins, key=lambda peer: gate.seen(peer.id))
@@ -37,9 +39,10 @@ def test_revoked_leader_loses_its_own_job_and_others_finish(grid: Grid, tmp_path
         "the founder is back",
     )
     own = bad.detached(JOB, *Gate(tmp_path / "never").options)
+    until(lambda: len(ask(bad, "show", job=own)["replicas"]) == 3, "all three keep its job")
 
     bad.end(lambda process: good("revoke", "--json", bad.home.name).json)
-    for done in (bad("status"), bad("join")):
+    for done in (bad("status"), bad("join", "--listen", "127.0.0.1:0")):
         assert done.status == 3
         assert "an admin has revoked it" in done.error
     gate.open()
@@ -59,7 +62,7 @@ def test_job_does_not_wait_for_a_revoked_replica(grid: Grid, tmp_path: Path) -> 
     until(lambda: len(founder.status()["peers"]) == 2, "both are there")
     gate = Gate(tmp_path / "gate")
     job = founder.detached(JOB, "--alone-after", "1h", *gate.options)
-    until(lambda: len(founder("show", "--json", job).json["replicas"]) == 2, "both keep the job")
+    until(lambda: len(ask(founder, "show", job=job)["replicas"]) == 2, "both keep the job")
     other.end(lambda process: founder("revoke", "--json", other.home.name).json)
     gate.open()
     assert founder("wait", job).status == 0
