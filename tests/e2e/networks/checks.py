@@ -34,7 +34,7 @@ print("exact")
 """A script that ends once each peer in its arguments has supplied a result.
 
 Its tasks hold their slots until the gate opens, so that other tasks must go to other machines. One
-round is usually enough, but a late result may lose against a second copy of its task.
+round is usually enough, but the tasks of a peer whose lease has lapsed run elsewhere.
 """
 
 

@@ -12,7 +12,7 @@ from tests.e2e.networks.checks import all_read_from, all_working_for, join, link
 from tests.e2e.networks.lab import NO_UDP, NOTHING_IN, Lab
 from tests.e2e.survival.jobs import PART, printed, steady, submit
 
-pytestmark = [pytest.mark.real, pytest.mark.long, pytest.mark.clocks("failures", "speculation")]
+pytestmark = [pytest.mark.real, pytest.mark.long]
 
 DIGEST = """
 import hashlib
@@ -24,6 +24,7 @@ STALL = "meta length > 1000 quota over 2 mbytes counter drop"
 """A rule that lets a transfer begin and then stalls it. Pings are small, and still pass."""
 
 
+@pytest.mark.clocks("failures")
 def test_two_homes_and_a_vm_and_a_laptop_that_moves(lab: Lab) -> None:
     """Both homes use the same private address, and every machine has Docker's bridge."""
     subnets = {"vm": lab.public(), "desk": lab.home(), "laptop": lab.home()}
@@ -40,6 +41,7 @@ def test_two_homes_and_a_vm_and_a_laptop_that_moves(lab: Lab) -> None:
     all_read_from(laptop, [desk])
 
 
+@pytest.mark.clocks("failures")
 def test_jobs_between_relayed_homes_outlive_a_relay_and_their_submitter(lab: Lab) -> None:
     """The routers pick a new port for each connection, so the homes stay relayed."""
     relays = [lab.machine(f"vm{i}", lab.public()) for i in range(2)]
