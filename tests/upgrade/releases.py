@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import json
 import os
 import shutil
@@ -71,6 +72,7 @@ def python_of(commit: str, folder: Path) -> Path:
     return python
 
 
+@functools.cache
 def probe(name: str, python: Path | None = None) -> Any:
     """Run a script of `probes/` with a release's Python (None: today's code) and return its
     JSON.
