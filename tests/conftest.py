@@ -27,7 +27,14 @@ sys.dont_write_bytecode = False
 
 # An example's duration depends on the machine's load, so Hypothesis must not limit it.
 hypothesis.settings.register_profile(
-    "grid", deadline=None, suppress_health_check=[hypothesis.HealthCheck.too_slow]
+    "random",
+    deadline=None,
+    derandomize=False,
+    suppress_health_check=[hypothesis.HealthCheck.too_slow],
+)
+# By default each run tries the same examples, so that an old fault can't fail a change by chance.
+hypothesis.settings.register_profile(
+    "grid", hypothesis.settings.get_profile("random"), derandomize=True
 )
 hypothesis.settings.load_profile("grid")
 

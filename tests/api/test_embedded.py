@@ -20,9 +20,7 @@ from tests.e2e.grids import Done
 ROOT = Path(grid.__file__).parent.parent
 
 
-def run(
-    folder: Path, text: str, *args: str, timeout_s: float = PATIENCE_S
-) -> subprocess.CompletedProcess[str]:
+def run(folder: Path, text: str, *args: str) -> subprocess.CompletedProcess[str]:
     script = folder / "job.py"
     script.write_text(textwrap.dedent(text))
     environment = {**os.environ, "PYTHONPATH": str(ROOT), "GRID_SLOTS": "2"}
@@ -32,7 +30,7 @@ def run(
         env=environment,
         capture_output=True,
         text=True,
-        timeout=timeout_s,
+        timeout=PATIENCE_S,
         check=False,
     )
 

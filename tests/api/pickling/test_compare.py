@@ -168,7 +168,13 @@ def test_what_raises_or_is_too_long_is_different(monkeypatch: pytest.MonkeyPatch
     deep: Any = ()
     for _ in range(400):
         deep = [deep]
-    assert same([deep], [deep]) == ()
+    # An earlier test in this process may have raised the limit.
+    limit = sys.getrecursionlimit()
+    sys.setrecursionlimit(1000)
+    try:
+        assert same([deep], [deep]) == ()
+    finally:
+        sys.setrecursionlimit(limit)
     monkeypatch.setattr(compare, "BYTES_MAX", 2 * len(good) - 1)
     assert compare.same_items(message, good + good) == ()
 
