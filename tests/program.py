@@ -52,10 +52,11 @@ import.
 REQUEST_BYTES_MAX = 1 << 17
 """The size limit for a command's arguments and environment, which is half a socket's buffer."""
 IN_NAMESPACE = ["ip", "netns", "exec"]
-POLL_S, POLL_S_MAX = 0.02, 0.2
+POLL_S, POLL_S_MAX = 0.02, 0.3
 POLL_SHARE = 0.1
 """The pause between two looks, as a share of the time waited so far. A look costs the peers that it
 asks several milliseconds, so constant polling would slow down the very work that a test waits for.
+For the same reason, a costly look is followed by a pause of twice its duration.
 """
 NUMBER = struct.Struct("i")
 
@@ -64,12 +65,14 @@ def until(look: Callable[[], T | None], what: str, within_s: float = PATIENCE_S)
     """Call `look` until it returns a true value, and return that value. Fail after `within_s`."""
     began_s = time.monotonic()
     while True:
+        looked_s = time.monotonic()
         found = look()
         if found:
             return found
-        waited_s = time.monotonic() - began_s
+        now_s = time.monotonic()
+        waited_s, look_s = now_s - began_s, now_s - looked_s
         assert waited_s < within_s, f"{what}: not within {within_s:g} s (last: {found!r})"
-        time.sleep(min(max(POLL_SHARE * waited_s, POLL_S), POLL_S_MAX))
+        time.sleep(min(max(POLL_SHARE * waited_s, 2 * look_s, POLL_S), POLL_S_MAX))
 
 
 class Program:

@@ -36,8 +36,10 @@ QUICK_FUNCTION_S_MAX = 1.0
 """A quick test function takes at most this much processor time for its average case, and for all
 its cases together. The limits keep the README's command under two minutes on two slow cores.
 """
-PROCESSES_PER_CORE = {"quick": 1, "slow": 2}
-"""Tests on real processes spend half their time waiting, while the quick tests hardly wait."""
+PROCESSES_PER_CORE = {"quick": 1.0, "slow": 1.5}
+"""Tests on real processes spend a third of their time waiting, while the quick tests hardly wait.
+More processes would only make each test last longer, and its peers' heartbeats cost more.
+"""
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -71,7 +73,7 @@ def pytest_xdist_auto_num_workers(config: pytest.Config) -> int:
     Named files and folders run in the main process, which starts at once and allows a debugger.
     """
     per_core = PROCESSES_PER_CORE["quick" if _selection(config) == "quick" else "slow"]
-    return 0 if _names_paths(config) else per_core * (os.cpu_count() or 2)
+    return 0 if _names_paths(config) else round(per_core * (os.cpu_count() or 2))
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
