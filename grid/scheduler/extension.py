@@ -64,7 +64,10 @@ class Extension:
         """Take note that the script's process has started. None of its requests has been read."""
 
     def script_ended(self, is_clean: bool) -> None:
-        """Take note that the script is served no more. `is_clean` means that it has hung up."""
+        """Take note that the script is served no more.
+
+        `is_clean` is True if its channel has ended, and False after an error or a cancellation.
+        """
 
     def conclude(self) -> str:
         """Finish after the script's exit. Return why the job fails despite status 0, or ""."""

@@ -96,7 +96,7 @@ class Order(Generic[T]):
         return parts
 
     def offer(self, stage: int, lo: int, hi: int, item: T) -> list[Offer[T]]:
-        """Take the result of tasks [lo, hi), and return those that may be delivered, in order."""
+        """Take the result of tasks [lo, hi). Return the deliverable results, in order."""
         offer = Offer(stage, lo, hi, item)
         if not self._expected:
             return [offer]
@@ -126,7 +126,7 @@ class Order(Generic[T]):
         return self.ready()
 
     def ready(self) -> list[Offer[T]]:
-        """Remove and return those that may be delivered, in order."""
+        """Remove and return the results that may be delivered, in order."""
         out: list[Offer[T]] = []
         while self._waiting and (not self._expected or self._waiting[0][0] <= self.next_turn):
             _, _, offer = heappop(self._waiting)

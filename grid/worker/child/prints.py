@@ -82,7 +82,7 @@ class Prints:
         self._base = 0
         """The offset in the stdout file of the first byte that `take` has not returned yet."""
         self._copied = 0
-        """The bytes of stdout that were copied to the daemon, but not yet returned by `take`."""
+        """The number of stdout bytes that the daemon has got, but `take` has not returned yet."""
         self._seen = 0
         """The value of `size` at the previous call of `tick`."""
         self.touched: Callable[[], None] = lambda: None

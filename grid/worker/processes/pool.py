@@ -250,7 +250,7 @@ class JobProcesses:
         self._pool = pool
         self._setup = setup
         self.on_exceeded: Callable[[LimitError], None] = lambda error: None
-        """A callback for when the job is killed for exceeding a limit. No process starts then."""
+        """Called when the job is killed for exceeding a limit. No process starts after that."""
         self.gpu_variables: Callable[[tuple[str, ...], bool], dict[str, str]] = lambda *_: {}
         """A callback that returns the variables which assign GPUs to a new process. It takes the
         process's leased devices, and whether the process is for tasks that have asked for a GPU.
