@@ -88,7 +88,7 @@ class Unanswered(Exception):
 
 
 class Dropped(Exception):
-    """The datagram is discarded, and the counter named `why` is incremented."""
+    """The datagram is discarded. The argument names the counter that is incremented."""
 
 
 @dataclass

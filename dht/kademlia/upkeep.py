@@ -91,7 +91,7 @@ def places(protocol: Protocol, key: bytes) -> list[Target]:
 
 @dataclass
 class _Placed:
-    """The peers that should store a key's records, and when all of them were last sent those."""
+    """The peers that should store a key's records, and when the records last went to them all."""
 
     holders: dict[bytes, None]
     offered_s: float

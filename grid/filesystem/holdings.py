@@ -60,7 +60,7 @@ LEASE_S: Final = 16.0
 writer that needs more time than this requests the copy a second time.
 """
 TRUST_S: Final = 600.0
-"""A hash check stays valid for this long, in which readers get an unchanged copy unchecked."""
+"""For this long after a hash check, readers get an unchanged copy without a new check."""
 FETCHES_AT_ONCE: Final = 8
 """The number of blobs that one request downloads in parallel. Parallel downloads hide the round
 trips for small files.

@@ -108,7 +108,10 @@ class Scrubber:
                 self.check_all()
 
     async def repair(self, blob: BlobId) -> None:
-        """Replace this peer's copy of a blob if it is damaged. If that fails, it stays marked."""
+        """Replace this peer's copy of a blob if it is damaged.
+
+        If that fails, the copy stays marked as damaged.
+        """
         holdings = self._holdings
         if blob not in holdings.damaged:
             return

@@ -1,6 +1,6 @@
 """Keeps copies of a job's blobs on several peers, so that the job survives the loss of a machine.
 
-These blobs hold the job's code, its inputs and its batches of results. There are two sides:
+Such a blob may hold the job's code, an input or a batch of results. There are two sides:
 
 - `CopyManager` runs on the job's leader. It sends a `Keep` message to each peer that should hold a
   copy, as `copy_plan.py` decides. It also finds a blob again when the leader needs one that it

@@ -41,7 +41,7 @@ KNOCK: Final = "knock"
 address, from which address it is seen itself, and whether its own membership was revoked.
 """
 TICKET: Final = "ticket"
-"""The purpose of a connection that both sides have agreed on (see `paths/tickets.py`)."""
+"""The purpose of a connection that was arranged over another one (see `paths/tickets.py`)."""
 
 
 class Hello(codec.Struct, frozen=True):

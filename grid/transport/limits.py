@@ -49,7 +49,7 @@ RECEIVE_BYTES: Final = 64 << 10
 KEEPALIVE_S: Final = 2.0
 """A connection that has had nothing to send for this long sends a ping."""
 DEAD_S: Final = 6.0
-"""A connection is dead if a read gets no byte for this long, in which two pings are missed."""
+"""A connection is dead if a read gets no byte for this long. Two pings are missing by then."""
 CLOSE_S: Final = 2.0
 """The time that a closing connection waits for the other side to close too."""
 TWIN_S: Final = 2.0

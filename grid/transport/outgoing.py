@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 QUEUE_MAX: Final = 20_000
 """The limit on the messages in one peer's queue. A peer that lags further is treated as lost."""
 SEND_TIMEOUT_S: Final = 15.0
-"""The timeout for handing a message to the connection. It passes if the peer is not reading."""
+"""The timeout for handing a message to the connection. It expires if the peer is not reading."""
 
 Item = Message | Callable[[], Awaitable[Message]]
 log = logging.getLogger(__name__)

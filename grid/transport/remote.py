@@ -165,7 +165,7 @@ class Remotes(dict[PeerId, Remote]):
         return [peer for peer, link in self.links().items() if link.kept() or link.kept_there]
 
     def incompatible(self) -> dict[PeerId, int]:
-        """Return the protocol version of each peer whose last dial failed because of it."""
+        """Return the protocol version of each peer whose last dial found another version."""
         return {peer: each.protocol for peer, each in self.items() if each.protocol is not None}
 
     def hello(self, peer: PeerId) -> Hello | None:

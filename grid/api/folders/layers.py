@@ -103,7 +103,7 @@ class LayerBuilder:
         before the first change.
         """
         self._records: list[_Record] = []
-        """One record for each layer that this process has added. They come last in `_layers`."""
+        """One record for each layer that this process has added. Those layers end `_layers`."""
         self._next = _Record()
         self._bytes = 0
         self._own: dict[str, int] = {}

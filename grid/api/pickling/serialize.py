@@ -99,7 +99,7 @@ class SegmentWriter:
         """
         self._table = ClassTable() if table is None else table
         self._run: list[Any] = []
-        """Consecutive scalars that wait to be pickled together, which is faster than singly."""
+        """Consecutive scalars that wait to be pickled together, which saves time."""
         self._run_size = 0
         self._rows: list[bytes] = []
         self._parts: list[Buffer] = []

@@ -1,8 +1,9 @@
-"""The task that plans a SQL query and divides the plan into stages. A plan depends on the clock
-(`now()`), on the grid's size and on the machine's memory, so planning twice could give two
-different plans. Planning is therefore itself a task, whose result is recorded in the job's log. A
-script that is restarted after a failure gets the recorded plan, submits the same tasks and reuses
-their results.
+"""The task that plans a SQL query and divides the plan into stages.
+
+A plan depends on the clock (`now()`), on the grid's size and on the machine's memory, so planning
+twice could give two different plans. Planning is therefore itself a task, whose result is recorded
+in the job's log. A script that is restarted after a failure gets the recorded plan, submits the
+same tasks and reuses their results.
 
 DataFusion's serialization of plans can lose details. Each stage is therefore serialized, loaded
 again and compared with the original. If that check or any other step of dividing a valid query
