@@ -10,8 +10,8 @@ Naming a folder or a file runs all its tests that are not marked `long`, whateve
 
 `costs.json` holds the measurements. For each file, it has the seconds that the file's tests take,
 and the processor time of each test function that is too costly for the quick tier. A new test is
-quick until it is measured. `pytest --record-costs` runs both of CI's tiers and rewrites the table.
-With paths, it rewrites only the entries of those files.
+quick until it is measured, unless it is `real` or `long`. `pytest --record-costs` runs both of CI's
+tiers and rewrites the table. With paths, it rewrites only the entries of those files.
 """
 
 from __future__ import annotations

@@ -18,6 +18,7 @@ import pytest
 
 from tests import PATIENCE_S
 from tests.e2e.cables import Cables
+from tests.e2e.cases import outcome  # noqa: F401 - the fixture `done`
 from tests.e2e.grids import Done, Grid, Peer, Run, until
 
 

@@ -13,7 +13,7 @@ import pytest
 from grid.ipc.frames import BODY_BYTES_MAX
 from grid.protocol.limits import ARGUMENT_MEMORY_BYTES_MAX, RESULT_MEMORY_BYTES_MAX
 from tests import PATIENCE_S
-from tests.e2e.cases import case, outcome  # noqa: F401 - the fixture `done`
+from tests.e2e.cases import case
 from tests.e2e.grids import NO_PACKAGES, Done, Grid, Peer, runs
 
 pytestmark = pytest.mark.real

@@ -1,4 +1,4 @@
-"""Provides the fixture `done`, which the tests of `tests.e2e.cases.case` take, and `run_on_one`."""
+"""Provides the fixture `run_on_one`."""
 
 from __future__ import annotations
 
@@ -6,7 +6,6 @@ import sys
 
 import pytest
 
-from tests.e2e.cases import outcome  # noqa: F401
 from tests.e2e.grids import Peer, Run
 
 
