@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import hashlib
 import random
 import re
@@ -74,7 +75,11 @@ def test_every_peer_takes_part(three: list[Peer], gate: Gate) -> None:
     assert sum(done_by(shown).values()) == COUNT
     for peer in three:
         assert peer is three[1] or shown["peers"][peer.id]["stolen"] > 0
-    until(lambda: three[0].show(job) == shown == three[2].show(job), "all peers show the same")
+    # The leader describes the job from its run until it has cleaned up, so it is asked again too.
+    with contextlib.suppress(AssertionError):
+        until(lambda: three[0].show(job) == three[1].show(job) == three[2].show(job), "all agree")
+    assert three[0].show(job) == three[1].show(job) == three[2].show(job)
+    assert three[0].show(job)["peers"] == shown["peers"]
 
 
 @pytest.mark.long
