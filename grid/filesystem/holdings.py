@@ -60,7 +60,9 @@ LEASE_S: Final = 16.0
 writer that needs more time than this requests the copy a second time.
 """
 TRUST_S: Final = 600.0
-"""For this long after a hash check, readers get an unchanged copy without a new check."""
+"""The time for which the check of a copy's hash stays valid. Within it, a copy that has not changed
+is given to readers without being hashed again.
+"""
 FETCHES_AT_ONCE: Final = 8
 """The number of blobs that one request downloads in parallel. Parallel downloads hide the round
 trips for small files.

@@ -315,7 +315,7 @@ class EventRecorder(Recorder):
         await self._replica.committed(self._sequence, patient=True)
 
     def _inline(self, data: bytes) -> Where:
-        """If `data` may go into the log, charge it to the budget and return it, else None."""
+        """Return `data` and charge it to the budget of inline bytes, or None if it doesn't fit."""
         if len(data) > INLINE_RANGE_BYTES or self._inline_bytes + len(data) > INLINE_JOB_BYTES:
             return None
         self._inline_bytes += len(data)

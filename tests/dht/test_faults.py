@@ -753,6 +753,29 @@ def test_one_seed_gives_one_run(monkeypatch: pytest.MonkeyPatch) -> None:
     assert run(5) == first != run(6)
 
 
+async def test_a_process_that_was_stopped_does_not_blame_the_others(
+    autojump_clock: MockClock,
+) -> None:
+    """After SIGSTOP or a long garbage collection, all of a process's timeouts have expired,
+    although the answers have already arrived.
+    """
+    async with trio.open_nursery() as nursery:
+        grid = memory_grid(nursery, latency_s=0)
+        await grid.start_all(3)
+        await grid.complete(60)
+        asker = grid.nodes[0]
+        contacts = asker.contacts()
+        async with trio.open_nursery() as asking:
+            for contact in contacts * 4:
+                asking.start_soon(asker.ask_info, contact, 60)
+            for _ in range(12):
+                await trio.lowlevel.checkpoint()
+                autojump_clock.jump(0.8)
+        assert all(grid.knows(n) == 2 for n in grid.nodes)
+        assert not any(protocol_of(asker).is_missing(contact) for contact in contacts)
+        nursery.cancel_scope.cancel()
+
+
 def test_datagrams_have_a_size_limit() -> None:
     packet = Packet(1, bytes(8), bytes(20), bytes(8), bytes(DATAGRAM_BYTES_MAX))
     with pytest.raises(ValueError, match="limit"):
