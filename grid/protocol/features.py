@@ -98,6 +98,11 @@ FUTURES: Final = "futures"
 REUSE: Final = "reuse"
 """The peer can lead a job that takes an earlier job's results (see `JobSpec.reuse`)."""
 
+HISTORY: Final = "history"
+"""The peer keeps and replays a log whose finished history has moved into blobs. Only a job's
+replicas need this feature, and peers without it can still run the job's tasks.
+"""
+
 ABILITIES: Final[dict[str, str]] = {
     PREPARE: "prepare a job's packages ahead of a takeover",
     FORGET: "remove a job when its owner types `grid forget`",
@@ -122,6 +127,7 @@ ABILITIES: Final[dict[str, str]] = {
     ACTORS: "take part in jobs that have actors",
     REUSE: "take part in jobs that were submitted with --reuse",
     FUTURES: "take part in jobs that pass futures as arguments",
+    HISTORY: "keep the log of a job that has made very many calls",
 }
 """Each feature of this release, with a phrase that completes "this machine can't ..." in messages.
 In a takeover, another machine starts to run a job's script, for example after a crash.

@@ -143,6 +143,17 @@ class Recorder:
     keeps = False
     """True if events are really recorded, in which case the caller must hash the segments."""
 
+    history_gate: Callable[[bool], Awaitable[bool]] | None = None
+    """The peer's implementation of `allows_history`. It is None if no other peer takes part."""
+
+    async def allows_history(self, is_urgent: bool) -> bool:
+        """Return True if the log may contain the events that belong to `features.HISTORY`.
+
+        That requires all replicas to have the feature. If `is_urgent` is set, replicas that lack it
+        are replaced or dropped first.
+        """
+        return self.history_gate is None or await self.history_gate(is_urgent)
+
     async def flushed(self) -> None:
         """Wait until all events so far are on the disks of a majority of the replicas.
 

@@ -137,4 +137,10 @@ class Leadership:
         return self._local.membership.check(chain, time.time())
 
     def _may_run(self, peer: PeerId, spec: JobSpec) -> bool:
-        return self._net.access.runs(peer, spec) and not self.quarantine.bars(spec.owner, peer)
+        """Return True if the peer may keep the job's log, and so run its script."""
+        access = self._net.access
+        return (
+            access.runs(peer, spec)
+            and not access.jobs.board.needs.missing(spec, access.features_of(peer) or ())
+            and not self.quarantine.bars(spec.owner, peer)
+        )

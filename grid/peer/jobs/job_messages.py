@@ -145,7 +145,7 @@ class JobMessages:
         if known is None and job in self.helper.jobs:
             # Without the job's description, we can't check that the peer may run the job.
             return Nothing()
-        needs = self.jobs.board.needs.of(known.spec) if known is not None else ()
+        needs = self.jobs.board.needs.of_helpers(known.spec) if known is not None else ()
         answer = await self._steal(job, peer, message)
         # A `bare` request asks only for the tasks' numbers, without their arguments. It comes from
         # the leader, which is taking tasks back. The leader already knows the needed features, so

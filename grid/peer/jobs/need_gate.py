@@ -93,6 +93,22 @@ class NeedGate:
         self._waiting += 1
         self.nursery.start_soon(self._answer, request, post, nested)
 
+    async def allows_history(self, is_urgent: bool) -> bool:
+        """Implement `Recorder.allows_history`.
+
+        A replica of an earlier release protects the job against the loss of a machine, so it stays
+        in the group until the history has become too large to keep in memory.
+        """
+        replica, feature = self.run.replica, features.HISTORY
+        if replica is None or feature in replica.job_state.needs:
+            return True
+        is_known = all(feature in (self.access.features_of(peer) or ()) for peer in replica.members)
+        if feature not in self._table.own or not (is_known or is_urgent):
+            return False
+        async with self._lock:
+            await self._need(feature, nested=True)
+        return True
+
     async def _answer(self, request: wire.Need, post: Post, nested: bool) -> None:
         error = ""
         try:
@@ -157,7 +173,7 @@ class NeedGate:
     def _exclude(self, feature: str) -> None:
         """Record the need, take tasks back from helpers without the feature, and notify helpers."""
         self._table.add(self.run.spec, [feature])
-        message = Needs(self.run.job, self._table.of(self.run.spec))
+        message = Needs(self.run.job, self._table.of_helpers(self.run.spec))
         for peer in self._helpers.scheduler.claims.peers():
             if self.lacks(peer):
                 self._helpers.take_back(peer, self._helpers.scheduler.claims.table(peer).items())

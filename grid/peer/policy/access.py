@@ -179,9 +179,9 @@ class Access:
         return hello.features if (hello := self.mesh.hello(peer)) else None
 
     def missing(self, peer: PeerId, spec: JobSpec) -> tuple[str, ...]:
-        """Return the features that a job needs and that a peer is not known to have."""
-        needs = self.jobs.board.needs
-        return needs.missing(spec, self.features_of(peer) or ()) if needs.of(spec) else ()
+        """Return the features that a job's tasks need and that a peer is not known to have."""
+        needs = self.jobs.board.needs.of_helpers(spec)
+        return tuple(name for name in needs if name not in (self.features_of(peer) or ()))
 
     def refusal(self, spec: JobSpec) -> Refusal | None:
         """Return the reason why this peer refuses to run a job, or None if it may run the job."""

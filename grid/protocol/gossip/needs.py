@@ -10,7 +10,7 @@ withdrawn.
 The table is looked up by a job's description rather than its id. This suits
 `grid.peer.policy.access`, which is given the description when it decides whether a peer may run a
 job. That module excludes a peer that lacks a needed feature. Such a peer doesn't store the job's
-log, lead the job or run its tasks.
+log, lead the job or run its tasks. The exception is `features.HISTORY`, which concerns only the log.
 """
 
 from __future__ import annotations
@@ -40,6 +40,10 @@ class NeedTable:
         """Return all the features that a job is known to need."""
         key = spec.submitter, spec.nonce
         return self._needs.renew(key, self._needs[key]) if key in self._needs else spec.needs
+
+    def of_helpers(self, spec: JobSpec) -> tuple[str, ...]:
+        """Return the features that a peer needs to run the job's tasks, without keeping its log."""
+        return tuple(name for name in self.of(spec) if name != features.HISTORY)
 
     def add(self, spec: JobSpec, names: Iterable[str]) -> None:
         """Record that a job needs these features. Raises RefusedError if they become too many."""
