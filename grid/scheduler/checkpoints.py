@@ -116,9 +116,7 @@ class Checkpoints(Extension):
     async def _resume(self, request: int) -> wire.Reply:
         data = self._place.data
         self._loop += 1
-        self._stages = RangeSet(
-            (stage.index, stage.index + 1) for stage in self._scheduler.ledger.stages
-        )
+        self._stages = self._scheduler.ledger.opened.copy()
         self._blobs = [
             *data.store.pinned_by(data.owner),
             *(self._copies.watched() if self._copies is not None else ()),

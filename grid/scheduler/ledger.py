@@ -88,6 +88,10 @@ class Ledger:
     def __init__(self, next_stage: int = 0) -> None:
         """`next_stage` is the first stage index that no earlier leader of the job has used."""
         self.next_stage = next_stage
+        self.opened = RangeSet()
+        """The indices of all stages that this run has opened and no checkpoint has retired,
+        including those that have been removed.
+        """
         self.dropped = (-1, 0, 0)
         """A summary of the stages that were removed when the script called `grid.checkpoint`. It
         holds the index of the first removed stage (or -1), the number of done tasks, and the number
@@ -161,6 +165,7 @@ class Ledger:
         assert index not in self._stages, f"stage {index} is open already"
         stage = StageState(index, name, ordered, options, function, function_size, parent)
         self._stages[index] = self._live[index] = stage
+        self.opened.add(index, index + 1)
         return stage
 
     def add_segments(

@@ -175,6 +175,8 @@ class Scheduler(Dispatcher):
         self._retired = {
             stage.index: None for stage in self.ledger.stages if stage.index not in kept
         } | self._retired
+        for gap in kept.gaps(0, self.ledger.next_stage):
+            self.ledger.opened.remove(*gap)
         self.actors.table.checkpointed(kept, calls)
         self.hooks.retired()
         self.granted.forget(self.is_dropped)
@@ -182,7 +184,7 @@ class Scheduler(Dispatcher):
     def is_dropped(self, stage: int) -> bool:
         """Return True if the stage is gone, and a replay will not open it again either."""
         recorded = self.replayer is not None and self.replayer.knows(stage)
-        return super().is_dropped(stage) and not recorded
+        return super().is_dropped(stage) and (stage in self.ledger.opened or not recorded)
 
     def _remove_retired(self) -> None:
         busy = {
@@ -195,6 +197,8 @@ class Scheduler(Dispatcher):
             if index not in busy and not self._owners[index].owes(index)
         ]
         for index in self.runner.remove(over):
+            if self.replayer is not None:
+                self.replayer.forget(self.ledger.stage(index))
             self._owners.pop(index).remove(index)
             self.ledger.remove(index)
             del self._retired[index]

@@ -161,6 +161,8 @@ class Replayer:
         self._grace_limit_s = trio.current_time() + GRACE_MAX_S
         self._totals = recorded.totals
         self._bare = recorded.bare
+        self._cancelled = RangeSet()
+        """The indices of the cancelled stages that the scheduler has removed."""
         self._quiet_sweeps = 0
         self._seen = (-1, -1)
         self.stopped = False
@@ -203,6 +205,11 @@ class Replayer:
     def opened(self, stage: StageState) -> None:
         """Note a stage that does not continue a recorded one."""
         self._replay.opened(stage.index, stage.function, stage.ordered, stage.parent)
+
+    def forget(self, stage: StageState) -> None:
+        """Note that the scheduler removes a stage, whose tasks are all settled and delivered."""
+        if stage.cancelled:
+            self._cancelled.add(stage.index, stage.index + 1)
 
     def knows(self, stage: int) -> bool:
         """Return True if the record has this stage."""
@@ -394,8 +401,9 @@ class Replayer:
 
     def end(self) -> None:
         """Notify the user if the script has ended without repeating some of its recorded calls."""
-        cancelled = {stage.index for stage in self._scheduler.ledger.stages if stage.cancelled}
-        unused = self._replay.unused(cancelled)
+        for stage in self._scheduler.ledger.stages:
+            self.forget(stage)
+        unused = self._replay.unused(self._cancelled)
         if unused:
             what = f"{plural(unused, 'result')} from the earlier run could not be used"
             self._recorder.tell(
