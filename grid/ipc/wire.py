@@ -165,6 +165,10 @@ class Parcel(Message, frozen=True, omit_defaults=True):
     """In an answer, the method's text on stdout, or `STORED_PARCEL` if the last blob has it."""
 
 
+ANSWERED_AHEAD = Parcel(b"")
+"""Replaces the arguments of a call that the script has answered from an `ActorAhead`."""
+
+
 # ---- peer → child ----
 
 
@@ -466,6 +470,17 @@ class ActorAnswers(ToChild, tag=90, frozen=True):
     """Delivers answers of actors to their caller, each with the position of its call."""
 
     answers: tuple[tuple[int, Parcel], ...]
+
+
+class ActorAhead(ToChild, tag=89, frozen=True):
+    """Gives a replayed script the digests and recorded answers of its calls from `first` on.
+
+    The script answers those calls itself as it makes them, in order, and reports them afterwards
+    with `ANSWERED_AHEAD` in place of their arguments.
+    """
+
+    first: int
+    calls: tuple[tuple[bytes, Parcel], ...]
 
 
 class ActorStalled(ToChild, tag=91, frozen=True):

@@ -46,6 +46,9 @@ class Run(Protocol):
     def end(self, state: str, exit_code: int | None, why: str, code: str = "failed") -> None:
         """End the job early."""
 
+    def disk_failed(self, error: OSError) -> None:
+        """Give up leading the job, because this machine can't store its data."""
+
 
 class Extension:
     """A feature's part in one attempt to run a job. The defaults do nothing."""

@@ -35,6 +35,7 @@ class Drawing:
         self._session = session
         self._child = session.child
         self._answers: dict[int, wire.Parcel] = {}
+        self._ahead: dict[int, tuple[bytes, wire.Parcel]] = {}
         self._inbox: deque[Any] = deque()
         self._news = trio.Event()
         self._is_stalled = False
@@ -43,6 +44,8 @@ class Drawing:
     def _take(self, message: Any) -> None:
         if isinstance(message, wire.ActorAnswers):
             self._answers.update(message.answers)
+        elif isinstance(message, wire.ActorAhead):
+            self._ahead.update(enumerate(message.calls, message.first))
         elif isinstance(message, wire.ActorStalled):
             self._is_stalled = True
             self._child.say(wire.Waiting(True))
@@ -93,6 +96,9 @@ class Drawing:
         """Return the desk's next ticket. `last` is any number that a rerun would pass too."""
         position, call = self.calls, (str(last).encode(), await self._pack(last))
         self.calls += 1
+        digest, recorded = self._ahead.pop(position, (None, wire.ANSWERED_AHEAD))
+        if digest == call[0] and not call[1].blobs:
+            self._answers[position], call = recorded, (digest, wire.ANSWERED_AHEAD)
         self._child.say(wire.ActorCalls(self._caller, desk.to_bytes(12), position, (call,)))
         while position not in self._answers:
             await self._wait()

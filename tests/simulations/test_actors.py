@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from grid.replication.state import actors
-from grid.scheduler.actors import record
+from grid.scheduler.actors import archive, record, volumes
 from grid.scheduler.tasks.speculation import Speculator
 from simulations import programs, scenario, world
 from simulations.scenario import Job
@@ -13,20 +13,19 @@ from tests.simulations import test_takeover
 
 
 @pytest.mark.long
-def test_finished_tasks_never_need_their_answers_again(monkeypatch):
-    trimmed, trim = [], actors.ActorTable._trim
+def test_tickets_are_exact_when_reruns_read_their_answers_from_volumes(monkeypatch):
+    reads, read = [], archive.Archive.read
 
-    def noted(table, event):
-        trimmed.extend(event.tasks)
-        trim(table, event)
+    async def noted(self, blob):
+        reads.append(blob)
+        return await read(self, blob)
 
-    monkeypatch.setattr(actors.ActorTable, "_trim", noted)
+    monkeypatch.setattr(archive.Archive, "read", noted)
     monkeypatch.setattr(actors, "RUN_CALLS", 2)
-    monkeypatch.setattr(record, "STEP_SHARE", 1000 / record.TABLE_BYTES)
-    monkeypatch.setattr(record, "CROWDED_SHARE", 0)
-    monkeypatch.setattr(record, "FINISHED_SHARE", 0)
+    monkeypatch.setattr(record, "VOLUME_BYTES", 1000)
+    monkeypatch.setattr(volumes, "VOLUME_BYTES", 1000)
     assert world.run(scenario.load("actors"), 6).violations == []
-    assert trimmed
+    assert reads
 
 
 @pytest.mark.parametrize("has_actor", [False, True])

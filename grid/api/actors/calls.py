@@ -6,6 +6,9 @@ once, and calls in quick succession share a message.
 
 A caller ends only when all its calls are answered, even if it fails. A call can't be cancelled,
 because it may already have taken effect.
+
+A replayed script gets recorded answers before it has made their calls. It then needs no round trip
+for each call, and reports the calls to the leader afterwards.
 """
 
 from __future__ import annotations
@@ -51,6 +54,10 @@ class ActorCalls(open_stages.Stage):
         """Guards the numbering and sending of calls. The reader thread never takes it."""
         self._changed = threading.Condition()
         self._futures: dict[int, ActorFuture] = {}
+        self._ahead: dict[int, tuple[bytes, wire.Parcel]] = {}
+        """The digests and recorded answers of calls that have yet to be made, by position."""
+        self._answering = threading.RLock()
+        """Keeps the reader thread and a calling thread from completing futures out of order."""
         self._unread: weakref.WeakValueDictionary[int, _Answer] = weakref.WeakValueDictionary()
         """The answers that have blobs, and whose futures may still be read."""
         self._read_until = 0
@@ -83,12 +90,20 @@ class ActorCalls(open_stages.Stage):
                 self.flush()
                 self._actor, self._first = actor, session.caller.calls
             future.index, future.call = session.caller.next_call(), next(folder.calls)
-            self._futures[future.index] = future
+            future.digest = digest
             self._sent_bytes += future.size
+            with self._answering:
+                self._futures[future.index] = future
+                was_ahead = bool(self._ahead) and self._answer_ahead(future.index)
+            # The leader must see stored arguments, so that it deletes their blobs.
+            if was_ahead and not arguments.blobs:
+                arguments = wire.ANSWERED_AHEAD
             self._batch.append((digest, arguments))
-            self._batch_bytes += future.size
+            self._batch_bytes += (
+                wire.ACTOR_ITEM_BYTES if arguments is wire.ANSWERED_AHEAD else future.size
+            )
             if (
-                len(self._futures) == 1
+                (future.index + 1 not in self._ahead if was_ahead else len(self._futures) == 1)
                 or len(self._batch) >= BATCH_CALLS_MAX
                 or self._batch_bytes >= wire.ACTOR_FRAME_BYTES
                 or time.monotonic() - self._flushed_at > FLUSH_S
@@ -129,14 +144,31 @@ class ActorCalls(open_stages.Stage):
         self._read_until = at
         return self._session.caller.loop_start, at
 
-    def on_actor(self, message: wire.ActorAnswers | wire.ActorStalled) -> None:
+    def on_actor(self, message: wire.ActorAnswers | wire.ActorAhead | wire.ActorStalled) -> None:
         if isinstance(message, wire.ActorStalled):
             self._is_stalled = bool(self._futures)
             return
         self._is_stalled = False
-        for position, answer in message.answers:
-            self._answer(position, answer)
+        with self._answering:
+            if isinstance(message, wire.ActorAnswers):
+                for position, answer in message.answers:
+                    self._answer(position, answer)
+            else:
+                self._ahead.update(enumerate(message.calls, message.first))
+                for position in range(message.first, message.first + len(message.calls)):
+                    if position in self._futures:
+                        self._answer_ahead(position)
         self._notify()
+
+    def _answer_ahead(self, position: int) -> bool:
+        """Complete a call with its recorded answer. Return False if the leader has to answer it."""
+        digest, answer = self._ahead.pop(position, (None, wire.ANSWERED_AHEAD))
+        if digest != self._futures[position].digest:
+            # The leader fails the job if the call differs, and no later call may succeed meanwhile.
+            self._ahead.clear()
+            return False
+        self._answer(position, answer)
+        return True
 
     def _answer(self, position: int, answer: wire.Parcel) -> None:
         """Complete one call. A dropped `_Error` is reported when this method returns, and thus
@@ -178,6 +210,7 @@ class ActorFuture(GridFuture):
     """The future of one call to an actor. `index` is its position among its caller's calls."""
 
     size = 0
+    digest = b""
     keeps_slot = True
 
     def __init__(self, session: Session, calls: ActorCalls) -> None:

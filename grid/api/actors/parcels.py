@@ -28,8 +28,8 @@ from grid.ipc import segment_format, wire
 STORED: Final = wire.STORED_PARCEL
 ARGUMENT_BYTES_MAX: Final = 16 << 10
 """Larger arguments and snapshots are stored as blobs, instead of in the job's log."""
-ANSWER_BYTES_MAX: Final = 4 << 10
-"""Larger answers are stored as blobs. An answer stays in the log for longer than its arguments."""
+ANSWER_BYTES_MAX: Final = 16 << 10
+"""Larger answers get a blob each, which the peers track until the script's next checkpoint."""
 DIGEST_BYTES: Final = 4
 """The length of the hash by which the leader compares a repeated call with the first one. It
 misses one difference in four billion, and is about half of what the record keeps of a small call.

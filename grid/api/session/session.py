@@ -230,7 +230,7 @@ class Session:
                 stage.on_cancelled(message.lo, message.hi)
             else:
                 stage.on_throttle(message.hold)
-        elif kind is wire.ActorAnswers or kind is wire.ActorStalled:
+        elif kind in (wire.ActorAnswers, wire.ActorAhead, wire.ActorStalled):
             if self.actor_calls is not None:
                 self.actor_calls.on_actor(message)
         elif kind is wire.ActorWork or kind is wire.ActorStart:

@@ -1,12 +1,14 @@
 """The calls that a job's actors have received, and their answers, as the job's log records them.
 
 An actor is an object in a worker of its own (see docs/design/actors.md). The table has two views of
-its calls, which are dropped at different times:
+its calls:
 
 - Each actor has the list of its calls since its last snapshot, from which it can be rebuilt.
 - Each caller has the answers that it got, which it gets again if it runs again. A caller is the
-  script, a task, or one call of an actor's method. Long runs of answers are kept compressed. If
-  the leader trims the table, it still knows which calls were made, so that none is made twice.
+  script, a task, or one call of an actor's method. Long runs of answers are kept compressed.
+
+The table holds only the recent part of both. The leader moves the rest into immutable blobs, called
+volumes, of which the table keeps a short summary (see `grid.scheduler.actors.archive`).
 
 Every replica applies the committed events to an `ActorTable`. The leader also keeps a copy, to
 which it applies each event at once. Invalid events are ignored. This module does no I/O.
@@ -33,8 +35,10 @@ from grid.replication.state.events import (
     ActorCreated,
     ActorDied,
     ActorEvent,
+    ActorsArchived,
     ActorSaved,
     ActorsTrimmed,
+    ArchiveKey,
     Origin,
 )
 
@@ -46,8 +50,8 @@ RUN_CALLS: Final = 1024
 TASK_BYTES: Final = 6
 """A task's identity is that of its stage, followed by its number in this many bytes."""
 
-Key: TypeAlias = tuple[bytes, int]
-"""A caller's identity, and the position of a call among that caller's calls."""
+Answer: TypeAlias = tuple[bytes, int, Parcel]
+"""A caller's identity, the position of a call among that caller's calls, and the call's answer."""
 NextTurn: TypeAlias = Callable[[int], int]
 
 
@@ -89,12 +93,12 @@ class Caller(msgspec.Struct, array_like=True, gc=False):
     reached: dict[tuple[bytes, int], int] | None = None
     """In the leader's own table, how far the caller has got in each (peer, stage) that ran it."""
 
-    def get(self, position: int) -> Made | None:
-        """Return the call at `position`, or None if it was not made, or has been dropped."""
+    def page(self, position: int) -> dict[int, Made]:
+        """Return calls by position, among which is the one at `position` if the caller has it."""
         if not self.runs or position >= self.runs[-1].hi:
-            return self.calls.get(position)
+            return self.calls
         run = self.runs[bisect.bisect_right(self.runs, position, key=lambda run: run.hi)]
-        return _calls_in(run.data).get(position)
+        return _calls_in(run.data)
 
     def items(self) -> Iterator[tuple[int, Made]]:
         """Yield all calls with their positions, in order."""
@@ -127,6 +131,13 @@ class Caller(msgspec.Struct, array_like=True, gc=False):
             sum(map(_run_bytes, runs)) + RECORD_BYTES * len(answers) + sum(map(size_of, answers)),
             sum(run.stored_bytes for run in runs) + stored_bytes(answers),
         )
+
+    def blobs(self, lo: int, hi: int) -> Iterator[tuple[bytes, int]]:
+        """Yield the blobs of the answers [lo, hi). A run counts whole if it overlaps the range."""
+        for run in self.runs:
+            yield from run.blobs if run.lo < hi and lo < run.hi else ()
+        for at, made in self.calls.items():
+            yield from made.answer.blobs if made.answer is not None and lo <= at < hi else ()
 
     def compress(self) -> int:
         """Move the first calls into runs, if enough are answered. Return the bytes saved."""
@@ -170,6 +181,11 @@ class Received(msgspec.Struct, array_like=True, gc=False):
     arguments: Parcel
     answer: Parcel | None = None
 
+    @property
+    def blobs(self) -> tuple[tuple[bytes, int], ...]:
+        """The blobs of the call's arguments and of its answer."""
+        return self.arguments.blobs + (self.answer.blobs if self.answer is not None else ())
+
 
 class Actor(msgspec.Struct, array_like=True):
     """One actor. Its calls are numbered from 0, and `calls` starts with number `base`."""
@@ -179,9 +195,20 @@ class Actor(msgspec.Struct, array_like=True):
     base: int = 0
     answered: int = 0
     snapshot: Parcel | None = None
-    """The object as it was before call `base`, or None if it is made by its constructor."""
+    """The object as it was before call `start`, or None if it is made by its constructor."""
     failure: Parcel | None = None
     """The answer to all further calls, if the actor has failed for good."""
+    archived: int = 0
+    """The number of calls between the snapshot and `base`, which are in volumes."""
+
+    @property
+    def start(self) -> int:
+        """The number of the first call that a rebuild repeats."""
+        return self.base - self.archived
+
+    def repeats(self, call: int) -> bool:
+        """Return whether a rebuild would repeat this call. The constructor's number is -1."""
+        return call >= self.start or (call < 0 and self.snapshot is None)
 
     @property
     def end(self) -> int:
@@ -194,15 +221,47 @@ class Actor(msgspec.Struct, array_like=True):
         return self.calls[self.answered - self.base :]
 
 
+class Volume(msgspec.Struct, array_like=True, gc=False):
+    """The summary of one volume. See `ActorsArchived` for the first fields."""
+
+    size: int
+    spans: tuple[tuple[ArchiveKey, ArchiveKey], ...]
+    first_turn: tuple[int, int] | None
+    blobs: dict[bytes, int] = {}
+    """The sizes of the blobs that the volume's calls refer to."""
+    stored_bytes: int = 0
+    script: Range | None = None
+    roots: Range | None = None
+    owners: dict[bytes, int] = {}
+    """The last three fields show when the volume is obsolete. They are a range with the positions
+    of the script's calls, one with the tasks' `Origin.root`, and the last call of each actor whose
+    rebuild needs the volume.
+    """
+
+    def take(self, caller: Caller, lo: int, hi: int) -> None:
+        """Add a caller's calls [lo, hi) to the summary."""
+        origin = caller.origin
+        self.blobs.update(caller.blobs(lo, hi))
+        self.stored_bytes += caller.weigh(lo, hi)[1]
+        if origin.owner:
+            self.owners[origin.owner] = max(origin.call, self.owners.get(origin.owner, -1))
+        elif origin.identity:
+            self.roots = _hull(self.roots, origin.root, origin.root + 1)
+        else:
+            self.script = _hull(self.script, lo, hi)
+
+
 class ActorTable(msgspec.Struct, array_like=True):
     """The actors of one job and their callers, by identity."""
 
     actors: dict[bytes, Actor] = {}
     callers: dict[bytes, Caller] = {}
     trimmed: dict[bytes, tuple[int, list[Range]]] = {}
-    """By a stage's identity, its `Origin.root` and the tasks that were dropped from `callers`."""
+    """By a stage's identity, its `Origin.root` and the tasks that an earlier release dropped."""
     size: int = 0
-    """An estimate of the table's size in a snapshot, in bytes."""
+    """An estimate of the table's size in a snapshot, in bytes, without `volumes`."""
+    volumes: dict[bytes, Volume] = {}
+    """The volumes by their blobs' hashes, oldest first."""
 
     def pack(self) -> bytes:
         """Return the table's bytes."""
@@ -213,13 +272,13 @@ class ActorTable(msgspec.Struct, array_like=True):
         """Return the table that `pack` has encoded. Raises ValueError if the bytes are invalid."""
         table = _decoder.decode(data)
         for actor in table.actors.values():
-            if not 0 <= actor.base <= actor.answered <= actor.end:
+            if not 0 <= actor.start <= actor.base <= actor.answered <= actor.end:
                 raise ValueError(
                     f"an actor has answered {actor.answered} of [{actor.base}, {actor.end})"
                 )
         return table
 
-    def apply(self, event: ActorEvent, next_turn: NextTurn = lambda count: -1) -> list[Key]:
+    def apply(self, event: ActorEvent, next_turn: NextTurn = lambda count: -1) -> list[Answer]:
         """Apply an event, and return the calls that it has answered.
 
         `next_turn(1)` numbers each answer to the script.
@@ -227,8 +286,11 @@ class ActorTable(msgspec.Struct, array_like=True):
         if isinstance(event, ActorsTrimmed):
             self._trim(event)
             return []
+        if isinstance(event, ActorsArchived):
+            self._archived(event)
+            return []
         actor = self.actors.get(event.actor)
-        answers: list[tuple[bytes, int, Parcel]] = []
+        answers: list[Answer] = []
         if isinstance(event, ActorCreated):
             if actor is None:
                 self.actors[event.actor] = Actor(event, [])
@@ -252,14 +314,16 @@ class ActorTable(msgspec.Struct, array_like=True):
         for identity in dict.fromkeys(identity for identity, _, _ in answers):
             if (caller := self.callers.get(identity)) is not None:
                 self.size -= caller.compress()
-        return [(identity, position) for identity, position, _ in answers]
+        return answers
 
-    def _called(self, actor: Actor, event: ActorCalled) -> list[tuple[bytes, int, Parcel]]:
+    def _called(self, actor: Actor, event: ActorCalled) -> list[Answer]:
         identity, owner = event.origin.identity, event.origin.owner
         caller = self.callers.get(identity)
         if caller is None:
             caller = self.callers[identity] = Caller(event.origin, {})
             self.size += 2 * RECORD_BYTES
+        elif not caller.origin.path:
+            caller.origin = event.origin
         caller.end = max(caller.end, event.first + len(event.calls))
         refusal, refused = event.refusal or actor.failure, []
         for position, (digest, arguments) in enumerate(event.calls, event.first):
@@ -272,7 +336,7 @@ class ActorTable(msgspec.Struct, array_like=True):
                 self.size += RECORD_BYTES + size_of(arguments)
         return refused
 
-    def _answered(self, actor: Actor, event: ActorAnswered) -> list[tuple[bytes, int, Parcel]]:
+    def _answered(self, actor: Actor, event: ActorAnswered) -> list[Answer]:
         if event.first != actor.answered:
             return []
         at, answers = actor.answered - actor.base, []
@@ -286,7 +350,7 @@ class ActorTable(msgspec.Struct, array_like=True):
             self._forget(actor, actor.answered, None)
         return answers
 
-    def _died(self, actor: Actor, event: ActorDied) -> list[tuple[bytes, int, Parcel]]:
+    def _died(self, actor: Actor, event: ActorDied) -> list[Answer]:
         answers = [(call.caller, call.position, event.failure) for call in actor.unanswered]
         actor.failure, actor.answered = event.failure, actor.end
         self._forget(actor, actor.end, None)
@@ -297,7 +361,29 @@ class ActorTable(msgspec.Struct, array_like=True):
         self.size -= sum(map(received_bytes, actor.calls[: count - actor.base]))
         self.size += size_of(snapshot) - size_of(actor.snapshot)
         del actor.calls[: count - actor.base]
-        actor.base, actor.snapshot = count, snapshot
+        actor.base, actor.archived, actor.snapshot = count, 0, snapshot
+
+    def _archived(self, event: ActorsArchived) -> None:
+        volume = self.volumes.setdefault(
+            event.blob, Volume(event.size, event.spans, event.first_turn)
+        )
+        for identity in event.finished:
+            if (caller := self.callers.get(identity)) is not None:
+                volume.take(caller, 0, caller.end)
+                self._delete(caller)
+        for identity, lo, hi in event.calls:
+            if (caller := self.callers.get(identity)) is not None:
+                volume.take(caller, lo, hi)
+                self.size -= caller.drop(lo, hi)
+        for identity, count in event.lists:
+            actor = self.actors.get(identity)
+            if actor is not None and actor.base < count <= actor.answered:
+                calls, start = actor.calls[: count - actor.base], actor.start
+                volume.blobs.update(blob for call in calls for blob in call.blobs)
+                volume.stored_bytes += stored_bytes(call.arguments for call in calls)
+                volume.owners[identity] = max(count - 1, volume.owners.get(identity, -1))
+                self._forget(actor, count, actor.snapshot)
+                actor.archived = count - start
 
     def checkpointed(self, stages: RangeSet, calls: tuple[int, int]) -> None:
         """Drop the answers that nobody will ask for again after a checkpoint of the script.
@@ -313,6 +399,13 @@ class ActorTable(msgspec.Struct, array_like=True):
             if root >= 0 and root not in stages:
                 del self.trimmed[stage]
                 self.size -= _trimmed_bytes(tasks)
+        self.volumes = {
+            blob: volume
+            for blob, volume in self.volumes.items()
+            if (volume.script and not calls[0] <= volume.script[0] <= volume.script[1] <= calls[1])
+            or (volume.roots and stages.touches(*volume.roots))
+            or any(self._repeats(*each) for each in volume.owners.items())
+        }
 
     def _trim(self, event: ActorsTrimmed) -> None:
         for stage, root, tasks in event.tasks:
@@ -334,25 +427,35 @@ class ActorTable(msgspec.Struct, array_like=True):
 
     def _remove(self, is_over: Callable[[Origin], bool]) -> None:
         """Remove the callers that are over, and those of methods that no rebuild will repeat."""
-        for identity, caller in list(self.callers.items()):
-            origin, owner = caller.origin, self.actors.get(caller.origin.owner)
-            if is_over(origin) or (owner is not None and not _may_run_again(origin, owner)):
-                del self.callers[identity]
-                self.size -= 2 * RECORD_BYTES + caller.weigh(0, caller.end)[0]
+        for caller in list(self.callers.values()):
+            origin = caller.origin
+            if is_over(origin) or not self._repeats(origin.owner, origin.call):
+                self._delete(caller)
+
+    def _repeats(self, owner: bytes, call: int) -> bool:
+        """Return False if `owner` is an actor whose rebuild would not repeat this call."""
+        return owner not in self.actors or self.actors[owner].repeats(call)
+
+    def _delete(self, caller: Caller) -> None:
+        del self.callers[caller.origin.identity]
+        self.size -= 2 * RECORD_BYTES + caller.weigh(0, caller.end)[0]
 
     def blobs(self) -> Iterator[tuple[bytes, int]]:
         """Yield the hash and the size of each blob that the table needs, possibly repeatedly."""
+        yield from self.recent_blobs()
+        for blob, volume in self.volumes.items():
+            yield blob, volume.size
+            yield from volume.blobs.items()
+
+    def recent_blobs(self) -> Iterator[tuple[bytes, int]]:
+        """Yield the blobs that the table needs apart from its volumes."""
         for actor in self.actors.values():
             yield from actor.created.blobs
             yield from actor.snapshot.blobs if actor.snapshot is not None else ()
             for call in actor.calls:
-                yield from call.arguments.blobs
-                yield from call.answer.blobs if call.answer is not None else ()
+                yield from call.blobs
         for caller in self.callers.values():
-            for run in caller.runs:
-                yield from run.blobs
-            for made in caller.calls.values():
-                yield from made.answer.blobs if made.answer is not None else ()
+            yield from caller.blobs(0, caller.end)
 
 
 _encoder: Final = msgpack.Encoder()
@@ -389,9 +492,9 @@ def size_of(parcel: Parcel | None) -> int:
     return len(codec.encode(parcel))
 
 
-def _may_run_again(origin: Origin, owner: Actor) -> bool:
-    """Return whether a rebuild of `owner` would repeat the method call that `origin` belongs to."""
-    return origin.call >= owner.base or (origin.call < 0 and owner.snapshot is None)
+def _hull(before: Range | None, lo: int, hi: int) -> Range:
+    """Return the smallest range that contains both `before` and [lo, hi)."""
+    return (lo, hi) if before is None else (min(before[0], lo), max(before[1], hi))
 
 
 def _run_bytes(run: Run) -> int:

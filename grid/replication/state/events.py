@@ -259,6 +259,10 @@ class Origin(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """
     stage: int = -1
     """If the caller is a task, the stage in which it made its first call."""
+    path: bytes = b""
+    """The caller's key in the archive (see `grid.scheduler.actors.callers`). The script's is empty.
+    Earlier releases drop this field, and a task without it is never archived.
+    """
 
 
 class ActorCreated(Event, tag=36, frozen=True):
@@ -316,16 +320,48 @@ class ActorDied(Event, tag=40, frozen=True):
 
 
 class ActorsTrimmed(Event, tag=41, frozen=True):
-    """The leader has dropped recorded answers, to stay within the job's budgets."""
+    """The leader has dropped recorded answers, because there is no room for them."""
 
     tasks: tuple[tuple[bytes, int, tuple[tuple[int, int], ...]], ...]
-    """The finished tasks, as a stage's identity, its `Origin.root` and ranges of its tasks."""
+    """The finished tasks, as a stage's identity, its `Origin.root` and ranges of its tasks. Only
+    earlier releases list any.
+    """
     calls: tuple[tuple[bytes, int, int], ...]
-    """The identities of running callers, each with a range [lo, hi) of its positions."""
+    """The identities of callers, each with a range [lo, hi) of its positions."""
+
+
+ArchiveKey: TypeAlias = tuple[bytes, int]
+"""A caller's `Origin.path` and a position among its calls."""
+
+
+class ActorsArchived(Event, tag=44, frozen=True):
+    """Answered calls have moved from the actors' table into a blob, which is called a volume.
+
+    The log may contain this event only if the job needs `features.HISTORY`.
+    """
+
+    blob: bytes
+    size: int
+    spans: tuple[tuple[ArchiveKey, ArchiveKey], ...]
+    """Ranges [lo, hi) that together contain all keys in the volume."""
+    first_turn: tuple[int, int] | None
+    """The lowest turn among the script's answers in the volume, and the position of that call."""
+    finished: tuple[bytes, ...]
+    """The identities of the callers that leave the table altogether."""
+    calls: tuple[tuple[bytes, int, int], ...]
+    """The identities of other callers, each with a range [lo, hi) of its positions."""
+    lists: tuple[tuple[bytes, int], ...]
+    """Actors, each with the number of the first call that stays in its list."""
 
 
 ActorEvent: TypeAlias = (
-    ActorCreated | ActorCalled | ActorAnswered | ActorSaved | ActorDied | ActorsTrimmed
+    ActorCreated
+    | ActorCalled
+    | ActorAnswered
+    | ActorSaved
+    | ActorDied
+    | ActorsTrimmed
+    | ActorsArchived
 )
 
 JobEvent: TypeAlias = (

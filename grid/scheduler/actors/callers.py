@@ -3,12 +3,16 @@
 A call takes effect once because a caller that runs again is recognised. The job's stage numbers
 can't serve for that, since a task that runs again opens new stages. A caller's identity is instead
 the hash of its path from the script: "task 7 of the second stage of task 3 of the script's first
-stage". A path may also start at an actor: "call 41 of this actor". This module does no I/O.
+stage". A path may also start at an actor: "call 41 of this actor".
+
+The archive sorts callers by the path itself (`Origin.path`), which is written as a series of
+numbers of `TASK_BYTES` each. Callers that run one after another are then neighbours. This module
+does no I/O.
 """
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
@@ -16,7 +20,7 @@ from typing import TYPE_CHECKING, Final
 from blake3 import blake3
 
 from grid.ipc import wire
-from grid.replication.state.actors import SCRIPT, TASK_BYTES
+from grid.replication.state.actors import SCRIPT, TASK_BYTES, Made
 from grid.replication.state.events import Origin
 
 if TYPE_CHECKING:
@@ -24,6 +28,8 @@ if TYPE_CHECKING:
 
 IDENTITY_BYTES: Final = 12
 """The length of a hashed path. A billion callers have a collision in one of 10^11 jobs."""
+ACTOR_PATH: Final = b"actor:"
+"""Paths that start at an actor begin with this and the actor's identity. They sort last."""
 GIVEN_BACK: Final = "given back"
 """A worker that is ended for this reason doesn't run its task again, and isn't blamed."""
 
@@ -38,8 +44,14 @@ class Link:
     caller: wire.Caller | None = None
     """The latest caller in this process, whose origin is `origin`."""
     origin: Origin = SCRIPT
-    wanted: set[int] = field(default_factory=set)
-    """The positions of the caller's calls that have no answer yet."""
+    wanted: dict[int, wire.Parcel | None] = field(default_factory=dict)
+    """The caller's calls whose answers have not been sent, by position, with any known answer."""
+    queued: deque[wire.ActorCalls] = field(default_factory=deque)
+    """The calls that wait for a read from the archive. The caller limits its unanswered calls."""
+    page: dict[int, Made] = field(default_factory=dict)
+    """The recorded calls that a rerun is repeating at present."""
+    ahead: int = 0
+    """The position after the last answer that was sent in a `wire.ActorAhead`."""
     held: list[int] = field(default_factory=list)
     """The positions of the answers that are held back until the next sweep."""
     spare: tuple[int, int] = (0, 0)
@@ -64,11 +76,12 @@ def origin_of(ledger: Ledger, actors: Mapping[int, bytes], caller: tuple[int, in
     if index < 0:
         return SCRIPT
     if index in actors:
-        return Origin(step(actors[index], "call", call), -1, actors[index], call)
+        path = ACTOR_PATH + actors[index] + _number(call + 1)
+        return Origin(step(actors[index], "call", call), -1, actors[index], call, -1, path)
     stage = ledger.stage(index)
     above = stage_origin(ledger, actors, stage)
-    identity = above.identity + task.to_bytes(TASK_BYTES)
-    return Origin(identity, above.root, above.owner, above.call, index)
+    identity, path = above.identity + _number(task), above.path + _number(task)
+    return Origin(identity, above.root, above.owner, above.call, index, path)
 
 
 def stage_origin(ledger: Ledger, actors: Mapping[int, bytes], stage: StageState) -> Origin:
@@ -76,7 +89,12 @@ def stage_origin(ledger: Ledger, actors: Mapping[int, bytes], stage: StageState)
     call, position = stage.place
     above = origin_of(ledger, actors, (*(stage.parent or (-1, -1)), call))
     root = stage.index if stage.parent is None else above.root
-    return Origin(step(above.identity, position), root, above.owner, above.call)
+    path = above.path + _number(position)
+    return Origin(step(above.identity, position), root, above.owner, above.call, -1, path)
+
+
+def _number(number: int) -> bytes:
+    return (number % (1 << 8 * TASK_BYTES)).to_bytes(TASK_BYTES)
 
 
 class Waits:

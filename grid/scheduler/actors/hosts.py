@@ -8,7 +8,8 @@ snapshot and all calls since, followed by the new calls as they arrive.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from functools import partial
 from typing import TYPE_CHECKING, Final, Protocol, TypeVar
 
 from blake3 import blake3
@@ -17,7 +18,7 @@ from grid.ipc import wire
 from grid.ipc.ranges import TaskRange
 from grid.protocol import limits
 from grid.protocol.errors import RefusedError
-from grid.replication.state.actors import size_of
+from grid.replication.state.actors import Received, size_of
 from grid.replication.state.events import (
     ActorAnswered,
     ActorCreated,
@@ -25,6 +26,7 @@ from grid.replication.state.events import (
     ActorEvent,
     ActorSaved,
 )
+from grid.scheduler.actors.callers import ACTOR_PATH
 from grid.scheduler.actors.record import DROPPED, Record, check_size
 from grid.scheduler.tasks.dispatcher import Dispatcher, Function, Item, StageOwner
 
@@ -69,6 +71,8 @@ class _Host:
     save_at: int = 0
     """The number of calls that the script's checkpoint wants in a snapshot, or 0."""
     was_asked_to_save: bool = False
+    page: dict[int, Received] | None = field(default_factory=dict)
+    """The archived calls that a rebuild has reached, or None while they are being read."""
 
 
 class Hosts(StageOwner):
@@ -118,15 +122,11 @@ class Hosts(StageOwner):
             self._actors.dismiss(host.link)
         actor = self._record.table.actors[host.actor]
         host.link, link.serves, host.was_asked_to_save = link, host.actor, False
-        host.sent = host.done = actor.base
+        host.sent = host.done = actor.start
         if actor.snapshot == DROPPED:
-            self._actors.fail(
-                f"the actor {actor.created.name} has lost its worker, and can't be rebuilt: it "
-                "can't be pickled, and has had more calls than a job keeps. Give it __getstate__ "
-                "and __setstate__, or use grid.options(stateless=True)"
-            )
+            self._cannot_rebuild(host)
             return
-        link.post(wire.ActorStart(actor.base, actor.snapshot), b"")
+        link.post(wire.ActorStart(actor.start, actor.snapshot), b"")
         self._feed(host)
 
     def close(self, link: Link) -> None:
@@ -151,14 +151,44 @@ class Hosts(StageOwner):
         if link is None or self._record.is_backlogged or host.sent - host.done > AHEAD_MAX / 2:
             return
         end = min(actor.end, host.done + AHEAD_MAX)
-        calls = actor.calls[host.sent - actor.base : end - actor.base]
-        host.sent = end
+        if host.sent >= actor.base:
+            calls = actor.calls[host.sent - actor.base : end - actor.base]
+            if host.page:
+                host.page = {}
+        elif host.page is not None and host.sent in host.page:
+            calls = [host.page[at] for at in range(host.sent, end) if at in host.page]
+        else:
+            if host.page is not None:
+                host.page = None
+                self._record.archive.later(partial(self._read, host, host.sent))
+            return
+        host.sent = end = host.sent + len(calls)
         work = [(call.arguments, call.answer) for call in calls]
         for part in frames(work, lambda each: size_of(each[0]) + size_of(each[1])):
             link.post(wire.ActorWork(part), b"")
         if 0 < host.save_at <= end and not host.was_asked_to_save:
             host.was_asked_to_save = True
             link.post(wire.ActorWork((), save=True), b"")
+
+    async def _read(self, host: _Host, number: int) -> None:
+        """Read the archived calls that include call `number`, and continue the rebuild."""
+        archive, page = self._record.archive, dict[int, Received]()
+        for blob in archive.may_have((ACTOR_PATH + host.actor, number)):
+            if number in (found := (await archive.read(blob)).lists.get(host.actor, {})):
+                page = found
+        host.page = page
+        if page or host.link is None or host.sent != number:
+            self._feed(host)
+        else:
+            self._cannot_rebuild(host)
+
+    def _cannot_rebuild(self, host: _Host) -> None:
+        name = self._record.table.actors[host.actor].created.name
+        self._actors.fail(
+            f"the actor {name} has lost its worker, and can't be rebuilt: it can't be pickled, and "
+            "there was no room to keep its calls. Give it __getstate__ and __setstate__, or use "
+            "grid.options(stateless=True)"
+        )
 
     def report(
         self, link: Link, message: wire.ActorDone | wire.ActorSnapshot | wire.ActorDiverged

@@ -7,6 +7,7 @@ recorder holds back all later events meanwhile. The actor and its callers don't 
 
 from __future__ import annotations
 
+import errno
 from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import TYPE_CHECKING, Final
@@ -14,9 +15,10 @@ from typing import TYPE_CHECKING, Final
 import trio
 
 from grid.protocol import features
-from grid.protocol.job import FAILED, Stored
+from grid.protocol.errors import BlobLostError, in_one_line
+from grid.protocol.job import FAILED, BlobRef, Stored
 from grid.scheduler.extension import Extension, Run
-from grid.scheduler.recorder import EventRecorder
+from grid.scheduler.recorder import EventRecorder, Recorder
 from grid.storage import payload as payloads
 from grid.storage.blobs.blob import StoreFull
 
@@ -32,6 +34,8 @@ COPY_BYTES_PER_S: Final = 1e6
 """Copying may take `COPY_S` + size / `COPY_BYTES_PER_S`. The rate is that of poor Wi-Fi."""
 AGAIN_S: Final = 1.0
 """The interval at which the current replicas are looked up while a copy is awaited."""
+QUIET_TRIES_MAX: Final = 60
+"""The number of failed attempts to fetch a volume before the user is notified."""
 EPOCHS_MAX: Final = 100
 """The script is restarted if the data of an actor's call is lost before the call is logged. That
 can't be counted in the log, so the job fails instead if it has had this many leaders.
@@ -56,16 +60,64 @@ class ActorKeeping(Extension):
         if data.quota is not None and data.quota.size:
             quota_bytes = min(quota_bytes, data.quota.size)
         actors.record.begin(nursery, data.counts.hold, delete, quota_bytes)
+        fetch = partial(_fetch, data, run.copies if run is not None else None, scheduler.recorder)
+        actors.record.archive.begin(nursery, partial(_put, data), fetch)
+        actors.record.archive.disk_failed = lambda error: actors.fail(
+            f"old calls to actors can't be kept: {in_one_line(error)}. Free some disk space, or "
+            "call grid.checkpoint in the script's loop, which drops the earlier calls"
+        )
         if run is None:
             return
         actors.fail_job = partial(run.end, FAILED, None)
-        if (replica := run.replica) is not None and features.ACTORS in replica.job_state.needs:
-            actors.restore(replica.job_state.actors)
+        if (replica := run.replica) is not None:
+            actors.record.committed = lambda: replica.job_state.actors
+            actors.record.archive.disk_failed = run.disk_failed
+            if features.ACTORS in (state := replica.job_state).needs:
+                actors.restore(state.actors, [each.calls for each in state.checkpoints.values()])
+            if run.copies is not None:
+                for blob, size in state.actors.blobs():
+                    run.copies.add(blob, size, vital=True)
         if isinstance(scheduler.recorder, EventRecorder):
             scheduler.recorder.keep = partial(_keep_or_restart, run)
 
+    async def prepare(self) -> None:
+        if self._actors.script_replay is not None:
+            await self._actors.script_replay.prepare()
+
     def conclude(self) -> str:
         return self._actors.check_script()
+
+
+async def _put(data: JobData, volume: bytes) -> bytes:
+    """Store a volume on this machine, and return its hash. Raises OSError."""
+    try:
+        blob = await data.store.put(volume, owner=data.owner)
+    except StoreFull as error:
+        raise OSError(errno.ENOSPC, in_one_line(error)) from error
+    # No table names the blob yet, so a checkpoint may have released it in the meantime.
+    if not data.store.has(blob):
+        raise FileNotFoundError(errno.ENOENT, "a checkpoint has deleted the new volume")
+    data.store.pin(data.owner, blob)
+    return bytes(blob)
+
+
+async def _fetch(
+    data: JobData, copies: CopyManager | None, recorder: Recorder, volume: BlobRef, tries: int
+) -> bytes | None:
+    """Return a volume's bytes, or None if no machine offers it at present. Raises OSError."""
+    try:
+        if copies is None or await copies.fetch(Stored(volume.id, volume.size, 0, 1, ())):
+            return await data.read(volume)
+    except (StoreFull, BlobLostError) as error:
+        raise OSError(errno.EIO, in_one_line(error)) from error
+    if tries == QUIET_TRIES_MAX:
+        recorder.tell(
+            "volume",
+            "the job waits for a machine that has the earlier answers of its actors: "
+            "switch on the machines that are offline",
+        )
+    await trio.sleep(AGAIN_S)
+    return None
 
 
 async def _keep_or_restart(run: Run, blobs: dict[bytes, int]) -> None:

@@ -1,82 +1,83 @@
-"""Logs the events about actors, and keeps their record within bounds of memory and disk.
+"""Logs the events about actors, and keeps their table small.
 
-The problem. An answer is needed for as long as its caller may run again, and a job may make
-millions of calls, or move terabytes through them. Most callers never run again.
+An answer is needed for as long as its caller may run again, and a job may make millions of calls.
+Whenever the table has grown by `VOLUME_BYTES`, the leader therefore moves its answered calls into a
+volume on disk (see `volumes.py`).
 
-The approach. The table has a budget for its own bytes, and one for the blobs of large arguments and
-answers. Whenever it has grown by a step, the leader drops what is least likely to be needed:
+A job may also move more bytes through its actors than its disks can hold. Rather than fail such a
+job, the leader then deletes large answers that have been read. The table still knows that their
+calls were made, so a rerun that needs one fails the job, and never repeats a call's effect.
 
-1. The answers of tasks whose results are in the log, oldest first. Such a task runs again only if
-   all copies of its result are lost, or if a replay can't match its arguments with the log's.
-2. Only if a budget is still exceeded: the answers of finished nested tasks, and then the older
-   answers of the heaviest running callers, or the calls of an actor that can't be pickled.
-
-The invariant. The table always knows that a call was made. A rerun or rebuild that needs something
-which was dropped therefore fails the job, and never repeats a call's effect.
-
-The actors also get no new calls while the log lags behind. Their callers then wait too.
+The actors get no new calls while the log lags behind. Their callers then wait too.
 """
 
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+import logging
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from typing import TYPE_CHECKING, Final
 
 import trio
 
-from grid.ipc.ranges import RangeSet
 from grid.ipc.wire import Parcel
 from grid.protocol import codec
 from grid.protocol.errors import NotLeadingError, RefusedError
-from grid.replication.state import actors
-from grid.replication.state.actors import RECORD_BYTES, TASK_BYTES, ActorTable, Key, own_blobs
+from grid.replication.state.actors import ActorTable, Answer, Volume, own_blobs, stored_bytes
 from grid.replication.state.events import ActorEvent, ActorSaved, ActorsTrimmed
+from grid.scheduler.actors.archive import Archive
+from grid.scheduler.actors.volumes import ROWS_MAX, VOLUME_BYTES, Draft, OpenWork
 
 if TYPE_CHECKING:
-    from grid.scheduler.actors.callers import Link
     from grid.scheduler.tasks.dispatcher import Dispatcher
 
-TABLE_BYTES: Final = 20 << 20
-"""The budget of the table itself. It is a part of each snapshot of the log, which has 32 MiB."""
+URGENT_BYTES: Final = 20 << 20
+"""Beyond this size of the table, replicas that can't read volumes have to leave the job."""
 TABLE_BYTES_MAX: Final = 28 << 20
-"""The job fails if the table can't be trimmed to this size."""
-STORED_BYTES: Final = 4 << 30
-STORE_SHARE: Final = 0.25
-"""The budget for blobs is `STORED_BYTES`, or this share of the job's room if that is less."""
-CROWDED_SHARE: Final = 0.75
-FINISHED_SHARE: Final = 0.5
-"""Once the record takes `CROWDED_SHARE` of a budget, finished tasks keep only this share."""
-STEP_SHARE: Final = 0.125
-"""The share of a budget by which the record grows between two trims, and by which the log may lag.
+"""The table is a part of each snapshot of the log, which has 32 MiB. At this size the actors wait
+for the next volume, and the leader gives up if it can't store one.
 """
+STORE_SHARE: Final = 1 / 3
+"""The share of the job's disk space that the record may fill before large answers are deleted.
+Replicas keep copies only up to half of their space.
+"""
+STEP_SHARE: Final = 0.125
+STEP_BYTES_MAX: Final = 512 << 20
+"""Blobs are counted each time that they have grown by a step, which is the lesser of this size and
+`STEP_SHARE` of their room. The log may lag by one step.
+"""
+LAG_BYTES_MAX: Final = 2560 << 10
+"""The size of the events by which the log may lag."""
 EVENT_BYTES_MAX: Final = 512 << 10
 """The limit on one event, which must fit into an entry of the log."""
-TRIMMED_MAX: Final = 8_000
-"""The most callers that one event drops, so that it stays below `EVENT_BYTES_MAX`."""
 DROPPED: Final = Parcel(b"dropped")
 """The snapshot of an actor that can't be pickled, once its calls have been dropped."""
+log = logging.getLogger(__name__)
 
 
 class Record:
-    """The leader's own table of one job. `links` has the processes in which each caller runs."""
+    """The leader's own table of one job. `open_work` says which callers are running."""
 
-    def __init__(self, scheduler: Dispatcher, links: Mapping[bytes, Sequence[Link]]) -> None:
+    def __init__(self, scheduler: Dispatcher, open_work: Callable[[], OpenWork]) -> None:
         self.table = ActorTable()
+        self.committed: Callable[[], ActorTable] = lambda: self.table
+        """A function that returns the replica's table. Only that one has the answers' turns."""
+        self.archive = Archive(lambda: self.table.volumes)
         self.hold: Callable[[bytes], bool] = lambda blob: True
         """A function that keeps `grid.discard` from deleting a blob, unless that is too late."""
         self.caught_up: Callable[[], None] = lambda: None
         self.unpicklable: dict[bytes, None] = {}
         self._scheduler = scheduler
-        self._links = links
+        self._open_work = open_work
         self._nursery: trio.Nursery | None = None
         self._delete: Callable[[list[bytes]], Awaitable[None]] | None = None
-        self._budgets = TABLE_BYTES, STORED_BYTES
+        self._room_bytes = self._step_bytes = STEP_BYTES_MAX
         self._blobs: dict[bytes, int] = {}
-        """The size of each blob that holds arguments or an answer, and has not been deleted."""
+        """The size of each blob that holds arguments or an answer of a call in the table."""
+        self._is_archiving = False
         self._steps = 0.0
         self._size = 0
-        """`_steps` counts the growth since the last trim, when the table had the size `_size`."""
+        """`_steps` counts the blobs' growth. `_size` is the table's size after the last volume."""
         self._lag_steps = 0.0
         """The size of the events that may not be committed yet."""
         self._is_flushing = False
@@ -90,7 +91,8 @@ class Record:
     ) -> None:
         """Prepare for events. `delete` deletes blobs once the events so far are committed."""
         self._nursery, self.hold, self._delete = nursery, hold, delete
-        self._budgets = TABLE_BYTES, max(1, min(STORED_BYTES, int(STORE_SHARE * quota_bytes)))
+        self._room_bytes = int(STORE_SHARE * quota_bytes)
+        self._step_bytes = max(1, min(STEP_BYTES_MAX, int(STEP_SHARE * self._room_bytes)))
 
     def restore(self, table: ActorTable) -> None:
         """Continue the table of earlier leaders."""
@@ -103,8 +105,15 @@ class Record:
         for caller in table.callers.values():
             if caller.weigh(0, caller.end)[1]:
                 self._blobs.update(own_blobs(made.answer for _, made in caller.items()))
+        for volume in table.volumes.values():
+            self._entrust(volume)
 
-    def add(self, event: ActorEvent, parcels: Sequence[Parcel] = ()) -> list[Key]:
+    def _entrust(self, volume: Volume) -> None:
+        """Leave the blobs that a volume refers to alone. They are deleted together with it."""
+        for blob in volume.blobs:
+            self._blobs.pop(blob, None)
+
+    def add(self, event: ActorEvent, parcels: Sequence[Parcel] = ()) -> list[Answer]:
         """Apply and log an event with these `parcels`, and return the calls that it has answered.
 
         Raises RefusedError if the event is too large.
@@ -112,9 +121,9 @@ class Record:
         size, answered = check_size(event), self.table.apply(event)
         blobs = {blob: size for each in parcels for blob, size in each.blobs if self.hold(blob)}
         self._scheduler.recorder.actor(event, blobs)
-        self._lag_steps += size / (STEP_SHARE * self._budgets[0])
+        self._lag_steps += size / LAG_BYTES_MAX
         if blobs:
-            steps = actors.stored_bytes(parcels) / (STEP_SHARE * self._budgets[1])
+            steps = stored_bytes(parcels) / self._step_bytes
             self._lag_steps += steps
             if not isinstance(event, ActorSaved):
                 self._steps += steps
@@ -147,7 +156,7 @@ class Record:
     @property
     def is_backlogged(self) -> bool:
         """True if the actors must get no calls until `caught_up` is called."""
-        return self._lag_steps > 1
+        return self._lag_steps > 1 or (self._is_archiving and self.table.size > TABLE_BYTES_MAX)
 
     async def _flush(self) -> None:
         with contextlib.suppress(NotLeadingError):
@@ -157,88 +166,88 @@ class Record:
                 self.caught_up()
             self._is_flushing = False
 
-    # ---- trimming ----
+    # ---- keeping the table small ----
 
-    def trim(self) -> bool:
-        """Trim the table if that is due. Return False if it remains too large."""
-        self._size = min(self._size, self.table.size)
-        if self._steps < 1 and self.table.size - self._size < STEP_SHARE * self._budgets[0]:
-            return True
+    def tidy(self) -> None:
+        """Free blobs and begin a volume, if that is due. Call this when the table has grown."""
+        table = self.table
+        self._size = min(self._size, table.size)
+        if self._is_archiving or (self._steps < 1 and table.size - self._size < VOLUME_BYTES):
+            return
+        self._steps = 0.0
+        # An empty event drops the calls of the methods that no rebuild will repeat.
+        self.add(ActorsTrimmed((), ()))
         self._free_unused()
-        for share, are_nested in (CROWDED_SHARE, False), (1, True):
-            if self._is_over(0, share) or self._is_over(1, share):
-                self._drop_tasks(are_nested)
-        for kind in 0, 1:
-            spare = {name: links[0].spare for name, links in self._links.items() if len(links) == 1}
-            while self._is_over(kind) and self._drop_heaviest(kind, spare):
-                self._free_unused()
-        self._steps, self._size = 0.0, self.table.size
-        return self.table.size <= TABLE_BYTES_MAX
-
-    def _is_over(self, kind: int, share: float = 1) -> bool:
-        """Return whether the table (`kind` 0) or its blobs (1) exceed `share` of their budget."""
-        used = sum(self._blobs.values()) if kind else self.table.size
-        return used > share * self._budgets[kind]
+        archived = sum(volume.size + volume.stored_bytes for volume in table.volumes.values())
+        if (excess := archived + sum(self._blobs.values()) - self._room_bytes) > 0:
+            self._drop(excess)
+            self._free_unused()
+        if table.size - self._size >= VOLUME_BYTES / 2 and self._nursery is not None:
+            self._is_archiving = True
+            self._nursery.start_soon(self._archive)
 
     def _free_unused(self) -> None:
-        used = dict(self.table.blobs()) if self._blobs else {}
+        used = dict(self.table.recent_blobs()) if self._blobs else {}
         self._free([blob for blob in self._blobs if blob not in used])
 
-    def _drop_tasks(self, are_nested: bool) -> None:
-        """Drop the finished tasks, except the newest. Their parents may run if `are_nested`."""
-        ledger, dropped = self._scheduler.ledger, []
-        room, stored_room = (FINISHED_SHARE * budget for budget in self._budgets)
-        for identity, caller in reversed(self.table.callers.items()):
-            index, task = caller.origin.stage, int.from_bytes(identity[-TASK_BYTES:])
-            while not are_nested and index in ledger and (parent := ledger.stage(index).parent):
-                index, task = parent
-            stage = ledger.stage(index) if index in ledger else None
-            # A stage is also cancelled when the script dies, and its replay then needs the answers.
-            if stage is not None and task in stage.settled and (are_nested or not stage.cancelled):
-                size, stored = caller.weigh(0, caller.end)
-                room, stored_room = room - size - 2 * RECORD_BYTES, stored_room - stored
-                is_old = room < 0 or (stored > 0 and stored_room < 0)
-                if is_old and not any(link.wanted for link in self._links.get(identity, ())):
-                    dropped.append(caller.origin)
-        # Even an empty event drops the calls of the methods that no rebuild will repeat.
-        for at in range(0, max(1, len(dropped)), TRIMMED_MAX):
-            stages: dict[tuple[bytes, int], RangeSet] = {}
-            for origin in dropped[at : at + TRIMMED_MAX]:
-                key = origin.identity[:-TASK_BYTES], origin.root
-                task = int.from_bytes(origin.identity[-TASK_BYTES:])
-                stages.setdefault(key, RangeSet()).add(task, task + 1)
-            self.add(ActorsTrimmed(tuple((*key, tuple(each)) for key, each in stages.items()), ()))
-        self._free_unused()
+    async def _archive(self) -> None:
+        """Move the answered calls into volumes. If that fails, they stay until the next try."""
+        recorder = self._scheduler.recorder
+        try:
+            while await recorder.allows_history(self.table.size > URGENT_BYTES):
+                await recorder.flushed()
+                draft = Draft(self.committed(), self._open_work())
+                if draft.callers or draft.lists:
+                    await self._store(draft)
+                if not draft.is_full:
+                    break
+        except NotLeadingError:
+            return
+        except OSError as error:
+            log.warning("old calls to actors can't be moved to the disk: %s", error)
+            if self.table.size > TABLE_BYTES_MAX:
+                self.archive.disk_failed(error)
+        self._is_archiving, self._size = False, self.table.size
+        self.caught_up()
 
-    def _drop_heaviest(self, kind: int, spare: dict[bytes, tuple[int, int]]) -> bool:
-        """Drop the older half of the heaviest callers' `spare` calls, or else the calls of an
-        unpicklable actor, if they weigh more. Return False if there is nothing to drop.
+    async def _store(self, draft: Draft) -> None:
+        data = await trio.to_thread.run_sync(draft.encode)
+        blob = await self.archive.put(data)
+        event = draft.event(blob, len(data), self.table, self._open_work())
+        self.add(event, [Parcel(b"", ((blob, len(data)),))])
+        self._entrust(self.table.volumes[blob])
+
+    def _drop(self, excess_bytes: int) -> None:
+        """Drop answers whose blobs take about `excess_bytes`, so that the disk doesn't fill up.
+
+        Finished tasks go first, because they hardly ever run again. The heaviest running callers
+        follow, and finally the calls of actors that can't be pickled.
         """
-        weights = {
-            identity: caller.weigh(lo, hi)[kind]
-            for identity, (lo, hi) in spare.items()
-            if lo < hi and (caller := self.table.callers.get(identity)) is not None
-        }
-        heaviest = max(weights.values(), default=0)
+        work, found = self._open_work(), []
+        for identity, caller in self.table.callers.items():
+            is_open = work.has(caller.origin)
+            lo, hi = work.spare(identity) if is_open else (0, caller.end)
+            if lo < hi and (weight := caller.weigh(lo, hi)[1]):
+                found.append((is_open, -weight, identity, lo, hi))
+        calls, is_needed = [], False
+        for is_open, saving, identity, lo, hi in sorted(found)[:ROWS_MAX]:
+            if excess_bytes > 0:
+                calls.append((identity, lo, hi))
+                excess_bytes, is_needed = excess_bytes + saving, is_open
+        self.add(ActorsTrimmed((), tuple(calls)))
+        # The list of an actor that can't be pickled keeps the blobs of its answers too.
         for identity in self.unpicklable:
             actor = self.table.actors[identity]
-            calls = actor.calls[: actor.answered - actor.base]
-            parcels = (each for call in calls for each in (call.arguments, call.answer))
-            weight = (
-                actors.stored_bytes(parcels) if kind else sum(map(actors.received_bytes, calls))
-            )
-            if weight and weight >= heaviest:
+            parcels = [each for call in actor.calls for each in (call.arguments, call.answer)]
+            if stored_bytes(parcels) > (0 if excess_bytes > 0 else self._step_bytes):
                 self.add(ActorSaved(identity, actor.answered, DROPPED))
-                return True
-        halves: list[tuple[bytes, int, int]] = []
-        for identity, weight in weights.items():
-            if 2 * weight > heaviest and len(halves) < TRIMMED_MAX:
-                lo, hi = spare[identity]
-                spare[identity] = (lo + hi + 1) // 2, hi
-                halves.append((identity, lo, spare[identity][0]))
-        if halves:
-            self.add(ActorsTrimmed((), tuple(halves)))
-        return bool(halves)
+                is_needed = True
+        if is_needed:
+            self._scheduler.recorder.tell(
+                "actors",
+                "the calls to actors are filling the disk, so large ones are being deleted, and "
+                "the job may fail if it loses a machine: call grid.checkpoint in the loop of calls",
+            )
 
 
 def check_size(value: object) -> int:

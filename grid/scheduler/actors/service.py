@@ -5,25 +5,36 @@ earlier calls, and gets their recorded answers. Anything else fails the job.
 
 Every change is an event. It is applied to the leader's own `ActorTable` and given to the recorder
 before control returns to the event loop. Whatever a process does with an answer therefore enters
-the log after that answer. All methods are synchronous, and none does I/O itself.
+the log after that answer. A rerun's calls may have to wait while their records are read from the
+archive. All other calls are handled at once.
 """
 
 from __future__ import annotations
 
 import itertools
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
 import msgspec
 
 from grid.ipc import wire
-from grid.ipc.ranges import RangeSet
+from grid.ipc.ranges import Range
 from grid.protocol.errors import RefusedError
 from grid.replication.state.actors import SCRIPT, TASK_BYTES, ActorTable, Caller, size_of
-from grid.replication.state.events import ActorCalled, ActorCreated, ActorEvent, ActorsTrimmed
+from grid.replication.state.events import (
+    ActorCalled,
+    ActorCreated,
+    ActorEvent,
+    ActorsArchived,
+    ActorsTrimmed,
+    Origin,
+)
 from grid.scheduler.actors.callers import GIVEN_BACK, Link, Waits, origin_of, stage_origin, step
 from grid.scheduler.actors.hosts import FAILURE_CHARS_MAX, Hosts, frames
-from grid.scheduler.actors.record import TABLE_BYTES_MAX, Record, check_size
+from grid.scheduler.actors.record import Record, check_size
+from grid.scheduler.actors.script_replay import ScriptReplay
+from grid.scheduler.actors.volumes import HEADER, OpenWork
 from grid.scheduler.tasks.dispatcher import Dispatcher, Function, Item
 
 if TYPE_CHECKING:
@@ -48,6 +59,7 @@ class Actors:
         """True if the job has actors, or may have had some under an earlier leader."""
         self.fail_job: Callable[[str], None] = lambda why: None
         self.script: Link | None = None
+        self.script_replay: ScriptReplay | None = None
         self._scheduler = scheduler
         self._links: dict[bytes, list[Link]] = {}
         """The processes in which each caller runs."""
@@ -56,7 +68,9 @@ class Actors:
         self._is_starved = False
         """True if an actor's queued tasks have got no slot between the last two sweeps."""
         self.waits = Waits()
-        self.record = Record(scheduler, self._links)
+        self.record = Record(
+            scheduler, lambda: OpenWork(scheduler.ledger, self.hosts.stages, self._links)
+        )
         self.hosts = Hosts(scheduler, self)
         self.record.caught_up = self.hosts.feed
 
@@ -68,12 +82,20 @@ class Actors:
     @property
     def is_busy(self) -> bool:
         """True if some call has no answer yet."""
-        return any(actor.answered < actor.end for actor in self.table.actors.values())
+        return self.record.archive.is_busy or any(
+            actor.answered < actor.end for actor in self.table.actors.values()
+        )
 
-    def restore(self, table: ActorTable) -> None:
-        """Take over the actors of earlier leaders. `replayer` must be set by then."""
+    def restore(self, table: ActorTable, skipped: list[Range]) -> None:
+        """Take over the actors of earlier leaders. `replayer` must be set by then.
+
+        `skipped` has the positions of the script's calls that its checkpoints replace.
+        """
         self.exist = True
         self.record.restore(table)
+        if self.replayer is not None:
+            order, archive = self.replayer.order, self.record.archive
+            self.script_replay = ScriptReplay(order, archive, self.table.volumes, skipped)
         for identity, actor in self.table.actors.items():
             if actor.failure is None:
                 self.hosts.start(actor.created, actor.created.stage)
@@ -135,54 +157,120 @@ class Actors:
 
     def call(self, link: Link, message: wire.ActorCalls) -> None:
         """Take consecutive calls of one caller. Calls that are known get their earlier answers."""
-        if not self._admit(link, message.caller, message.first):
-            return
-        actor = self.table.actors.get(message.actor)
-        if actor is None:
-            self.fail("an actor of another job was called: make it in this job, with grid.actor")
-            return
+        link.queued.append(message)
+        if len(link.queued) == 1:
+            self._drain(link)
+
+    def _drain(self, link: Link) -> None:
+        """Handle the queued calls, up to the first whose record must be read from the archive."""
+        while link.queued and self._admit(link, link.queued[0].caller, link.queued[0].first):
+            message, origin = link.queued[0], link.origin
+            caller, repeated = self.table.callers.get(origin.identity), []
+            if caller is None and self.table.was_trimmed(origin.identity):
+                self._dropped(message)
+                return
+            if caller is None and self.record.archive.may_have((origin.path, HEADER)):
+                self._drain_after(link, partial(self._recall, origin))
+                return
+            if caller is not None and message.first < caller.end:
+                if message.first not in link.page:
+                    link.page = caller.page(message.first)
+                if message.first not in link.page:
+                    self._drain_after(link, partial(self._read, link, message))
+                    return
+                positions = range(message.first, message.first + len(message.calls))
+                repeated = list(itertools.takewhile(link.page.__contains__, positions))
+            link.queued.popleft()
+            if 0 < (count := len(repeated)) < len(message.calls):
+                rest = {"first": message.first + count, "calls": message.calls[count:]}
+                link.queued.appendleft(msgspec.structs.replace(message, **rest))
+                message = msgspec.structs.replace(message, calls=message.calls[:count])
+            if message.actor not in self.table.actors:
+                self.fail(
+                    "an actor of another job was called: make it in this job, with grid.actor"
+                )
+                return
+            link.spare = message.spare
+            self.record.adopt(message.caller[:2], (arguments for _, arguments in message.calls))
+            (self._repeat if repeated else self._append)(link, message)
+
+    def _append(self, link: Link, message: wire.ActorCalls) -> None:
+        """Add new calls to their actor's list."""
         origin, end = link.origin, message.first + len(message.calls)
-        repeated = self._repeated(link, message, actor.created.name)
-        if repeated is None:
-            return
-        parcels = [arguments for _, arguments in message.calls]
-        self.record.adopt(message.caller[:2], parcels)
-        self.record.free(parcels[: len(repeated)])
-        link.spare = message.spare
-        link.wanted.update(range(message.first, end))
-        self._release(link, [at for at, made in enumerate(repeated, message.first) if made])
-        if calls := message.calls[len(repeated) :]:
-            refusal = self._cycle(origin.owner, message.actor) if origin.owner else None
-            event = ActorCalled(message.actor, origin, end - len(calls), calls, refusal)
-            if origin.owner and refusal is None and actor.failure is None:
-                check_size(event)
-                self.waits.add(origin.owner, message.actor, len(calls))
-            self.publish(event, parcels[len(repeated) :])
+        refusal = self._cycle(origin.owner, message.actor) if origin.owner else None
+        event = ActorCalled(message.actor, origin, message.first, message.calls, refusal)
+        if origin.owner and refusal is None and self.table.actors[message.actor].failure is None:
+            check_size(event)
+            self.waits.add(origin.owner, message.actor, len(message.calls))
+        link.wanted.update(dict.fromkeys(range(message.first, end)))
+        self.publish(event, [arguments for _, arguments in message.calls])
         self._reach(origin.identity, link.peer, message.caller[0], end)
 
-    def _repeated(self, link: Link, message: wire.ActorCalls, name: str) -> list[bool] | None:
-        """Return, for each of the first calls that was made before, whether it has an answer.
-
-        If one of them differs from the record or is missing there, fail the job and return None.
-        """
-        caller, found = self.table.callers.get(link.origin.identity), []
-        if caller is None and not self.table.was_trimmed(link.origin.identity):
-            return []
-        for position, (digest, _) in enumerate(message.calls, message.first):
-            if caller is not None and position >= caller.end:
-                break
-            if caller is None or (made := caller.get(position)) is None:
-                self.fail(
-                    f"{self._name(message.caller)} ran again, but the answer to its call number "
-                    f"{position + 1} to an actor ({name}) was dropped, because the job has had "
-                    "more answers than it can keep. Call grid.checkpoint in long loops of calls"
-                )
-                return None
+    def _repeat(self, link: Link, message: wire.ActorCalls) -> None:
+        """Answer calls that are all in `link.page`. Fail the job if one differs from its record."""
+        answered, end = [], message.first + len(message.calls)
+        for position, (digest, arguments) in enumerate(message.calls, message.first):
+            made = link.page[position]
             if made.digest != digest:
-                self._differs(message.caller, position, name)
-                return None
-            found.append(made.answer is not None)
-        return found
+                self._differs(
+                    message.caller, position, self.table.actors[message.actor].created.name
+                )
+                return
+            link.wanted[position] = made.answer if arguments.data else wire.ANSWERED_AHEAD
+            if made.answer is not None:
+                answered.append(position)
+        self.record.free(arguments for _, arguments in message.calls)
+        self._reach(link.origin.identity, link.peer, message.caller[0], end)
+        self._release(link, answered)
+        if link is self.script and self.script_replay is not None:
+            self.script_replay.send_ahead(link, end)
+
+    # ---- reading the archive ----
+
+    def _drain_after(self, link: Link, read: Callable[[], Awaitable[object]]) -> None:
+        async def resume() -> None:
+            await read()
+            try:
+                if not self._has_failed:
+                    self._drain(link)
+            except RefusedError as error:
+                self.close(link)
+                (self.fail if link.caller == (-1, -1, -1) else link.end)(str(error))
+
+        self.record.archive.later(resume)
+
+    async def _recall(self, origin: Origin) -> Caller:
+        """Put a caller that may have finished before into the table, with its number of calls."""
+        end = 0
+        for blob in self.record.archive.may_have((origin.path, HEADER)):
+            if found := (await self.record.archive.read(blob)).callers.get(origin.path):
+                end = max(end, found.end)
+        self.publish(ActorCalled(next(iter(self.table.actors)), origin, end, ()), ())
+        # The table drops a method's call at once if its actor has a later snapshot.
+        return self.table.callers.get(origin.identity) or Caller(origin, {})
+
+    async def _read(self, link: Link, message: wire.ActorCalls) -> None:
+        """Set `link.page` to the archived calls that include the first of `message`."""
+        path, position = link.origin.path, message.first
+        for blob in self.record.archive.may_have((path, position)):
+            found = (await self.record.archive.read(blob)).callers.get(path)
+            if found is not None and position in (page := found.page(position)):
+                if link is self.script and self.script_replay is not None:
+                    await self.script_replay.place(blob, found)
+                if link.origin.path == path:
+                    link.page = page
+                return
+        if link.queued:
+            self._dropped(message)
+
+    def _dropped(self, message: wire.ActorCalls) -> None:
+        self.fail(
+            f"{self._name(message.caller)} ran again, but the answer to its call number "
+            f"{message.first + 1} to an actor was dropped, because there was no room to keep it. "
+            "Call grid.checkpoint in long loops of calls"
+        )
+
+    # ---- callers ----
 
     def _admit(self, link: Link, caller: wire.Caller, position: int) -> bool:
         """Return whether to listen to this attempt of a caller. If not, its worker is ended."""
@@ -203,7 +291,7 @@ class Actors:
             for other in list(self._links.get(link.origin.identity, ())):
                 if other.caller == caller:
                     other.is_superseded = True
-                    (self.dismiss if other.wanted else self._leave)(other)
+                    (self.dismiss if other.wanted or other.queued else self._leave)(other)
             self._links.setdefault(link.origin.identity, []).append(link)
         return True
 
@@ -225,7 +313,9 @@ class Actors:
     def _name(self, caller: wire.Caller) -> str:
         if caller[0] < 0:
             return "the script"
-        return f"task {caller[1]} of {self._scheduler.ledger.stage(caller[0]).name}"
+        ledger = self._scheduler.ledger
+        name = ledger.stage(caller[0]).name if caller[0] in ledger else f"stage {caller[0]}"
+        return f"task {caller[1]} of {name}"
 
     def _differs(self, caller: wire.Caller, position: int, name: str) -> None:
         self.fail(
@@ -240,33 +330,54 @@ class Actors:
             reached = caller.reached = caller.reached or {}
             reached[peer, index] = max(end, reached.get((peer, index), 0))
 
-    def _tasks(self, index: int, lo: int, hi: int) -> Iterable[tuple[int, Caller]]:
-        """Yield the unsettled tasks of [lo, hi) that have made calls in any run."""
-        ledger, callers = self._scheduler.ledger, self.table.callers
-        if callers and index in ledger and (stage := ledger.stage(index)).has(lo, hi):
-            identity = stage_origin(ledger, self.hosts.stages, stage).identity
-            for task in range(lo, hi):
-                caller = callers.get(identity + task.to_bytes(TASK_BYTES))
-                if caller is not None and task not in stage.settled:
-                    yield task, caller
+    def _visit(self, index: int, lo: int, hi: int, visit: Callable[[int, Caller], object]) -> None:
+        """Call `visit` with each unsettled task of [lo, hi) that has made calls in any run.
+
+        A task that has to be looked up in the archive is visited later.
+        """
+        ledger, archive = self._scheduler.ledger, self.record.archive
+        if not (
+            self.table.actors and index in ledger and (stage := ledger.stage(index)).has(lo, hi)
+        ):
+            return
+
+        async def visit_archived(task: int, origin: Origin) -> None:
+            visit(task, await self._recall(origin))
+
+        above = stage_origin(ledger, self.hosts.stages, stage)
+        for task in itertools.chain.from_iterable(
+            itertools.starmap(range, stage.settled.gaps(lo, hi))
+        ):
+            number = task.to_bytes(TASK_BYTES)
+            if (caller := self.table.callers.get(above.identity + number)) is not None:
+                visit(task, caller)
+            elif archive.may_have((above.path + number, HEADER)):
+                origin = origin_of(ledger, self.hosts.stages, (index, task, -1))
+                archive.later(partial(visit_archived, task, origin))
 
     def resumed(self, peer: bytes, index: int, task: int) -> None:
         """Note that a task starts from its checkpoint, and so needn't repeat all its calls."""
-        for _, caller in self._tasks(index, task, task + 1):
+
+        def reach_end(_: int, caller: Caller) -> None:
             self._reach(caller.origin.identity, peer, index, caller.end)
+
+        self._visit(index, task, task + 1, reach_end)
 
     def failed(self, peer: bytes, index: int, task: int) -> None:
         """Note that a task's run on `peer` has failed, so that the next must repeat its calls."""
-        for _, caller in self._tasks(index, task, task + 1):
-            _take_reached(caller, peer, index)
+        self._visit(index, task, task + 1, lambda _, caller: _take_reached(caller, peer, index))
 
     def may_complete(self, peer: bytes, index: int, lo: int, hi: int) -> bool:
-        """Return whether the tasks' runs on `peer` made all their calls. If not, fail the job."""
-        for task, caller in self._tasks(index, lo, hi):
+        """Fail the job unless the tasks' runs on `peer` made all their calls. Return False if the
+        job has failed. An archived task that has repeated no call at all fails it a moment later.
+        """
+
+        def check(task: int, caller: Caller) -> None:
             if why := self._shortfall(caller, peer, (index, task, -1)):
                 self.fail(why)
-                return False
-        return True
+
+        self._visit(index, lo, hi, check)
+        return not self._has_failed
 
     def check_script(self) -> str:
         """Return the job's error if the script has ended without repeating its calls, or ""."""
@@ -293,18 +404,18 @@ class Actors:
 
     def publish(self, event: ActorEvent, parcels: Sequence[wire.Parcel]) -> None:
         """Record an event with these `parcels`, and pass on the calls or answers in it."""
-        assert not isinstance(event, ActorsTrimmed), "only the record trims itself"
+        assert not isinstance(event, ActorsTrimmed | ActorsArchived), (
+            "only the record tidies itself"
+        )
         answered = self.record.add(event, parcels)
         self.hosts.feed(event.actor)
-        for identity, keys in itertools.groupby(answered, lambda key: key[0]):
-            positions = [position for _, position in keys]
+        for identity, group in itertools.groupby(answered, lambda each: each[0]):
+            answers = list(group)
             for link in list(self._links.get(identity, ())):
-                self._release(link, [each for each in positions if each in link.wanted])
-        if not self.record.trim():
-            self.fail(
-                f"the calls to actors that may still be needed take over {TABLE_BYTES_MAX >> 20} "
-                "MiB: call grid.checkpoint in the script's loop, which drops the earlier calls"
-            )
+                found = {at: answer for _, at, answer in answers if at in link.wanted}
+                link.wanted.update(found)
+                self._release(link, list(found))
+        self.record.tidy()
 
     def _release(self, link: Link, positions: list[int]) -> None:
         """Send answers. A replayed script gets them in their recorded order among its results."""
@@ -316,8 +427,10 @@ class Actors:
         if link is not self.script or replayer is None or not replayer.keeps_order:
             self._send(link, positions)
             return
-        for lo, hi in RangeSet((position, position + 1) for position in positions):
-            for offer in replayer.in_order(wire.ACTOR_CALLS, lo, hi, Item()):
+        # Consecutive positions have the same distance from their places in the list.
+        for _, group in itertools.groupby(enumerate(positions), lambda pair: pair[1] - pair[0]):
+            run = list(group)
+            for offer in replayer.in_order(wire.ACTOR_CALLS, run[0][1], run[-1][1] + 1, Item()):
                 self._scheduler.deliver(*offer)
 
     def deliver(self, lo: int, hi: int) -> None:
@@ -326,11 +439,11 @@ class Actors:
             self._send(self.script, range(lo, hi))
 
     def _send(self, link: Link, positions: Iterable[int]) -> None:
-        caller, answers = self.table.callers.get(link.origin.identity), []
-        for position in positions:
-            link.wanted.discard(position)
-            if caller is not None and (made := caller.get(position)) and made.answer is not None:
-                answers.append((position, made.answer))
+        answers = [
+            (position, answer)
+            for position in positions
+            if (answer := link.wanted.pop(position, None)) and answer is not wire.ANSWERED_AHEAD
+        ]
         for part in frames(answers, lambda each: size_of(each[1])):
             link.post(wire.ActorAnswers(part), b"")
 
@@ -367,6 +480,7 @@ class Actors:
                 del self._links[link.origin.identity]
         link.wanted.clear()
         link.held.clear()
+        link.page = {}
 
     def dismiss(self, link: Link) -> None:
         """End a worker whose attempt has been replaced."""
@@ -376,6 +490,7 @@ class Actors:
     def close(self, link: Link) -> None:
         """Forget a process that is gone. Its calls still take effect."""
         self._leave(link)
+        link.queued.clear()
         self.hosts.close(link)
         if link is self.script:
             self.script = None

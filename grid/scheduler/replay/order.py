@@ -78,6 +78,14 @@ class Order(Generic[T]):
         # turn.
         places.put(lo, hi, (turn - lo, 0, 0, 0, 0, 0, 0), None)
 
+    def expect(self, lo: int, hi: int) -> None:
+        """Add the turns [lo, hi). No higher turn may have been delivered yet.
+
+        A part of the record that is read on demand needs only its lowest turn to be expected from
+        the start. That holds back all later results until the part is read and adds the others.
+        """
+        self._expected.add(lo, hi)
+
     def cuts(self, stage: int, lo: int, hi: int) -> list[tuple[int, int, int]]:
         """Split [lo, hi) into parts with consecutive turns, which must be offered separately.
 
@@ -133,9 +141,17 @@ class Order(Generic[T]):
             for lo, hi, turn in self.cuts(offer.stage, offer.lo, offer.hi):
                 if turn >= 0:
                     self._expected.remove(turn, turn + hi - lo)
+            self._forget(offer.stage, offer.lo, offer.hi)
             out.append(offer)
         if not self._expected:
             out += self._new
             self._new = []
             self._places = {}
         return out
+
+    def _forget(self, stage: int, lo: int, hi: int) -> None:
+        """Forget the turns of delivered tasks, so that memory doesn't grow during a long replay."""
+        if (places := self._places.get(stage)) is not None:
+            places.cut(lo, hi)
+            if next(iter(places), None) is None:
+                del self._places[stage]

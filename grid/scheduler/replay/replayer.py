@@ -146,6 +146,7 @@ class Replayer:
         self._needs_discarded = recorded.needs_discarded
         self._comparing: dict[int, _Comparing] = {}
         self._replay = recorded.matcher
+        self.order = recorded.matcher.order
         self._scheduler = scheduler
         self._recorder = recorder
         self._copies = copies

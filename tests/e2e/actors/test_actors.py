@@ -283,7 +283,7 @@ grid.options(retries=1).submit(retried).result()
 """
     done = peer.job(script + uses)
     assert done.out == "2000000\n", done.err
-    assert "the answer to its call number 1 to an actor (Weights) was dropped" in done.said
+    assert "the answer to its call number 1 to an actor was dropped" in done.said
     done = peer.job(script + "w = grid.actor(Weights, False); swap(w, 10); w.crash().result()")
     assert "the actor Weights has lost its worker, and can't be rebuilt" in done.said
 

@@ -67,7 +67,13 @@ def test_long_runs_of_answers_are_compressed_and_can_be_dropped_in_part() -> Non
     script = state_after(*more, events.ActorsTrimmed((), ((b"", 2, count - 2),))).actors.callers[
         b""
     ]
-    assert [at for at in range(count + 2) if script.get(at)] == [0, 1, count - 2, count - 1, count]
+    assert [at for at in range(count + 2) if at in script.page(at)] == [
+        0,
+        1,
+        count - 2,
+        count - 1,
+        count,
+    ]
     assert list(script.turns()) == [(0, 2, 0), (count - 2, count + 1, count - 2)]
     assert script.end == count + 1
 

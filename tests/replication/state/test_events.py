@@ -18,6 +18,7 @@ from grid.replication.state.events import (
     ActorCalled,
     ActorCreated,
     ActorDied,
+    ActorsArchived,
     ActorSaved,
     ActorsTrimmed,
     Checkpointed,
@@ -69,6 +70,7 @@ EXAMPLES: list[JobEvent] = [
     ActorSaved(b"a", 8, Parcel(b"stored", ((b"b", 9),))),
     ActorDied(b"a", Parcel(b"", (), ("raised", "OSError", "no", ""))),
     ActorsTrimmed(((b"stage", 3, ((0, 9),)),), ((b"", 0, 5),)),
+    ActorsArchived(b"v", 9, (((b"", 0), (b"", 5)),), (3, 0), (b"task",), ((b"", 0, 5),), ()),
 ]
 
 

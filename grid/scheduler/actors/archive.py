@@ -1,0 +1,115 @@
+"""Finds the calls to actors that have moved into volumes, for the reruns that need them.
+
+`volumes.py` explains volumes, their keys and their spans. Whether a key may be in any volume is
+answered from memory, in logarithmic time. Volumes are read one at a time and in the order of the
+requests, so the steps that concern one caller never overtake each other.
+"""
+
+from __future__ import annotations
+
+import bisect
+import errno
+import itertools
+from collections import deque
+from collections.abc import Awaitable, Callable
+from typing import Final, TypeAlias
+
+import trio
+
+from dht.core.bounded import BoundedTable
+from grid.protocol.job import BlobRef
+from grid.replication.state.actors import Volume
+from grid.replication.state.events import ArchiveKey
+from grid.scheduler.actors.volumes import Contents, decoder
+
+CACHED_MAX: Final = 3
+"""The number of volumes that stay in memory after a read. Each takes up to about 8 MB there."""
+
+Fetch: TypeAlias = Callable[[BlobRef, int], Awaitable[bytes | None]]
+"""Gets a volume and the number of earlier tries. It returns None if it should be called again."""
+
+
+class Archive:
+    """The volumes of one job, as its leader reads them. `begin` must be called first."""
+
+    put: Callable[[bytes], Awaitable[bytes]]
+    """A function that stores a volume and returns its hash. It raises OSError."""
+    disk_failed: Callable[[OSError], None]
+    """A function that ends this run, because volumes can't be stored or read here."""
+
+    def __init__(self, volumes: Callable[[], dict[bytes, Volume]]) -> None:
+        """`volumes` returns the table's volumes. A checkpoint makes that a new dictionary."""
+        self._volumes = volumes
+        self._indexed: dict[bytes, Volume] = {}
+        self._indexed_count = 0
+        self._bounds: list[ArchiveKey] = []
+        self._covers: list[tuple[bytes, ...]] = [()]
+        """`_bounds` has the ends of all spans, sorted. `_covers[i]` lists the volumes that cover
+        the keys between `_bounds[i - 1]` and `_bounds[i]`, newest first.
+        """
+        self._cache = BoundedTable[bytes, Contents](CACHED_MAX)
+        self._steps: deque[Callable[[], Awaitable[None]]] = deque()
+
+    def begin(
+        self, nursery: trio.Nursery, put: Callable[[bytes], Awaitable[bytes]], fetch: Fetch
+    ) -> None:
+        """Connect the archive to the job's storage."""
+        self._nursery, self.put, self._fetch = nursery, put, fetch
+
+    @property
+    def is_busy(self) -> bool:
+        """True while some step that was given to `later` has not ended."""
+        return bool(self._steps)
+
+    def later(self, step: Callable[[], Awaitable[None]]) -> None:
+        """Run `step` in the background, after all earlier steps."""
+        self._steps.append(step)
+        if len(self._steps) == 1:
+            self._nursery.start_soon(self._run)
+
+    async def _run(self) -> None:
+        while self._steps:
+            await trio.lowlevel.checkpoint()
+            await self._steps[0]()
+            self._steps.popleft()
+
+    def may_have(self, key: ArchiveKey) -> tuple[bytes, ...]:
+        """Return the hashes of the volumes whose spans contain `key`, newest first."""
+        volumes = self._volumes()
+        if volumes is not self._indexed:
+            self._indexed, self._indexed_count, self._bounds, self._covers = volumes, 0, [], [()]
+        if added := len(volumes) - self._indexed_count:
+            self._indexed_count = len(volumes)
+            for blob in reversed(list(itertools.islice(reversed(volumes), added))):
+                for lo, hi in volumes[blob].spans:
+                    for at in range(self._split(lo), self._split(max(lo, hi))):
+                        self._covers[at] = (blob, *self._covers[at])
+        return self._covers[bisect.bisect_right(self._bounds, key)]
+
+    def _split(self, key: ArchiveKey) -> int:
+        """Make `key` a bound, and return the index in `_covers` of the keys from there on."""
+        at = bisect.bisect_right(self._bounds, key)
+        if at and self._bounds[at - 1] == key:
+            return at
+        self._bounds.insert(at, key)
+        self._covers.insert(at, self._covers[at])
+        return at + 1
+
+    async def read(self, blob: bytes) -> Contents:
+        """Return a volume's contents, which are empty if a checkpoint has made it obsolete.
+
+        The job can't continue without the volume, so this waits until some machine offers it. If
+        this machine can't read it, the run is ended, which cancels the call.
+        """
+        tries = itertools.count()
+        while blob not in self._cache:
+            if (volume := self._volumes().get(blob)) is None:
+                return Contents({}, {})
+            try:
+                if data := await self._fetch(BlobRef(blob, volume.size), next(tries)):
+                    self._cache[blob] = decoder.decode(data)
+            except (OSError, ValueError) as error:
+                if blob in self._volumes():
+                    self.disk_failed(OSError(errno.EIO, f"volume {blob.hex()[:12]}: {error}"))
+                    await trio.sleep_forever()
+        return self._cache.renew(blob, self._cache[blob])

@@ -1,0 +1,200 @@
+"""Packs the answered calls of the actors' table into a volume, which is one immutable blob.
+
+The problem. The first call of every task raises the question whether that task has run before. The
+answer is nearly always no, and finding it must take neither a read from the disk nor memory for
+each finished task.
+
+The approach. A call's key is its caller's path (see `callers.py`) and its position. The table keeps
+only a few ranges of keys for each volume, its spans, and a key outside all spans is certainly new.
+A span ends wherever new callers can still appear, which is at the unsettled tasks of open stages.
+Suppose that a volume has tasks 0 to 99 and 500 to 599 of a running map, and a thousand finished
+maps before it. It then has three spans, and task 100 lies in none of them.
+
+A span that is too wide costs a needless read, but never gives a wrong answer. This module does no
+I/O.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+from collections.abc import Mapping, Sequence
+from typing import TYPE_CHECKING, Final
+
+import msgspec
+
+from grid import msgpack
+from grid.ipc.ranges import Range, RangeSet
+from grid.protocol import limits
+from grid.protocol.errors import RefusedError
+from grid.replication.state.actors import (
+    SCRIPT,
+    TASK_BYTES,
+    ActorTable,
+    Caller,
+    Received,
+    received_bytes,
+)
+from grid.replication.state.events import ActorsArchived, ArchiveKey, Origin
+from grid.scheduler.actors.callers import ACTOR_PATH, Link, stage_origin
+
+if TYPE_CHECKING:
+    from grid.scheduler.ledger import Ledger, StageState
+
+VOLUME_BYTES: Final = 2 << 20
+"""A volume is begun when the table has grown by this much. Each snapshot of the log contains the
+table, and a rerun reads a volume whole.
+"""
+ROWS_MAX: Final = 8_000
+LISTED_BYTES_MAX: Final = 384 << 10
+"""The limits on the callers that one event lists, so that it fits into an entry of the log."""
+ROW_BYTES: Final = 36
+"""The size of one caller's row in an event, at most. A span takes this and two paths."""
+RANGES_MAX: Final = 8
+"""Unanswered calls split a caller's answered ones into ranges. A volume takes this many."""
+HEADER: Final = -1
+"""The position under which a finished caller itself is found, with its number of calls."""
+
+
+class Contents(msgspec.Struct, array_like=True, gc=False):
+    """One volume."""
+
+    callers: dict[bytes, Caller]
+    """The callers by path, each with only the calls that this volume holds."""
+    lists: dict[bytes, dict[int, Received]]
+    """Parts of the actors' lists, by the actor's identity and the call's number."""
+
+
+decoder: Final[msgpack.Decoder[Contents]] = msgpack.Decoder(Contents)
+
+
+class OpenWork:
+    """The callers that are running or have yet to run, at one moment."""
+
+    def __init__(
+        self, ledger: Ledger, actors: Mapping[int, bytes], links: Mapping[bytes, Sequence[Link]]
+    ) -> None:
+        """`actors` has the actors by their stages, and `links` has each caller's processes."""
+        self._links = links
+        self._stages: dict[bytes, StageState] = {}
+        for stage in ledger.live:
+            # A stage whose parent has been removed is about to be cancelled.
+            with contextlib.suppress(RefusedError):
+                self._stages[stage_origin(ledger, actors, stage).path] = stage
+
+    def has(self, origin: Origin) -> bool:
+        """Return whether the caller has a process or is an unsettled task. The script always is."""
+        stage = self._stages.get(origin.path[:-TASK_BYTES])
+        return (
+            origin.identity == SCRIPT.identity
+            or origin.identity in self._links
+            or (
+                stage is not None and int.from_bytes(origin.path[-TASK_BYTES:]) not in stage.settled
+            )
+        )
+
+    def spare(self, identity: bytes) -> Range:
+        """Return the positions of the answers that a running caller could do without."""
+        links = self._links.get(identity, ())
+        return links[0].spare if len(links) == 1 else (0, 0)
+
+    def group(self, path: bytes) -> tuple[bytes, int]:
+        """Return a value that two finished callers share only if no open work lies between them.
+
+        It names the innermost open stage on the path, and that stage's next unsettled task.
+        """
+        found = path[: len(ACTOR_PATH) + 2 * TASK_BYTES] if path.startswith(ACTOR_PATH) else b"", 0
+        for end in range(TASK_BYTES, len(path), TASK_BYTES):
+            if (stage := self._stages.get(path[:end])) is not None:
+                task = int.from_bytes(path[end : end + TASK_BYTES])
+                gaps = stage.settled.gaps(task, limits.TASKS_MAX + 1)
+                found = path[:end], gaps[0][0] if gaps else task
+        return found
+
+
+class Draft:
+    """The calls that the next volume takes from `table`. The table may change afterwards."""
+
+    def __init__(self, table: ActorTable, work: OpenWork) -> None:
+        self.callers: dict[bytes, Caller] = {}
+        self.lists: dict[bytes, dict[int, Received]] = {}
+        self.is_full = False
+        """True if some callers had to be left for another volume."""
+        self._finished: list[Caller] = []
+        self._calls: list[tuple[bytes, int, int]] = []
+        self._first_turn: tuple[int, int] | None = None
+        self._spans: dict[object, tuple[ArchiveKey, ArchiveKey]] = {}
+        self._listed_bytes = 0
+        self._take_lists(table)
+        for caller in table.callers.values():
+            if self._listed_bytes > LISTED_BYTES_MAX or len(self.callers) >= ROWS_MAX:
+                self.is_full = True
+                break
+            if caller.origin.path or caller.origin.identity == SCRIPT.identity:
+                self._take_caller(caller, work)
+
+    def _take_lists(self, table: ActorTable) -> None:
+        """Take the actors' lists if they are long. Snapshots usually keep them short."""
+        lists = {
+            identity: dict(enumerate(actor.calls[: actor.answered - actor.base], actor.base))
+            for identity, actor in table.actors.items()
+            if actor.base < actor.answered
+        }
+        calls = itertools.chain.from_iterable(each.values() for each in lists.values())
+        if sum(map(received_bytes, calls)) > VOLUME_BYTES:
+            self.lists = lists
+            for identity, each in lists.items():
+                self._cover(identity, ACTOR_PATH + identity, min(each), max(each) + 1)
+
+    def _take_caller(self, caller: Caller, work: OpenWork) -> None:
+        origin = caller.origin
+        answered = {at: made for at, made in caller.calls.items() if made.answer is not None}
+        part = Caller(origin, answered, caller.runs, caller.end)
+        if len(answered) == len(caller.calls) and not work.has(origin):
+            self._finished.append(part)
+            self._cover(work.group(origin.path), origin.path, HEADER, caller.end)
+        elif answered or caller.runs:
+            lo = caller.runs[0].lo if caller.runs else min(answered)
+            waiting = RangeSet((at, at + 1) for at in caller.calls if at not in answered)
+            ranges = waiting.gaps(lo, caller.end)[:RANGES_MAX]
+            part.drop(ranges[-1][1], caller.end)
+            self._calls += [(origin.identity, *each) for each in ranges]
+            self._listed_bytes += ROW_BYTES * (len(ranges) - 1)
+            self._cover(origin, origin.path, lo, ranges[-1][1])
+        else:
+            return
+        self.callers[origin.path] = part
+
+    def _cover(self, group: object, path: bytes, lo: int, hi: int) -> None:
+        """Extend the span of `group` over the positions [lo, hi) of one path."""
+        span = (path, lo), (path, hi)
+        if (known := self._spans.get(group)) is None:
+            self._listed_bytes += ROW_BYTES + 2 * len(path)
+        else:
+            span = min(span[0], known[0]), max(span[1], known[1])
+        self._spans[group] = span
+        self._listed_bytes += ROW_BYTES
+
+    def encode(self) -> bytes:
+        """Return the volume's bytes. Any thread may call this."""
+        if (script := self.callers.get(SCRIPT.path)) is not None:
+            self._first_turn = min(((turn, lo) for lo, _, turn in script.turns()), default=None)
+        return msgpack.Encoder().encode(Contents(self.callers, self.lists))
+
+    def event(self, blob: bytes, size: int, table: ActorTable, work: OpenWork) -> ActorsArchived:
+        """Return the event for the encoded and stored volume, given the present table and work.
+
+        A finished caller that has begun to run again in the meantime keeps its place in the table.
+        """
+        finished, calls = [], list(self._calls)
+        for part in self._finished:
+            now = table.callers.get(part.origin.identity)
+            if now is not None and now.end == part.end and not work.has(part.origin):
+                finished.append(part.origin.identity)
+            else:
+                calls.append((part.origin.identity, 0, part.end))
+        lists = tuple((identity, max(each) + 1) for identity, each in self.lists.items())
+        spans = tuple(self._spans.values())
+        return ActorsArchived(
+            blob, size, spans, self._first_turn, tuple(finished), tuple(calls), lists
+        )
