@@ -10,7 +10,8 @@ withdrawn.
 The table is looked up by a job's description rather than its id. This suits
 `grid.peer.policy.access`, which is given the description when it decides whether a peer may run a
 job. That module excludes a peer that lacks a needed feature. Such a peer doesn't store the job's
-log, lead the job or run its tasks. The exception is `features.HISTORY`, which concerns only the log.
+log, lead the job or run its tasks. The exception is `features.HISTORY`: a peer that lacks it may
+still run tasks.
 """
 
 from __future__ import annotations
