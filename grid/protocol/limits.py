@@ -95,10 +95,9 @@ because it is most likely the cause of the crashes.
 """
 TASKS_MAX: Final = 1 << 40
 """The limit on one stage's tasks. No job can reach it, and it is far below msgpack's maximum."""
-STAGES_MAX: Final = 1_000_000
-"""The maximum number of stages of a job between two checkpoints, including those that tasks create.
-Each stage takes about 1 KiB of the leader's memory. A checkpoint is a saved state from which the
-script can resume.
+FINISHED_STAGES_KEPT: Final = 1_000
+"""A leader keeps this many of a job's latest finished stages without failures, and as many with
+failures, so that `grid show` can list them. Each takes about 3 KiB.
 """
 LOOPS_MAX: Final = 256
 """Checkpoints are saved for at most this many loops of one script. A loop is a call of
@@ -198,8 +197,10 @@ HOLDERS_MAX: Final = 16
 """The maximum number of peers that a leader remembers as having a copy of one blob."""
 HAVE_MAX: Final = 256
 """The maximum number of newly stored blobs that a helper reports in one message."""
-DECLARATIONS_KEPT_MAX: Final = 4_096
-"""A helper keeps at most this many signed descriptions of stages for each job."""
+HELPER_STAGES_KEPT: Final = 32
+"""A helper keeps this many of a job's latest stages even if it has none of their tasks. A grant of
+an older stage's tasks brings the stage's declaration and function again.
+"""
 EXCEPTION_BYTES_MAX: Final = 384 << 10
 """The largest pickled exception, which must fit into a message. For a larger exception, only its
 type and text are sent.

@@ -35,6 +35,8 @@ class Delivery(Generic[T]):
         """The results of an unordered stage, as (lo, hi, size, item)."""
         self.next = 0
         """The next task that an ordered stage will deliver."""
+        self.sent = 0
+        """The number of tasks whose outcomes have been sent."""
         self.underway_bytes = 0
         """The number of bytes that were sent and have not been consumed yet."""
 
@@ -61,6 +63,7 @@ class Delivery(Generic[T]):
                 lo, hi, size, item = self._queue.popleft()
             else:
                 return
+            self.sent += hi - lo
             self.underway_bytes += size
             yield lo, hi, item
 

@@ -8,6 +8,7 @@ arguments yet. It can be cancelled, but it can't run, and it is never regarded a
 - Each task is settled only once. Later results for it are ignored.
 - A result counts only if it names the function that the stage calls.
 - Tasks are stored as ranges, so a million tasks that finish in order take a single entry.
+- Finished stages are removed in time (see `Scheduler`), and only the sums of their counts remain.
 
 This module does no I/O and reads no clock.
 """
@@ -93,20 +94,33 @@ class Ledger:
         including those that have been removed.
         """
         self.dropped = (-1, 0, 0)
-        """A summary of the stages that were removed when the script called `grid.checkpoint`. It
-        holds the index of the first removed stage (or -1), the number of done tasks, and the number
-        of failed tasks.
+        """A summary of the removed stages. It holds the index of the first removed stage (or -1),
+        the number of done tasks, and the number of failed tasks.
         """
+        self.has_retired = False
+        """True if a checkpoint has retired stages, in this run or in an earlier one."""
+        self.has_cancelled = False
+        """True if one of the script's own stages was cancelled as a whole."""
         self._stages: dict[int, StageState] = {}
-        # `_live` may still contain complete stages. Reading the property `live` removes them.
+        # `_live` may still contain complete stages. `_sort` moves them to `_finished`.
         self._live: dict[int, StageState] = {}
+        self._finished: dict[int, StageState] = {}
+
+    def _sort(self) -> None:
+        for index in [index for index, stage in self._live.items() if stage.complete]:
+            self._finished[index] = self._live.pop(index)
 
     @property
     def live(self) -> Collection[StageState]:
         """The stages that are not complete."""
-        for index in [index for index, stage in self._live.items() if stage.complete]:
-            del self._live[index]
+        self._sort()
         return self._live.values()
+
+    @property
+    def finished(self) -> Collection[StageState]:
+        """The complete stages that have not been removed, roughly in the order of completion."""
+        self._sort()
+        return self._finished.values()
 
     @property
     def unsettled(self) -> int:
@@ -118,7 +132,7 @@ class Ledger:
 
     @property
     def stages(self) -> Reversible[StageState]:
-        """All stages, in the order in which they were opened."""
+        """The stages that have not been removed, in the order in which they were opened."""
         return self._stages.values()
 
     def stage(self, index: int) -> StageState:
@@ -132,9 +146,9 @@ class Ledger:
         return index in self._stages
 
     def remove(self, index: int) -> None:
-        """Remove a complete stage, and add its counts to `dropped`."""
+        """Remove a stage that `finished` has listed, and add its counts to `dropped`."""
         stage, (first, done, failed) = self._stages.pop(index), self.dropped
-        self._live.pop(index, None)
+        del self._finished[index]
         self.dropped = index if first < 0 else first, done + stage.done, failed + stage.failed
 
     def open_stage(
@@ -147,15 +161,10 @@ class Ledger:
         parent: tuple[int, int] | None = None,
         index: int | None = None,
     ) -> StageState:
-        """Add a stage and return it. Raises RefusedError if the job has too many stages.
+        """Add a stage and return it.
 
         `index` is given if the stage continues one that an earlier leader opened.
         """
-        if len(self._stages) >= limits.STAGES_MAX:
-            raise RefusedError(
-                f"a job can have at most {limits.STAGES_MAX} stages "
-                "between two calls of grid.checkpoint"
-            )
         if index is None:
             index = self.next_stage
             self.next_stage += 1
@@ -274,6 +283,7 @@ class Ledger:
         stage = self.stage(index)
         if hi < 0:
             stage.cancelled = True
+            self.has_cancelled |= stage.parent is None
             if stage.total is None:
                 stage.total = stage.declared
             hi = stage.declared

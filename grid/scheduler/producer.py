@@ -68,7 +68,8 @@ class Producer(StageOwner):
         self._nested = nested
         self._reuser = None if nested else scheduler.reuser
         self._functions: dict[int, Function] = {}
-        self._stale: list[int] = []
+        """The process's functions by number. The process reuses the numbers of old functions."""
+        self._stale: dict[int, Function] = {}
         """The functions that were defined before the script's last `grid.checkpoint`."""
         self._removed = -1
         """The highest stage number, in the process's numbering, that has been removed."""
@@ -111,6 +112,7 @@ class Producer(StageOwner):
                     )
                 digest = payloads.hash_of(body)
                 self._functions[fn] = Function(same or digest, digest, body, name)
+                self._stale.pop(fn, None)
             case wire.Stage():
                 self._open(message)
             case wire.Cancel(stage, lo, hi):
@@ -157,8 +159,9 @@ class Producer(StageOwner):
         return self._numbers[index]
 
     def owes(self, index: int) -> bool:
-        """Return True if results of the stage are still waiting for delivery."""
-        return index in self._deliveries and any(True for _ in self._deliveries[index].waiting())
+        """Return True if outcomes of the stage have yet to be sent, even if a replay holds them."""
+        delivery = self._deliveries.get(index)
+        return delivery is not None and delivery.sent < self._scheduler.ledger.stage(index).declared
 
     def remove(self, index: int) -> None:
         """Remove a stage that has ended. Later frames about it are ignored."""
@@ -175,7 +178,7 @@ class Producer(StageOwner):
         """
         for fn in self._stale:
             del self._functions[fn]
-        self._stale = list(self._functions)
+        self._stale = dict(self._functions)
 
     def _lacks(self, number: int) -> bool:
         return number not in self._stages and number not in self._unopened
@@ -404,6 +407,7 @@ class Producer(StageOwner):
     def close(self) -> None:
         """Cancel the unfinished tasks of the process, which is gone."""
         self.closed = True
+        self._functions, self._stale = {}, {}
         self._actors.close(self.link)
         for stage in self._stages.values():
             self._abandon(stage.index)

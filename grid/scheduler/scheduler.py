@@ -8,8 +8,9 @@ adds three things:
   `grid.scheduler.helpers.helpers`.
 - It serves tasks that make grid calls of their own. Each such task's process gets a `Producer`,
   which handles the frames (messages) that the process sends.
-- It removes obsolete stages. Stages become obsolete when the script saves a checkpoint of its
-  state, because a restarted script resumes from that state and skips the calls that led to it.
+- It removes finished stages, so that a job's memory and the cost of a call don't grow with the
+  number of earlier calls. The latest ones are kept for display, but without their functions. A
+  checkpoint *retires* the stages that led to it, and these are removed as soon as they are unused.
 """
 
 from __future__ import annotations
@@ -81,8 +82,6 @@ class Scheduler(Dispatcher):
         self._printed = printed
         self._children: dict[WorkerHandle | tuple[PeerId, int], Producer] = {}
         """The producer of each task that makes calls. See `relay_from` for the keys."""
-        self._retired: dict[int, None] = {}
-        """The stages that a checkpoint has made obsolete. Each is removed once it is unused."""
 
     def connect(self, hooks: HelperHooks, gate: ResultGate) -> None:
         """Connect the job's helpers and its gate. Call this before the script creates any task."""
@@ -101,6 +100,7 @@ class Scheduler(Dispatcher):
         self.reruns.inherit(job_state.notes)
         dropped = job_state.dropped
         self.ledger.dropped = dropped.first, dropped.done, dropped.failed
+        self.ledger.has_retired = bool(job_state.checkpoints)
         self.tallies |= {PeerId(peer): PeerTally(done) for peer, done in dropped.tallies}
 
     def start_replay(self, replayer: Replayer) -> None:
@@ -123,8 +123,8 @@ class Scheduler(Dispatcher):
         """Do the periodic housekeeping, and return the lost tasks that were queued again."""
         if self.replayer is not None:
             self.replayer.sweep()
-        if self._retired:
-            self._remove_retired()
+        if self.ledger.finished:
+            self._remove_finished()
         self.actors.sweep()
         return super().sweep(now_s)
 
@@ -132,8 +132,11 @@ class Scheduler(Dispatcher):
         """Deliver an outcome, or an actor's answer, that a replay has held back until its turn."""
         if index == wire.ACTOR_CALLS:
             self.actors.deliver(lo, hi)
-        else:
+        elif index in self.ledger:
             super().deliver(index, lo, hi, item)
+        elif item.body is not None:
+            # The script has cancelled the stage, which was then removed.
+            payloads.release(item.body)
 
     def complete(
         self,
@@ -172,36 +175,46 @@ class Scheduler(Dispatcher):
         if self.replayer is not None:
             self.replayer.stop()
             self.replayer = self.actors.replayer = None
-        self._retired = {
-            stage.index: None for stage in self.ledger.stages if stage.index not in kept
-        } | self._retired
+        self.ledger.has_retired = True
         for gap in kept.gaps(0, self.ledger.next_stage):
             self.ledger.opened.remove(*gap)
         self.actors.table.checkpointed(kept, calls)
         self.hooks.retired()
-        self.granted.forget(self.is_dropped)
 
     def is_dropped(self, stage: int) -> bool:
         """Return True if the stage is gone, and a replay will not open it again either."""
         recorded = self.replayer is not None and self.replayer.knows(stage)
         return super().is_dropped(stage) and (stage in self.ledger.opened or not recorded)
 
-    def _remove_retired(self) -> None:
-        busy = {
-            *(work.stage for work in self.in_transit()),
-            *(stage.index for stage in self.ledger.live),
-        }
+    def _remove_finished(self) -> None:
+        """Remove the finished stages that are retired or old, unless they are still in use."""
+        ledger = self.ledger
+        busy = {work.stage for work in self.in_transit()}
+        # A nested call is identified by the chain of its parents. A parent can be finished while a
+        # duplicate run of it still makes calls.
+        for stage in ledger.live:
+            while stage.parent is not None and stage.parent[0] in ledger:
+                stage = ledger.stage(stage.parent[0])
+                busy.add(stage.index)
+        idle = [stage for stage in ledger.finished if stage.index not in busy]
+        # Stages with failures have their own allowance, so that successes don't displace them.
+        groups: tuple[list[int], list[int]] = [], []
+        for stage in idle:
+            if stage.index in ledger.opened:
+                groups[stage.failed > 0].append(stage.index)
+        kept = {index for group in groups for index in group[-limits.FINISHED_STAGES_KEPT :]}
         over = [
-            index
-            for index in self._retired
-            if index not in busy and not self._owners[index].owes(index)
+            stage.index
+            for stage in idle
+            if stage.index not in kept and not self._owners[stage.index].owes(stage.index)
         ]
-        for index in self.runner.remove(over):
+        for index in self.runner.remove(over, finished=[stage.index for stage in idle]):
             if self.replayer is not None:
-                self.replayer.forget(self.ledger.stage(index))
+                self.replayer.forget(ledger.stage(index))
             self._owners.pop(index).remove(index)
-            self.ledger.remove(index)
-            del self._retired[index]
+            ledger.remove(index)
+        if over:
+            self.granted.forget(self.is_dropped)
 
     async def watch(self) -> None:
         """Call `sweep` every `limits.HEARTBEAT_S` seconds until cancelled.

@@ -37,7 +37,7 @@ files. A larger outcome could not be passed to a command.
 """
 STAGES_TOLD_MAX: Final = 200
 """The maximum number of stages in one progress report to a command. A script that calls `map` in a
-loop may have tens of thousands of stages.
+loop has many more.
 """
 
 
@@ -125,20 +125,20 @@ def unpack_outcome(data: bytes) -> Outcome:
         raise CodecError(f"the job's stored outcome can't be decompressed: {error}") from None
 
 
-def _dropped(first: int, done: int, failed: int) -> list[Stage]:
-    """Return a list with one entry that sums up all removed stages.
+def _dropped(first: int, done: int, failed: int, has_retired: bool) -> list[Stage]:
+    """Return a list with one entry that sums up all removed stages, or [] if there are none.
 
-    Stages are removed when the script saves its state with `grid.checkpoint`. The list is empty if
-    no stage was removed.
+    `has_retired` is True if a checkpoint has removed some of them.
     """
-    stage = Stage(index=first, name="(checkpointed)", total=done + failed, done=done, failed=failed)
+    name = "(checkpointed)" if has_retired else "(earlier stages)"
+    stage = Stage(index=first, name=name, total=done + failed, done=done, failed=failed)
     return [stage] if first >= 0 else []
 
 
 def logged_progress(job_state: JobState) -> Description:
     """Return a description with only the stages and the peers, computed from a job's log."""
     dropped = job_state.dropped
-    stages = _dropped(dropped.first, dropped.done, dropped.failed) + [
+    stages = _dropped(dropped.first, dropped.done, dropped.failed, has_retired=True) + [
         Stage(
             index=index,
             name=stage.name,
@@ -159,7 +159,7 @@ def progress_of(scheduler: Dispatcher, stages_max: int | None = None) -> Descrip
     If `stages_max` is given, only that many of the latest stages are listed.
     """
     latest = [*islice(reversed(scheduler.ledger.stages), stages_max)]
-    stages = _dropped(*scheduler.ledger.dropped) + [
+    stages = _dropped(*scheduler.ledger.dropped, scheduler.ledger.has_retired) + [
         Stage(
             index=stage.index,
             name=stage.name,

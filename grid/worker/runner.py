@@ -22,7 +22,7 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable
 from typing import TYPE_CHECKING
 
 import trio
@@ -157,14 +157,17 @@ class TaskRunner:
             self.fetches.remove(*work)
         return works
 
-    def remove(self, stages: list[int]) -> list[int]:
-        """Remove each of `stages` that has no tasks on this peer, and return the removed stages."""
+    def remove(self, stages: list[int], finished: Iterable[int] = ()) -> list[int]:
+        """Remove each of `stages` that has no tasks on this peer, and return the removed stages.
+
+        The `finished` stages get no further tasks, so their functions may be freed too.
+        """
         busy = {
             *self.held(),
             *(bundle.stage for worker in self.workers for bundle in worker.bundles.values()),
         }
         stages = [stage for stage in stages if stage not in busy]
-        for function in self.store.remove(stages):
+        for function in self.store.remove(stages, set(finished) - busy):
             for worker in self.workers:
                 worker.forget(function)
         return stages

@@ -10,7 +10,7 @@ from __future__ import annotations
 import itertools
 import math
 import time
-from collections.abc import Iterable
+from collections.abc import Container, Iterable
 from dataclasses import dataclass, field
 
 from dht.core.identity import PeerId
@@ -24,7 +24,7 @@ from grid.worker.pace import Pace
 from grid.worker.segments import Segment, SegmentTable
 
 UNUSED_FUNCTIONS_MAX = 8
-"""The number of functions that are kept after their stages are removed. A script's loop usually
+"""The number of functions that are kept after their stages have ended. A script's loop usually
 calls the same functions again. Keeping a function preserves any caches that it has built up in the
 workers.
 """
@@ -55,7 +55,7 @@ class HeldFunction:
     number: int
     digest: bytes
     body: Payload | None
-    """The pickle, or None until it has arrived on this machine."""
+    """The pickle, or None until it has arrived on this machine and after its eviction."""
     pace: Pace | None = None
     """The estimated task duration of the latest stage that calls this function."""
 
@@ -168,15 +168,21 @@ class SegmentStore:
                 if held.body is not None:
                     payloads.release(held.body)
 
-    def remove(self, stages: Iterable[int]) -> list[int]:
+    def remove(self, stages: Iterable[int], finished: Container[int]) -> list[int]:
         """Remove `stages`, which must have no tasks on this machine.
 
-        Return the numbers of the functions that are evicted as a result.
+        Return the numbers of the functions that are evicted, because no remaining stage calls them
+        except `finished` ones.
         """
         for index in stages:
             self.forget(index, 0, limits.TASKS_MAX)
             del self.stages[index]
         self.needs = dict.fromkeys(stage.needs for stage in self.stages.values())
-        used = {stage.function.digest for stage in self.stages.values()}
+        used = {
+            stage.function.digest for stage in self.stages.values() if stage.index not in finished
+        }
         unused = [digest for digest in self.functions if digest not in used]
-        return [self.functions.pop(digest).number for digest in unused[:-UNUSED_FUNCTIONS_MAX]]
+        evicted = [self.functions.pop(digest) for digest in unused[:-UNUSED_FUNCTIONS_MAX]]
+        for function in evicted:
+            function.body = None
+        return [function.number for function in evicted]

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import concurrent.futures
+import functools
+import gc
 import itertools
 import operator
 import threading
@@ -19,6 +21,7 @@ from hypothesis import strategies as st
 import grid
 from grid.api.pickling import serialize
 from grid.api.session.current import current
+from grid.api.session.function_table import FUNCTIONS_MAX
 from grid.ipc import wire
 from tests import PATIENCE_S
 from tests.api.fake_peer import FakePeer
@@ -56,6 +59,17 @@ def endless() -> Iterator[int]:
 
 
 # ---- map ----
+
+
+def test_loop_that_makes_new_functions_reuses_their_numbers(peer: FakePeer) -> None:
+    early = grid.map(functools.partial(operator.sub, 0), [1])
+    for i in range(3 * FUNCTIONS_MAX):
+        assert list(grid.map(functools.partial(operator.add, i), [1])) == [i + 1]
+        gc.collect(1)
+    first, *numbers = (message.fn for message in peer.of(wire.Define))
+    assert len(set(numbers)) < 2 * FUNCTIONS_MAX
+    assert first not in numbers
+    assert list(early) == [-1]
 
 
 @pytest.mark.parametrize(

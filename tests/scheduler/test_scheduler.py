@@ -25,9 +25,11 @@ from grid.protocol.errors import RefusedError
 from grid.protocol.signed import StageOptions
 from grid.scheduler.producer import Producer, post_body
 from grid.scheduler.scheduler import Scheduler
+from grid.scheduler.summary import progress_of
 from grid.scheduler.tasks.dispatcher import HelperHooks
 from grid.storage import payload as payloads
 from grid.storage.payload import FileSlice, Payload
+from grid.worker.segment_store import UNUSED_FUNCTIONS_MAX
 from grid.worker.worker_handle import WorkerHandle
 from tests.doubles.fakes import (
     DIGEST,
@@ -369,6 +371,54 @@ async def test_cancelled_stage_leaves_nothing_behind(
     assert world.files == []
     assert not world.place.runner.queue
     assert world.driver.got == [], "whoever cancelled everything waits for nothing"
+
+
+def finished_map(world: World, number: int, fails: bool = False) -> None:
+    """Run a map of two tasks, whose function is new but has a reused number."""
+    function = FUNCTION + b" " * number
+    world.producer.handle(wire.Define(0, "f", DIGEST), function)
+    world.producer.handle(wire.Stage(number, 0, "f", True, wire.Options(retries=0)), b"")
+    world.page(2, stage=number, final=True)
+    if fails:
+        world.fails(0, stage=number)
+    world.done(0, 2, stage=number)
+
+
+async def test_old_finished_stages_are_summed_up_and_removed(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(limits, "FINISHED_STAGES_KEPT", 20)
+    world.open()
+    world.page(3)
+    for number in range(1, 101):
+        finished_map(world, number, fails=number == 5)
+    world.scheduler.sweep(0.0)
+    kept, store = [0, 5, *range(81, 101)], world.place.runner.store
+    earlier, *listed = progress_of(world.scheduler).stages
+    assert [stage.index for stage in listed] == list(store.stages) == kept
+    assert (earlier.name, earlier.done, earlier.failed) == ("(earlier stages)", 2 * 79, 0)
+    assert list(world.producer._deliveries) == kept
+    assert len(store.functions) == 1 + UNUSED_FUNCTIONS_MAX
+    world.producer.handle(wire.Consumed(1, 100), b"")
+    world.producer.handle(wire.Cancel(1, 0, -1), b"")
+    assert world.scheduler.is_over(1, 0)
+    assert world.done(0, 3) == 3
+
+
+async def test_finished_stage_stays_until_its_results_are_sent(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(limits, "FINISHED_STAGES_KEPT", 1)
+    world.open()
+    world.page(2, final=True)
+    world.done(0, 1, body=result_bytes(0, 1) + b" " * limits.CREDIT_BYTES)
+    world.done(1, 2)
+    finished_map(world, 1)
+    world.scheduler.sweep(0.0)
+    world.producer.handle(wire.Consumed(0, limits.CREDIT_BYTES), b"")
+    assert world.driver.values() == values(0, 2)
+    world.scheduler.sweep(0.0)
+    assert 0 not in world.scheduler.ledger
 
 
 async def test_pages_that_come_after_the_cancel_are_let_go(world: World) -> None:

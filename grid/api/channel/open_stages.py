@@ -87,7 +87,7 @@ class OpenStages:
         """
         self.count = 0
         """The number that the next stage will get."""
-        self._unread: list[Stage] = []
+        self._unread: dict[Stage, None] = {}
         self.ended = 0
         """The number of result and failure messages so far. Each covers at least one task."""
 
@@ -121,17 +121,22 @@ class OpenStages:
         """
         with self.lock:
             if files or len(self._unread) < UNREAD_MAX:
-                self._unread.append(stage)
+                self._unread[stage] = None
+
+    def forget(self, stage: Stage) -> None:
+        """Drop a stage that `remember` may have kept, because the caller has begun to read it."""
+        with self.lock:
+            self._unread.pop(stage, None)
 
     def forget_read(self) -> None:
         """Drop each stage that `remember` kept, if the caller has begun to read its results."""
         with self.lock:
-            self._unread = [stage for stage in self._unread if not stage.reading]
+            self._unread = {stage: None for stage in self._unread if not stage.reading}
 
     def finish_some(self) -> bool:
         """Finish all open stages and those kept by `remember`. Return whether there were any."""
         with self.lock:
-            stages, self._unread = [*self._unread, *self.by_number.values()], []
+            stages, self._unread = [*self._unread, *self.by_number.values()], {}
         # Finishing a partly read map cancels it. Finish such maps first, to free their workers for
         # the other stages.
         for stage in sorted(stages, key=lambda stage: not stage.reading):

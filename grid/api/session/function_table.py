@@ -4,6 +4,9 @@ In a worker, a function needs some state of the calling process (see `process_st
 is pickled with the function. Each function is sent once and gets a number. Later messages use that
 number.
 
+A loop may make a new function in each round. Only the latest functions are therefore remembered,
+and the numbers of the others are reused, which makes the peer drop their pickles too.
+
 A pickled function may be too large for one message. It is then stored as a blob. The message holds
 only the blob's hash and size. The worker calls `fetched` to get the real bytes.
 """
@@ -11,6 +14,7 @@ only the blob's hash and size. The worker calls `fetched` to get the real bytes.
 from __future__ import annotations
 
 import itertools
+import threading
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
@@ -27,19 +31,34 @@ from grid.ipc.phrases import format_size
 
 CAPTURED_BYTES_WARN = 10 << 20
 """We warn if a pickled function exceeds this size, because every worker receives all of it."""
-FUNCTIONS_MAX = 1024
+FUNCTIONS_MAX = 32
 """The maximum number of pickled functions that a session (one process's connection to the peer)
-remembers. A remembered function need not be sent again.
+remembers. A remembered function need not be sent again. Each takes up to
+`wire.INLINE_BYTES_MAX` here and in the peer.
 """
 NAME_CHARS_MAX = 1_000
 STORED = b"stored "
 """The prefix of a message body that names a blob instead of holding the pickled function."""
 
 
+class Lease:
+    """Reserves a function's number, and appends it to `free` when nothing refers to the lease."""
+
+    def __init__(self, number: int, free: list[int]) -> None:
+        self.number = number
+        self._free = free
+
+    def __del__(self) -> None:
+        self._free.append(self.number)
+
+
 class Defined(NamedTuple):
     """A function that has been sent to the peer."""
 
-    number: int
+    lease: Lease
+    """Keep this for as long as the peer may look up the function's number. In a replay, it does so
+    as late as at a stage's first page.
+    """
     refs: tuple[str, ...]
     """The hashes of the blobs that a worker needs to load the function."""
     script: Script
@@ -49,6 +68,11 @@ class Defined(NamedTuple):
     described: Any = None
     """The function's `grid.api.reuse.keys.Described`, if the peer logs keys for later jobs."""
 
+    @property
+    def number(self) -> int:
+        """The number by which messages refer to the function."""
+        return self.lease.number
+
 
 class Functions:
     """The functions that one session has sent."""
@@ -56,7 +80,10 @@ class Functions:
     def __init__(self, send: Callable[..., None], asked: requests.Requests) -> None:
         self._send = send
         self._requests = asked
-        self._numbers: dict[bytes, int] = {}
+        self._lock = threading.RLock()
+        self._sent: dict[bytes, Lease] = {}
+        """The latest functions by their pickles, in the order of their last use."""
+        self._free: list[int] = []
         self._count = itertools.count()
         self.describe: Callable[[bytes, States], Any] | None = None
         """The function that computes keys. It is set only in a script whose job has a log."""
@@ -94,20 +121,23 @@ class Functions:
         if len(data) > inline_bytes_max:
             refs = (self._requests.put([data], len(data)),)
             data = STORED + f"{refs[0]} {len(data)}".encode()
-        number = self._numbers.get(data, -1)
-        if number < 0:
-            number = next(self._count)
-            self._send(wire.Define(number, name, process_state.identify(pickled, states)), data)
-            # Other threads may use the number only after the definition has been sent.
-            if len(self._numbers) < FUNCTIONS_MAX:
-                self._numbers[data] = number
+        with self._lock:
+            lease = self._sent.pop(data, None)
+            if lease is None:
+                lease = Lease(self._free.pop() if self._free else next(self._count), self._free)
+                same = process_state.identify(pickled, states)
+                self._send(wire.Define(lease.number, name, same), data)
+            self._sent[data] = lease
+            if len(self._sent) > FUNCTIONS_MAX:
+                del self._sent[next(iter(self._sent))]
         blobs = tuple((bytes.fromhex(name), len(pickled)) for name in refs)
         described = self.describe(pickled, states) if self.describe else None
-        return Defined(number, refs, states[DEFINITIONS.name], blobs, described)
+        return Defined(lease, refs, states[DEFINITIONS.name], blobs, described)
 
     def forget(self) -> None:
         """Forget the sent functions, so that the peer may drop them. Later calls resend them."""
-        self._numbers.clear()
+        with self._lock:
+            self._sent.clear()
 
 
 def fetched(data: wire.Buffer) -> wire.Buffer:

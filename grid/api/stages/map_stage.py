@@ -358,7 +358,9 @@ class MapStage(Stage):
 
     def _batches(self, deadline: float | None) -> Generator[Iterable[Any], None, None]:
         """Yield one iterable for each batch of results. `Results` chains them together."""
-        self.reading = True
+        with self.changed:
+            self.reading = True
+        self.session.stages.forget(self)
         try:
             while True:
                 arrived = self._take(deadline)

@@ -79,7 +79,8 @@ class Stage(open_stages.Stage):
         """
         if options.gpus:
             need(GPUS)
-        fn, self._function_refs, script, _, described = session.functions.define(function, given)
+        defined = session.functions.define(function, given)
+        self._lease, self._function_refs, script, _, described = defined
         self.session = session
         self.name = name
         self.sent = 0
@@ -114,7 +115,7 @@ class Stage(open_stages.Stage):
         self._pairing = session.judge and session.judge.pair(name, described)
         """The earlier job's counterpart of this stage, if the job has `--reuse`."""
         key = b"".join(described.key) if described else b""
-        self.number = session.open_stage(self, fn, name, ordered, options, kind, key)
+        self.number = session.open_stage(self, defined.number, name, ordered, options, kind, key)
 
     # ---- sending (under the lock) ----
 

@@ -117,8 +117,8 @@ class Description(Struct):
     needs: list[Name] = []
     """The features that a machine must have to work on the job."""
     stages: list[Stage] = []
-    """The job's stages. One entry named `(checkpointed)` sums up those that checkpoints have
-    dropped.
+    """The job's stages. In a long job, the first entry sums up the old finished stages. Its name
+    is `(checkpointed)` if the script has saved a checkpoint, and `(earlier stages)` otherwise.
     """
     peers: dict[Hex, Tally] = {}
     """The work of each machine, by its id."""

@@ -71,7 +71,7 @@ class AttachedJob(JobRun):
         broken = await serve_driver(driver, scheduler, place, nursery, self.extensions)
         if broken:
             return Outcome(FAILED, None, broken)
-        cancelled = any(stage.cancelled for stage in scheduler.ledger.stages if not stage.parent)
+        cancelled = scheduler.ledger.has_cancelled
         return Outcome(CANCELLED if cancelled else FINISHED, None if cancelled else 0)
 
     def _printed(self, peer: PeerId, stage: int, index: int, fd: int, data: bytes) -> None:

@@ -22,7 +22,7 @@ import logging
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from functools import cache, partial
+from functools import lru_cache, partial
 from typing import TYPE_CHECKING
 
 import trio
@@ -75,6 +75,8 @@ if TYPE_CHECKING:
 
 BEAT_MS = round(limits.HEARTBEAT_S * 1e3)
 """The interval between a helper's heartbeats, unless the leader asks for another one."""
+DECLARATIONS_CACHED = 256
+"""The number of stages whose signed declarations are kept. Any other is signed again on demand."""
 log = logging.getLogger(__name__)
 
 
@@ -145,7 +147,7 @@ class Helpers:
         capacity to run one task.
         """
         self._idle = IdlePeers()
-        self._declare = cache(partial(self._sign_declaration, identity))
+        self._declare = lru_cache(DECLARATIONS_CACHED)(partial(self._sign_declaration, identity))
         self._speculator = Speculator(
             scheduler.me, scheduler.ledger, scheduler.claims, scheduler.runner, self._slots_of
         )
@@ -177,7 +179,7 @@ class Helpers:
             in_transit=self.granter.held,
             will_read=self._placement.declare,
             redeclared=self._completions.redeclared,
-            retired=self._retired,
+            retired=self._completions.replay_ended,
             discard=self.discard,
             need=policy.need,
         )
@@ -196,10 +198,6 @@ class Helpers:
             scheduler.runner, scheduler.job, self.epoch, stage, known.name, known.function
         )
         return sign(declaration, DECLARATION_DOMAIN, identity)
-
-    def _retired(self) -> None:
-        self._completions.replay_ended()
-        self._declare.cache_clear()
 
     def _is_barred(self, peer: PeerId) -> bool:
         """Return True if the peer is quarantined: it gets no tasks, and we refuse its messages."""

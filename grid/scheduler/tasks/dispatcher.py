@@ -217,7 +217,7 @@ class Dispatcher:
         return self.hooks.in_transit()
 
     def is_dropped(self, stage: int) -> bool:
-        """Return True if a checkpoint has removed the stage, so that its tasks are not needed."""
+        """Return True if the stage has been removed, so that its tasks are not needed."""
         return stage < self.ledger.next_stage and stage not in self.ledger
 
     def is_over(self, stage: int, task: int) -> bool:

@@ -18,7 +18,6 @@ grant to `GrantIntake.accept` before it queues the tasks.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Container
 from typing import Final
 
 import trio
@@ -68,12 +67,8 @@ class GrantIntake:
         data: JobData,
         leader: PeerId,
         epoch: int,
-        held: Callable[[], Container[int]],
     ) -> None:
-        """Prepare to accept grants in `epoch`, during which `leader` leads the job.
-
-        `held()` returns the stages that have tasks on this machine.
-        """
+        """Prepare to accept grants in `epoch`, during which `leader` leads the job."""
         self.declarations: dict[int, Signed] = {}
         self.functions: dict[int, bytes] = {}
         """The hash that identifies each stage's function. A new leader that declares the same
@@ -87,7 +82,6 @@ class GrantIntake:
         self._data = data
         self._leader = leader
         self._epoch = epoch
-        self._held = held
         self.accepting = 0
         """The number of calls of `accept` that are in progress."""
         self._inherited: set[tuple[int, int]] = set()
@@ -103,6 +97,15 @@ class GrantIntake:
             for stage in self._runner.store.stages.values()
             for first in stage.held
         }
+
+    def remove(self, stages: list[int]) -> None:
+        """Forget each of `stages` that has no tasks in the runner.
+
+        Don't call this while a grant is being accepted, because that grant may need the stages.
+        """
+        for stage in self._runner.remove(stages):
+            self.declarations.pop(stage, None)
+            self.functions.pop(stage, None)
 
     def proofs(self, latest: bool = False) -> list[GrantChain]:
         """Return messages for the leader. They prove which tasks this peer was granted.
@@ -205,10 +208,6 @@ class GrantIntake:
             store.stages.pop(stage, None)
         known = store.add_stage(stage, declaration.options, function, declaration.name)
         known.options, known.function = declaration.options, function
-        if len(self.declarations) >= limits.DECLARATIONS_KEPT_MAX:
-            held = self._held()
-            for index in [index for index in self.declarations if index not in held]:
-                del self.declarations[index]
         # The declaration is recorded last, so that a failed download leaves the stage unknown.
         # Other peers stop sending a stage's function once this peer lists the stage as known.
         self.declarations[stage] = signed

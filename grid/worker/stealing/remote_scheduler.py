@@ -129,7 +129,7 @@ class RemoteScheduler:
         """Connect this object to its runner. Call this before any other method."""
         self.runner = runner
         self.intake = intake = GrantIntake(
-            self.job, self._me, runner, self._data, self.leader, self.epoch, self.held
+            self.job, self._me, runner, self._data, self.leader, self.epoch
         )
         declared = intake.declarations.__contains__
         self.granter = Granter(
@@ -246,7 +246,19 @@ class RemoteScheduler:
         self._outgoing.post(granter, GrantTaken(self.job, grant.number))
         count = sum(work.size for work in works)
         self._data.lane.mark(trace.STEAL, granter, count)
+        self._forget_old_stages()
         return count
+
+    def _forget_old_stages(self) -> None:
+        """Free the old stages of which this peer has no tasks.
+
+        The leader doesn't say when a stage has ended. We do this only after a grant, because a
+        request for tasks lists the known stages, and its answer relies on that list.
+        """
+        old = sorted(self.runner.store.stages)[: -limits.HELPER_STAGES_KEPT]
+        if old and not self.intake.accepting:
+            held = self.held()
+            self.intake.remove([stage for stage in old if stage not in held])
 
     # ---- reports from the runner ----
 
@@ -413,11 +425,9 @@ class RemoteScheduler:
         if self.intake.accepting:
             # A grant that is being accepted may need this data. The next checkpoint will free it.
             return
-        for stage in self.runner.remove(
+        self.intake.remove(
             [stage for stage in store.stages if stage < message.next_stage and stage not in granted]
-        ):
-            self.intake.declarations.pop(stage, None)
-            self.intake.functions.pop(stage, None)
+        )
         # Keep all blobs if this peer holds a stage that was created after the checkpoint. That
         # stage's tasks may have stored blobs that are missing from the leader's list of needed
         # blobs.

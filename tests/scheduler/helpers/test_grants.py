@@ -874,7 +874,7 @@ async def test_lost_leader_ends_workers_that_wait_for_it(make: Make) -> None:
 
 
 async def test_stages_known_are_bounded(make: Make, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(limits, "DECLARATIONS_KEPT_MAX", 3)
+    monkeypatch.setattr(limits, "HELPER_STAGES_KEPT", 3)
     team = make()
     thief = team.thieves[0]
     for stage in range(1, 8):
@@ -885,7 +885,9 @@ async def test_stages_known_are_bounded(make: Make, monkeypatch: pytest.MonkeyPa
         report(thief, 0, 1, stage=stage)
         await send_batch(thief)
         await team.deliver()
-        assert len(thief.remote.intake.declarations) <= 3
+    intake = thief.remote.intake
+    for table in (intake.declarations, intake.functions, thief.runner.store.stages):
+        assert list(table) == [5, 6, 7]
 
 
 async def test_peer_that_holds_a_blob_is_remembered(make: Make) -> None:
