@@ -28,6 +28,8 @@ if TYPE_CHECKING:
 READ_BYTES: Final = 64 << 10
 PIPE_BYTES_MAX: Final = 1 << 20
 """The maximum capacity of a pipe. One read of this size therefore empties the pipe."""
+TAIL_BYTES: Final = 2 << 10
+"""This much of the end of stderr is kept, which is enough for the last lines of a traceback."""
 
 
 class DriverOutput:
@@ -46,6 +48,8 @@ class DriverOutput:
         self._disk_failed = disk_failed
         self._pipes: dict[int, trio.lowlevel.FdStream] = {}
         self._replayed: dict[int, ReplayedOutput] = {}
+        self.last_stderr = b""
+        """The end of this run's stderr, including the lines that were dropped as repetitions."""
 
     def open(self, pipes: list[int]) -> None:
         """Take the reading ends of the script's stdout and stderr. Call this method first."""
@@ -86,6 +90,8 @@ class DriverOutput:
             replayed.skip_to(length)
 
     async def _record(self, fd: int, data: bytes) -> None:
+        if fd == 2:
+            self.last_stderr = (self.last_stderr + data)[-TAIL_BYTES:]
         try:
             await self._recorder.output(fd, self._replayed[fd].feed(data))
         except OSError as error:
