@@ -47,7 +47,8 @@ def test_the_tiers_together_contain_every_test_once():
 def test_ci_runs_the_whole_of_the_quick_and_the_slow_tier():
     script = (ROOT / ".ci" / "run").read_text()
     selections = re.findall(r'^"\$uv" run --quiet pytest "\$\{options\[@\]\}" ?(.*)$', script, re.M)
-    assert selections == ["", "-m slow", "-m journey --users-clocks"]
+    assert selections == ["", "-m slow"]
+    assert '.uv/oldest/bin:$PATH pytest "${options[@]}" -m journey --users-clocks' in script
 
 
 def test_the_table_of_costs_names_only_files_that_exist():

@@ -77,10 +77,14 @@ def pytest_xdist_auto_num_workers(config: pytest.Config) -> int:
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
-    """Don't import a file for the quick tier if it has no quick test."""
+    """Don't import a file for the quick tier or the journeys if it has no such test.
+
+    This saves time, and lets the journeys run without the packages that only other tests need.
+    """
+    if config.option.markexpr == "journey" and collection_path.match("test_*.py"):
+        return None if "mark.journey" in collection_path.read_text("utf-8") else True
     file = os.path.relpath(collection_path, config.rootpath)
-    wants_quick = config.option.markexpr in ("quick", "journey")
-    return True if wants_quick and not _has_quick_tests(file) else None
+    return True if config.option.markexpr == "quick" and not _has_quick_tests(file) else None
 
 
 def _has_quick_tests(file: str) -> bool:

@@ -35,7 +35,7 @@ REQUIREMENTS = (
     f"datafusion=={DATAFUSION}.*",
     "pyarrow>=22",
     "python-calamine>=0.3",
-    "xlsxwriter>=3.1",
+    "xlsxwriter>=3.2.1",  # Earlier versions round floats to 16 digits.
 )
 """The packages that are installed automatically for a job that uses SQL.
 
