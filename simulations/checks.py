@@ -109,7 +109,11 @@ class Checks:
             )
         wanted = job.expected.stdout if fd == 1 else job.expected.stderr
         # The grid adds its own lines to stderr under --verify, and when a machine can't help.
-        has_notes = job.spec.verify != "none" or any(host.failures for host in self._scene.hosts)
+        has_notes = (
+            job.spec.verify != "none"
+            or any(host.failures for host in self._scene.hosts)
+            or "full disks" in self._scene.counters
+        )
         if job.expected.any_order if fd == 1 else has_notes:
             return
         if wanted[at : at + len(data)] != data:

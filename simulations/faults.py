@@ -8,6 +8,7 @@ generator.
 
 from __future__ import annotations
 
+import errno
 import math
 import random
 from collections import Counter
@@ -70,6 +71,11 @@ class Fault:
         elif who == "submitter":
             hosts = [host for host in hosts if any(job.host is host for job in self.scene.jobs)]
         return self.rng.choice(hosts) if hosts else None
+
+    async def accepted(self) -> None:
+        """Wait until all jobs of the scenario have been submitted."""
+        scene = self.scene
+        await scene.until(lambda: len(scene.jobs) == len(scene.scenario.job), math.inf)
 
     async def rounds(self, act: Callable[[], Awaitable[None]]) -> None:
         """Call `act` after `first` seconds, and then at intervals of `every` seconds.
@@ -282,7 +288,8 @@ async def poweroff(fault: Fault) -> None:
 async def disk(fault: Fault) -> None:
     """Make a disk slow or faulty for `last` seconds.
 
-    `stall` and `failure` are probabilities, and `stall_s` is the length of a stall.
+    `stall` and `failure` are probabilities, and `stall_s` is the longest stall. Stalls affect
+    the journals and every other file that is synced.
     """
 
     async def act() -> None:
@@ -296,6 +303,66 @@ async def disk(fault: Fault) -> None:
         await trio.sleep(fault.draw("last", ["exp", 10]))
         for name, value in before.items():
             setattr(host.pace, name, value)
+
+    await fault.rounds(act)
+
+
+async def full(fault: Fault) -> None:
+    """Fill a host's disk for `last` seconds, so that writes to it fail.
+
+    `broken` is the probability that writes fail with an I/O error instead, while the disk reports
+    free space. `spared` is the probability that journals can still be written, as when their last
+    block has room. The peer then notices the fault at some other file.
+
+    Only one disk is affected at a time. The fault begins once all jobs are accepted, because a
+    machine with a full disk rightly refuses a job.
+    """
+
+    async def act() -> None:
+        scene, host = fault.scene, fault.victim()
+        if host is None or any(each.write_errno for each in scene.hosts):
+            return
+        code = errno.EIO if fault.chance("broken") else errno.ENOSPC
+        scene.trace.add("full", host.name, errno.errorcode[code])
+        scene.count("full disks")
+        host.break_disk(code, spares_journals=fault.chance("spared", 0.5))
+        await trio.sleep(fault.draw("last", ["exp", 20]))
+        scene.trace.add("room", host.name)
+        host.repair_disk()
+
+    await fault.accepted()
+    await fault.rounds(act)
+
+
+async def busy(fault: Fault) -> None:
+    """Overload a host for `last` seconds, as other programs or swapping do.
+
+    Its processes alternately stall for `stall_s` seconds and run for `run_s` seconds.
+    """
+
+    async def act() -> None:
+        host = fault.victim()
+        until_s = trio.current_time() + fault.draw("last", ["exp", 20])
+        while host is not None and trio.current_time() < until_s:
+            await host.stall(fault.draw("stall_s", ["exp", 0.3]))
+            await trio.sleep(fault.draw("run_s", ["exp", 0.5]))
+
+    await fault.rounds(act)
+
+
+async def stall(fault: Fault) -> None:
+    """Stop one worker or driver for `last` seconds, while its peer runs on."""
+
+    async def act() -> None:
+        found = [child for host in fault.up for child in host.children if not child.paused]
+        if found:
+            child = fault.rng.choice(found)
+            fault.scene.count("stalled children")
+            child.pause()
+            try:
+                await trio.sleep(fault.draw("last", ["exp", 5]))
+            finally:
+                child.resume()
 
     await fault.rounds(act)
 
@@ -396,9 +463,7 @@ async def unable(fault: Fault) -> None:
             await trio.sleep(fault.draw("last", ["exp", 30]))
             host.fails_at = ""
 
-    await fault.scene.until(
-        lambda: len(fault.scene.jobs) == len(fault.scene.scenario.job), math.inf
-    )
+    await fault.accepted()
     await fault.rounds(act)
 
 
@@ -486,6 +551,9 @@ KINDS: dict[str, Kind] = {
         rolling,
         poweroff,
         disk,
+        full,
+        busy,
+        stall,
         clock,
         suspend,
         flap,
@@ -498,7 +566,7 @@ KINDS: dict[str, Kind] = {
 }
 
 
-FREEZES = frozenset({"suspend"})
+FREEZES = frozenset({"suspend", "busy", "disk"})
 """The kinds of fault that freeze a host's tasks."""
 
 
@@ -511,6 +579,7 @@ async def heal(scene: Scene) -> None:
         for name in Pace.__dataclass_fields__:
             setattr(host.pace, name, getattr(scene.scenario.disk, name))
         host.pace.failure = host.pace.stall = 0.0
+        host.repair_disk()
         if host.freezer.frozen:
             host.freezer.thaw()
     await trio.lowlevel.checkpoint()

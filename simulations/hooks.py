@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import importlib
 import logging
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, get_args
@@ -125,6 +126,9 @@ def installed(scene: Scene, checks: Checks) -> Iterator[None]:
         *_paths(scene, name_of),
         *(SMALL if scene.scenario.small_batches else []),
     ]
+    for constant, value in scene.scenario.limits.items():
+        module, _, name = constant.rpartition(".")
+        replaced.append((importlib.import_module(module), name, value))
     before = [(owner, name, getattr(owner, name)) for owner, name, _ in replaced]
     faults = Faults(scene)
     loggers = [logging.getLogger(name) for name in ("grid", "dht")]

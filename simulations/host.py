@@ -13,6 +13,7 @@ network is therefore cut first, its disk refuses writes, and its home is moved o
 from __future__ import annotations
 
 import contextlib
+import contextvars
 import math
 import os
 import random
@@ -44,7 +45,7 @@ from simulations.doubles.directory import DirectoryNode
 from simulations.doubles.disk import LifeDisk, MemoryDisk, Pace
 from simulations.doubles.network import MemoryHost
 from simulations.doubles.processes import SimPool
-from simulations.doubles.sources import EPOCH_S, Freezer, here
+from simulations.doubles.sources import EPOCH_S, Freezer, here, thread_waits
 from simulations.setting import Setting
 
 PORT = 4743
@@ -116,6 +117,7 @@ class Host(Machine):
         self.identity = Identity.from_seed(self.rng.randbytes(32))
         self.home = setting.folder / self.name
         self.disk = MemoryDisk()
+        self.write_errno = 0
         self.pace = Pace(
             **{name: getattr(setting.scenario.disk, name) for name in Pace.__dataclass_fields__}
         )
@@ -249,7 +251,8 @@ class Host(Machine):
     # ---- lives ----
 
     def start(self, nursery: trio.Nursery) -> None:
-        """Switch the machine on."""
+        """Switch the machine on. If its disk was full or broken, its user has repaired that."""
+        self.repair_disk()
         assert self._ended.is_set()
         self.setting.trace.add("start", self.name)
         self.lives += 1
@@ -338,8 +341,35 @@ class Host(Machine):
         self._scope.cancel()
 
     def fsynced(self, fd: int) -> None:
-        """See `Sources`."""
+        """See `Sources`. A stalled fsync blocks its thread, which may be the peer's only one."""
         self._synced_bytes[os.readlink(f"/proc/self/fd/{fd}")] = os.fstat(fd).st_size
+        if stall_s := self.pace.draw_stall_s(self.rng):
+            self.setting.count("stalled syncs")
+            if (waits := thread_waits.get()) is not None:
+                waits.append(stall_s)
+            elif not self.killed:
+                # A task that belonged to this host would be frozen with it.
+                contextvars.Context().run(self.setting.nursery.start_soon, self.stall, stall_s)
+
+    def break_disk(self, code: int, spares_journals: bool) -> None:
+        """Make writes to the disk fail with the error `code`, until `repair_disk` is called."""
+        self.write_errno = code
+        if not spares_journals:
+            self.disk.broken["pwrite"] = code
+
+    def repair_disk(self) -> None:
+        """Let writes to the disk succeed again."""
+        self.write_errno = 0
+        self.disk.broken.clear()
+
+    async def stall(self, seconds: float) -> None:
+        """Keep the machine's processes from running for a while, unless they already can't run."""
+        if self.up and not self.killed and not self.freezer.frozen:
+            self.setting.trace.add("stall", self.name, f"{seconds:.3f}")
+            self.setting.count("stalls")
+            self.freezer.freeze()
+            await trio.sleep(seconds)
+            self.freezer.thaw()
 
     def _lose_output(self) -> None:
         for name in ("stdout", "stderr"):

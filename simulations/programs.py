@@ -355,6 +355,34 @@ async def tickets(script: Script) -> None:
     await show("draw", script.tasks // 12)
 
 
+async def optimiser(script: Script) -> None:
+    """Make a long history without checkpoints: many small maps, futures and calls to an actor.
+
+    Each round's arguments depend on all earlier results, so a replay that supplies one wrong result
+    changes every later line. The first map is read only at the end, so it stays open throughout.
+    """
+    desk, best = await script.desk(), 0
+    early = script.map(Function("fold", script.mean_s), range(3))
+    first = await anext(early)
+    for number in range(script.tasks // 2):
+        values: list[int | None]
+        if number % 10 == 9:
+            values = [
+                each async for each in script.tickets(desk, Function("draw", script.mean_s), 1)
+            ]
+        elif number % 3 == 2:
+            values = await script.submit_all(Function("call", script.mean_s), [[best], [best + 1]])
+        else:
+            function = Function("nest" if number % 25 == 0 else "odd", script.mean_s)
+            values = [
+                each async for each in script.map(function, (best, best + 1), number % 2 == 0)
+            ]
+        best = (best + sum(value or 0 for value in values)) % 1_000_003
+        if number % 5 == 0:
+            script.say(f"round {number}: {best}")
+    script.say(f"best {best}, early {[first] + [each async for each in early]}")
+
+
 PROGRAMS: dict[str, Callable[[Script], Awaitable[None]]] = {
     "sums": sums,
     "bulk": bulk,
@@ -370,6 +398,7 @@ PROGRAMS: dict[str, Callable[[Script], Awaitable[None]]] = {
     "rounds": rounds,
     "long": long,
     "tickets": tickets,
+    "optimiser": optimiser,
 }
 
 

@@ -87,6 +87,10 @@ class Scenario(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     - `small_batches` sends one log entry per message, and takes snapshots early and sends them in
       small chunks. Large messages could hide bugs that depend on the order of delivery.
     - `steady` means that no fault in this scenario may cause a job to change its leader.
+    - `leaderships_max` limits the number of leaders in a world. It is for faults that may be
+      mistaken for a failure at first, but to which the peers must adapt.
+    - `ends_despite_faults` means that the jobs must become final within `faults_s`.
+    - `limits` replaces constants of the product, each named as "module.CONSTANT".
     - `site` puts hosts behind NATs, and `without_udp` has the numbers of hosts that can't use UDP.
       Both need `dht`, because the directory knows nothing of tunnels.
     - `gpus` is the number of GPUs that each machine offers.
@@ -105,6 +109,9 @@ class Scenario(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     small_batches: bool = False
     in_swarm: bool = True
     steady: bool = False
+    leaderships_max: float = inf
+    ends_despite_faults: bool = False
+    limits: dict[str, int] = {}
     gpus: int = 0
     expects: tuple[str, ...] = ()
     without_udp: tuple[int, ...] = ()

@@ -103,7 +103,11 @@ class World(Scene):
                 troubles.start_soon(
                     faults.KINDS[fault.kind], faults.Fault(self, number, dict(fault.options))
                 )
-            await self.until(self._all_final, self.scenario.faults_s)
+            ended = await self.until(self._all_final, self.scenario.faults_s)
+            if self.scenario.ends_despite_faults and not ended:
+                self.violation("the jobs have not ended, although the faults allow them to")
+                for each in self.jobs:
+                    self.checks.explain(each)
             troubles.cancel_scope.cancel()
         await faults.heal(self)
         self.healed = True
@@ -140,6 +144,8 @@ class World(Scene):
             if host.up:
                 await host.stop()
         self.checks.leaks()
+        if (leaders := self.counters.get("leaderships", 0)) > self.scenario.leaderships_max:
+            self.violation(f"{leaders} leaders are more than {self.scenario.leaderships_max:g}")
         for name in self.scenario.expects:
             if not self.counters.get(name):
                 self.violation(f"the scenario expects {name}, but there were none")
@@ -253,7 +259,7 @@ def run(
     """Run a world to its end."""
     began_s = time.perf_counter()
     report = Report(of.name, seed)
-    freezes = any(fault.kind in faults.FREEZES for fault in of.fault)
+    freezes = of.disk.stall > 0 or any(fault.kind in faults.FREEZES for fault in of.fault)
     with _folder() as folder, sources.installed(seed, freezes):
         world = make(of, seed, folder, show)
         with hooks.installed(world, world.checks):

@@ -237,9 +237,13 @@ class Pace:
     stall_s: float = 1.0
     failure: float = 0.0
 
+    def draw_stall_s(self, rng: random.Random) -> float:
+        """Return the time for which one operation stalls, which is 0 for most."""
+        return rng.random() * self.stall_s if self.stall and rng.random() < self.stall else 0.0
+
 
 ROOMY_BYTES = 1 << 40
-"""The free space on each simulated disk. It is ample because full disks are tested elsewhere."""
+"""The free space on a simulated disk that is not full."""
 
 
 class LifeDisk:
@@ -257,9 +261,7 @@ class LifeDisk:
     async def run(self, fn: Callable[[Unpack[Ts]], T], *args: *Ts) -> T:
         pace = self._pace
         wait_s = pace.latency_s + self._rng.random() * pace.jitter_s
-        if pace.stall and self._rng.random() < pace.stall:
-            wait_s += self._rng.random() * pace.stall_s
-        await trio.sleep(wait_s)
+        await trio.sleep(wait_s + pace.draw_stall_s(self._rng))
         self._check()
         return fn(*args)
 
@@ -302,4 +304,4 @@ class LifeDisk:
         self._disk.unlink(path)
 
     def available_bytes(self, folder: Path) -> int:
-        return ROOMY_BYTES
+        return 0 if self._disk.broken.get("pwrite") == errno.ENOSPC else ROOMY_BYTES

@@ -26,7 +26,7 @@ import trio._path as trio_path
 from grid.api.folders import changes
 from grid.platform.host import BOOT_CLOCK
 from grid.scheduler.output import output_files, output_search
-from simulations.doubles import signatures, timers
+from simulations.doubles import home_files, signatures, timers
 from simulations.doubles.clock import WorldClock
 
 EPOCH_S = 1_700_000_000.0
@@ -37,6 +37,8 @@ class Sources(Protocol):
     """The clocks and the random number generator of one simulated host."""
 
     rng: random.Random
+    write_errno: int
+    """The error with which writes to this host's files fail, or 0 if they succeed."""
 
     def wall_s(self) -> float:
         """Return the Unix time on this host's clock."""
@@ -50,6 +52,8 @@ class Sources(Protocol):
 
 here: ContextVar[Sources | None] = ContextVar("here", default=None)
 """The host to which the running task belongs."""
+thread_waits: ContextVar[list[float] | None] = ContextVar("thread_waits", default=None)
+"""The durations for which the running helper thread has blocked, or None outside of a thread."""
 
 
 def _now_s() -> float:
@@ -71,10 +75,27 @@ def boot_s() -> float:
     return _now_s() if host is None else host.boot_s()
 
 
-async def inline(function: Callable[..., Any], *arguments: Any, **_options: Any) -> Any:
-    """Stand in for `trio.to_thread.run_sync`, because virtual time waits for no thread."""
+async def inline(function: Callable[..., Any], *arguments: Any, **options: Any) -> Any:
+    """Stand in for `trio.to_thread.run_sync`, because virtual time waits for no thread.
+
+    The caller waits afterwards for as long as the thread would have blocked.
+    """
     await trio.lowlevel.checkpoint()
-    return function(*arguments)
+    waits: list[float] = []
+    token = thread_waits.set(waits)
+    try:
+        result = function(*arguments)
+    finally:
+        thread_waits.reset(token)
+    if waits:
+        with trio.CancelScope(shield=not options.get("abandon_on_cancel")):
+            await trio.sleep(sum(waits))
+    return result
+
+
+def _write_errno() -> int:
+    host = here.get()
+    return 0 if host is None else host.write_errno
 
 
 def _fsync(fd: int) -> None:
@@ -130,6 +151,7 @@ def installed(seed: int, freezes: bool = True) -> Iterator[None]:
         (trio_run, "_r", random.Random(f"scheduler {seed}")),
         # trio advances a clock automatically only if it is an instance of `MockClock`.
         (trio._core, "MockClock", WorldClock),
+        *home_files.replacements(_write_errno),
         *timers.SHORTCUTS,
         *signatures.SHORTCUTS,
         *([(trio_run.Runner, "reschedule", _reschedule)] if freezes else []),
