@@ -12,19 +12,26 @@ unused entry that has its function name and its `ordered` flag. The entries are 
 or damaged one costs time but changes no result. Calls made with `grid.submit` are matched one by
 one, and have no entries.
 
-The file holds a msgpack list of `StageCuts`, in the order in which the script started its maps.
+The entries are in the order in which the script started its maps. A long job has millions, so they
+are written and read in batches. A batch is its size in eight bytes, followed by a msgpack list of
+`StageCuts`.
 """
 
 from __future__ import annotations
 
-import contextlib
+import itertools
 import os
 from collections import defaultdict, deque
 from collections.abc import Iterable
+from typing import Final
 
 import msgspec
 
 from grid import msgpack
+
+BATCH_ENTRIES: Final = 1024
+AHEAD_MAX: Final = 16_384
+"""The search for an entry ends when this many unused entries are in memory."""
 
 
 class StageCuts(msgspec.Struct, array_like=True, frozen=True):
@@ -37,8 +44,11 @@ class StageCuts(msgspec.Struct, array_like=True, frozen=True):
 
 def write(path: str | os.PathLike[str], stages: Iterable[StageCuts]) -> None:
     """Write the hints for `stages` to the file at `path`. Raises OSError."""
+    entries = iter(stages)
     with open(path, "wb") as file:
-        file.write(msgpack.Encoder().encode(list(stages)))
+        while batch := list(itertools.islice(entries, BATCH_ENTRIES)):
+            data = msgpack.Encoder().encode(batch)
+            file.write(len(data).to_bytes(8) + data)
 
 
 class Record:
@@ -49,17 +59,32 @@ class Record:
 
     def __init__(self, path: str) -> None:
         self._stages: defaultdict[tuple[str, bool], deque[StageCuts]] = defaultdict(deque)
-        if path:
-            with contextlib.suppress(OSError, ValueError), open(path, "rb") as file:
-                for stage in msgpack.Decoder[list[StageCuts]](list[StageCuts]).decode(file.read()):
-                    self._stages[stage.name, stage.ordered].append(stage)
+        self._path = path
+        self._offset = 0
+        self._ahead = 0
+
+    def _read_batch(self) -> None:
+        try:
+            with open(self._path, "rb") as file:
+                file.seek(self._offset)
+                size = min(int.from_bytes(file.read(8)), os.fstat(file.fileno()).st_size)
+                batch = msgpack.Decoder[list[StageCuts]](list[StageCuts]).decode(file.read(size))
+        except (OSError, ValueError):
+            self._path = ""
+            return
+        self._offset += 8 + size
+        self._ahead += len(batch)
+        for stage in batch:
+            self._stages[stage.name, stage.ordered].append(stage)
 
     def take(self, name: str, ordered: bool) -> deque[int]:
         """Remove the next entry with this name and ordering, and return its segments' task counts.
 
         The result is empty if there is no such entry.
         """
-        try:
-            return deque(self._stages[name, ordered].popleft().counts)
-        except IndexError:
+        while self._path and self._ahead < AHEAD_MAX and not self._stages[name, ordered]:
+            self._read_batch()
+        if not (entries := self._stages.get((name, ordered))):
             return deque()
+        self._ahead -= 1
+        return deque(entries.popleft().counts)

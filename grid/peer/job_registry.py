@@ -51,7 +51,6 @@ from grid.storage.job_output import JobOutput
 if TYPE_CHECKING:
     from grid.replication.replica import Replica
     from grid.replication.state.events import TaskFailed
-    from grid.replication.state.records import StageRecord
 
 RECENT_JOBS: Final = 200
 """The number of ended jobs that are put on the board at startup and appear in every list of jobs.
@@ -374,31 +373,21 @@ class JobRegistry:
         """Return the traceback of a failed task, or "" if no failure of that task is known."""
         if (ended := self.archived.get(job)) is not None:
             return ended.errors.get(f"{stage}:{index}", "")
-        failure = next(
-            (each.failures.get(index) for number, each in self._stages(job) if number == stage),
-            None,
-        )
-        return _text_of(failure) if failure is not None else ""
+        found = (each for each in self._failures(job) if (each.stage, each.index) == (stage, index))
+        return next(map(_text_of, found), "")
 
     def errors(self, job: JobId) -> dict[str, str]:
         """Return the tracebacks of a job's first failed tasks, keyed by "stage:index"."""
         if (ended := self.archived.get(job)) is not None:
             return ended.errors
-        failures = (
-            failure for _, stage in self._stages(job) for failure in stage.failures.values()
-        )
         return {
             f"{each.stage}:{each.index}": _text_of(each)
-            for each in islice(failures, ERRORS_KEPT_MAX)
+            for each in islice(self._failures(job), ERRORS_KEPT_MAX)
         }
 
-    def _stages(self, job: JobId) -> Iterable[tuple[int, StageRecord]]:
+    def _failures(self, job: JobId) -> Iterable[TaskFailed]:
         hosted = self.hosted.get(job)
-        return (
-            hosted.replica.job_state.stages.items()
-            if hosted is not None and hosted.replica is not None
-            else ()
-        )
+        return hosted.replica.job_state.failures() if hosted and hosted.replica else ()
 
     def known(self, also: Iterable[JobId] = ()) -> dict[JobId, JobRow]:
         """Return the rows of `grid jobs` by job id, newest first.

@@ -11,6 +11,7 @@ from grid.protocol.reports import trace
 from grid.scheduler.actors.keeping import ActorKeeping
 from grid.scheduler.checkpoints import Checkpoints, LoggedCheckpoints
 from grid.scheduler.extension import Extension, Run
+from grid.scheduler.recorder import EventRecorder
 from grid.scheduler.scheduler import Scheduler
 from grid.scheduler.task_checkpoints import TaskCheckpoints
 
@@ -47,9 +48,12 @@ def start_extensions(
     if run is None:
         return extensions
     # `python job.py` waits for this module's imports, and has no use for these.
+    from grid.scheduler.history.sealer import Sealer
     from grid.scheduler.reuse.start import Reuse
     from grid.scheduler.verify.gate import VerifyReport
 
+    if isinstance(recorder := scheduler.recorder, EventRecorder) and copies is not None:
+        extensions.append(Sealer(run, recorder, scheduler.ledger, place.data, checkpoints.free))
     return [
         *extensions,
         Reuse(scheduler, place, nursery, run),

@@ -33,7 +33,6 @@ import msgspec
 import trio
 
 from dht.core.identity import BadSignature, PeerId
-from grid.ipc import segment_hints
 from grid.ipc.answers.jobs import Description
 from grid.protocol import codec, limits
 from grid.protocol.codec import CodecError
@@ -59,7 +58,8 @@ from grid.scheduler.output.driver_output import DriverOutput
 from grid.scheduler.output.output_files import keep_output
 from grid.scheduler.output.output_search import warn_of_limits
 from grid.scheduler.recorder import EventRecorder
-from grid.scheduler.replay.replayer import Recorded, Replayer, read_record
+from grid.scheduler.replay.reading import Recorded, read_record
+from grid.scheduler.replay.replayer import Replayer
 from grid.scheduler.scheduler import Scheduler
 from grid.scheduler.summary import describe, pack_outcome, pack_shown, progress_of
 from grid.storage import payload as payloads
@@ -424,7 +424,7 @@ class JobRun:
             gpus=spec.gpus,
         )
         job_state = self.replica.job_state if self.replica is not None else None
-        recorded = await read_record(job_state) if job_state is not None else None
+        recorded = await read_record(job_state, self.copies, self.folder) if job_state else None
         scheduler = self._execution.scheduler = Scheduler(
             self.job,
             self._services.me,
@@ -526,9 +526,7 @@ class JobRun:
             scheduler.start_replay(
                 Replayer(recorded, scheduler, recorder, copies, nursery, place.data.counts)
             )
-            path = place.spool.path("cuts")
-            segment_hints.write(path, recorded.cuts)
-            place.setup = msgspec.structs.replace(place.setup, replay=path)
+            place.setup = msgspec.structs.replace(place.setup, replay=place.spool.path("cuts"))
         self._execution.written = DriverOutput(
             recorder, replica.job_state, self.output, self.disk_failed
         )
@@ -625,7 +623,7 @@ class JobRun:
         for _ in range(min(2, self._services.slots.free)):
             place.runner.start_worker()
         if scheduler.replayer is not None:
-            await scheduler.replayer.prepare()
+            await scheduler.replayer.prepare(place.setup.replay)
         for extension in self.extensions:
             await extension.prepare()
         driver, pipes = await start_driver(place, spec.stdin)

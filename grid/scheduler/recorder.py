@@ -50,11 +50,13 @@ from grid.replication.state.events import (
     Output,
     RangeCancelled,
     RangeDone,
+    Sealed,
     SegmentsCut,
     StageClosed,
     StageOpened,
     TaskFailed,
     Told,
+    Unsealed,
     Where,
 )
 from grid.replication.state.exposure import Exposure
@@ -73,7 +75,9 @@ if TYPE_CHECKING:
 INLINE_RANGE_BYTES: Final = 4 << 10
 """The results or arguments of a range of tasks go into the log itself up to this size."""
 INLINE_JOB_BYTES: Final = 4 << 20
-"""The budget for such inline bytes in one job. Every snapshot of the log contains all of them."""
+"""The budget for such inline bytes in a job's state, all of which every snapshot contains. Work
+that leaves the state gives its part of the budget back.
+"""
 PACK_BYTES: Final = 4 << 20
 """Small results that don't go into the log itself are gathered into blobs of this size."""
 ALONE_BYTES: Final = 1 << 20
@@ -83,7 +87,7 @@ much as the extra blob does.
 GATHER_S: Final = 0.1
 """A result waits this long for others that can share its blob, unless an urgent event follows."""
 ARGUMENTS_KEPT_BYTES_MAX: Final = 64 << 20
-"""This many bytes of arguments are stored for each job, so that a replay can compare its own
+"""This many bytes of arguments are stored in blobs, so that a replay can compare its own
 arguments with them. For further segments, only a hash is stored. If the hash of one of those
 segments differs in a replay, all tasks of that segment run again.
 """
@@ -127,6 +131,7 @@ PATIENT: Final = (
     TaskFailed,
     RangeCancelled,
     Noted,
+    Unsealed,
     *get_args(ActorEvent),
 )
 """The types of events that are not urgent. They may wait to be written with an urgent event."""
@@ -280,7 +285,9 @@ class EventRecorder(Recorder):
         self.exposure = Exposure(self._append)
         self._lone_bytes = self._cheap_bytes = 0
         self._sequence = 0
-        self._appended = 0
+        self.appended = 0
+        self.checkpoints = 0
+        """The numbers of events and of checkpoints that this leader has recorded."""
         self._proposed = 0
         self._told: set[str] = set()
         self._passed_on = trio.lowlevel.ParkingLot()
@@ -291,7 +298,7 @@ class EventRecorder(Recorder):
         self, event: JobEvent | _Unstored | _Unhashed | _Uncopied, is_urgent: bool = False
     ) -> None:
         """Propose the event to the log at once, or queue it if it or an earlier one must wait."""
-        self._appended += 1
+        self.appended += 1
         if not self._queue and not isinstance(event, _WAITING):
             self._propose([event], patient=isinstance(event, PATIENT) and not is_urgent)
             return
@@ -318,7 +325,7 @@ class EventRecorder(Recorder):
             self._passed_on.unpark_all()
 
     async def flushed(self) -> None:
-        appended = self._appended
+        appended = self.appended
         while self._proposed < appended and not self.lost:
             await self._passed_on.park()
         if self.lost:
@@ -370,11 +377,11 @@ class EventRecorder(Recorder):
         if data is None or alone or self._argument_bytes + len(data) > ARGUMENTS_KEPT_BYTES_MAX:
             self._append(SegmentsCut(stage, first, short))
             return
-        self._argument_bytes += len(data)
         where = self._inline(data)
         if where is not None:
             self._append(SegmentsCut(stage, first, short, where))
         else:
+            self._argument_bytes += len(data)
             self._append(
                 _Unstored(
                     data, len(data), 0.0, lambda stored: SegmentsCut(stage, first, short, stored)
@@ -518,8 +525,16 @@ class EventRecorder(Recorder):
 
         Raises NotLeadingError if this peer has lost the leadership.
         """
-        self._append(event)
+        self.checkpoints += 1
         self._blobs, self._blob_count, self._argument_bytes = {}, 0, 0
+        await self.shorten(event)
+
+    async def shorten(self, event: Checkpointed | Sealed) -> None:
+        """Record an event that removes work from the job's state, and wait until it is committed.
+
+        Raises NotLeadingError if this peer has lost the leadership.
+        """
+        self._append(event)
         await self.flushed()
         self._inline_bytes = self._replica.job_state.inline_bytes
 

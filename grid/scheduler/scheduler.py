@@ -109,6 +109,12 @@ class Scheduler(Dispatcher):
         """
         self.replayer = self.actors.replayer = replayer
         self._replay_holds = replayer.held
+        # Sealed tasks are counted when the replay reaches them.
+        sealed, (first, done, failed) = replayer.record.sealed_counts, self.ledger.dropped
+        first = first if self.ledger.has_retired else -1
+        self.ledger.dropped = first, done - sealed.done, failed - sealed.failed
+        for peer, count in sealed.tallies:
+            self.tallies[PeerId(peer)].done -= count
 
     def in_transit(self) -> list[TaskRange]:
         """Return the unfinished tasks that no queue or worker has, but that must not count as lost.

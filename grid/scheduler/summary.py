@@ -137,12 +137,15 @@ def _dropped(first: int, done: int, failed: int, has_retired: bool) -> list[Stag
 
 def logged_progress(job_state: JobState) -> Description:
     """Return a description with only the stages and the peers, computed from a job's log."""
-    dropped = job_state.dropped
-    stages = _dropped(dropped.first, dropped.done, dropped.failed, has_retired=True) + [
+    # The sealed part of a stage is counted among the removed stages.
+    dropped, is_sealed = job_state.dropped, bool(job_state.history.volumes)
+    stages = _dropped(dropped.first, dropped.done, dropped.failed, bool(job_state.checkpoints)) + [
         Stage(
             index=index,
             name=stage.name,
-            total=max(stage.total or 0, stage.declared.count),
+            total=stage.declared.count
+            if is_sealed
+            else max(stage.total or 0, stage.declared.count),
             open=stage.total is None,
             done=stage.done,
             failed=len(stage.failures),

@@ -54,7 +54,9 @@ def extended(recorded: Mapping[str, Any], offered: Mapping[str, Any]) -> dict[st
     better = {
         fact: value
         for fact, value in offered.items()
-        if fact not in recorded or keeps(fact, recorded[fact], value)
+        # A JSON key that was once null may be null again, whatever it is in this run.
+        if fact not in recorded
+        or (recorded[fact] is not None and keeps(fact, recorded[fact], value))
     }
     return {**recorded, **better}
 

@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 import msgspec
+import trio
 from blake3 import blake3
 
 from dht.core.identity import Identity
@@ -23,11 +24,15 @@ from grid.peer.archive import folders
 from grid.protocol import codec, sealing
 from grid.protocol.job import first_leader
 from grid.replication.state import exposure
+from grid.replication.state.snapshot import decode_state, encode_state
 from grid.scheduler.recorder import recorded_leaders
 from grid.scheduler.reuse import earlier
+from grid.storage.blobs.blob import BlobId
+from grid.storage.copies import owner_of
 
 if TYPE_CHECKING:
     from grid.replication.replica import Replica
+    from grid.storage.blobs.store import BlobStore
 
 KEY_DOMAIN: Final = "grid/reuse-env/1"
 log = logging.getLogger(__name__)
@@ -40,6 +45,8 @@ class Kept(msgspec.Struct, array_like=True, frozen=True):
     """The encoded `book.Earlier`."""
     env_digest: bytes
     wrapped_key: bytes
+    sealed: tuple[bytes, tuple[int, ...]] | None = None
+    """If the job has volumes, which `earlier` leaves out, its last snapshot and its epochs."""
 
 
 def env_digest(env: Mapping[str, str], key: bytes) -> bytes:
@@ -52,7 +59,7 @@ def env_key(kept: Kept, job: bytes, identity: Identity) -> bytes:
     return sealing.unwrap(kept.wrapped_key, job + KEY_DOMAIN.encode(), identity)
 
 
-def keep(replica: Replica, folder: Path, identity: Identity) -> list[bytes]:
+def keep(replica: Replica, folder: Path, identity: Identity, store: BlobStore) -> list[bytes]:
     """Write the reusable part of an ended job to its folder, unless this replica lacks it.
 
     Return the blobs that it needs. An error of the disk is only logged, and the job then can't be
@@ -68,11 +75,16 @@ def keep(replica: Replica, folder: Path, identity: Identity) -> list[bytes]:
         codec.encode(found),
         env_digest(sealing.unseal(spec, replica.key), key),
         sealing.wrap(key, replica.job + KEY_DOMAIN.encode(), identity),
+        (encode_state(state), tuple(epochs)) if state.history.volumes else None,
     )
     blobs: dict[bytes, int] = {}
-    if any(stage.key and stage.results for stage in found.stages):
+    if kept.sealed or any(stage.key and stage.results for stage in found.stages):
         blobs = {ref.id: ref.size for ref in (spec.code, spec.inputs) if ref is not None}
         blobs |= {part.blob: part.blob_size for part in earlier.parts_of(found)}
+    if kept.sealed:
+        # Reading the volumes would take long, so all the job's copies on this machine are kept.
+        blobs |= {blob: store.size(blob) or 0 for blob in store.pinned_by(owner_of(replica.job))}
+        blobs |= {stored.blob: stored.blob_size for stored in state.history.blobs() if stored.size}
     try:
         # The files are not synced. If a power cut damages them, the tasks merely run again.
         (folder / folders.REUSABLE_BLOBS).write_bytes(codec.encode(list(blobs.items())))
@@ -81,3 +93,20 @@ def keep(replica: Replica, folder: Path, identity: Identity) -> list[bytes]:
         log.warning("the results of %s can't be kept for --reuse: %s", spec.name, error)
         return []
     return list(blobs)
+
+
+async def whole(kept: Kept, job: bytes, store: BlobStore) -> bytes:
+    """Return the encoded `book.Earlier` with the work in those volumes that this machine has.
+
+    Raises OSError or ValueError.
+    """
+    if kept.sealed is None:
+        return kept.earlier
+    state, epochs = decode_state(kept.sealed[0]), kept.sealed[1]
+    paths = [(each, await store.path(BlobId(each.blob))) for each in state.history.volumes]
+
+    def extract() -> bytes:
+        earlier.unseal(state, ((volume, path.read_bytes()) for volume, path in paths if path))
+        return codec.encode(earlier.extract(job, state, epochs))
+
+    return await trio.to_thread.run_sync(extract, abandon_on_cancel=True)

@@ -57,12 +57,14 @@ from grid.protocol.job import (
 from grid.protocol.messages import Discard, Keep, Release
 from grid.replication.aside import BROKEN, FAILED
 from grid.replication.state.events import (
+    ActorsArchived,
     Checkpointed,
     Confirmed,
     Ended,
     JobEvent,
     Output,
     RangeDone,
+    Sealed,
     SegmentsCut,
     Told,
 )
@@ -254,6 +256,8 @@ class HostedJobs:
             case Checkpointed(blobs=named):
                 for blob, _ in named:
                     self._pin_if_stored(replica.job, blob)
+            case Sealed(blob=blob) | ActorsArchived(blob=blob):
+                self._pin_if_stored(replica.job, blob)
             case Confirmed():
                 held.output.hold(None)
             case Ended(outcome, shown):
@@ -439,7 +443,7 @@ class HostedJobs:
         files = [file.blob.id for file in outcome.files] if outcome is not None else []
         if outcome is not None and held.history == replica.branch.name:
             with contained(f"keeping the results of job {replica.job.hex()[:8]}"):
-                files = [*files, *keeping.keep(replica, held.folder, self.led.identity)]
+                files = [*files, *keeping.keep(replica, held.folder, self.led.identity, self.store)]
         self.copy_holder.release(replica.job, files, final=outcome is not None)
         if outcome is not None and replica.job not in self.jobs.archived:
             self.jobs.archive(replica.job, replica.spec, outcome, held.describe())

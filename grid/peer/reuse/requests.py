@@ -76,13 +76,14 @@ class ReuseRequests:
             raise _foreign(job)
         folder = self.jobs.folder / job.hex()
         if held is not None and held.replica is not None:
-            keeping.keep(held.replica, folder, self.membership.identity)
+            keeping.keep(held.replica, folder, self.membership.identity, self.store)
         try:
             kept = codec.decode(folders.read(folder / folders.REUSABLE), keeping.Kept)
             signed = codec.decode(folders.read(folder / "spec"), SignedSpec)
             key = keeping.env_key(kept, job, self.membership.identity)
-            blob = BlobRef(bytes(await self.store.put(kept.earlier)), len(kept.earlier))
-        except (OSError, codec.CodecError, RefusedError, *BLOB_ERRORS):
+            earlier = await keeping.whole(kept, job, self.store)
+            blob = BlobRef(bytes(await self.store.put(earlier)), len(earlier))
+        except (OSError, ValueError, RefusedError, *BLOB_ERRORS):
             code = "no-room" if (folder / folders.REUSABLE_BLOBS).exists() else "too-old"
             raise ControlError(code, f"the results of job {job.hex()[:8]} are not kept") from None
         return codec.encode(_Answer(signed, blob, kept.env_digest, key))

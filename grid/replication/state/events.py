@@ -245,6 +245,30 @@ class Needed(Event, tag=31, frozen=True):
     needs: features.Names
 
 
+class Sealed(Event, tag=42, frozen=True):
+    """Finished work has moved from the state into a volume (see `grid.scheduler.history`).
+
+    The log may contain this event and `Unsealed` only if the job needs `features.HISTORY`.
+    """
+
+    blob: bytes
+    size: int
+    parts: tuple[tuple[int, int, int], ...]
+    """The ranges of whole segments that leave stages which stay, each as (stage, lo, hi)."""
+    finished: tuple[int, ...]
+    """The stages that leave the state altogether."""
+    is_merged: bool = False
+    """True if the volume also contains the latest `History.unmerged` volumes, and replaces them."""
+
+
+class Unsealed(Event, tag=43, frozen=True):
+    """Sealed tasks are about to be declared again, so their sealed outcomes stop counting."""
+
+    tallies: tuple[tuple[bytes, int], ...]
+    """The number of those tasks that each peer had completed."""
+    failed: int
+
+
 class Origin(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """Says who calls an actor: the script, a task, or one call of an actor's method."""
 
@@ -381,6 +405,8 @@ JobEvent: TypeAlias = (
     | FilesAnswered
     | Noted
     | Needed
+    | Sealed
+    | Unsealed
     | ActorEvent
 )
 

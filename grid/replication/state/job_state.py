@@ -20,6 +20,7 @@ arguments. This module does no I/O.
 from __future__ import annotations
 
 import itertools
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any, Final, get_args
 
@@ -31,6 +32,7 @@ from grid.protocol.job import Stored
 from grid.replication.state import events, records
 from grid.replication.state.actors import ActorTable
 from grid.replication.state.events import JobEvent, Where
+from grid.replication.state.history import FAILURES_KEPT_MAX, History
 from grid.replication.state.range_table import Row
 from grid.replication.state.records import NUMBER_MAX, Names, Results, Segments, StageRecord, among
 
@@ -73,11 +75,7 @@ class Provisional(msgspec.Struct, array_like=True, frozen=True):
 
 
 class Dropped(msgspec.Struct, array_like=True):
-    """Statistics about the stages that checkpoints have removed from the state.
-
-    A checkpoint is the script's saved state. It makes the stages before it unnecessary for a
-    replay.
-    """
+    """Statistics about the work that has left the state, through a checkpoint or into a volume."""
 
     first: int = -1
     """The index of the first stage that was removed, or -1 if there is none."""
@@ -121,6 +119,7 @@ class JobState:
         """The values that the job's leaders have stored for later leaders, by key."""
         self.needs: tuple[str, ...] = ()
         self.actors = ActorTable()
+        self.history = History()
         self._apply: dict[type, Callable[[Any], None]] = {
             events.StageOpened: self._opened,
             events.SegmentsCut: self._cut,
@@ -138,6 +137,8 @@ class JobState:
             events.FilesAnswered: self.answers.append,
             events.Noted: self._noted,
             events.Needed: self._needed,
+            events.Sealed: self._sealed,
+            events.Unsealed: self._unsealed,
             **dict.fromkeys(get_args(events.ActorEvent), self._actor),
         }
 
@@ -149,8 +150,10 @@ class JobState:
         """Yield every blob that the state refers to.
 
         Each item covers the whole blob, even if the state uses only a part. The blobs hold
-        arguments, results, checkpoints, and values that tasks have stored.
+        arguments, results, checkpoints, volumes, and values that tasks have stored. The blobs to
+        which only a volume refers are not included.
         """
+        yield from self.history.blobs()
         for checkpoint in self.checkpoints.values():
             yield from (Stored(blob, size, 0, size, ()) for blob, size in checkpoint.blobs)
         yield from (Stored(blob, size, 0, size, ()) for blob, size in self.actors.blobs())
@@ -169,12 +172,28 @@ class JobState:
         used.pop(records.NOWHERE, None)
         return used
 
+    def failures(self) -> Iterator[events.TaskFailed]:
+        """Yield the failures that the state has. Of the sealed ones, it has only the first few."""
+        yield from (failure for _, failure in self.history.failures)
+        for stage in self.stages.values():
+            yield from stage.failures.values()
+
+    def root_of(self, stage: StageRecord) -> int:
+        """Return the index of the script's own stage from which `stage` descends."""
+        while stage.parent is not None and stage.parent[0] < stage.index:
+            if stage.parent[0] not in self.stages:
+                return stage.parent[0]
+            stage = self.stages[stage.parent[0]]
+        return stage.index
+
     # ---- stages ----
 
     def _opened(self, event: events.StageOpened) -> None:
         if event.stage in self.stages or not 0 <= event.stage < NUMBER_MAX:
             return
-        self.stages[event.stage] = StageRecord(self.names, event)
+        stage = self.stages[event.stage] = StageRecord(self.names, event)
+        if event.stage in self.history.task_blobs:
+            _, stage.blobs = self.history.task_blobs.pop(event.stage)
         self.next_stage = max(self.next_stage, event.stage + 1)
 
     def _cut(self, event: events.SegmentsCut) -> None:
@@ -189,7 +208,7 @@ class JobState:
             total += size
         if event.first < 0 or end > limits.TASKS_MAX:
             return
-        if stage.left_segments is not None or not stage.segments.is_free(event.first, end):
+        if stage.blobs or stage.left_segments or not stage.segments.is_free(event.first, end):
             before = stage.weight
             self._void(stage, event.first, end)
             self.inline_bytes += stage.weight - before
@@ -304,10 +323,11 @@ class JobState:
     def _discarded(self, event: events.Discarded) -> None:
         for index, task, blob in event.blobs:
             stage = self.stages.get(index)
-            if stage is not None and task in stage.blobs:
-                stage.blobs[task] = tuple(
+            blobs = stage.blobs if stage else self.history.task_blobs.get(index, (0, {}))[1]
+            if task in blobs:
+                blobs[task] = tuple(
                     Stored(blob, each.blob_size, 0, 0) if each.blob == blob else each
-                    for each in stage.blobs[task]
+                    for each in blobs[task]
                 )
 
     def _open_parts(self, stage: StageRecord, lo: int, hi: int, turn: int) -> list[Range]:
@@ -423,23 +443,65 @@ class JobState:
         ):
             return
         self.checkpoints[event.loop] = event
-        kept, dropped, tallies = RangeSet(event.stages), self.dropped, dict(self.dropped.tallies)
+        kept, gone = RangeSet(event.stages), []
         # A stage that a task created is kept only if its parent (that task's own stage) is kept. A
         # parent has a lower index than its children, so the sorted loop handles the parent first.
         for index, stage in sorted(self.stages.items()):
-            if index in kept if stage.parent is None else stage.parent[0] in self.stages:
-                continue
-            del self.stages[index]
-            self.inline_bytes -= stage.weight
-            dropped.first = index if dropped.first < 0 else dropped.first
-            dropped.failed += len(stage.failures)
-            for done in stage.results.all():
-                tallies[done.peer] = tallies.get(done.peer, 0) + done.hi - done.lo
+            if not (index in kept if stage.parent is None else stage.parent[0] in self.stages):
+                gone.append((self.stages.pop(index), 0, limits.TASKS_MAX))
         self.actors.checkpointed(kept, event.calls)
+        self.history.checkpointed(kept)
         self.answers[:] = [answer for answer in self.answers if answer.loop < event.loop]
+        self._drop(gone)
+
+    def _sealed(self, event: events.Sealed) -> None:
+        listed = [*event.parts, *((index, 0, limits.TASKS_MAX) for index in event.finished)]
+        parts = sorted(
+            (index, self.root_of(self.stages[index]), lo, hi)
+            for index, lo, hi in listed
+            if index in self.stages and 0 <= lo < hi <= limits.TASKS_MAX
+        )
+        if not parts or not 0 <= event.size < NUMBER_MAX:
+            return
+        history, finished = self.history, {*event.finished}
+        history.add(event, [root for _, root, _, _ in parts])
+        gone = [(self.stages[index], lo, hi) for index, _, lo, hi in parts]
+        for (stage, lo, hi), (index, root, _, _) in zip(gone, parts, strict=True):
+            room = FAILURES_KEPT_MAX - len(history.failures)
+            failed = sorted(among(stage.failures, lo, hi))[:room]
+            history.failures += [(root, stage.failures[task]) for task in failed]
+            if index in finished:
+                self.stages.pop(index, None)
+                if stage.blobs:
+                    history.task_blobs[index] = root, stage.blobs
+        self._drop(gone)
+
+    def _drop(self, parts: list[tuple[StageRecord, int, int]]) -> None:
+        """Remove the tasks [lo, hi) of each stage, and add their outcomes to `dropped`."""
+        dropped, tallies = self.dropped, Counter(dict(self.dropped.tallies))
+        for stage, lo, hi in parts:
+            dropped.first = stage.index if dropped.first < 0 else dropped.first
+            for row in stage.results.cut(lo, hi):
+                tallies[self.names.peers[row.columns[records.PEER]]] += row.hi - row.lo
+            for task in among(stage.failures, lo, hi):
+                del stage.failures[task]
+                dropped.failed += 1
+            if stage.index in self.stages:
+                stage.segments.cut(lo, hi)
+                for tasks in (stage.declared, stage.failed, stage.cancelled_ranges):
+                    tasks.remove(lo, hi)
         dropped.tallies = tuple(sorted(tallies.items()))
-        del self.names.blobs[max(self._blob_numbers(), default=-1) + 1 :]
-        self.names.index()
+        if self.names.blobs:
+            self.names = Names()
+            self.stages = {index: stage.copy(self.names) for index, stage in self.stages.items()}
+        self.inline_bytes = sum(stage.weight for stage in self.stages.values())
+
+    def _unsealed(self, event: events.Unsealed) -> None:
+        dropped = Counter(dict(self.dropped.tallies))
+        gone = dropped & Counter(dict(event.tallies))
+        self.tallies = dict(Counter(self.tallies) - gone)
+        self.dropped.tallies = tuple(sorted((dropped - gone).items()))
+        self.dropped.failed -= max(0, min(self.dropped.failed, event.failed))
 
     def _actor(self, event: events.ActorEvent) -> None:
         self.actors.apply(event, self._next_turn)

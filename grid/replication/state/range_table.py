@@ -61,6 +61,11 @@ class RangeTable:
 
     # ---- queries ----
 
+    @property
+    def rows(self) -> int:
+        """The number of rows."""
+        return sum(len(block.lows) for block in self._blocks)
+
     def is_free(self, lo: int, hi: int) -> bool:
         """Return whether no row overlaps [lo, hi)."""
         # In the most common case, the range lies after the last row.

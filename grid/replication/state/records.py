@@ -59,7 +59,7 @@ class Done(NamedTuple):
     """The turn of task `lo`, or -1 if the task has no turn."""
 
 
-class Piece(msgspec.Struct, frozen=True, gc=False):
+class Piece(msgspec.Struct, array_like=True, frozen=True, gc=False):
     """The tasks [lo, hi) of a segment that originally held the tasks [first, first + count).
 
     `size`, `digest` and `arguments` describe the whole segment.
@@ -78,10 +78,8 @@ class Names:
     """The numbers by which the tables of one job refer to blobs and peers.
 
     A blob is listed with its size and the peers that held it. Copies of a `StageRecord` can share
-    this object, because existing numbers normally never change. The exception is a checkpoint (a
-    saved state of the script), which removes unused blobs from this object. The removal can't
-    affect the copies of a `StageRecord`. They are used only during a replay, and a checkpoint ends
-    the replay.
+    this object, because existing numbers never change. To get rid of unused entries, a job's state
+    copies its stages to a new object.
     """
 
     __slots__ = ("_blob_numbers", "_peer_numbers", "blobs", "peers")
@@ -139,10 +137,19 @@ class _NamedTable(RangeTable):
         super().__init__()
         self.names = names
 
-    def copy(self) -> Self:
-        twin = type(self)(self.names)
-        self.copy_to(twin)
+    def copy(self, names: Names) -> Self:
+        """Return a copy of this table whose rows refer to `names`."""
+        twin = type(self)(names)
+        if names is self.names:
+            self.copy_to(twin)
+        else:
+            for row in self:
+                twin._take(self, row)
         return twin
+
+    def _take(self, source: Self, row: Row) -> None:
+        """Add a row of a table that has other names."""
+        raise NotImplementedError
 
 
 class Results(_NamedTable):
@@ -182,6 +189,9 @@ class Results(_NamedTable):
         where = self.names.where(blob, offset, size, row.payload)
         turn = -1 if bias == NO_TURN else bias + row.lo
         return Done(row.lo, row.hi, first, where, self.names.peers[peer], elapsed_us, turn)
+
+    def _take(self, source: Self, row: Row) -> None:
+        self.record(*source.read(row))
 
     def all(self) -> Iterator[Done]:
         """Yield all completed ranges, in task order."""
@@ -223,6 +233,9 @@ class Segments(_NamedTable):
             _HALVES.pack(high, low),
             self.names.where(blob, offset, size, row.payload),
         )
+
+    def _take(self, source: Self, row: Row) -> None:
+        self.record(*msgspec.structs.astuple(source.read(row)))
 
     def all(self) -> Iterator[Piece]:
         """Yield all segments, in task order."""
@@ -319,15 +332,29 @@ class StageRecord:
         tables = (self.segments, self.results, self.left_segments, self.left_results)
         return sum(table.weight for table in tables if table is not None)
 
-    def copy(self) -> StageRecord:
-        """Return a copy that can be changed without affecting this record."""
-        twin = StageRecord(self.segments.names, self.opened)
+    @property
+    def rows(self) -> int:
+        """A measure of this record's size, which is about the number of events that made it."""
+        return 1 + self.segments.rows + self.results.rows + len(self.failures)
+
+    @property
+    def has_remains(self) -> bool:
+        """True if the stage has lost results, or parts of segments that a replay has replaced."""
+        return any(table and table.count for table in (self.lost, self.left_segments))
+
+    def copy(self, names: Names | None = None) -> StageRecord:
+        """Return a copy that can be changed without affecting this record.
+
+        The copy refers to `names` if they are given, and otherwise shares those of this record.
+        """
+        names = names or self.segments.names
+        twin = StageRecord(names, self.opened)
         twin.total, twin.cancelled = self.total, self.cancelled
         twin.cancelled_ranges, twin.declared = self.cancelled_ranges.copy(), self.declared.copy()
         twin.failed, twin.failures = self.failed.copy(), self.failures.copy()
-        twin.segments, twin.results = self.segments.copy(), self.results.copy()
+        twin.segments, twin.results = self.segments.copy(names), self.results.copy(names)
         twin.blobs = self.blobs.copy()
-        twin.lost = self.lost and self.lost.copy()
-        twin.left_segments = self.left_segments and self.left_segments.copy()
-        twin.left_results = self.left_results and self.left_results.copy()
+        twin.lost = self.lost and self.lost.copy(names)
+        twin.left_segments = self.left_segments and self.left_segments.copy(names)
+        twin.left_results = self.left_results and self.left_results.copy(names)
         return twin

@@ -15,12 +15,14 @@ from typing import Final, TypeAlias
 
 import msgspec
 
+from grid import msgpack
 from grid.ipc.ranges import RangeSet
 from grid.protocol import codec, features, limits
 from grid.protocol.codec import CodecError
 from grid.protocol.job import Stored
 from grid.replication.state.actors import ActorTable
 from grid.replication.state.events import Checkpointed, FilesAnswered, StageOpened, TaskFailed
+from grid.replication.state.history import History
 from grid.replication.state.job_state import Dropped, JobState, Provisional
 from grid.replication.state.range_table import Columns
 from grid.replication.state.records import (
@@ -77,6 +79,7 @@ class _Snapshot(msgspec.Struct, array_like=True, frozen=True):
     notes: dict[str, bytes] = {}
     needs: features.Names = ()
     actors: bytes = b""
+    history: bytes = b""
 
 
 class _Renumbering:
@@ -136,6 +139,7 @@ def encode_state(job_state: JobState, provisional: Provisional | None = None) ->
             job_state.notes,
             job_state.needs,
             job_state.actors.pack() if job_state.actors.actors else b"",
+            _packed(job_state.history),
         )
     )
     # The fields from `needs` on are left out while they are empty, so that a job which uses none of
@@ -143,6 +147,11 @@ def encode_state(job_state: JobState, provisional: Provisional | None = None) ->
     while len(fields) > _Snapshot.__struct_fields__.index("needs") and not fields[-1]:
         fields = fields[:-1]
     return codec.encode(fields)
+
+
+def _packed(history: History) -> bytes:
+    # The canonical encoder can't sort integer keys. Their order is the same on all replicas anyway.
+    return msgpack.Encoder().encode(history) if history != History() else b""
 
 
 def _stage(stage: StageRecord, renumbering: _Renumbering) -> _Stage:
@@ -206,6 +215,11 @@ def _restore(snapshot: _Snapshot, job_state: JobState) -> JobState:
     job_state.notes, job_state.needs = snapshot.notes, snapshot.needs
     if snapshot.actors:
         job_state.actors = ActorTable.unpack(snapshot.actors)
+    job_state.history = history = (
+        codec.decode(snapshot.history, History) if snapshot.history else History()
+    )
+    if not 0 <= history.unmerged <= len(history.volumes):
+        raise ValueError(f"{history.unmerged} of {len(history.volumes)} volumes can't be unmerged")
     before = -1
     for packed in snapshot.stages:
         if not before < packed.opened.stage < snapshot.next_stage:

@@ -30,6 +30,9 @@ Other peers keep running the tasks that they already hold, and the remaining tas
 
 - `replayer.py` connects a replay to the scheduler, and fetches recorded results from other peers.
 - `matching.py` decides which recorded results belong to the script's calls. Read it first.
+- `reading.py` prepares the record, and `record.py` finds a stage in it. The record of a long job
+  lies mostly on disk (`grid.scheduler.history`). `sealed_record.py` indexes that part, and
+  `unsealer.py` puts tasks from it back into the log.
 - `entries.py` reads what the record says about a range of tasks.
 - `items.py` computes a key for each submitted call in a segment.
 - `calls.py` finds a recorded call by its key.

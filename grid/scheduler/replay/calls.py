@@ -13,6 +13,7 @@ caller must read the blobs and pass their bytes to `Arguments.supply`.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterable
 from typing import Final, NamedTuple
 
@@ -101,7 +102,9 @@ class Call(NamedTuple):
 class Pool:
     """An index of the recorded calls of one function, all made by the script or all by one task."""
 
-    def __init__(self, calls: Iterable[tuple[Keys, Call]]) -> None:
+    def __init__(self, calls: Iterable[tuple[Keys, Call]], stale_at: float = math.inf) -> None:
+        self.stale_at = stale_at
+        """If some calls were left out, the number of used calls at which to build a new index."""
         self._calls: dict[bytes, list[Call]] = {}
         for keys, call in sorted(calls, key=lambda one: one[1], reverse=True):
             for key in keys:

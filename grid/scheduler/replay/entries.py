@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
+from grid.ipc.ranges import RangeSet
 from grid.protocol import limits
 from grid.replication.state.events import TaskFailed, Where
 from grid.replication.state.records import Done, Piece, StageRecord
@@ -51,6 +52,13 @@ def first_segment(record: StageRecord) -> tuple[int, bytes] | None:
     """Return the number of tasks and the digest of the stage's first segment, or None."""
     piece = record.segments.starting(0)
     return None if piece is None else (piece.count, piece.digest)
+
+
+def covered(record: StageRecord) -> RangeSet:
+    """Return the tasks that have a segment, including the remains of replaced segments."""
+    tasks = record.declared.copy()
+    tasks.update((row.lo, row.hi) for row in record.left_segments or ())
+    return tasks
 
 
 def known_count(record: StageRecord) -> int:

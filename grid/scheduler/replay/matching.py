@@ -26,7 +26,7 @@ same order as before. Each recorded result of the script's unordered stages ther
 which is its position in the order of delivery. Among equal recorded calls, the one with the lowest
 turn is used first.
 
-The matcher works on a copy of the record, because the job's state keeps changing. It does no I/O.
+The matcher reads the record through `record.py`, and does no I/O of its own.
 Some recorded arguments are in blobs, outside the log. `needed` lists them, and the caller reads
 them and passes their bytes to `supply`.
 """
@@ -34,30 +34,36 @@ them and passes their bytes to `supply`.
 from __future__ import annotations
 
 import itertools
-from collections.abc import Container, Iterable, Iterator
+import math
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, Final, NamedTuple
 
 import msgspec
 
-from grid.ipc.ranges import Range, RangeSet
+from dht.core.bounded import BoundedTable
+from grid.ipc.ranges import Range, RangeSet, size_of
 from grid.ipc.segment_format import CALL
 from grid.ipc.wire import ACTOR_CALLS
-from grid.protocol import limits
 from grid.protocol.job import Stored
 from grid.replication.state.actors import SCRIPT
 from grid.replication.state.events import RangeDone, TaskFailed, Where
 from grid.replication.state.job_state import JobState
 from grid.replication.state.records import Piece, StageRecord, among
 from grid.scheduler.replay.calls import Arguments, Call, Pool
-from grid.scheduler.replay.entries import Entry, entries, first_segment, known_count, pieces
+from grid.scheduler.replay.entries import Entry, entries, known_count, pieces
 from grid.scheduler.replay.items import Keys, kind_of
 from grid.scheduler.replay.order import Order
+from grid.scheduler.replay.record import Kind, Parent, Record
 
-Parent: TypeAlias = tuple[int, int] | None
-"""The stage and number of the task that opened a stage, or None if the script opened it."""
-Kind: TypeAlias = tuple[bytes, bool, Parent]
-"""The properties by which stages match: the function, whether it is ordered, and the parent."""
+POOL_CALLS_MAX: Final = 32_768
+"""A call that has moved is looked for among this many of the earliest unused calls of its function.
+The limit keeps the search from taking memory and time in proportion to the job's history.
+"""
+POOLS_MAX: Final = 256
+"""The number of functions and parents whose unused calls stay indexed."""
+USED_TURN_RANGES_MAX: Final = 4096
+"""When the used turns have this many gaps, those before the next expected turn are closed."""
 
 
 class Reuse(NamedTuple):
@@ -91,13 +97,15 @@ class Verdict:
 class RecordMatcher:
     """Hands out the recorded results to one rerun of the script, and remembers which are used."""
 
-    def __init__(self, job_state: JobState) -> None:
-        self._stages = {index: stage.copy() for index, stage in sorted(job_state.stages.items())}
-        self._kinds: dict[int, Kind] = {}
-        self._free: dict[Kind, list[int]] = {}
-        """The recorded stages of each kind that have not been continued yet."""
+    def __init__(self, job_state: JobState, record: Record | None = None) -> None:
+        """`record` must be given if the job has volumes."""
+        self.record = record = record or Record(job_state)
+        self._kinds: dict[int, Kind] = {
+            index: (stage.function, stage.ordered, stage.parent)
+            for index, stage in record.live.items()
+        }
         self._arguments = Arguments()
-        self._pools: dict[tuple[bytes, Parent], Pool] = {}
+        self._pools = BoundedTable[tuple[bytes, Parent], Pool](POOLS_MAX)
         self._used: dict[int, RangeSet] = {}
         """The recorded tasks whose results have been handed out, by stage."""
         self._used_turns = RangeSet()
@@ -105,12 +113,14 @@ class RecordMatcher:
         """The moved tasks of each stage. A task has moved if every copy of its result was lost, and
         the task then ran again and was recorded under a different stage or task number.
         """
-        self._siblings: dict[Kind, list[int]] = {}
-        """All recorded stages of each kind."""
+        self._used_count = 0
+        self._accounted = 0
+        """The recorded results of forgotten stages that `unused` must not count."""
         self._called: set[int] = set()
         """The stages that consist of submitted calls."""
-        self._passed: dict[tuple[bytes, Parent], int] = {}
-        """The number of skipped recorded calls, for each function and parent. A recorded call is
+        self._cancelled: set[int] = set()
+        self._passed: set[tuple[bytes, Parent]] = set()
+        """The functions and parents of which a recorded call was skipped. A recorded call is
         skipped if the script makes a different call at its position. Later calls may still match a
         skipped call.
         """
@@ -118,32 +128,32 @@ class RecordMatcher:
         """The blobs that each task has stored, by stage and task. They include the blobs stored by
         the tasks that it started.
         """
-        # A stage has a higher index than its parent's stage, so the reverse order visits children
-        # first.
-        for index, stage in reversed(self._stages.items()):
-            table = self._blobs.setdefault(index, {}) if stage.blobs else self._blobs.get(index, {})
-            for task, stored in stage.blobs.items():
-                table.setdefault(task, []).extend(stored)
-            if table and stage.parent is not None:
-                above = self._blobs.setdefault(stage.parent[0], {}).setdefault(stage.parent[1], [])
-                above.extend(itertools.chain.from_iterable(table.values()))
+        stored = {index: blobs for index, (_, blobs) in job_state.history.task_blobs.items()}
+        stored |= {index: stage.blobs for index, stage in record.live.items()}
+        for index in sorted(stored, reverse=True):
+            for task, blobs in stored[index].items():
+                self._inherit((index, task), blobs)
         turns = RangeSet()
-        for index, stage in self._stages.items():
-            kind = self._kinds[index] = (stage.function, stage.ordered, stage.parent)
-            self._free.setdefault(kind, []).append(index)
-            self._siblings.setdefault(kind, []).append(index)
+        for stage in record.live.values():
             for entry in entries(stage) if stage.queues else ():
                 if entry.what is not None:
                     turns.add(entry.turn, entry.turn + entry.hi - entry.lo)
-        for stage in self._stages.values():
+        for stage in record.live.values():
             if stage.lost is not None:
                 turns.update(self._lost(stage, turns))
-        self.order: Order[Any] = Order(turns)
+        self.order: Order[Any] = Order(turns, record.sealed_turns())
         self._has_actors = bool(job_state.actors.actors)
         script = job_state.actors.callers.get(SCRIPT.identity)
         for lo, hi, turn in script.turns() if script is not None else ():
             turns.add(turn, turn + hi - lo)
             self.order.place(ACTOR_CALLS, lo, hi, turn)
+
+    def _inherit(self, task: Parent, blobs: Iterable[Stored]) -> None:
+        """Attribute blobs to the task that stored them, and to each task above it."""
+        while task is not None:
+            index, stage = task[0], self.record.view(task[0])
+            self._blobs.setdefault(index, {}).setdefault(task[1], []).extend(blobs)
+            task = stage.parent if stage and stage.parent and stage.parent[0] < index else None
 
     def _lost(self, stage: StageRecord, turns: RangeSet) -> list[Range]:
         """Return the turns of a stage's lost results, except for those that are among `turns`.
@@ -155,6 +165,10 @@ class RecordMatcher:
         found: list[Range] = []
         for lost in list(stage.lost.all()):
             end = lost.turn + lost.hi - lost.lo
+            for sealed in self.record.sealed_turns(lost.turn):
+                if sealed[0] >= end:
+                    break
+                turns.add(*sealed)
             found += turns.gaps(lost.turn, end)
             for a, b in turns.intersect(lost.turn, end):
                 lo, hi = lost.lo + a - lost.turn, lost.lo + b - lost.turn
@@ -174,22 +188,42 @@ class RecordMatcher:
         is chosen. An empty stage, for which `first` is None, can only continue an empty recorded
         stage. If there is no match, this returns None, and the caller must call `opened`.
         """
-        free = self._free.get((function, ordered, parent), [])
-        for index in free:
-            if first_segment(self._stages[index]) == first:
-                free.remove(index)
-                return index
-        return free.pop(0) if free and first is not None else None
+        index = self.record.take((function, ordered, parent), first)
+        if index is not None:
+            self.opened(index, function, ordered, parent)
+        return index
 
     def opened(self, stage: int, function: bytes, ordered: bool, parent: Parent) -> None:
         """Note the index that was given to a stage which is not in the record."""
         self._kinds[stage] = (function, ordered, parent)
 
+    def forget(self, stage: int, is_cancelled: bool) -> None:
+        """Note that a stage has ended in this run, and free what the matcher knows about it.
+
+        That is kept for the few stages from the job's state, and for submitted calls that the
+        script may still make elsewhere.
+        """
+        if is_cancelled:
+            self._cancelled.add(stage)
+        usable = self.record.usable(stage)
+        if stage in self.record.live or (stage in self._called and self._used_in(stage) < usable):
+            return
+        self._accounted += self._explained(stage, usable)
+        self.record.spend(stage)
+        self._called.discard(stage)
+        self._cancelled.discard(stage)
+        self._kinds.pop(stage, None)
+        self._used.pop(stage, None)
+        self._blobs.pop(stage, None)
+
+    def _used_in(self, stage: int) -> int:
+        return self._used[stage].count if stage in self._used else 0
+
     # ---- segments ----
 
     def is_alike(self, stage: int, first: int, count: int, digest: bytes) -> bool:
         """Return True if this very segment was recorded at this position."""
-        record = self._stages.get(stage)
+        record = self.record.view(stage, first, first + count)
         piece = record.segments.starting(first) if record is not None else None
         return piece is not None and (piece.count, piece.digest) == (count, digest)
 
@@ -203,15 +237,18 @@ class RecordMatcher:
         only a segment with a single task can match a call at another position. The segment's digest
         then identifies that task's arguments.
         """
-        record = self._stages.get(stage)
         end = first + count
+        record = self.record.view(stage, first, end)
         known = entries(record, first, end) if record is not None else []
         cancelled = record.cancelled_ranges.intersect(first, end) if record is not None else []
         alike = self.is_alike(stage, first, count, digest)
         is_call = self._is_call(stage, count, data)
         if is_call:
             self._called.add(stage)
-        if alike and not (is_call and self._looks_elsewhere(stage, first, end)):
+            # Cancelled calls have no results. This keeps a search from visiting them all again.
+            for tasks in cancelled if self.record.has_volumes else ():
+                self._used.setdefault(stage, RangeSet()).add(*tasks)
+        if record and alike and not (is_call and self._looks_elsewhere(record, first, end)):
             return Verdict(
                 True, self._take(stage, [(entry.lo, entry) for entry in known]), cancelled=cancelled
             )
@@ -228,9 +265,9 @@ class RecordMatcher:
                 entry.hi - entry.lo for entry in known
             ):
                 return Verdict(True, reuse, cancelled=cancelled)
-            unused = sum(entry.hi - entry.lo for entry in known if not self._is_used(entry))
-            function, _, parent = self._kinds[stage]
-            self._passed[function, parent] = self._passed.get((function, parent), 0) + unused
+            if not all(map(self._is_used, known)):
+                function, _, parent = self._kinds[stage]
+                self._passed.add((function, parent))
         if record is None:
             return Verdict(False, reuse)
         unmatched = list(_unmatched(record, first, end, reuse))
@@ -252,14 +289,13 @@ class RecordMatcher:
             and (kind_of(data) == CALL if data else count == 1)
         )
 
-    def _looks_elsewhere(self, stage: int, lo: int, hi: int) -> bool:
+    def _looks_elsewhere(self, record: StageRecord, lo: int, hi: int) -> bool:
         """Return True if an unchanged segment's calls should still be matched one by one.
 
         That is worthwhile if some of the calls have no unused result at their own position, while
         an equal call at another position may have one.
         """
-        record = self._stages[stage]
-        known = entries(record, lo, hi)
+        stage, known = record.index, entries(record, lo, hi)
         if any(map(self._is_used, known)) or (
             stage in self._moved and self._moved[stage].touches(lo, hi)
         ):
@@ -268,12 +304,27 @@ class RecordMatcher:
         if settled + sum(b - a for a, b in record.cancelled_ranges.intersect(lo, hi)) == hi - lo:
             return False
         function, _, parent = self._kinds[stage]
-        return self._passed.get((function, parent), 0) > 0 or any(
-            known_count(self._stages[index])
-            > (self._used[index].count if index in self._used else 0)
-            for index in self._siblings[function, False, parent]
-            if index != stage
+        return (
+            self.record.has_volumes
+            or (function, parent) in self._passed
+            or any(
+                known_count(self.record.live[index]) > self._used_in(index)
+                for index, _, _ in self.record.parts((function, False, parent))
+                if index != stage
+            )
         )
+
+    def bare(self, stage: int, lo: int, hi: int) -> list[Range]:
+        """Return the tasks of [lo, hi) that are recorded as done, but whose values weren't kept."""
+        record = self.record.view(stage, lo, hi)
+        results = record.results.of(lo, hi) if record is not None else ()
+        return list(RangeSet((done.lo, done.hi) for done in results if done.result is None))
+
+    def outcomes(self, stage: int, lo: int, hi: int) -> list[RangeDone | TaskFailed]:
+        """Return the events that record the outcomes of tasks [lo, hi) as they were."""
+        record = self.record.view(stage, lo, hi)
+        known = entries(record, lo, hi) if record is not None else ()
+        return [event for entry in known if (event := self._event(entry)) is not None]
 
     def compared(self, stage: int, first: int, count: int, equal: Iterable[Range]) -> list[Reuse]:
         """Return the recorded results for a segment that the script's process has compared.
@@ -282,7 +333,7 @@ class RecordMatcher:
         of the other tasks. That can unblock later results, so the caller should then deliver the
         results of `order.ready()`.
         """
-        record = self._stages.get(stage)
+        record = self.record.view(stage, first, first + count)
         if record is None:
             return []
         parts = RangeSet(
@@ -296,42 +347,40 @@ class RecordMatcher:
         self._drop_turns(record, first, first + count)
         return reuse
 
-    def unused(self, cancelled: Container[int]) -> int:
+    def unused(self) -> int:
         """Return the number of recorded results of the script's own maps that were not used.
 
-        A positive number shows that the script has diverged from its earlier run. The `cancelled`
+        A positive number shows that the script has diverged from its earlier run. The cancelled
         stages don't count, because timing decides how far a script gets before it cancels.
         Submitted calls don't count either, because a leader that died during its own rerun may
         have recorded one call at two positions. One of those two results then stays unused, even if
         the script has not diverged.
         """
-        unused = 0
-        for index, stage in self._stages.items():
-            if stage.parent is None and index not in cancelled and index not in self._called:
-                bare = sum(done.hi - done.lo for done in stage.results.all() if done.result is None)
-                used = self._used[index].count if index in self._used else 0
-                unused += max(0, stage.results.count + len(stage.failures) - bare - used)
-        return unused
+        stages = {*self._used, *self._called, *self._cancelled}
+        explained = sum(self._explained(stage, self.record.usable(stage)) for stage in stages)
+        return self.record.usable_total - self._accounted - explained
+
+    def _explained(self, stage: int, usable: int) -> int:
+        """Return how many of a stage's `usable` results don't count as unused."""
+        is_exempt = stage in self._called or stage in self._cancelled
+        return usable if is_exempt else min(usable, self._used_in(stage))
 
     # ---- arguments ----
 
     def needed(self) -> list[Stored]:
         """Return the parts of blobs with the arguments of recorded calls, joining adjacent ones."""
         found: list[Stored] = []
-        for record in self._stages.values():
-            for piece in pieces(record) if not record.ordered else ():
-                where = piece.arguments
-                if piece.count == 1 or not isinstance(where, Stored):
-                    continue
-                last = found[-1] if found else None
-                if (
-                    last is not None
-                    and last.blob == where.blob
-                    and last.offset + last.size == where.offset
-                ):
-                    found[-1] = msgspec.structs.replace(last, size=last.size + where.size)
-                else:
-                    found.append(where)
+        for where in sorted(self.record.arguments, key=lambda part: (part.blob, part.offset)):
+            last = found[-1] if found else None
+            if (
+                last is not None
+                and last.blob == where.blob
+                and where.offset <= last.offset + last.size
+            ):
+                size = max(last.size, where.offset + where.size - last.offset)
+                found[-1] = msgspec.structs.replace(last, size=size)
+            else:
+                found.append(where)
         return found
 
     def supply(self, stored: Stored, data: bytes) -> None:
@@ -371,9 +420,11 @@ class RecordMatcher:
 
     def _calls_in(self, stage: int, lo: int, hi: int) -> Iterator[tuple[Keys, Entry]]:
         """Yield the keys and the entry of each recorded call in [lo, hi)."""
-        for piece in pieces(self._stages[stage], lo, hi) if stage in self._stages else ():
+        if (record := self.record.view(stage, lo, hi)) is None:
+            return
+        for piece in pieces(record, lo, hi):
             if (keys := self._arguments.keys(piece)) is not None:
-                for entry in entries(self._stages[stage], max(lo, piece.lo), min(hi, piece.hi)):
+                for entry in entries(record, max(lo, piece.lo), min(hi, piece.hi)):
                     for task in range(entry.lo, entry.hi):
                         yield keys[task - piece.first], entry.part(task, task + 1)
 
@@ -387,22 +438,28 @@ class RecordMatcher:
             return None
         function, _, parent = self._kinds[stage]
         pool = self._pools.get((function, parent))
-        if pool is None:
-            pool = self._pools[function, parent] = Pool(self._calls(function, parent))
+        if pool is None or self._used_count >= pool.stale_at:
+            calls = list(itertools.islice(self._calls(function, parent), POOL_CALLS_MAX))
+            is_cut = len(calls) == POOL_CALLS_MAX
+            pool = Pool(calls, self._used_count + len(calls) // 2 if is_cut else math.inf)
+            self._pools.renew((function, parent), pool)
         call = pool.take(keys, self._is_call_used)
-        return (
-            None if call is None else entries(self._stages[call.stage], call.task, call.task + 1)[0]
-        )
+        record = call and self.record.view(call.stage, call.task, call.task + 1)
+        return entries(record, call.task, call.task + 1)[0] if call and record else None
 
     def _calls(self, function: bytes, parent: Parent) -> Iterator[tuple[Keys, Call]]:
-        """Yield every recorded call of this function and parent, together with its keys."""
-        for index in self._siblings.get((function, False, parent), ()):
-            for keys, entry in self._calls_in(index, 0, limits.TASKS_MAX):
-                yield keys, Call(entry.turn, index, entry.lo)
+        """Yield the unused recorded calls of this function and parent, each with its keys."""
+        for index, lo, hi in self.record.parts((function, False, parent)):
+            for a, b in self._used.get(index, RangeSet()).gaps(lo, hi):
+                for at in range(a, b, POOL_CALLS_MAX):
+                    for keys, entry in self._calls_in(index, at, min(b, at + POOL_CALLS_MAX)):
+                        yield keys, Call(entry.turn, index, entry.lo)
 
     def _is_call_used(self, call: Call) -> bool:
-        return call.turn in self._used_turns or (
-            call.stage in self._used and call.task in self._used[call.stage]
+        return (
+            call.turn in self._used_turns
+            or call.task in self._used.get(call.stage, ())
+            or self.record.is_spent(call.stage)
         )
 
     def _is_used(self, entry: Entry) -> bool:
@@ -415,9 +472,12 @@ class RecordMatcher:
 
     def _mark_used(self, entry: Entry) -> None:
         """Mark the entry as used."""
-        self._used.setdefault(entry.stage, RangeSet()).add(entry.lo, entry.hi)
+        added = self._used.setdefault(entry.stage, RangeSet()).add(entry.lo, entry.hi)
+        self._used_count += size_of(added)
         if entry.turn >= 0:
             self._used_turns.add(entry.turn, entry.turn + entry.hi - entry.lo)
+            if self._used_turns.ranges > USED_TURN_RANGES_MAX:
+                self._used_turns.add(0, max(0, self.order.next_turn))
 
     def _take(self, stage: int, matched: Iterable[tuple[int, Entry]]) -> list[Reuse]:
         """Mark the matched entries as used, and return their results and failures.
@@ -430,21 +490,26 @@ class RecordMatcher:
             self._mark_used(entry)
             if entry.turn >= 0:
                 self.order.place(stage, lo, hi, entry.turn)
-            if isinstance(entry.what, TaskFailed):
-                failed_again = msgspec.structs.replace(entry.what, stage=stage, index=lo)
-                reuse.append(Reuse(lo, hi, entry.what, entry.lo, failed_again))
-            elif entry.what is not None and entry.what[1] is not None:
-                stored = self._blobs.get(entry.stage, {})
-                blobs = tuple(
-                    (task - entry.lo, tuple(stored[task]))
-                    for task in among(stored, entry.lo, entry.hi)
-                )
-                result = RangeDone(entry.stage, entry.lo, entry.hi, *entry.what, entry.turn, blobs)
+            event = self._event(entry)
+            if isinstance(event, TaskFailed):
+                failed_again = msgspec.structs.replace(event, stage=stage, index=lo)
+                reuse.append(Reuse(lo, hi, event, entry.lo, failed_again))
+            elif event is not None and event.result is not None:
                 again = msgspec.structs.replace(
-                    result, stage=stage, lo=lo, hi=hi, first=result.first + lo - entry.lo
+                    event, stage=stage, lo=lo, hi=hi, first=event.first + lo - entry.lo
                 )
-                reuse.append(Reuse(lo, hi, result, entry.lo, again))
+                reuse.append(Reuse(lo, hi, event, entry.lo, again))
         return reuse
+
+    def _event(self, entry: Entry) -> RangeDone | TaskFailed | None:
+        """Return the event that has recorded an entry, or None if its result is lost."""
+        if not isinstance(entry.what, tuple):
+            return entry.what
+        stored = self._blobs.get(entry.stage, {})
+        blobs = tuple(
+            (task - entry.lo, tuple(stored[task])) for task in among(stored, entry.lo, entry.hi)
+        )
+        return RangeDone(entry.stage, entry.lo, entry.hi, *entry.what, entry.turn, blobs)
 
     def _drop_turns(self, record: StageRecord, lo: int, hi: int) -> None:
         """Stop the delivery from waiting for the unused recorded results of tasks [lo, hi)."""

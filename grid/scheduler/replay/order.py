@@ -21,6 +21,7 @@ second returns both results. This module does no I/O and reads no clock.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from heapq import heappop, heappush
 from typing import Generic, NamedTuple, TypeVar
 
@@ -46,9 +47,14 @@ class Order(Generic[T]):
     to the current run of the script. `place` maps tasks to turns.
     """
 
-    def __init__(self, turns: RangeSet) -> None:
+    def __init__(self, turns: RangeSet, more: Iterable[Range] = ()) -> None:
+        """Expect `turns` and `more`. The latter is sorted, and is read only as far as necessary."""
         self._expected = turns
-        """The turns that have been neither delivered nor struck off."""
+        """The turns that have been neither delivered nor struck off, as far as they were read."""
+        self._more = iter(more)
+        self._read = -1
+        """The start of the latest range that was read from `_more`."""
+        self._remove(0, 0)
         self._places: dict[int, RangeTable] = {}
         self._waiting: list[tuple[int, int, Offer[T]]] = []
         """A heap of (turn, serial number, offer). The serial number breaks ties."""
@@ -120,17 +126,18 @@ class Order(Generic[T]):
         """Strike off the turns of tasks [lo, hi), and return the results that this releases."""
         for a, b, turn in self.cuts(stage, lo, hi):
             if turn >= 0:
-                self._expected.remove(turn, turn + b - a)
+                self._remove(turn, turn + b - a)
         return self.ready()
 
     def strike_turns(self, turns: list[Range]) -> None:
         """Strike off turns that will never be given to a task. Call `ready` afterwards."""
         for lo, hi in turns:
-            self._expected.remove(lo, hi)
+            self._remove(lo, hi)
 
     def give_up(self) -> list[Offer[T]]:
         """Abandon the recorded order, and return all results that were held back."""
         self._expected.clear()
+        self._more = iter(())
         return self.ready()
 
     def ready(self) -> list[Offer[T]]:
@@ -140,7 +147,7 @@ class Order(Generic[T]):
             _, _, offer = heappop(self._waiting)
             for lo, hi, turn in self.cuts(offer.stage, offer.lo, offer.hi):
                 if turn >= 0:
-                    self._expected.remove(turn, turn + hi - lo)
+                    self._remove(turn, turn + hi - lo)
             self._forget(offer.stage, offer.lo, offer.hi)
             out.append(offer)
         if not self._expected:
@@ -148,6 +155,17 @@ class Order(Generic[T]):
             self._new = []
             self._places = {}
         return out
+
+    def _remove(self, lo: int, hi: int) -> None:
+        """Stop expecting the turns [lo, hi).
+
+        One range beyond them is read first. It holds back later results in place of all the ranges
+        that have not been read.
+        """
+        while self._read < hi and (turns := next(self._more, None)) is not None:
+            self._expected.add(*turns)
+            self._read = turns[0]
+        self._expected.remove(lo, hi)
 
     def _forget(self, stage: int, lo: int, hi: int) -> None:
         """Forget the turns of delivered tasks, so that memory doesn't grow during a long replay."""

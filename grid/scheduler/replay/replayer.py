@@ -28,24 +28,23 @@ from typing import TYPE_CHECKING, Final
 
 import trio
 
-from grid.ipc import segment_hints as cuts
-from grid.ipc import wire
+from grid.ipc import segment_hints, wire
 from grid.ipc.phrases import plural
 from grid.ipc.ranges import RangeSet, TaskRange
 from grid.protocol import limits
 from grid.protocol.job import Stored
 from grid.replication.state.events import DIGEST_BYTES, RangeDone, Redo, TaskFailed, Where
-from grid.scheduler.lost_blobs import DISCARDED_NEEDED
-from grid.scheduler.replay.matching import RecordMatcher, Reuse
+from grid.scheduler.replay.matching import Reuse
+from grid.scheduler.replay.unsealer import Unsealer
 from grid.scheduler.tasks.dispatcher import Dispatcher, Item
 from grid.storage import payload as payloads
 from grid.storage.payload import FileSlice, Payload
 from grid.storage.stored_blobs import StoredBlobs
 
 if TYPE_CHECKING:
-    from grid.replication.state.job_state import JobState
     from grid.scheduler.ledger import StageState
     from grid.scheduler.recorder import EventRecorder
+    from grid.scheduler.replay.reading import Recorded
     from grid.storage.copies import CopyManager
 
 GRACE_S: Final = 0.4
@@ -84,47 +83,6 @@ class _Comparing:
     old: Where
 
 
-class Recorded:
-    """The record of earlier leaders, copied and indexed for one replay.
-
-    Building it takes about a second for every 30,000 stages. A leader that blocked its event loop
-    for so long would miss its heartbeats and be replaced, and each successor would fail in the same
-    way. `read_record` therefore builds it in a thread.
-    """
-
-    def __init__(self, job_state: JobState) -> None:
-        self.matcher = RecordMatcher(job_state)
-        self.needs_discarded = any(key.startswith(DISCARDED_NEEDED) for key in list(job_state.told))
-        """True if an earlier run needed a blob that the script had already discarded. This replay
-        must then compute discarded blobs again.
-        """
-        self.totals = {index: stage.total for index, stage in job_state.stages.items()}
-        self.bare: dict[int, RangeSet] = {}
-        """The tasks that are recorded as done but whose results were not kept, by stage."""
-        self.cuts: list[cuts.StageCuts] = []
-        """The places at which the script split its maps into segments. The restarted script gets
-        them as hints, so that it produces the same segments.
-        """
-        for index, stage in sorted(job_state.stages.items()):
-            if bare := RangeSet(
-                (done.lo, done.hi) for done in stage.results.all() if done.result is None
-            ):
-                self.bare[index] = bare
-            counts = tuple(piece.count for piece in stage.segments.all())
-            if stage.parent is None and counts and not stage.opened.submitted:
-                self.cuts.append(cuts.StageCuts(stage.name, stage.ordered, counts))
-
-
-async def read_record(job_state: JobState) -> Recorded | None:
-    """Return what earlier leaders have recorded, or None if there is nothing to replay."""
-    if not (job_state.stages or job_state.checkpoints):
-        return None
-    # Another thread may safely read the recorded stages. Only the calls of this leader's script
-    # change them, and the script has not started yet. If this peer loses the leadership meanwhile,
-    # this call is cancelled before the next leader's events are applied.
-    return await trio.to_thread.run_sync(Recorded, job_state, abandon_on_cancel=True)
-
-
 class Replayer:
     """The replay of one job on its new leader."""
 
@@ -160,10 +118,8 @@ class Replayer:
         """The tasks that wait for the end of the grace period, or None once it has ended."""
         self._grace = trio.CancelScope(deadline=trio.current_time() + GRACE_S)
         self._grace_limit_s = trio.current_time() + GRACE_MAX_S
-        self._totals = recorded.totals
-        self._bare = recorded.bare
-        self._cancelled = RangeSet()
-        """The indices of the cancelled stages that the scheduler has removed."""
+        self.record = recorded.matcher.record
+        self._unsealer = Unsealer(recorded.matcher, recorder.again)
         self._quiet_sweeps = 0
         self._seen = (-1, -1)
         self.stopped = False
@@ -171,8 +127,15 @@ class Replayer:
         """The number of messages that the script has sent. A rising count shows progress."""
         nursery.start_soon(self._end_grace)
 
-    async def prepare(self) -> None:
-        """Fetch the recorded arguments that matching will need, before the script starts."""
+    async def prepare(self, hints_path: str = "") -> None:
+        """Get ready for the script. Raises OSError.
+
+        This writes the hints for the script's process to `hints_path`, if given, and fetches the
+        recorded arguments that matching will need.
+        """
+        if hints_path:
+            cuts = self.record.cuts()
+            await trio.to_thread.run_sync(segment_hints.write, hints_path, cuts)
         if self._copies is None:
             return
         async with trio.open_nursery() as nursery:
@@ -209,16 +172,17 @@ class Replayer:
 
     def forget(self, stage: StageState) -> None:
         """Note that the scheduler removes a stage, whose tasks are all settled and delivered."""
-        if stage.cancelled:
-            self._cancelled.add(stage.index, stage.index + 1)
+        self._replay.forget(stage.index, stage.cancelled)
+        self._unsealer.forget(stage.index)
 
     def knows(self, stage: int) -> bool:
         """Return True if the record has this stage."""
-        return stage in self._totals
+        return self.record.knows(stage)
 
     def is_closed(self, stage: int, total: int) -> bool:
         """Return True if the record says that the stage was closed with `total` tasks."""
-        return self._totals.get(stage) == total
+        record = self.record.view(stage)
+        return record is not None and record.total == total
 
     def declare(
         self, stage: StageState, lo: int, table: Table, data: bytes | None
@@ -266,9 +230,8 @@ class Replayer:
         parts = [part for gap in stage.settled.gaps(lo, at) for part in busy.gaps(*gap)]
         works = [TaskRange(stage.index, *part) for part in parts]
         for part in parts:
-            for bare in (
-                self._bare[stage.index].intersect(*part) if stage.index in self._bare else ()
-            ):
+            self._unsealer.restore(stage.index, *part)
+            for bare in self._replay.bare(stage.index, *part):
                 self._recorder.again(Redo(stage.index, *bare))
         if self._later is None:
             return [part for work in works for part in self._unclaimed(stage, work)]
@@ -293,6 +256,7 @@ class Replayer:
             run = [each for _, each in group]
             (first, lo), hi = run[0], run[-1][1] + 1
             part = data[offsets[lo] : offsets[hi]] if data is not None else None
+            self._unsealer.make_way(stage, first, first + sum(row[0] for row in table[lo:hi]))
             self._recorder.segments(stage, first, table[lo:hi], part)
 
     # ---- taking from the record ----
@@ -363,6 +327,7 @@ class Replayer:
             return
         for _, blob in stored:
             self._counts.withdraw(blob.blob)
+        self._unsealer.restore(stage.index, reuse.lo, reuse.hi)
         self._recorder.again(Redo(stage.index, reuse.lo, reuse.hi))
         self._scheduler.run_again(work)
 
@@ -404,7 +369,7 @@ class Replayer:
         """Notify the user if the script has ended without repeating some of its recorded calls."""
         for stage in self._scheduler.ledger.stages:
             self.forget(stage)
-        unused = self._replay.unused(self._cancelled)
+        unused = self._replay.unused()
         if unused:
             what = f"{plural(unused, 'result')} from the earlier run could not be used"
             self._recorder.tell(

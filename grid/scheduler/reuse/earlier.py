@@ -15,9 +15,15 @@ from grid.protocol.job import Stored
 from grid.protocol.signed import StageOptions
 from grid.replication.state import exposure
 from grid.replication.state.events import Where
+from grid.replication.state.history import Volume
 from grid.replication.state.job_state import JobState
 from grid.replication.state.records import StageRecord
+from grid.scheduler.history.fragments import Fragment, newest_first
+from grid.scheduler.replay.entries import covered
 
+SEALED_STAGES_MAX = 50_000
+SEALED_BYTES_MAX = 128 << 20
+"""The limits on the sealed work that a later job can reuse. Its further tasks run again."""
 NAMESPACE = "class namespace"
 """The key of the note that holds `Earlier.namespace`, in a job that has reused another."""
 REUSED = "reused job"
@@ -51,6 +57,29 @@ def extract(job: bytes, state: JobState, epochs: Iterable[int]) -> book.Earlier:
         features.ACTORS in state.needs,
         state.notes.get(REUSED, b""),
     )
+
+
+def unseal(state: JobState, volumes: Iterable[tuple[Volume, bytes]]) -> None:
+    """Put sealed work back into an ended job's state, so that `extract` finds it.
+
+    `volumes` must be oldest first. The new job holds all reusable work in memory, so no further
+    volume is read once `SEALED_STAGES_MAX` or `SEALED_BYTES_MAX` is reached. Raises ValueError if a
+    volume is damaged.
+    """
+    found: list[Fragment] = []
+    stages: set[int] = set()
+    size = 0
+    for volume, data in volumes:
+        taken = list(newest_first(volume, data))
+        found += reversed(taken)
+        stages.update(fragment.opened.stage for fragment in taken)
+        size += len(codec.encode(taken))
+        if len(stages) >= SEALED_STAGES_MAX or size >= SEALED_BYTES_MAX:
+            break
+    for fragment in reversed(found):
+        state.apply(fragment.opened)
+        if (record := state.stages.get(fragment.opened.stage)) is not None:
+            fragment.without(covered(record)).add_to(record)
 
 
 def _stage(

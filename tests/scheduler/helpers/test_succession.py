@@ -30,7 +30,8 @@ from grid.replication.state.job_state import JobState
 from grid.scheduler.helpers.helpers import Helpers
 from grid.scheduler.producer import Producer
 from grid.scheduler.recorder import EventRecorder
-from grid.scheduler.replay.replayer import Recorded, Replayer
+from grid.scheduler.replay.reading import Recorded
+from grid.scheduler.replay.replayer import Replayer
 from grid.scheduler.scheduler import Scheduler
 from grid.storage import payload as payloads
 from grid.worker.stealing.remote_scheduler import RemoteScheduler

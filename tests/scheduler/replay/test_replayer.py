@@ -28,13 +28,13 @@ from grid.replication.state.job_state import JobState
 from grid.replication.state.snapshot import decode_state, encode_state
 from grid.scheduler.producer import Producer
 from grid.scheduler.recorder import CHEAP_BYTES_MAX, EventRecorder
+from grid.scheduler.replay.reading import Recorded
 from grid.scheduler.replay.replayer import (
     CLAIM_DELAY_S,
     COMPARE_S,
     GRACE_MAX_S,
     GRACE_S,
     QUIET_SWEEPS_MAX,
-    Recorded,
     Replayer,
 )
 from grid.scheduler.tasks.claims import ClaimTable

@@ -1,0 +1,123 @@
+"""Writes volumes on a job's leader, while the script and its tasks keep running."""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+from collections.abc import Awaitable, Callable
+from typing import TYPE_CHECKING, Final
+
+import trio
+
+from grid.protocol.errors import NotLeadingError, in_one_line
+from grid.replication.state.events import Sealed
+from grid.replication.state.history import MERGED_VOLUMES
+from grid.scheduler.extension import Extension, Run
+from grid.scheduler.history import fragments
+from grid.scheduler.history.volumes import read_volume
+from grid.scheduler.recorder import INLINE_JOB_BYTES, EventRecorder
+from grid.storage.blobs.blob import StoreFull
+
+if TYPE_CHECKING:
+    from grid.scheduler.ledger import Ledger
+    from grid.storage.job_blobs import JobData
+
+SEAL_EVENTS: Final = 8_000
+"""Finished work is sealed after this many events. A short job never gets that far."""
+URGENT_EVENTS: Final = 200_000
+"""After this many events without a volume, replicas of a release that can't read volumes are
+dropped. A state of that size takes about 100 MB, and a second for each snapshot.
+"""
+MERGED_BYTES_MAX: Final = 16 << 20
+"""Volumes are merged only if they take at most this much together."""
+LOOK_S: Final = 0.25
+"""The interval at which the leader looks whether a volume is due."""
+
+
+class Sealer(Extension):
+    """The extension that keeps the state of a job with a log small."""
+
+    def __init__(
+        self,
+        run: Run,
+        recorder: EventRecorder,
+        ledger: Ledger,
+        data: JobData,
+        delete: Callable[[list[bytes]], Awaitable[None]],
+    ) -> None:
+        """`delete` deletes blobs once the events so far are committed."""
+        assert run.replica is not None, "only a job with a log seals its work"
+        assert run.copies is not None, "a job with a log has copies of its blobs"
+        self.tasks = (self._watch,)
+        self._run, self._replica, self._copies = run, run.replica, run.copies
+        self._recorder = recorder
+        self._ledger = ledger
+        self._data = data
+        self._delete = delete
+        for volume in self._replica.job_state.history.volumes:
+            self._copies.add(volume.blob, volume.size, vital=True)
+
+    async def _watch(self) -> None:
+        recorder, state = self._recorder, self._replica.job_state
+        # What earlier leaders have left in the state counts as new events.
+        since, inline_bytes = -sum(stage.rows for stage in state.stages.values()), 0
+        checkpoints = 0
+        with contextlib.suppress(NotLeadingError):
+            while True:
+                await trio.sleep(LOOK_S)
+                if recorder.checkpoints != checkpoints:
+                    checkpoints = recorder.checkpoints
+                    since = recorder.appended - sum(stage.rows for stage in state.stages.values())
+                events = recorder.appended - since
+                is_due = (
+                    events >= SEAL_EVENTS
+                    or state.inline_bytes - inline_bytes >= INLINE_JOB_BYTES // 2
+                )
+                if is_due and await recorder.allows_history(events >= URGENT_EVENTS):
+                    since = recorder.appended
+                    try:
+                        while await self._seal():
+                            pass
+                    except StoreFull as error:
+                        self._run.disk_failed(OSError(errno.ENOSPC, in_one_line(error)))
+                    except OSError as error:
+                        self._run.disk_failed(error)
+                    inline_bytes = min(state.inline_bytes, INLINE_JOB_BYTES)
+
+    async def _seal(self) -> bool:
+        """Write one volume. Return True if more finished work may be waiting."""
+        recorder, ledger, data = self._recorder, self._ledger, self._data
+        # The state lags behind the ledger. Once the events up to this moment are applied, nothing
+        # changes the record of the tasks that are settled at this moment.
+        settled = {stage.index: stage.settled.copy() for stage in ledger.live}
+        opened, checkpoints = ledger.opened.copy(), recorder.checkpoints
+        await recorder.flushed()
+        draft = fragments.Draft(self._replica.job_state, opened, settled)
+        if not draft.fragments:
+            return False
+        merged = await self._mergeable()
+        volume = await data.store.disk.run(fragments.encode, draft.fragments, merged.values())
+        blob = bytes(await data.store.put(volume, durable=True, owner=data.owner))
+        if recorder.checkpoints == checkpoints and recorder.keep is not None:
+            await recorder.keep({blob: len(volume)})
+        # A checkpoint deletes the blobs that the state doesn't name, which includes the new one.
+        if recorder.checkpoints != checkpoints:
+            return False
+        event = Sealed(blob, len(volume), tuple(draft.parts), tuple(draft.finished), bool(merged))
+        await recorder.shorten(event)
+        if merged:
+            await self._delete(list(merged))
+        return draft.is_full
+
+    async def _mergeable(self) -> dict[bytes, bytes]:
+        """Return the volumes that the next one should replace, oldest first, by their hashes."""
+        history = self._replica.job_state.history
+        latest = history.volumes[-history.unmerged :] if history.unmerged >= MERGED_VOLUMES else []
+        if sum(volume.size for volume in latest) > MERGED_BYTES_MAX:
+            return {}
+        found = {}
+        for volume in latest:
+            if (data := await read_volume(self._copies, volume)) is None:
+                return {}
+            found[volume.blob] = data
+        return found

@@ -1,0 +1,117 @@
+"""A copy of what earlier leaders have recorded about a job's stages, for one replay.
+
+`Record` serves a job whose stages are all in its state. `sealed_record.py` extends it for
+jobs that have moved finished work to disk. This module does no I/O.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from typing import TypeAlias
+
+from grid.ipc.ranges import Range
+from grid.ipc.segment_hints import StageCuts
+from grid.protocol.job import Stored
+from grid.replication.state.job_state import Dropped, JobState
+from grid.replication.state.records import Done, Piece, StageRecord
+from grid.scheduler.history.fragments import Fragment
+from grid.scheduler.replay.entries import covered, first_segment, pieces
+
+Parent: TypeAlias = tuple[int, int] | None
+"""The stage and number of the task that opened a stage, or None if the script opened it."""
+Kind: TypeAlias = tuple[bytes, bool, Parent]
+"""The properties by which stages match: the function, whether it is ordered, and the parent."""
+First: TypeAlias = tuple[int, bytes] | None
+"""The number of tasks and the digest of a stage's first segment, or None if it has none."""
+
+
+def kept_count(results: Iterable[Done]) -> int:
+    """Return the number of tasks among `results` whose values were stored."""
+    return sum(done.hi - done.lo for done in results if done.result is not None)
+
+
+def stored_arguments(segments: Iterable[Piece]) -> Iterator[Stored]:
+    """Yield the parts of blobs from which the keys of these segments' calls must be computed."""
+    for piece in segments:
+        if piece.count > 1 and isinstance(piece.arguments, Stored):
+            yield piece.arguments
+
+
+class Record:
+    """The recorded stages. They are copied, because the job's state keeps changing."""
+
+    has_volumes = False
+
+    def __init__(self, job_state: JobState) -> None:
+        self.live = {index: stage.copy() for index, stage in sorted(job_state.stages.items())}
+        """The stages, as far as they were in the job's state."""
+        self.usable_total = sum(map(self._usable_live, self.live))
+        """The sum of `usable` over all stages."""
+        self.arguments: list[Stored] = []
+        """The parts of blobs that hold the arguments of submitted calls."""
+        self.sealed_counts = Dropped()
+        """The part of `JobState.dropped` that a replay will count again."""
+        self._siblings: dict[Kind, list[int]] = {}
+        for index, stage in self.live.items():
+            kind = stage.function, stage.ordered, stage.parent
+            self._siblings.setdefault(kind, []).append(index)
+            self.arguments += stored_arguments(pieces(stage) if not stage.ordered else ())
+        self._free = {kind: [*stages] for kind, stages in self._siblings.items()}
+
+    def take(self, kind: Kind, first: First) -> int | None:
+        """Return a stage of this kind that has not been returned before, or None.
+
+        The earliest stage that starts with `first` is preferred, and otherwise the earliest of all
+        is chosen. If `first` is None, only an empty stage is returned.
+        """
+        free = self._free.get(kind, [])
+        for index in free:
+            if first_segment(self.live[index]) == first:
+                free.remove(index)
+                return index
+        return free.pop(0) if free and first is not None else None
+
+    def knows(self, stage: int) -> bool:
+        """Return True if the stage is recorded."""
+        return stage in self.live
+
+    def view(self, stage: int, lo: int = 0, hi: int = 0) -> StageRecord | None:
+        """Return a record of the stage that is complete for the tasks [lo, hi), or None."""
+        return self.live.get(stage)
+
+    def fragments(self, stage: int, lo: int, hi: int) -> list[Fragment]:
+        """Return the sealed fragments that overlap [lo, hi), without the tasks declared since."""
+        return []
+
+    def parts(self, kind: Kind) -> Iterator[tuple[int, int, int]]:
+        """Yield (stage, lo, hi) for ranges that together contain all tasks of this kind."""
+        for index in self._siblings.get(kind, ()):
+            yield from ((index, lo, hi) for lo, hi in covered(self.live[index]))
+
+    def usable(self, stage: int) -> int:
+        """Return the number of stored results and failures of one of the script's own stages."""
+        return self._usable_live(stage)
+
+    def _usable_live(self, index: int) -> int:
+        stage = self.live.get(index)
+        if stage is None or stage.parent is not None:
+            return 0
+        return kept_count(stage.results.all()) + len(stage.failures)
+
+    def spend(self, stage: int) -> None:
+        """Note that none of the results of a stage that is not in `live` may be used any more."""
+
+    def is_spent(self, stage: int) -> bool:
+        """Return True if `spend` was called for this recorded stage."""
+        return False
+
+    def sealed_turns(self, lo: int = 0) -> Iterator[Range]:
+        """Yield the ranges of the turns that are not in `live`, in order, from about `lo` on."""
+        return iter(())
+
+    def cuts(self) -> Iterator[StageCuts]:
+        """Yield the places at which the script split its maps into segments."""
+        for stage in self.live.values():
+            counts = tuple(piece.count for piece in stage.segments.all())
+            if stage.parent is None and counts and not stage.opened.submitted:
+                yield StageCuts(stage.name, stage.ordered, counts)

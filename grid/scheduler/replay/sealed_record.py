@@ -1,0 +1,247 @@
+"""Indexes a job's volumes, so that a replay finds any stage without holding them all in memory.
+
+A script usually repeats its calls in order, but it need not: it may skip stages, make them from
+several threads, or diverge. The fragments are therefore copied into a temporary SQLite database,
+which serves one replay. The database is filled in a thread. Afterwards each lookup is a read of a
+few pages, and happens on the peer's thread.
+"""
+
+from __future__ import annotations
+
+import errno
+import functools
+import heapq
+import itertools
+import sqlite3
+import weakref
+from collections import Counter
+from collections.abc import Iterable, Iterator
+from pathlib import Path
+from typing import Any, Final
+
+from blake3 import blake3
+
+from dht.core.bounded import BoundedTable
+from grid.ipc.ranges import Range, RangeSet
+from grid.ipc.segment_hints import StageCuts
+from grid.protocol import codec
+from grid.protocol.job import Stored
+from grid.replication.state.events import StageOpened
+from grid.replication.state.history import Volume
+from grid.replication.state.job_state import Dropped, JobState
+from grid.replication.state.records import Names, StageRecord
+from grid.scheduler.history.fragments import FRAGMENT_TASKS, Fragment, decoder, newest_first
+from grid.scheduler.replay.entries import covered, first_segment
+from grid.scheduler.replay.record import First, Kind, Record, kept_count, stored_arguments
+from grid.storage.copy_plan import BLOBS_MAX
+
+VIEWS_MAX: Final = 16
+"""The number of stages of which the latest view stays in memory."""
+ROWS_AT_ONCE: Final = 256
+"""The number of rows that a long query fetches at a time."""
+
+_SCHEMA: Final = """
+    PRAGMA journal_mode = OFF;
+    PRAGMA synchronous = OFF;
+    PRAGMA locking_mode = EXCLUSIVE;
+    CREATE TABLE fragments (stage INTEGER, lo INTEGER, hi INTEGER, data BLOB);
+    CREATE INDEX fragments_by_place ON fragments (stage, lo, hi);
+    CREATE TABLE stages (
+        stage INTEGER PRIMARY KEY, kind BLOB, first BLOB, total INTEGER, usable INTEGER,
+        is_free INTEGER DEFAULT 1, is_spent INTEGER DEFAULT 0
+    );
+    CREATE INDEX free_by_first ON stages (kind, first, stage) WHERE is_free;
+    CREATE INDEX free_by_kind ON stages (kind, stage) WHERE is_free;
+    CREATE INDEX unspent_by_kind ON stages (kind, stage) WHERE NOT is_spent;
+    CREATE TABLE turns (lo INTEGER, hi INTEGER, PRIMARY KEY (lo, hi)) WITHOUT ROWID;
+    BEGIN;
+"""
+# The newest place comes first, so its `total` and its first segment stay.
+_ADD_STAGE: Final = """
+    INSERT INTO stages (stage, kind, first, total, usable) VALUES (?, ?, ?, ?, ?)
+    ON CONFLICT (stage) DO UPDATE
+    SET first = coalesce(first, excluded.first), usable = usable + excluded.usable
+"""
+
+
+@functools.lru_cache(maxsize=256)
+def _key(kind: Kind) -> bytes:
+    return blake3(codec.encode(kind)).digest(16)
+
+
+def _first_key(first: First) -> bytes | None:
+    return None if first is None else codec.encode(first)
+
+
+class SealedRecord(Record):
+    """The record of a job that has volumes. Any method may raise OSError."""
+
+    has_volumes = True
+
+    def __init__(self, job_state: JobState, path: Path) -> None:
+        """Create the database at `path`. Call `add` for each volume next, newest first."""
+        super().__init__(job_state)
+        self.blobs: dict[bytes, Stored] = {}
+        """The blobs with sealed arguments and results, as far as a leader can track them."""
+        self._span = 0
+        """The largest number of tasks in a fragment."""
+        self._views = BoundedTable[int, tuple[int, int, StageRecord]](VIEWS_MAX)
+        path.unlink(missing_ok=True)
+        try:
+            self._database = sqlite3.connect(path, isolation_level=None, check_same_thread=False)
+            weakref.finalize(self, self._database.close)
+            self._database.executescript(_SCHEMA)
+        except sqlite3.Error as error:
+            raise _unusable(error) from error
+        finally:
+            # The open file stays usable, and its space is freed however this process ends.
+            path.unlink(missing_ok=True)
+        for stage in self.live.values():
+            self._add_stage(
+                stage.opened, first_segment(stage), stage.total, self._usable_live(stage.index)
+            )
+
+    def _query(self, statement: str, *values: object) -> list[Any]:
+        try:
+            return self._database.execute(statement, values).fetchall()
+        except sqlite3.Error as error:
+            raise _unusable(error) from error
+
+    def _scan(self, statement: str, *values: object) -> Iterator[Any]:
+        """Yield the rows of a query that may have too many to hold in memory."""
+        try:
+            cursor = self._database.execute(statement, values)
+            while rows := cursor.fetchmany(ROWS_AT_ONCE):
+                yield from rows
+        except sqlite3.Error as error:
+            raise _unusable(error) from error
+
+    # ---- filling ----
+
+    def add(self, volume: Volume, data: bytes) -> None:
+        """Index a volume that is older than all those so far. Raises ValueError if it's damaged."""
+        tallies = Counter(dict(self.sealed_counts.tallies))
+        failed = self.sealed_counts.failed
+        for whole in newest_first(volume, data):
+            stage = whole.opened.stage
+            newer = RangeSet(self._overlapping("lo, hi", stage, whole.lo, whole.hi))
+            newer.update(covered(self.live[stage]) if stage in self.live else ())
+            fragment = whole.without(newer)
+            self._add_fragment(fragment)
+            failed += len(fragment.failures)
+            for done in fragment.results:
+                tallies[done.peer] += done.hi - done.lo
+        self.sealed_counts = Dropped(-1, failed, tuple(tallies.items()))
+
+    def _add_fragment(self, fragment: Fragment) -> None:
+        opened, segments, results = fragment.opened, fragment.segments, fragment.results
+        row = opened.stage, fragment.lo, fragment.hi, codec.encode(fragment)
+        self._query("INSERT INTO fragments VALUES (?, ?, ?, ?)", *row)
+        self._span = max(self._span, fragment.hi - fragment.lo)
+        usable = kept_count(results) + len(fragment.failures) if opened.parent is None else 0
+        self.usable_total += usable
+        first = None
+        if segments and (segments[0].lo, segments[0].hi) == (0, segments[0].count):
+            first = segments[0].count, segments[0].digest
+        self._add_stage(opened, first, fragment.total, usable)
+        for where in (*(piece.arguments for piece in segments), *(done.result for done in results)):
+            if isinstance(where, Stored) and len(self.blobs) < BLOBS_MAX:
+                self.blobs[where.blob] = where
+        if not opened.ordered:
+            self.arguments += stored_arguments(segments)
+            turns = [(done.turn, done.turn + done.hi - done.lo) for done in results]
+            turns += [(failure.turn, failure.turn + 1) for failure in fragment.failures]
+            for lo, hi in RangeSet(each for each in turns if each[0] >= 0):
+                self._query("INSERT OR IGNORE INTO turns VALUES (?, ?)", lo, hi)
+
+    def _add_stage(self, opened: StageOpened, first: First, total: int | None, usable: int) -> None:
+        kind = _key((opened.function, opened.ordered, opened.parent))
+        self._query(_ADD_STAGE, opened.stage, kind, _first_key(first), total, usable)
+
+    # ---- reading ----
+
+    def _overlapping(self, columns: str, stage: int, lo: int, hi: int) -> list[Any]:
+        # The lower limit on `lo` follows from the others, but it lets SQLite use the index.
+        where = "stage = ? AND lo >= ? AND lo < ? AND hi > ?"
+        return self._query(
+            f"SELECT {columns} FROM fragments WHERE {where}", stage, lo - self._span, hi, lo
+        )
+
+    def fragments(self, stage: int, lo: int, hi: int) -> list[Fragment]:
+        return [decoder.decode(data) for (data,) in self._overlapping("data", stage, lo, hi)]
+
+    def take(self, kind: Kind, first: First) -> int | None:
+        free = "SELECT stage FROM stages WHERE is_free AND kind = ? {} ORDER BY stage LIMIT 1"
+        found = self._query(free.format("AND first IS ?"), _key(kind), _first_key(first))
+        if not found and first is not None:
+            found = self._query(free.format(""), _key(kind))
+        for (stage,) in found:
+            self._query("UPDATE stages SET is_free = 0 WHERE stage = ?", stage)
+            return int(stage)
+        return None
+
+    def knows(self, stage: int) -> bool:
+        return bool(self._query("SELECT 1 FROM stages WHERE stage = ?", stage))
+
+    def view(self, stage: int, lo: int = 0, hi: int = 0) -> StageRecord | None:
+        if (cached := self._views.get(stage)) and (lo == hi or cached[0] <= lo < hi <= cached[1]):
+            return cached[2]
+        totals = self._query("SELECT total FROM stages WHERE stage = ?", stage)
+        if not totals:
+            return None
+        # The next request most likely concerns the following tasks.
+        hi += FRAGMENT_TASKS
+        found = self.fragments(stage, lo, hi)
+        live = self.live.get(stage)
+        if live is not None and covered(live).touches(lo, hi):
+            record = live.copy(Names())
+        else:
+            any_one = "SELECT data FROM fragments WHERE stage = ? LIMIT 1"
+            head = live or (
+                found[0] if found else decoder.decode(self._query(any_one, stage)[0][0])
+            )
+            record = StageRecord(Names(), head.opened)
+            record.total = totals[0][0]
+        for fragment in found:
+            fragment.add_to(record)
+        self._views[stage] = lo, hi, record
+        return record
+
+    def parts(self, kind: Kind) -> Iterator[tuple[int, int, int]]:
+        unspent = "SELECT stage FROM stages WHERE NOT is_spent AND kind = ? ORDER BY stage"
+        for (stage,) in self._scan(unspent, _key(kind)):
+            tasks = RangeSet(self._scan("SELECT lo, hi FROM fragments WHERE stage = ?", stage))
+            tasks.update(covered(self.live[stage]) if stage in self.live else ())
+            yield from ((stage, lo, hi) for lo, hi in tasks)
+
+    def usable(self, stage: int) -> int:
+        rows = self._query("SELECT usable FROM stages WHERE stage = ?", stage)
+        return rows[0][0] if rows else 0
+
+    def spend(self, stage: int) -> None:
+        self._query("UPDATE stages SET is_spent = 1 WHERE stage = ?", stage)
+
+    def is_spent(self, stage: int) -> bool:
+        return bool(self._query("SELECT 1 FROM stages WHERE stage = ? AND is_spent", stage))
+
+    def sealed_turns(self, lo: int = 0) -> Iterator[Range]:
+        start = "SELECT coalesce(max(lo), 0) FROM turns WHERE lo <= ?"
+        return self._scan(f"SELECT lo, hi FROM turns WHERE lo >= ({start}) ORDER BY lo", lo)
+
+    def cuts(self) -> Iterator[StageCuts]:
+        rows = self._scan("SELECT data FROM fragments ORDER BY stage, lo, hi")
+        sealed = ((each.opened, each.segments) for each in (decoder.decode(row[0]) for row in rows))
+        live = ((stage.opened, list(stage.segments.all())) for stage in self.live.values())
+        merged: Iterable[Any] = heapq.merge(sealed, live, key=lambda pair: pair[0].stage)
+        for _, group in itertools.groupby(merged, lambda pair: pair[0].stage):
+            opened, segments = next(group)
+            if opened.parent is None and not opened.submitted:
+                rest = (piece for _, more in group for piece in more)
+                tasks = sorted((piece.lo, piece.hi) for piece in itertools.chain(segments, rest))
+                if tasks:
+                    yield StageCuts(opened.name, opened.ordered, tuple(b - a for a, b in tasks))
+
+
+def _unusable(error: sqlite3.Error) -> OSError:
+    code = errno.ENOSPC if error.sqlite_errorcode == sqlite3.SQLITE_FULL else errno.EIO
+    return OSError(code, f"the index of the job's history can't be used: {error}")
