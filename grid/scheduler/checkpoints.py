@@ -232,7 +232,6 @@ class LoggedCheckpoints(Checkpoints):
             # saved state does not cover those calls, so the checkpoint is skipped.
             return
         lengths = recorder.length[1], recorder.length[2]
-        self._output.skip_to(lengths)
         scheduler.retire(self._stages, message.calls)
         await recorder.checkpoint(
             Checkpointed(

@@ -47,6 +47,8 @@ def start_extensions(
     ]
     if run is None:
         return extensions
+    if output is not None:
+        extensions.append(output.start(dict(run.spec.env).get("TZ", "UTC")))
     # `python job.py` waits for this module's imports, and has no use for these.
     from grid.scheduler.history.sealer import Sealer
     from grid.scheduler.reuse.start import Reuse

@@ -5,20 +5,27 @@ When another peer takes a job over, it runs the script again. Output that an ear
 produced is then not recorded a second time (`grid.scheduler.replay.output`).
 
 Both `copy` and `drain` read the pipes. Neither yields to other coroutines between reading bytes and
-passing them to the `EventRecorder`, which writes the log. The two therefore can't reorder the
-output.
+passing them to the stream's `ReplayedOutput`, or between taking bytes from there and passing them
+to the `EventRecorder`, which writes the log. The two therefore can't reorder the output.
 """
 
 from __future__ import annotations
 
 import contextlib
+import math
 import os
+import time
 from collections.abc import Callable
+from datetime import UTC, tzinfo
+from functools import partial
 from typing import TYPE_CHECKING, Final
+from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
 import trio
 
+from grid.scheduler.extension import Extension
 from grid.scheduler.replay.output import ReplayedOutput
+from grid.scheduler.replay.shown_lines import clock_readings
 
 if TYPE_CHECKING:
     from grid.replication.state.job_state import JobState
@@ -30,9 +37,17 @@ PIPE_BYTES_MAX: Final = 1 << 20
 """The maximum capacity of a pipe. One read of this size therefore empties the pipe."""
 TAIL_BYTES: Final = 2 << 10
 """This much of the end of stderr is kept, which is enough for the last lines of a traceback."""
+HOLD_S: Final = 1.0
+"""An unfinished line can't be compared with earlier lines. It waits this long for its end, and is
+then shown, because it may be a progress bar.
+"""
+FETCH_STALLED_S: Final = 10.0
+"""The script waits for earlier output that this peer lacks until none has arrived for this long."""
+FINISH_S: Final = 5.0
+"""The time that a comparison gets to finish when `copy` is cancelled. The rest is then shown."""
 
 
-class DriverOutput:
+class DriverOutput(Extension):
     """The output of one run of a script. `shown` holds the output of earlier runs."""
 
     def __init__(
@@ -50,57 +65,158 @@ class DriverOutput:
         self._replayed: dict[int, ReplayedOutput] = {}
         self.last_stderr = b""
         """The end of this run's stderr, including the lines that were dropped as repetitions."""
+        self.behind = False
+        """True if the script was still repeating earlier output at the last call of `drain`."""
+        self._repetitions = {1: 0, 2: 0}
+        """Each stream's `ReplayedOutput.repetitions` at the last call of `drain`."""
+        self._held_since_s = {1: 0.0, 2: 0.0}
+        """The time at which each stream's unfinished line began."""
+        self._zone: tzinfo = UTC
+        self._has_told = False
+        self._has_failed = False
+        """True if the earlier output was unreadable. This run then ends, and records no more."""
+
+    def start(self, zone: str) -> Extension:
+        """Take the script's variable TZ, by which timestamps are recognised, and return self."""
+        # If the zone has no known name, lines with its local time are shown again.
+        with contextlib.suppress(ZoneInfoNotFoundError, ValueError, OSError):
+            self._zone = ZoneInfo(zone.removeprefix(":"))
+        return self
+
+    async def prepare(self) -> None:
+        """Wait while this peer is fetching earlier output, which the comparison needs."""
+        shown, lacking = self._shown, math.inf
+        with trio.move_on_after(FETCH_STALLED_S) as patience:
+            while shown.filling is not None and (missing := self._missing_bytes()):
+                if missing < lacking:
+                    lacking, patience.deadline = missing, trio.current_time() + FETCH_STALLED_S
+                await shown.updated.park()
 
     def open(self, pipes: list[int]) -> None:
-        """Take the reading ends of the script's stdout and stderr. Call this method first."""
+        """Take the reading ends of the script's stdout and stderr. Call this before `copy`."""
         for fd, pipe in enumerate(pipes, start=1):
             self._pipes[fd] = trio.lowlevel.FdStream(pipe)
             notices = self._job_state.told.values() if fd == 2 else ()
-            length, read = self._recorder.length[fd], self._shown.log(fd).read
+            length, read = self._job_state.output_length[fd], partial(self._read_shown, fd)
             self._replayed[fd] = ReplayedOutput(length, read, notices)
 
     async def copy(self, fd: int) -> None:
         """Record stdout (if `fd` is 1) or stderr (if it is 2) until the pipe is closed."""
+        replayed = self._replayed[fd]
         async with self._pipes[fd] as pipe:
-            while data := await pipe.receive_some(READ_BYTES):
-                await self._record(fd, bytes(data))
-        self._replayed[fd].end()
-        self._tell_difference()
+            try:
+                while data := await self._receive(fd, pipe):
+                    await self._compare(fd, data)
+                await self._record(fd, replayed.end())
+            except trio.Cancelled:
+                # A slow comparison may have kept the last output of an ended script in the pipe.
+                if replayed.differs and not self._recorder.lost:
+                    with trio.CancelScope(relative_deadline=FINISH_S, shield=True):
+                        await self._compare(fd, self._read_pipe(fd))
+                    await self._record(fd, replayed.flush())
+                raise
 
     async def drain(self) -> None:
         """Record everything that the script has written so far, without waiting for more."""
-        for fd, pipe in self._pipes.items():
-            # Reading fails if the pipe is empty or closed.
-            with contextlib.suppress(OSError):
-                await self._record(fd, os.read(pipe.fileno(), PIPE_BYTES_MAX))
-
-    @property
-    def behind(self) -> bool:
-        """True while the script is still repeating the stdout of an earlier run."""
-        stdout = self._replayed[1]
-        return stdout.at < stdout.length and not stdout.differs
+        for fd, replayed in self._replayed.items():
+            await self._compare(fd, self._read_pipe(fd))
+            await self._record(fd, replayed.flush())
+        self._tell_difference()
+        # A script may never repeat the rest, such as another machine's warning. Except on a stdout
+        # that is the same so far, it therefore counts as behind only while it is repeating lines.
+        self.behind = self._replayed[1].is_repeating or any(
+            replayed.may_repeat and replayed.repetitions > self._repetitions[fd]
+            for fd, replayed in self._replayed.items()
+        )
+        self._repetitions = {fd: replayed.repetitions for fd, replayed in self._replayed.items()}
 
     def skip_to(self, lengths: tuple[int, int]) -> None:
-        """Continue from a checkpoint (a saved state of the script).
+        """Continue from a checkpoint (a saved state of the script). Call `drain` first.
 
         `lengths` are the lengths that stdout and stderr had at the checkpoint.
         """
-        self._tell_difference()
         for replayed, length in zip(self._replayed.values(), lengths, strict=True):
             replayed.skip_to(length)
 
-    async def _record(self, fd: int, data: bytes) -> None:
+    def script_ended(self, is_clean: bool) -> None:
+        """Report a difference at once if the run is cut short, because `conclude` won't follow."""
+        if not is_clean:
+            self._tell_difference()
+
+    def conclude(self) -> str:
+        """Notify the user of any difference. Output that is shorter than before counts as one."""
+        for replayed in self._replayed.values():
+            replayed.differs |= replayed.is_repeating
+        self._tell_difference()
+        return ""
+
+    async def _receive(self, fd: int, pipe: trio.lowlevel.FdStream) -> bytes:
+        """Return the pipe's next bytes, or b"" at its end. Show a line that has waited too long."""
+        replayed = self._replayed[fd]
+        while replayed.pending:
+            with trio.move_on_at(self._held_since_s[fd] + HOLD_S):
+                return bytes(await pipe.receive_some(READ_BYTES))
+            # This peer may have been too busy to read the end of the line in time.
+            await self._compare(fd, self._read_pipe(fd))
+            if trio.current_time() >= self._held_since_s[fd] + HOLD_S:
+                await self._record(fd, replayed.flush())
+        return bytes(await pipe.receive_some(READ_BYTES))
+
+    def _read_pipe(self, fd: int) -> bytes:
+        """Return all that is in the pipe, without waiting."""
+        try:
+            return os.read(self._pipes[fd].fileno(), PIPE_BYTES_MAX)
+        except OSError:  # The pipe is empty or closed.
+            return b""
+
+    def _read_shown(self, fd: int, at: int, size: int) -> bytes:
+        try:
+            return self._shown.log(fd).read(at, size)
+        except OSError as error:
+            self._has_failed = True
+            self._disk_failed(error)
+            return b""
+
+    async def _compare(self, fd: int, data: bytes) -> None:
+        """Record what is new in `data`. The peer's other tasks run between the steps."""
         if fd == 2:
             self.last_stderr = (self.last_stderr + data)[-TAIL_BYTES:]
+        replayed = self._replayed[fd]
+        begins_line = not replayed.pending or b"\n" in data
+        readings = clock_readings(time.time(), self._zone) if replayed.is_comparing else ()
+        await self._record(fd, replayed.feed(data, readings))
+        while replayed.is_busy:
+            await trio.lowlevel.checkpoint()
+            await self._record(fd, replayed.feed(b"", readings))
+        if begins_line:
+            self._held_since_s[fd] = trio.current_time()
+
+    async def _record(self, fd: int, data: bytes) -> None:
+        if self._has_failed:
+            return
         try:
-            await self._recorder.output(fd, self._replayed[fd].feed(data))
+            await self._recorder.output(fd, data)
         except OSError as error:
             self._disk_failed(error)
+        # The notice goes to stderr, where it should not split one of the script's lines.
+        if not self._replayed[2].is_mid_line:
+            self._tell_difference()
+
+    def _missing_bytes(self) -> int:
+        return sum(hi - lo for fd in (1, 2) for lo, hi in self._shown.log(fd).missing())
 
     def _tell_difference(self) -> None:
-        if self._replayed[1].differs:
+        differs = any(replayed.differs for replayed in self._replayed.values())
+        if differs and not self._has_told and not self._has_failed:
+            self._has_told = True
+            what = (
+                "some of its earlier output is unavailable"
+                if self._missing_bytes()
+                else "printed different output than before"
+            )
+            # The key is "stdout" for both streams, because an earlier release may have used it.
             self._recorder.tell(
                 "stdout",
-                "the script was run again after the job's leader was lost, "
-                "and printed different output than before",
+                f"the script was run again after the job's leader was lost, and {what}, "
+                "so some lines may appear twice",
             )

@@ -1,35 +1,31 @@
 """Keeps a restarted script from repeating output that the user has already seen.
 
 When a job's leader dies, the new leader runs the script again from the start, and the script prints
-everything again. This module compares the new output with the output that was already shown, line
-by line, and drops each line that is the same. A repeatable script therefore continues at exactly
-the byte where it stopped.
+everything again. As long as the new output equals the earlier output, it is dropped. A repeatable
+script therefore continues at exactly the byte where it stopped.
 
-Output that was shown can't be taken back, even if the new output differs from it. `differs` is then
-set, so that the caller can notify the user. A line that differs only in its numbers, such as a
-timestamp or a duration, is taken for a repetition. Any other line may be news, such as a traceback,
-and is shown.
+From the first difference on, the output is compared line by line (`shown_lines.py`). A line is
+dropped only if it is certainly a repetition. In doubt it is shown again, because the user can see
+that a line is doubled, but not that one is lost. Lines are shown whole. Output that was shown can't
+be taken back, so `differs` is set, and the caller notifies the user.
 
-For example, "took 10 s" and "waiting" were shown, and the new run prints "took 9 s" and "sum 7".
-The user sees "took 10 s", "waiting" and "sum 7".
+For example, "took 10 s", "a" and "waiting" were shown, and the new run prints "took 9 s", "a" and
+"b". The user sees "took 10 s", "a", "waiting", "took 9 s" and "b".
 
-This module does no I/O.
+Memory and the time of each call are bounded, whatever the amount of earlier output. This module
+does no I/O.
 """
 
 from __future__ import annotations
 
-import re
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Container, Iterable
 from typing import Final
 
 from grid.ipc.ranges import Range
+from grid.scheduler.replay.shown_lines import LINE_BYTES_MAX, ShownLines
 
-LINE_BYTES_MAX: Final = 64 << 10
-"""The most that is kept of a line's repeated start, and the furthest that we look for the end of a
-differing line. If that line is longer, the comparison ends and all further output is shown.
-"""
-NUMBER: Final = re.compile(rb" *\d[\d.]*")
-"""A number, with any spaces that align it."""
+STEP_LINES_MAX: Final = 1000
+"""One call of `feed` compares at most this many lines, which takes a few milliseconds."""
 
 
 class ReplayedOutput:
@@ -42,94 +38,146 @@ class ReplayedOutput:
 
         `released(at, size)` reads those bytes. Some of them may be the grid's own notices, and
         `notes` gives the byte ranges of those notices. The script did not write the notices and
-        will not repeat them.
+        will not repeat them. Bytes that can't be read count as different.
         """
         self._notes = sorted(notes)
-        self.length = length - sum(hi - lo for lo, hi in self._notes)
+        self._length = length - sum(hi - lo for lo, hi in self._notes)
         """The number of bytes that the script itself wrote in earlier runs."""
-        self.at = 0
-        """The position in the earlier output with which the script's next byte is compared."""
-        self.differs = False
         self._released = released
-        self._block = 0, b""
-        """The position and the bytes of the part of the earlier output that was read last."""
-        self._line = b""
+        self.differs = False
+        self.is_busy = False
+        """True if `feed` has left some work undone, and should be called again."""
+        self.repetitions = 0
+        """A counter that grows whenever output is dropped."""
+        self.pending = bytearray()
+        """The script's bytes that have been neither shown nor dropped yet."""
+        self._at = 0
+        """The position in the earlier output with which the script's next byte is compared. It is
+        `_length` while the output is compared by lines, and when the comparison has ended.
+        """
+        self._dropped = b""
         """The start of the current line, which was dropped because it has been the same so far."""
-        self._undecided = b""
-        """The rest of that line, if it is unfinished and differs only in its numbers so far."""
-        self._in_new_line = False
-        """True while the rest of a differing line is being shown."""
+        self._lines: ShownLines | None = None
+        """The earlier lines, while the output is compared by lines."""
+        self._is_passing = False
+        """True while the rest of a line is being shown, because its start has been."""
         self._has_added = False
-        """True once a differing line has been shown after the earlier output."""
+        """True once something has been shown after the earlier output."""
+        start = max(0, self._length - LINE_BYTES_MAX)
+        tail = self._read(start, self._length - start)
+        self._tail = tail.rpartition(b"\n")[2] if start + len(tail) == self._length else b""
+        """The unfinished line at the end of the earlier output, if it is known."""
+        self.is_mid_line = self._length > 0 and self._read(self._length - 1, 1) != b"\n"
+        """True if the last line that the user sees is unfinished, or may be."""
 
-    def feed(self, data: bytes) -> bytes:
-        """Take the script's next bytes, and return what should be shown."""
-        if self.at >= self.length:
-            return data
-        data, self._undecided = self._undecided + data, b""
-        if not self._in_new_line and self._is_repeated(data):
-            return self._drop_repeated(data)
-        return b"".join(map(self._feed_line, data.splitlines(keepends=True)))
+    @property
+    def is_repeating(self) -> bool:
+        """True if the output equals the earlier output so far, and has not reached its end."""
+        return self._at < self._length
 
-    def _feed_line(self, part: bytes) -> bytes:
-        """Return what should be shown of `part`, which is one line or a piece of one."""
-        if self._in_new_line or self.at >= self.length:
-            self._in_new_line = not part.endswith(b"\n")
-            return part
-        if self._is_repeated(part):
-            return self._drop_repeated(part)
-        self.differs = True
-        return self._feed_differing(part)
+    @property
+    def is_comparing(self) -> bool:
+        """True until the comparison has ended. After that, all output is shown at once."""
+        return self.is_repeating or self._lines is not None
 
-    def _feed_differing(self, part: bytes) -> bytes:
-        """Drop the current line if only its numbers have changed, and otherwise show all of it."""
-        ahead = self._shown(self.at, min(LINE_BYTES_MAX, self.length - self.at))
-        old = ahead[: ahead.find(b"\n") + 1]
-        line, is_finished = self._line + part, part.endswith(b"\n")
-        is_alike = bool(old) and _same_but_for_numbers(self._line + old, line)
-        if is_alike and not is_finished and len(part) < LINE_BYTES_MAX:
-            # The rest of the line may still differ in more than numbers, so we wait for it.
-            self._undecided = part
+    @property
+    def may_repeat(self) -> bool:
+        """True if the script may still have earlier output before it."""
+        return self.is_repeating or (self._lines is not None and not self._lines.is_at_end)
+
+    def feed(self, data: bytes, readings: Container[bytes] = ()) -> bytes:
+        """Take the script's next bytes, and return what should be shown.
+
+        `readings` is the result of `clock_readings`.
+        """
+        if self.pending and self._lines is None:  # These bytes arrived just before `skip_to`.
+            data, self.pending = bytes(self.pending) + data, bytearray()
+        self.is_busy = False
+        if self.is_repeating:
+            old = data[: self._length - self._at]
+            if self._read(self._at, len(old)) == old:
+                return self._drop(old, data[len(old) :])
+            self._lines = ShownLines(self._read, self._at - len(self._dropped))
+            self.differs, self._at, data = True, self._length, self._dropped + data
+        if self._lines is None:
+            return self._show(data)
+        self.pending += data
+        # Binary data has no lines, and would be damaged if pieces of it were dropped.
+        self._lines.is_over |= b"\0" in data
+        return self._compare(self._lines, readings)
+
+    def flush(self) -> bytes:
+        """Return the pending bytes to be shown, without waiting for the end of their line."""
+        data, self.pending, self.is_busy = bytes(self.pending), bytearray(), False
+        return self._show(data)
+
+    def end(self) -> bytes:
+        """Return what should still be shown when the stream has ended."""
+        # A last line without a newline is no repetition of a longer line: 12 is not 123.
+        if self.is_repeating and self._read(self._at, 1) != b"\n":
+            self.pending += self._dropped
+        return self.flush()
+
+    def skip_to(self, length: int) -> None:
+        """Continue from a checkpoint at which the stream had `length` bytes, including notices."""
+        self._at = length - sum(hi - lo for lo, hi in self._notes if hi <= length)
+        self._dropped, self._lines = b"", None
+        if self.is_repeating or not self._has_added:
+            self._is_passing = not self.is_repeating
+
+    def _drop(self, old: bytes, new: bytes) -> bytes:
+        """Drop `old`, which equals the earlier output. `new` follows the end of that output."""
+        self._at += len(old)
+        self.repetitions += len(old)
+        self._dropped = (self._dropped + old).rpartition(b"\n")[2][-LINE_BYTES_MAX:]
+        if self.is_repeating:
             return b""
-        # The comparison goes on after the old line. If that line has no end, the comparison ends.
-        self.at = self.at + len(old) if old else self.length
-        self._line = b""
-        if is_alike and is_finished:
-            return b""
-        # The earlier output may end in the middle of a line, which the first added line must end.
-        if not self._has_added and self._shown(self.length - 1, 1) not in (b"\n", b""):
-            line = b"\n" + line
-        self._has_added, self._in_new_line = True, not is_finished
-        return line
-
-    def _is_repeated(self, data: bytes) -> bool:
-        old = data[: self.length - self.at]
-        known = self._shown(self.at, len(old))
-        # This peer may not have fetched all of the earlier output yet. Missing bytes count as the
-        # same, unless the script has proved not to be repeatable.
-        return known == old if self.differs else old.startswith(known)
-
-    def _drop_repeated(self, data: bytes) -> bytes:
-        old, new = data[: self.length - self.at], data[self.length - self.at :]
-        self.at += len(old)
-        self._line = (self._line + old).rpartition(b"\n")[2][-LINE_BYTES_MAX:]
         # The earlier output may end in the middle of a line. If other lines have been shown since,
         # that line has to begin again.
-        return self._line + new if self.at == self.length and self._has_added else new
+        self._is_passing = not self._has_added
+        return self._show(new if self._is_passing else self._dropped + new)
 
-    def _shown(self, at: int, size: int) -> bytes:
-        """Like `_read`, but read ahead, so that many short lines don't cost a file access each."""
-        start, block = self._block
-        if not start <= at <= at + size <= start + len(block):
-            start, block = self._block = at, self._read(at, size + LINE_BYTES_MAX)
-        return block[at - start : at - start + size]
+    def _compare(self, lines: ShownLines, readings: Container[bytes]) -> bytes:
+        """Do one step of comparing the pending lines, and return those that should be shown."""
+        shown = []
+        self.is_busy = True
+        for _ in range(STEP_LINES_MAX):
+            size = self.pending.find(b"\n") + 1
+            if lines.is_over:
+                self._lines = None
+            if lines.is_over or not size:
+                self.is_busy = False
+                if lines.is_over or self._is_passing or len(self.pending) > LINE_BYTES_MAX:
+                    shown.append(self.flush())
+                break
+            if lines.advance():
+                break
+            line = bytes(self.pending[:size])
+            del self.pending[:size]
+            if not self._is_passing and lines.take(line, readings):
+                self.repetitions += 1
+            else:
+                shown.append(self._show(line))
+        return b"".join(shown)
+
+    def _show(self, data: bytes) -> bytes:
+        """Return the bytes to record for `data`, which begins a line unless one is passing."""
+        if not data:
+            return b""
+        is_passing, self._is_passing = self._is_passing, not data.endswith(b"\n")
+        if self.is_mid_line and not is_passing:
+            # The earlier run ended in the middle of a line. `data` completes it, or must end it.
+            completes = self._tail and not self._has_added and data.startswith(self._tail)
+            data = data[len(self._tail) :] if completes else b"\n" + data
+        self._has_added, self.is_mid_line = True, self._is_passing
+        return data
 
     def _read(self, at: int, size: int) -> bytes:
         """Return `size` bytes of the script's earlier output from position `at`, skipping notices.
 
         The result is shorter if some of the bytes are unavailable.
         """
-        found = b""
+        found, size = b"", min(size, self._length - at)
         for lo, hi in self._notes:
             if at < lo:
                 part = self._released(at, min(size - len(found), lo - at))
@@ -139,20 +187,3 @@ class ReplayedOutput:
                 at = lo
             at += hi - lo
         return found + self._released(at, size - len(found))
-
-    def skip_to(self, length: int) -> None:
-        """Continue from a checkpoint at which the stream had `length` bytes, including notices."""
-        self.at = length - sum(hi - lo for lo, hi in self._notes if hi <= length)
-        self._line = self._undecided = b""
-        self.differs = self._in_new_line = False
-
-    def end(self) -> None:
-        """Note the end of the stream. Output that is shorter than before counts as different."""
-        if self.at < self.length:
-            self.differs = True
-
-
-def _same_but_for_numbers(old: bytes, new: bytes) -> bool:
-    """Return True if `new` is the line `old`, or its start, with other numbers in it."""
-    # Trailing spaces may belong to a number that has not arrived yet.
-    return NUMBER.sub(b"0", old).startswith(NUMBER.sub(b"0", new).rstrip(b" "))
