@@ -41,6 +41,8 @@ CACHE_BYTES_MAX: Final = 256 << 20
 """The total size of the blobs that stay loaded. The least recently used blob is evicted first."""
 MAPPED_BYTES_MIN: Final = 1 << 20
 """A mapped blob counts as at least this large, because each one holds a file descriptor."""
+SMALL_BYTES_MIN: Final = 16 << 10
+"""Any other blob counts as at least this large, which limits the number of entries."""
 RELOAD_S_MAX: Final = 0.0005
 """An object that loads within this time is simply loaded again for each task."""
 SHORT_TASK_S: Final = 0.025
@@ -188,7 +190,7 @@ class RefCache:
                 return self._entries[name]
         stored = serialize.map_file(requests.current().fetch(name, size), private=False)
         if size < OUT_OF_BAND_BYTES:
-            entry = _Entry(memoryview(bytes(stored)), size)
+            entry = _Entry(memoryview(bytes(stored)), max(size, SMALL_BYTES_MIN))
         else:
             entry = _Entry(stored, max(size, MAPPED_BYTES_MIN))
         with self._lock:

@@ -59,6 +59,8 @@ REQUESTS_MAX = 4096
 """The limit on one job's unanswered requests. Each thread makes one request at a time, so only a
 job with thousands of threads reaches the limit.
 """
+UNREPORTED_MAX = 1 << 14
+"""The limit on the length of `JobData.fetched`, which nobody reads on the job's leader."""
 _NAMES = re.compile(f"([0-9a-f]{{64}}){re.escape(wire.NAMES_SUFFIX)}")
 FindHolders = Callable[[bytes], Awaitable[Sequence[PeerId]]]
 
@@ -190,7 +192,8 @@ class JobData:
             raise BlobLostError(str(error)) from error
         # Pinning again records the blob's size, which was unknown before the download.
         self.store.pin(self.owner, name)
-        self.fetched.append(blob)
+        if len(self.fetched) < UNREPORTED_MAX:
+            self.fetched.append(blob)
         return path
 
     async def lend(self, path: Path) -> Path:
