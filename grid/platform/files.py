@@ -134,11 +134,16 @@ def path_of(fd: int) -> str:
 
 
 def open_files(prefix: str) -> Iterator[tuple[str, int, int]]:
-    """Yield the path, inode and access mode of each open file whose path begins with `prefix`."""
+    """Yield the path, inode and access mode of each open regular file below `prefix`."""
     for fd in descriptors():
-        with suppress(OSError):
-            if (path := path_of(fd)).startswith(prefix):
-                yield path, os.fstat(fd).st_ino, fcntl.fcntl(fd, fcntl.F_GETFL) & os.O_ACCMODE
+        try:
+            # Most descriptors are sockets and pipes, and `fstat` is much faster than `path_of`.
+            if stat.S_ISREG((status := os.fstat(fd)).st_mode) and (path := path_of(fd)).startswith(
+                prefix
+            ):
+                yield path, status.st_ino, fcntl.fcntl(fd, fcntl.F_GETFL) & os.O_ACCMODE
+        except OSError:
+            continue
 
 
 def names_descriptor(path: str) -> bool:

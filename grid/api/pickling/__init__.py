@@ -11,7 +11,7 @@ These files produce the bytes that are sent:
 - `values.py` pickles one value of a segment.
 - `placeholders.py` pickles a future among the arguments, and fills in its value later.
 - `class_table.py` stores each class of the script once per segment.
-- `functions.py` pickles the function that the tasks call.
+- `functions.py` pickles the function that the tasks call, and `repeated.py` reuses that pickle.
 - `pickler.py` extends cloudpickle so that a value gives the same bytes on every machine.
 
 These files handle particular kinds of objects:

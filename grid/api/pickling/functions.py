@@ -16,7 +16,7 @@ import struct
 from collections.abc import Callable, Mapping
 from typing import Any, TypeAlias
 
-from grid.api.pickling import main_module, unloadable
+from grid.api.pickling import main_module, repeated, unloadable
 from grid.api.pickling.pickler import cloud_dumps
 from grid.api.pickling.unsendable import explain
 from grid.ipc.wire import Buffer
@@ -37,7 +37,8 @@ def dump_function(function: Callable[..., Any], states: States | None = None) ->
     If pickling fails, raise a TypeError that names the callable and explains the cause.
     """
     try:
-        return wrap(cloud_dumps(function), states or {})
+        # A set-up has no states. Its globals are pickled differently, so it shares no pickles.
+        return wrap(repeated.dumps(function), states) if states else cloud_dumps(function)
     except Exception as error:
         name = getattr(function, "__qualname__", None) or type(function).__qualname__
         raise TypeError(f"{name} can't be sent to workers: {explain(function, error)}") from error

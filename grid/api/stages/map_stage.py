@@ -132,6 +132,10 @@ class MapStage(Stage):
         super().__init__(session, function, iterables, name, ordered, options, kind)
         session.stages.maps.add(self)
         self._cuts = session.stages.recorded_cuts.take(name, ordered)
+        if self._cuts:
+            # A replay ends a segment before it knows whether the input ends there too. Without
+            # this delay, each small map would need a second page to say so.
+            self._flushed_at = time.monotonic()
         self._seen = (-1, 0.0)
         """The number of tasks at the last flush of a replay, and when that number last changed."""
         if session.callers is not None:

@@ -297,7 +297,6 @@ class Dispatcher:
         if lo == hi or stage.cancelled:
             payloads.release(body)
             return
-        self.tracer.changed(stage)
         total = payloads.size_of(body)
         data = body if isinstance(body, bytes) else None
         if (
@@ -334,7 +333,8 @@ class Dispatcher:
                 for work in works
                 for part in stage.runnable(work.lo, work.hi)
             ]
-            self.runner.push(parts, head=stage.parent is not None)
+            if parts:
+                self.runner.push(parts, head=stage.parent is not None)
         else:
             self.runner.push([TaskRange(stage.index, lo, hi)], head=stage.parent is not None)
             # The tasks are queued before they are logged, so that a worker starts at once. The
@@ -346,6 +346,7 @@ class Dispatcher:
                 self.recorder.large_segment(
                     stage.index, self.runner.store.stages[stage.index].held[lo]
                 )
+        self.tracer.changed(stage)
         # If the local workers have taken every task, there is no point in waking the helpers.
         if self.runner.queue or self.runner.fetches:
             self._worked()

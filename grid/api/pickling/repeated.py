@@ -1,0 +1,106 @@
+"""Avoids pickling an unchanged function again in each round of a loop.
+
+Pickling its function is the largest cost of a small map. A stale pickle would give wrong results,
+however, so a pickle is reused only if the function consists entirely of *ingredients* that can't
+change in place, and all of them are the very same objects as before. Ingredients are code objects,
+scalars, and things that are pickled by name, such as modules. A function that captures a list, an
+instance or one of the script's classes is always pickled again.
+"""
+
+from __future__ import annotations
+
+import sys
+import types
+from collections.abc import Callable
+from itertools import chain
+from typing import Any, Final
+
+from cloudpickle import cloudpickle
+
+from grid.api.pickling import main_module, own_variables
+from grid.api.pickling.definitions import SCALARS, same_objects
+from grid.api.pickling.pickler import cloud_dumps
+
+PICKLES_MAX: Final = 32
+PICKLE_BYTES_MAX: Final = 64 << 10
+"""The number of pickles that are remembered, and the size of the largest."""
+PARTS_MAX: Final = 1_000
+"""A function with more parts is pickled again, because comparing them would save little."""
+_NAMED: Final = (types.FunctionType, types.ModuleType, type)
+
+_known: dict[types.CodeType, tuple[list[Any], tuple[int, int], bytes]] = {}
+"""The ingredients, the context and the pickle of the latest function with each code object."""
+
+
+def dumps(function: Callable[..., Any]) -> bytes:
+    """Return the same as `cloud_dumps(function)`."""
+    if type(function) is not types.FunctionType or (found := _ingredients(function)) is None:
+        return cloud_dumps(function)
+    # A pickle lists the imported submodules that it uses, and omits the variables of set-ups.
+    context = len(sys.modules), len(own_variables.values)
+    known = _known.get(function.__code__)
+    if known is not None and known[1] == context and same_objects(known[0], found):
+        return known[2]
+    data = cloud_dumps(function)
+    if len(_known) >= PICKLES_MAX:
+        _known.clear()
+    if len(data) <= PICKLE_BYTES_MAX:
+        _known[function.__code__] = found, context, data
+    return data
+
+
+def _ingredients(function: types.FunctionType) -> list[Any] | None:
+    """Return the objects that determine a function's pickle, or None if one of them is mutable.
+
+    The result refers to none of the script's functions, so it doesn't keep its globals alive.
+    """
+    found: list[Any] = []
+    parts: list[Any] = [function]
+    positions: dict[int, int] = {}
+    script = main_module.namespace()
+    for part in parts:
+        kind = type(part)
+        if len(parts) > PARTS_MAX:
+            return None
+        if kind in SCALARS or kind is types.CodeType or _is_pickled_by_name(part):
+            found.append(part)
+        elif kind is tuple:
+            found += tuple, len(part)
+            parts += part
+        elif kind is types.FunctionType and part.__globals__ is script:
+            if id(part) not in positions:
+                positions[id(part)] = len(positions)
+                parts += _parts_of(part)
+            found += kind, positions[id(part)]
+        else:
+            return None
+    return found
+
+
+def _is_pickled_by_name(part: Any) -> bool:
+    if type(part) is types.BuiltinFunctionType:
+        return type(part.__self__) is types.ModuleType
+    return issubclass(type(part), _NAMED) and cloudpickle._should_pickle_by_reference(part)
+
+
+def _parts_of(function: types.FunctionType) -> list[Any]:
+    """Return all that `CloudPickler` writes for one of the script's functions."""
+    values, code = function.__globals__, function.__code__
+    names = cloudpickle._extract_code_globals(code)
+    used = {name: values[name] for name in names if name in values}
+    annotations = main_module.annotations_of(function)
+    main_module.add_looked_up(function, {"__globals__": used, "__annotations__": annotations})
+    tables = used, annotations, vars(function), function.__kwdefaults__ or {}
+    return [
+        code,
+        function.__name__,
+        function.__qualname__,
+        function.__module__,
+        function.__doc__,
+        function.__defaults__,
+        getattr(function, "__type_params__", None),
+        values.get(function.__qualname__) is function,
+        *map(cloudpickle._get_cell_contents, function.__closure__ or ()),
+        *map(len, tables),
+        *chain(*tables, *map(dict.values, tables)),
+    ]
