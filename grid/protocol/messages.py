@@ -703,6 +703,10 @@ class Surveyed(Message, tag=55, frozen=True):
     """True if the job is running normally on this branch. It is False after a recent period without
     a leader, if that period was long enough to start a new branch.
     """
+    stuck: bool = False
+    """True if the sender has a replica, but its disk refuses writes. `last_term` and `last_index`
+    then name the last entry whose output the sender may have shown.
+    """
 
 
 class Endorse(Message, tag=56, frozen=True):

@@ -241,10 +241,13 @@ def surveyed(held: Collection[Replica], asked: Survey, final: bool, steady: bool
         final=final or any(each.job_state.outcome is not None for each in held),
         overtaken=bool(confirmed),
     )
+    if replica is None:
+        return about
     # A replica that cannot write to its disk can neither vote nor store entries, so it counts as
     # missing.
-    if replica is None or replica.stuck:
-        return about
+    if replica.stuck:
+        term, index = replica.final_end
+        return msgspec.structs.replace(about, stuck=True, last_term=term, last_index=index)
     raft = replica.raft
     return msgspec.structs.replace(
         about,

@@ -128,6 +128,8 @@ class Admission:
     """A function that returns the peers whose membership of the grid was revoked."""
     needs: NeedTable | None = None
     """The table of the features that each job requires of its peers."""
+    has_room: Callable[[], bool] = lambda: True
+    """A function that returns whether this peer's disk has room for another replica."""
 
 
 class ReplicaManager:
@@ -384,7 +386,7 @@ class ReplicaManager:
         if replica is None:
             return ""
         if replica.stuck:
-            return "this machine's disk is full or failing"
+            return f"the disk of {self.name(self.me)} is full or failing: free some space on it"
         recovery = self._recoveries.get(replica)
         return recovery.waiting if recovery is not None else ""
 
@@ -615,6 +617,8 @@ class ReplicaManager:
             raise RefusedError("this peer may not run the job")
         if missing := self._needs.missing(spec, self._needs.own):
             raise RefusedError(f"this peer lacks {in_words(missing)}")
+        if not self._admission.has_room():
+            raise RefusedError("this machine's disk is full")
         prove(enlist.lineage, job, spec, peer)
         lineage = prove(enlist.lineage, job, spec, self.me)
         sealing.unseal(spec, enlist.key)

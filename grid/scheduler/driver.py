@@ -124,8 +124,6 @@ async def serve_driver(
                 case wire.Ready() | wire.Print():
                     pass
                 case _ if handler := handlers.get(type(message)):
-                    if isinstance(message, wire.Checkpoint):
-                        producer.checkpointed()
                     nursery.start_soon(handler, post, message, data)
                 case _:
                     producer.handle(message, data)

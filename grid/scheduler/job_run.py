@@ -34,7 +34,7 @@ import trio
 
 from dht.core.identity import BadSignature, PeerId
 from grid.ipc.answers.jobs import Description
-from grid.protocol import codec, limits
+from grid.protocol import codec
 from grid.protocol.codec import CodecError
 from grid.protocol.errors import NotLeadingError, PeerError, cause_of, in_one_line
 from grid.protocol.job import (
@@ -64,6 +64,7 @@ from grid.scheduler.scheduler import Scheduler
 from grid.scheduler.summary import describe, pack_outcome, pack_shown, progress_of
 from grid.storage import payload as payloads
 from grid.storage.disk import write_file
+from grid.storage.disk_health import has_room
 from grid.storage.job_blobs import JobData
 from grid.storage.job_output import JobOutput
 from grid.worker.workspace import Caller, Services, Workspace, open_workspace
@@ -77,6 +78,8 @@ if TYPE_CHECKING:
 
 OUTCOME_COPIES_S = 120.0
 """The time that the replicas get to copy the script's files before the outcome is written."""
+RECOUNT_S = 1.0
+"""The interval at which that wait checks which replicas can still get a copy."""
 RESULT_COPIES_S = 2.0
 """A job that has failed waits this long for the pending copies of its results, so that a later job
 finds them even if this machine is gone.
@@ -112,6 +115,17 @@ def reason_for(job: JobId, error: Exception) -> str:
         return str(cause)
     log.error("job %s", job.hex()[:8], exc_info=error)
     return in_one_line(error)
+
+
+async def _copy_files(files: Sequence[OutputFile], copies: CopyManager, replica: Replica) -> None:
+    """Wait until the script's files are on most of the voters that have room for them.
+
+    The voters are looked up again and again, because one may leave or refuse during the wait.
+    """
+    blobs = {bytes(file.blob.id): file.blob.size for file in files}
+    with trio.move_on_after(OUTCOME_COPIES_S):
+        while not await copies.durable(blobs, copies.willing(replica.voters, blobs), RECOUNT_S):
+            pass
 
 
 class _Ending(NamedTuple):
@@ -311,7 +325,7 @@ class JobRun:
             outcome = Outcome(FAILED, None, files=files)
             await self._settle(outcome)
             raise
-        if self._services.store.leave_free(limits.FREE_BYTES_MIN) >= limits.FREE_BYTES_MIN:
+        if has_room(self._services.store):
             await self._settle(outcome)
         elif outcome.state == FAILED and outcome.files and self._ending is None:
             why = outcome.error or "the disk is full: the files that the script left are not kept"
@@ -347,8 +361,7 @@ class JobRun:
                     )
                 outcome = self._final(outcome, recorder.length)
                 if self.copies is not None and outcome.files:
-                    files = {bytes(file.blob.id): file.blob.size for file in outcome.files}
-                    await self.copies.durable(files, self.replica.voters, OUTCOME_COPIES_S)
+                    await _copy_files(outcome.files, self.copies, self.replica)
                 if self.copies is not None and outcome.state != FINISHED:
                     # The last results may still be queued, and then no copy is pending yet.
                     await recorder.drain()
@@ -388,6 +401,11 @@ class JobRun:
         """End the job, because its output can't be stored on this machine."""
         self.end(FAILED, None, f"the job's output can't be kept: {error.strerror or error}", "disk")
 
+    def _discard_files(self, files: Sequence[OutputFile]) -> None:
+        self._services.store.unpin(f"outcome:{self.job.hex()}")
+        for file in files:
+            self._services.store.discard(file.blob.id)  # type: ignore[arg-type]
+
     def _final(self, outcome: Outcome, length: Mapping[int, int]) -> Outcome:
         """Return the outcome to store, with the end time and the lengths of stdout and stderr.
 
@@ -398,9 +416,7 @@ class JobRun:
             files = outcome.files
             # Keeping the script's files would only keep the disk full.
             if code == "disk":
-                self._services.store.unpin(f"outcome:{self.job.hex()}")
-                for file in files:
-                    self._services.store.discard(file.blob.id)  # type: ignore[arg-type]
+                self._discard_files(files)
                 files = ()
             outcome = Outcome(state, exit_code, why, files=files, code=code)
         return msgspec.structs.replace(

@@ -24,4 +24,5 @@ File utilities:
 
 - `trees.py` walks and removes folders that a job may be changing.
 - `disk.py` replaces small files atomically.
+- `disk_health.py` tells whether a failure was caused by a full or failing disk.
 """

@@ -519,6 +519,14 @@ class CopyManager:
                 await self._changed.park()
         return False
 
+    def willing(self, peers: Iterable[PeerId], blobs: Iterable[bytes]) -> list[PeerId]:
+        """Return `peers` without those that have refused one of `blobs`, as a full disk does."""
+        return [
+            peer
+            for peer in peers
+            if peer == self._me or not any(self._plan.has_refused(peer, blob) for blob in blobs)
+        ]
+
     async def copied(self, blobs: Sequence[bytes], source: PeerId) -> None:
         """Wait until a peer other than `source` keeps each tracked blob, or until this peer does if
         it is alone. `run` must be running.

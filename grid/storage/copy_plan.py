@@ -441,6 +441,11 @@ class CopyPlan:
         blob = self._blobs.get(name)
         return blob is not None and peer in blob.holders
 
+    def has_refused(self, peer: PeerId, name: bytes) -> bool:
+        """Return whether the peer has failed to make a copy of the blob when it was asked to."""
+        blob = self._blobs.get(name)
+        return blob is not None and peer in blob.paused and peer not in blob.holders
+
     def holders(self, name: bytes) -> list[PeerId]:
         """Return the connected peers that have the blob. Peers with a confirmed copy come first."""
         blob = self._blobs.get(name)

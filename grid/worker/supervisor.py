@@ -74,6 +74,7 @@ class SupervisedRunner(Protocol):
     def put_back(self, work: TaskRange) -> None: ...
     def rerun(self, work: TaskRange, worker: WorkerHandle | None) -> None: ...
     def give_up(self, error: WorkerStartError) -> None: ...
+    def fail(self, error: Exception) -> None: ...
 
 
 class WorkerSupervisor:
@@ -97,6 +98,10 @@ class WorkerSupervisor:
         self.was_tainted = False
         """True once a worker has reported that a task modified an object from `grid.put`. That
         matters because all tasks in a worker share one copy of such an object (see `wire.Tainted`).
+        """
+        self.blame_machine: Callable[[str], Exception | None] = lambda failure: None
+        """A function that returns an error if this machine is the cause of a task's failure, given
+        the failure's text. The job then ends on this machine, and the task runs on another one.
         """
         self._runner = runner
         self._nursery = nursery
@@ -292,6 +297,9 @@ class WorkerSupervisor:
 
     def _fail(self, worker: WorkerHandle, stage: int, failure: wire.Failed, data: bytes) -> None:
         """Report a failure once the task's last checkpoint has been saved for its retry."""
+        if error := self.blame_machine(f"{failure.message}\n{failure.traceback}"):
+            self._runner.fail(error)
+            return
         report = partial(self._runner.scheduler.failure, stage, failure, data)
         self._runner.checkpoints.stop(worker, report, (stage, failure.index))
 
@@ -388,4 +396,4 @@ class WorkerSupervisor:
             if self._start_failures > limits.RETRIES_LOST_MAX:
                 first = bundles[0]
                 self._runner.queue.remove(first.stage, first.at, first.at + 1)
-                self._runner.scheduler.failure(first.stage, worker.death(first, first.at), b"")
+                self._fail(worker, first.stage, worker.death(first, first.at), b"")

@@ -42,6 +42,7 @@ from grid.protocol.reports.lane_recorder import LaneRecorder
 from grid.protocol.sealing import unseal
 from grid.storage import payload as payloads
 from grid.storage import trees
+from grid.storage.blobs.blob import StoreFull
 from grid.storage.exchange import Exchange
 from grid.storage.job_blobs import JobData, Quota
 from grid.storage.loans import Loans
@@ -494,7 +495,8 @@ async def _give_up(error: Exception) -> None:
 async def fetch_segment(data: JobData, held: HeldSegment) -> None:
     """Download a segment (the pickled arguments of some tasks) and those tasks' input files.
 
-    Errors are only logged. If the segment itself can't be downloaded, `held.body` stays None.
+    If the segment itself can't be downloaded, `held.body` stays None. Errors are only logged,
+    unless the segment doesn't fit on this disk. This peer would take and drop its tasks forever.
     """
     try:
         if held.body is None:
@@ -506,6 +508,8 @@ async def fetch_segment(data: JobData, held: HeldSegment) -> None:
     # Logging the error is enough. This peer drops tasks whose arguments are missing, and the leader
     # then assigns them again.
     except Exception as error:
+        if held.body is None and isinstance(error.__cause__, StoreFull):
+            raise
         log.debug("job %s: a segment can't be fetched: %s", data.job.hex()[:8], error)
 
 

@@ -100,6 +100,7 @@ class World:
         place = Place(
             nursery, self.folder / f"place{len(self.places)}", scheduler, slots=self.slots
         )
+        place.folder = self.folder
         self.places.append(place)
         try:
             yield place

@@ -28,6 +28,7 @@ from grid.peer.takeover.successors import Candidates
 from grid.protocol.job import JobSpec, open_spec
 from grid.replication.replicas import Admission, Environment, ReplicaManager
 from grid.storage.copies import KEPT_SHARE, CopyHolder
+from grid.storage.disk_health import has_room
 
 
 class Leadership:
@@ -129,6 +130,7 @@ class Leadership:
                 runs=self._may_run,
                 revoked=lambda: net.members.out,
                 needs=local.jobs.board.needs,
+                has_room=lambda: has_room(local.store),
             ),
             name=local.names.look_up,
         )

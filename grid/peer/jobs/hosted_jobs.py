@@ -251,6 +251,7 @@ class HostedJobs:
                         "the output of %s can't be written to disk: %s", replica.spec.name, error
                     )
                     held.output.log(fd).expect(at + len(data))
+                    self._begin_filling(held.job, held.output, held.history)
                     if run := self.jobs.led.get(replica.job):
                         run.disk_failed(error)
             case Checkpointed(blobs=named):
@@ -335,12 +336,13 @@ class HostedJobs:
                     return
                 for fd, name in ((1, "stdout"), (2, "stderr")):
                     for lo, _ in output.log(fd).missing()[:1]:
-                        if not await self._fill_from(job, output, history, fd, name, lo):
-                            await trio.sleep(FILL_AGAIN_S)
+                        # The disk may be full for a while, so a failed write is repeated too.
+                        with suppress(OSError):
+                            if await self._fill_from(job, output, history, fd, name, lo):
+                                continue
+                        await trio.sleep(FILL_AGAIN_S)
                 if not (output.stdout.missing() or output.stderr.missing()):
                     return
-        except OSError as error:
-            log.warning("the output of job %s can't be written to disk: %s", job.hex()[:8], error)
         finally:
             if output.filling == history:
                 output.filling = None

@@ -39,6 +39,7 @@ from grid.protocol.job import JobId, JobSpec, first_leader
 from grid.protocol.messages import Prepare, Prepared
 from grid.protocol.sealing import unseal
 from grid.scheduler.job_run import reason_for
+from grid.storage.disk_health import require_room
 from grid.storage.job_blobs import JobData
 from grid.worker.scheduler_link import SchedulerLink
 from grid.worker.workspace import Services, open_workspace
@@ -47,6 +48,11 @@ RETRY_S_MIN: Final = 10.0
 """The pause after the first failed trial. It is long enough for a brief network outage to end."""
 RETRY_S_MAX: Final = 300.0
 """The longest pause between trials. It bounds how long a job waits after a machine is repaired."""
+INTERRUPTIONS_MAX: Final = 3
+"""A machine gives a job up after this many interruptions. An interruption means that the job's
+script is already running when its workers stop starting, or when it runs out of disk space. The
+machine passes a trial after each one, so repeated interruptions are probably due to the job.
+"""
 REASON_CHARS_MAX: Final = 1_000
 """The reason for a failure is cut to this length. That is enough for the few lines of an error from
 uv, the package installer.
@@ -72,7 +78,7 @@ class _Record:
     trial: trio.CancelScope | None = None
     """The scope of the trial that is running, if there is one."""
     interruptions: int = 0
-    """The number of times that workers failed to start here while the job's script was running."""
+    """The number of times that the job's script had to stop because of this machine."""
 
 
 def _cancel_trial(job: JobId, record: _Record) -> None:
@@ -147,14 +153,16 @@ class Readiness:
         # job, and hand it to the other. The growing pause slows that cycle down.
         record.retry_at_s = trio.current_time() + record.backoff.take()
 
-    def count_interruption(self, job: JobId) -> int:
-        """Record that workers failed to start while the job's script was running on this machine.
-
-        Return how often that has happened for this job.
-        """
-        record = self._records.setdefault(job, _Record())
+    def interrupted(self, job: JobId) -> None:
+        """Count a failure that stopped the job's running script. Call this after `failed`."""
+        record = self._records[job]
         record.interruptions += 1
-        return record.interruptions
+        if self.has_given_up(job):
+            record.retry_at_s = math.inf
+
+    def has_given_up(self, job: JobId) -> bool:
+        """Return True if the job was interrupted here so often that it gets no further trial."""
+        return job in self._records and self._records[job].interruptions >= INTERRUPTIONS_MAX
 
     def _forget_if_over(self, job: JobId) -> None:
         entry = self.jobs.board.get(job)
@@ -175,6 +183,7 @@ class Readiness:
 
     async def _start_a_worker(self, job: JobId, spec: JobSpec, key: bytes) -> None:
         services = self.services
+        require_room(services.store)
 
         async def holders(blob: bytes) -> list[PeerId]:
             entry = self.jobs.board.get(job)

@@ -1,4 +1,4 @@
-"""Runs a submitted job on its leader, and hands the job over if this machine can't start it.
+"""Runs a submitted job on its leader, and hands the job over if this machine can't run it.
 
 Raft elects a job's leader by the state of its log, and knows nothing about Python versions,
 packages or policies. Excluding unsuitable replicas from elections would not work, because a replica
@@ -16,6 +16,11 @@ be installed anywhere would otherwise wait forever. The first successful start i
 in the log, as the note `STARTABLE`. Without that note, the job fails as soon as all reachable
 machines have failed to start it.
 
+A machine can also fail while the script runs, because its disk fills up or breaks, or because its
+workers stop starting. The run then stops the script and waits in the same way. A job may cause this
+itself on every machine, so each machine gives it up after a few tries. The job fails when its
+leader has given it up, all replicas are reachable, and no other machine can start it.
+
 For example, a laptop starts a job and is then switched off. A server without the job's Python wins
 the election and waits. When the laptop is back and reports that it is ready, the server resigns in
 its favour.
@@ -23,9 +28,11 @@ its favour.
 
 from __future__ import annotations
 
+import errno
 import time
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
 import trio
@@ -38,10 +45,12 @@ from grid.peer.takeover.successors import Candidates, Search
 from grid.protocol.errors import NotLeadingError, PeerError, cause_of
 from grid.protocol.job import FAILED, RUNNING, Outcome
 from grid.protocol.messages import Claims, Completed, Message, Prepared
-from grid.replication.state.events import Noted
+from grid.replication.state.events import Noted, Told
 from grid.scheduler.job_run import Execution, JobRun, reason_for
 from grid.scheduler.summary import logged_progress
 from grid.scheduler.waiting import leaderless
+from grid.storage.blobs.blob import StoreFull
+from grid.storage.disk_health import DiskError, blame_disk, has_room
 from grid.worker.processes.fork_server import WorkerStartError
 
 if TYPE_CHECKING:
@@ -55,12 +64,6 @@ STARTABLE: Final = "startable"
 """The key of a note in the log, whose value is `YES` once a machine was able to start the job."""
 YES: Final = b"yes"
 NO: Final = b""
-INTERRUPTIONS_MAX: Final = 3
-"""A job fails after this many interruptions on one machine. An interruption means that the job's
-script is already running, but its workers fail to start. After each interruption, the machine must
-pass a trial start of the job (see `readiness.py`) before it runs the job again. Repeated
-interruptions are therefore probably the fault of the job, and not of the machine.
-"""
 
 
 def note_startable(replica: Replica) -> None:
@@ -98,6 +101,10 @@ class ReplicatedRun(JobRun):
     _was_running = False
     """True if, before this run began, an earlier leader had announced the job as running."""
     _has_timer = False
+    _code = ""
+    """The error code of the outcome if the job fails for lack of a machine."""
+    _exit_code: int | None = None
+    """The exit status of the script, if it has failed here for lack of disk space."""
     _has_opened = False
     """True if a failed attempt in this epoch has written to the log and handed out tasks."""
 
@@ -168,19 +175,41 @@ class ReplicatedRun(JobRun):
                 or not self._is_machines_fault(error)
             ):
                 raise
-            self.readiness.failed(self.job, reason_for(self.job, error))
+            reason = reason_for(self.job, error)
+            is_workers = isinstance(cause_of(error), WorkerStartError)
+        self.readiness.failed(self.job, reason)
+        had_script = self._execution.driver is not None
+        # A disk that is still full without the job's workspace was not filled by the job.
+        if had_script and (is_workers or has_room(self._services.store)):
+            self.readiness.interrupted(self.job)
         if self.place is not None:
-            await self._undo_start(was_startable)
+            await self._undo_start(was_startable or (had_script and not is_workers))
+        if had_script and not is_workers:
+            self._code = DiskError.code
+            self._tell_stopped(reason)
         self._execution = Execution()
         return None
 
     def _is_machines_fault(self, error: Exception) -> bool:
-        if self._execution.driver is None:
+        cause = cause_of(error)
+        if self._execution.driver is None or isinstance(cause, WorkerStartError):
             return True
-        return (
-            isinstance(cause_of(error), WorkerStartError)
-            and self.readiness.count_interruption(self.job) < INTERRUPTIONS_MAX
+        return self._can_move and (
+            isinstance(cause, DiskError | StoreFull | OSError)
+            or isinstance(cause.__cause__, StoreFull)
         )
+
+    def _tell_stopped(self, reason: str) -> None:
+        """Say on the job's stderr why the script has stopped, once for each machine."""
+        state, key = self.replica.job_state, f"stopped:{self._services.me.hex()}"
+        line = (
+            f"grid: the script was stopped on {self._services.name}: {reason}. "
+            "It starts again on a machine that can run it (see: grid explain)\n"
+        )
+        if key not in state.told:
+            with suppress(NotLeadingError):
+                told = Told(key, state.output_length[2], line.encode(errors="backslashreplace"))
+                self.replica.propose([told])
 
     async def _undo_start(self, was_startable: bool) -> None:
         """Undo an attempt that failed after opening the workspace and beginning the log."""
@@ -199,13 +228,41 @@ class ReplicatedRun(JobRun):
     async def _drive(
         self, place: Workspace, scheduler: Scheduler, nursery: trio.Nursery
     ) -> Outcome:
+        """Run the script. Raises DiskError if it or a task has failed because of this disk."""
         note_startable(self.replica)
-        return await super()._drive(place, scheduler, nursery)
+        if not self._can_move:
+            return await super()._drive(place, scheduler, nursery)
+        place.runner.supervisor.blame_machine = partial(blame_disk, place.folder)
+        outcome = await super()._drive(place, scheduler, nursery)
+        if outcome.state == FAILED and (written := self._execution.written) is not None:
+            failure = f"{outcome.error}\n{written.last_stderr.decode(errors='replace')}"
+            if error := blame_disk(place.folder, failure):
+                self._discard_files(outcome.files)
+                self._exit_code = outcome.exit_code
+                raise error
+        return outcome
+
+    @property
+    def _can_move(self) -> bool:
+        """False in a throwaway grid, whose peers share one disk and whose user is waiting."""
+        return not self._services.is_throwaway
+
+    def disk_failed(self, error: OSError) -> None:
+        """Stop the script, so that a machine with a working disk continues the job."""
+        # EFBIG means that the output has exceeded its limit, which is the same on every machine.
+        if error.errno == errno.EFBIG or not self._can_move:
+            super().disk_failed(error)
+        elif self.place is not None:
+            why = f"the disk can't keep the job's data: {error.strerror or error}"
+            self.place.runner.fail(DiskError(why))
 
     def _exceeded(self, error: PeerError) -> None:
-        if self._execution.driver is None and self.place is not None:
-            # This machine's limits are too tight even to start the job, so another machine should
-            # try.
+        is_machines = self._execution.driver is None or (
+            isinstance(error, DiskError) and self._can_move
+        )
+        if is_machines and self.place is not None:
+            # This machine's limits are too tight even to start the job, or its disk is too small,
+            # so another machine should try.
             self.place.runner.fail(error)
         else:
             super()._exceeded(error)
@@ -241,11 +298,22 @@ class ReplicatedRun(JobRun):
                     # ready. If such a voter becomes the leader and can't start the job, the job
                     # fails. These voters are therefore the last resort.
                     await self.hand_over(search.untested_voters)
-                elif not self._is_startable and (reasons := search.explain(self._own)):
-                    return Outcome(FAILED, None, self._failure(search, reasons))
+                elif self._is_hopeless and (reasons := search.explain(self._own)):
+                    return Outcome(
+                        FAILED, self._exit_code, self._failure(search, reasons), code=self._code
+                    )
                 else:
                     await search.widen()
             await search.pause()
+
+    @property
+    def _is_hopeless(self) -> bool:
+        """True if the job should fail rather than wait, given that no machine can start it now."""
+        me, mesh = self._services.me, self.candidates.mesh
+        return not self._is_startable or (
+            self.readiness.has_given_up(self.job)
+            and all(peer == me or mesh.hello(peer) for peer in self.replica.members)
+        )
 
     async def hand_over(self, voters: list[PeerId]) -> None:
         """Resign in favour of those `voters` that have the whole log. There may be none.
@@ -258,7 +326,8 @@ class ReplicatedRun(JobRun):
             # only the leader learns when the copies are complete. The job's first leader therefore
             # waits for the copies before it resigns.
             assert self.copies is not None
-            await self.copies.durable(dict(replica.info.blobs), replica.voters, DURABLE_S)
+            blobs = dict(replica.info.blobs)
+            await self.copies.durable(blobs, self.copies.willing(replica.voters, blobs), DURABLE_S)
         current = {
             node.peer
             for node, progress in raft.progress.items()
@@ -312,6 +381,9 @@ class ReplicatedRun(JobRun):
 
     def why_waiting(self) -> list[Reason]:
         """Return the reasons for `grid explain` if the job is waiting for a machine, else []."""
+        if self.replica.stuck:
+            why = f"the disk of {self._services.name} is full or failing: free some space on it"
+            return leaderless(why, self.replica.job_state)
         if self.search is None or self.is_ending:
             return []
         return leaderless(

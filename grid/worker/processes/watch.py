@@ -32,6 +32,7 @@ from grid.ipc.phrases import format_limit
 from grid.platform import capacity, memory, resources
 from grid.protocol.errors import PeerError
 from grid.storage import trees
+from grid.storage.disk_health import DiskError
 from grid.worker.processes import low_priority
 from grid.worker.processes.process import Child
 from grid.worker.sandbox import kernel, usage
@@ -106,6 +107,10 @@ class LimitError(PeerError):
     """A job has exceeded one of this machine's resource limits."""
 
     code = "limit"
+
+
+class NoSpaceError(LimitError, DiskError):
+    """A job has exceeded a limit that follows from this machine's free disk space."""
 
 
 @dataclass(frozen=True)
@@ -452,7 +457,7 @@ class Watch:
 
     def _full_error(self, what: str) -> LimitError:
         # `what` is a phrase such as "went on writing".
-        return LimitError(
+        return NoSpaceError(
             f"the job {what} when the disk of {self._limits.name} was nearly full: free some space"
         )
 
@@ -487,9 +492,10 @@ class Watch:
             return self._disk_max + 1
         self._denials = 0
         if used > self._disk_max:
-            raise self._error(
+            excess = self._error(
                 f"had more than {format_limit(self._disk_max)} of files", "--scratch SIZE"
             )
+            raise excess if self._limits.scratch_bytes else NoSpaceError(str(excess))
         if not exact and self._free[0] < self._free_min:
             raise self._full_error("kept deleted files of unknown size open")
         return used

@@ -42,6 +42,7 @@ import logging
 import math
 import random
 from collections.abc import Callable
+from functools import partial
 from typing import TYPE_CHECKING, NamedTuple
 
 import trio
@@ -71,6 +72,8 @@ from grid.protocol.messages import (
 )
 from grid.protocol.sealing import unseal
 from grid.protocol.signed import Signed, check_grant
+from grid.storage.blobs.blob import StoreFull
+from grid.storage.disk_health import blame_disk, require_room
 from grid.storage.job_blobs import JobData, Task
 from grid.transport.errors import TransportError
 from grid.worker.processes.watch import LimitError
@@ -558,6 +561,7 @@ class Helper:
     async def _serve(self, job: JobId, entry: Entry, helped: HelpedJob) -> None:
         """Open the job's workspace, connect it to the leader, and run it until `_watch` returns."""
         services = self._services
+        require_room(services.store)
 
         async def ask(blob: bytes, task: Task | None = None) -> Holders:
             """Ask the leader which peers hold a blob."""
@@ -604,6 +608,7 @@ class Helper:
             ) as workspace,
         ):
             self.unfit.pop(job, None)
+            workspace.runner.supervisor.blame_machine = partial(blame_disk, workspace.folder)
             remote.attach(workspace.runner)
             remote.intake.leaders.append((first_leader(entry.spec), 1))
             # The leader may have changed while the workspace was being opened.
@@ -656,4 +661,5 @@ def _is_transient(error: BaseException) -> bool:
     """Return True if the error only means that a file or a peer could not be reached."""
     if isinstance(error, BaseExceptionGroup):
         return all(_is_transient(each) for each in error.exceptions)
-    return isinstance(error, TransportError | BlobLostError | trio.TooSlowError)
+    is_local = isinstance(error.__cause__, StoreFull)
+    return isinstance(error, TransportError | BlobLostError | trio.TooSlowError) and not is_local

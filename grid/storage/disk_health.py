@@ -1,0 +1,70 @@
+"""Tells whether a failure was caused by this machine's disk, so that another machine should retry.
+
+A script or a task that can't write fails with an exception of its own, or with whatever a library
+makes of it. The peer sees only the text. The text alone proves nothing, because it may be about a
+database server or `grid://`. The disk must therefore confirm it.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import shutil
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+from grid.protocol import limits
+from grid.protocol.errors import PeerError
+from grid.storage.disk import write_file
+
+if TYPE_CHECKING:
+    from grid.storage.blobs.store import BlobStore
+
+FULL_BYTES: Final = 1 << 20
+"""With less free space than this, any failure is blamed on the disk. Many libraries report a failed
+write in their own words, and a process that writes to a mapped file is killed by SIGBUS.
+"""
+TIGHT_BYTES: Final = 1 << 30
+"""A failure that mentions a lack of space is believed if less than this is free. The file that did
+not fit may have been deleted since. A job with larger files is stopped before the disk is full (see
+`grid.worker.processes.watch`).
+"""
+NO_SPACE: Final = (os.strerror(errno.ENOSPC), "disk is full")
+NO_ROOM_IN_STORE: Final = ("no room in ", "free some space and restart the peer")
+"""The peer's own words for a blob that doesn't fit into its store, which has a part of the disk."""
+BROKEN: Final = tuple(map(os.strerror, (errno.EIO, errno.EROFS, errno.EDQUOT)))
+FULL: Final = "the disk is full: free some space on it"
+
+
+class DiskError(PeerError):
+    """This machine's disk is full or failing, so the job should continue on another machine."""
+
+    code = "disk"
+
+
+def blame_disk(folder: Path, failure: str) -> DiskError | None:
+    """Return an error if the disk of `folder` explains the text of a failure, or else None."""
+    try:
+        free = shutil.disk_usage(folder).free
+        if any(words in failure for words in BROKEN):
+            write_file(folder / "probe", b"probe")
+            (folder / "probe").unlink()
+    except OSError as error:
+        return DiskError(f"the disk can't be written: {error.strerror or error}")
+    if free < FULL_BYTES:
+        return DiskError(FULL)
+    believed = NO_ROOM_IN_STORE + (NO_SPACE if free < TIGHT_BYTES else ())
+    if any(words in failure for words in believed):
+        return DiskError("the disk has too little space for the job: free some space on it")
+    return None
+
+
+def has_room(store: BlobStore) -> bool:
+    """Return True if the disk has the peer's reserve of free space, after evicting blobs."""
+    return store.leave_free(limits.FREE_BYTES_MIN) >= limits.FREE_BYTES_MIN
+
+
+def require_room(store: BlobStore) -> None:
+    """Raise DiskError unless the disk has the peer's reserve of free space."""
+    if not has_room(store):
+        raise DiskError(FULL)
