@@ -218,43 +218,6 @@ print(first, list(grid.map(work, [word[::-1] for word in options.words])))
         "['ONEONE', 'TWOTWO'] ['ENOENO', 'OWTOWT']\n",
         arguments=("--times", "2", "one", "two"),
     ),
-    "logging": Script(
-        """
-import logging
-logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(message)s")
-logger = logging.getLogger("job")
-@noted
-def work(i):
-    return i
-logger.info("beginning")
-first = sum(grid.map(work, range(20)))
-logger.warning("so far %d", first)
-half()
-print(first + sum(grid.map(work, range(20, 40))))
-logger.info("done")
-""",
-        "780\n",
-        stderr="INFO done",
-    ),
-    "progress on stderr": Script(
-        """
-import sys
-began = time.monotonic()
-@noted
-def work(i):
-    return i
-def shown(values, total):
-    for at, value in enumerate(values, 1):
-        print(f"\\r{at * 100 // total:3d}% {at}/{total} [{time.monotonic() - began:.3f} s]", end="", file=sys.stderr, flush=True)
-        yield value
-    print(file=sys.stderr)
-first = sum(shown(grid.map(work, range(20)), 20))
-half()
-print(first + sum(shown(grid.map(work, range(20, 40)), 20)))
-""",
-        "780\n",
-        stderr="100% 20/20",
-    ),
     "output files": Script(
         """
 @noted
@@ -366,5 +329,42 @@ print("sum", first + sum(grid.map(work, range(20, 40), [0.0] * 20)))
 """,
         "sum 780\n",
         again={str(i) for i in range(1, 20, 2)},
+    ),
+    "logging": Script(
+        """
+import logging
+logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(message)s")
+logger = logging.getLogger("job")
+@noted
+def work(i):
+    return i
+logger.info("beginning")
+first = sum(grid.map(work, range(20)))
+logger.warning("so far %d", first)
+half()
+print(first + sum(grid.map(work, range(20, 40))))
+logger.info("done")
+""",
+        "780\n",
+        stderr="INFO done",
+    ),
+    "progress on stderr": Script(
+        """
+import sys
+began = time.monotonic()
+@noted
+def work(i):
+    return i
+def shown(values, total):
+    for at, value in enumerate(values, 1):
+        print(f"\\r{at * 100 // total:3d}% {at}/{total} [{time.monotonic() - began:.3f} s]", end="", file=sys.stderr, flush=True)
+        yield value
+    print(file=sys.stderr)
+first = sum(shown(grid.map(work, range(20)), 20))
+half()
+print(first + sum(shown(grid.map(work, range(20, 40)), 20)))
+""",
+        "780\n",
+        stderr="100% 20/20",
     ),
 }
