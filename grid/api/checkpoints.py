@@ -41,6 +41,7 @@ A task may call the same two functions, under the same rules (see `session/attem
 from __future__ import annotations
 
 import contextlib
+import operator
 import pickle
 import re
 import sys
@@ -48,7 +49,7 @@ from collections.abc import Iterable, Sequence
 from types import CodeType, FrameType
 from typing import Any, Final, TypeVar
 
-from grid.api.analysis.loop_state import LoopState
+from grid.api.analysis.loop_state import Forgotten, LoopState
 from grid.api.errors import GridError, warn
 from grid.api.folders import folder
 from grid.api.folders.saved import SavedFiles
@@ -57,7 +58,7 @@ from grid.api.pickling.class_table import ClassTable
 from grid.api.pickling.definitions import DEFINITIONS
 from grid.api.refs import Ref, unload_unused
 from grid.api.session import task_output
-from grid.api.session.attempts import Attempt, generator_states, restore_generators
+from grid.api.session.attempts import TASK_GENERATORS, Attempt, generator_states, restore_generators
 from grid.api.session.current import current
 from grid.api.session.session import Session
 from grid.api.session.setups import SETUPS
@@ -100,7 +101,7 @@ def resume(state: T) -> T:
     """
     attempt = _attempt()
     loop = Loop(state) if attempt is None else _LoopInTask(attempt, sys._getframe(1), state)
-    loop.variables = LoopState(sys._getframe(1))
+    loop.variables = LoopState(sys._getframe(1), state, loop.state)
     state, loop.state = loop.state, None
     return state
 
@@ -121,7 +122,8 @@ def checkpoint(state: object) -> None:
 
     - `grid.resume` was not called.
     - A map has unread results.
-    - The grid detects that the loop changes a variable that would not be restored.
+    - The loop changes an object that is not in the state.
+    - The loop uses an object from before `grid.resume` that refers to a part of the state.
 
     Raises `TypeError` or `pickle.PicklingError` if the state can't be pickled. Raises
     `RuntimeError` if loops with checkpoints are nested. Raises `GridError` if the connection to the
@@ -195,8 +197,7 @@ class Loop:
             serialize.dump_segment([state])
             return
         self._finish_calls()
-        if why := self._obstacle():
-            _warn_not_saved(why)
+        if not self._may_save(state):
             return
         files, chunks = self._files.save() if self._files is not None else (None, [])
         calls = session.caller.calls
@@ -213,7 +214,6 @@ class Loop:
         if max(map(len, lists)) > BLOBS_MAX:
             _warn_not_saved(f"the script has more than {BLOBS_MAX} files and stored objects")
             return
-        session.functions.forget()
         spent.forget()
         span = self._first_call, calls
         session.requests.ask(lambda number: wire.Checkpoint(number, *lists, span), *parts)
@@ -224,7 +224,7 @@ class Loop:
         """Return the buffers that `_restore` loads, their size, and the blobs that they name."""
         stages = self._session.stages.count
         # Earlier releases expect four items. They never lead a job that has called actors.
-        items = (state, files, generator_states(), stages, *([calls] if calls else []))
+        items = (state, files, _generators(), stages, *([calls] if calls else []))
         table = ClassTable(DEFINITIONS.capture())
         pickled = values.pickle_value(items, table)
         writer = serialize.SegmentWriter(table=table)
@@ -285,16 +285,18 @@ class Loop:
             with contextlib.suppress(AttributeError, OSError, ValueError):
                 stream.flush()  # type: ignore[union-attr]
 
+    def _may_save(self, state: object) -> bool:
+        """Return True if a script that resumed with `state` would behave alike, or else warn."""
+        forgotten = self.variables.forgotten(state) if self.variables is not None else []
+        reasons = list(filter(None, [*map(_advice, forgotten), self._obstacle()]))
+        for why in reasons:
+            _warn_not_saved(why)
+        return not reasons
+
     def _obstacle(self) -> str:
-        """Return why a script that resumed here would behave differently, or "" if it wouldn't."""
-        if self.variables is not None:
-            if line := self.variables.restarts:
-                return f"the loop in line {line} would start over; {_EXAMPLE}"
-            if name := self.variables.forgotten():
-                return (
-                    f"the loop changes `{name}`, which doesn't come from grid.resume; "
-                    "make it a part of the state"
-                )
+        """Return why nothing can be saved at the moment, whatever the state is, or ""."""
+        if self.variables is not None and (line := self.variables.restarts):
+            return f"the loop in line {line} would start over; {_EXAMPLE}"
         if SETUPS.keys() != self._setups:
             return "a resumed script would skip the loop's grid.setup; call it before grid.resume"
         for stage in list(self._session.stages.maps) if self._session.in_process is None else ():
@@ -359,14 +361,37 @@ class _LoopInTask(Loop):
 
     def save(self, state: object) -> None:
         self._finish_calls()
-        if why := self._obstacle() or self._attempt.obstacle():
-            _warn_not_saved(why)
-        else:
+        if self._may_save(state):
             self._attempt.save(state)
+
+    def _obstacle(self) -> str:
+        return super()._obstacle() or self._attempt.obstacle()
 
     def _finish_calls(self) -> None:
         if self._session.nested:
             super()._finish_calls()
+
+
+class _Call:
+    """An object that is unpickled as the result of `function(*arguments)`."""
+
+    def __init__(self, function: Any, *arguments: Any) -> None:
+        self._call = function, arguments
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return self._call
+
+
+def _generators() -> object:
+    """Return an object that is unpickled as the argument for `restore_generators`.
+
+    Release 871222d rejects PyTorch's generator in that argument, so the unpickling itself sets it.
+    """
+    states = generator_states(TASK_GENERATORS)
+    if "torch" not in states:
+        return states
+    set_torch = _Call(sys.modules["torch"].set_rng_state, states.pop("torch"))
+    return _Call(operator.getitem, (states, set_torch), 0)
 
 
 _EXAMPLE: Final = (
@@ -414,6 +439,32 @@ def _blobs_of(pickled: bytes | values.Pickled) -> list[str]:
 def _hashes(names: list[str]) -> tuple[bytes, ...]:
     """Convert hashes in hex to bytes, without repetitions."""
     return tuple(map(bytes.fromhex, dict.fromkeys(names)))
+
+
+def _advice(variable: Forgotten) -> str:
+    """Return what is wrong with a variable, and what to write instead."""
+    name, kind, refers_to_state = variable
+    if refers_to_state:
+        return (
+            f"`{name}` refers to a part of the state, which grid.resume replaces with a copy after "
+            f"a restart; move `{name} = ...` below grid.resume and use what that returns, or add "
+            f"`{name}` to the state"
+        )
+    if hasattr(kind, "load_state_dict"):
+        fix = (
+            f"put `{name}.state_dict()` into the state, and call `{name}.load_state_dict(...)` "
+            "after grid.resume"
+        )
+    elif hasattr(kind, "__next__"):
+        fix = (
+            "count its finished items in the state, and skip them after grid.resume with "
+            f"`{name} = itertools.islice({name}, count, None)`"
+        )
+    else:
+        fix = (
+            f"write `..., {name} = grid.resume((..., {name}))`, and pass it to grid.checkpoint too"
+        )
+    return f"the loop changes `{name}`, which doesn't come from grid.resume; {fix}"
 
 
 def _warn_not_saved(why: str) -> None:

@@ -138,7 +138,7 @@ def read_later(tasks: set[tuple[str, int, str]]) -> Later:
                 )
                 namespaces.setdefault(id(frame.f_globals), dict(frame.f_globals))
                 if code.co_flags & OPTIMIZED:
-                    namespaces[id(frame)] = _locals_of(frame)
+                    namespaces[id(frame)] = locals_of(frame)
             frame = frame.f_back
     # The script may call other functions from the files that define the tasks, so those files are
     # parsed even if none of their code is on the stack.
@@ -200,7 +200,7 @@ def _values(
                         yield part, read.get(f".{attribute}", set())
 
 
-def _locals_of(frame: types.FrameType) -> dict[str, Any]:
+def locals_of(frame: types.FrameType) -> dict[str, Any]:
     """Return a copy of a frame's local variables.
 
     Before Python 3.13, reading `f_locals` leaves a dictionary in the frame that would keep the

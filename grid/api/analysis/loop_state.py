@@ -1,247 +1,436 @@
-"""Finds variables that a loop changes but does not save in its checkpoints.
+"""Finds what a loop would lose if it were restarted from a checkpoint.
 
-A long-running script saves its state with `grid.checkpoint`. After a failure the script is
-restarted, and `grid.resume` returns the saved state. Any other variable that carries a value from
-one iteration to the next would silently be reset. In this example, `total` is such a variable:
+The problem. A long loop saves its state with `grid.checkpoint`. After a failure its script or task
+runs again, and `grid.resume` returns a copy of the saved state. Two mistakes then silently give a
+wrong result:
 
-    total = 0
-    step = grid.resume(0)
-    while step < 100:
-        total += work(step)
-        step += 1
-        grid.checkpoint(step)
+    model, losses = Model(), []
+    optimizer = Optimizer(model)
+    first, model = grid.resume((0, model))
+    for epoch in range(first, 100):
+        losses.append(optimizer.step())
+        grid.checkpoint((epoch + 1, model))
 
-This module runs in the script's process. It parses the loop's source to find the variables that are
-read before they are assigned. It ignores variables that get their values from `grid.resume`. At
-each checkpoint it compares the remaining variables with their first values, and reports a variable
-that has changed. A loop over a stream of records saves checkpoints automatically, and gets the same
-check.
+`losses` changes but is not in the state, so it starts empty again. `optimizer` refers to the first
+model, and goes on training that one instead of the copy.
 
-The check catches common mistakes, but not all. It does not look into functions that the loop calls,
-or into instances of the script's own classes.
+The approach. `resume` looks for variables that refer to a part of the state. When the loop begins,
+we remember the variables that carry a value from one iteration to the next, including those of the
+functions that it may call. Each checkpoint compares them with these first values. A variable is
+exempt if a restart gives it the right value anyway:
+
+- It is assigned by `resume`, or computed from the restored counter.
+- It is loaded after `resume` and also saved, as a model is with `load_state_dict` and `state_dict`.
+- Each iteration assigns or overwrites it before reading it.
+- It is a logger, a progress bar, a cache or a timer (see `bookkeeping.py`).
+
+`loop_source.py` reads the loop's source, and `loop_objects.py` compares the values. A loop over a
+stream saves checkpoints automatically, and gets the same check.
 """
 
 from __future__ import annotations
 
 import ast
-import contextlib
-import functools
 import itertools
-import linecache
-import random
 import sys
 import traceback
-from collections import deque
-from collections.abc import Iterator
-from types import FrameType
-from typing import Any, Final
+import types
+from collections.abc import Iterable, Iterator, Mapping
+from types import CodeType, FrameType
+from typing import Any, Final, NamedTuple
 
-ITEMS_MAX: Final = 100
-"""The number of items that are compared in each container, down to two levels of nesting. This
-limits a comparison to a few milliseconds.
-"""
+from cloudpickle import cloudpickle
+
+from grid.api.analysis import loop_source
+from grid.api.analysis.bookkeeping import bookkeeping_names, is_service
+from grid.api.analysis.liveness import OPTIMIZED, locals_of
+from grid.api.analysis.loop_objects import (
+    CONTAINERS,
+    Sort,
+    Walker,
+    Watch,
+    attributes_of,
+    is_among,
+    is_own_function,
+    keys_of,
+    memory_of,
+    sort_of,
+)
+from grid.api.analysis.loop_source import BIND, FIT, READ, LoopSource, Path, Use, named, uses, words
+from grid.api.analysis.uses import is_own
+from grid.api.pickling.definitions import SCALARS, nested
+from grid.api.pickling.module_origin import is_user_code
+
+_UNBOUND: Final = object()
+
+
+class Forgotten(NamedTuple):
+    """A variable that would be wrong after a restart."""
+
+    name: str
+    kind: type
+    refers_to_state: bool = False
+    """True if it refers to a part of the state, and False if the loop has changed it."""
+
+
+class _Variable(NamedTuple):
+    """A variable or attribute. `owner` is its namespace or object, or None for a local variable."""
+
+    name: str
+    owner: Any
+    key: str
+
+    @property
+    def place(self) -> tuple[int, str]:
+        return id(self.owner), self.key
+
+    def value(self, local: Mapping[str, Any]) -> Any:
+        owner = local if self.owner is None else self.owner
+        return (owner if type(owner) is dict else attributes_of(owner)).get(self.key, _UNBOUND)
 
 
 class LoopState:
     """Watches the variables of one loop that saves checkpoints.
 
-    `frame` is the frame that is calling `grid.resume`. For a loop over a stream, it is the frame
-    that iterates, and `state` is the object that the stream saves.
+    `frame` is calling `grid.resume`, which gets `initial` and returns `resumed`. For a stream,
+    `frame` iterates, and both are the dictionary that the stream restores in place.
     """
 
-    def __init__(self, frame: FrameType, state: object = None) -> None:
+    def __init__(
+        self, frame: FrameType, initial: object, resumed: object, is_stream: bool = False
+    ) -> None:
         self.restarts = 0
-        """The loop's line number if a restart of the script would repeat finished iterations, and 0
-        otherwise. Only a `for` loop can have this problem, by starting again at its first item.
+        """The loop's line number if a restart would repeat finished iterations, and 0 otherwise.
+        Only a `for` loop can have this problem, by starting again at its first item.
         """
         self._code = frame.f_code
-        self._watched: list[str] = []
-        self._first: dict[str, object] = {}
-        *before, loop = _statements(frame, stream=state is not None) or [ast.Pass()]
-        if not isinstance(loop, ast.For | ast.While):
-            return
-        values = {**frame.f_globals, **frame.f_locals}
-        restored = (
-            {"resume"}
-            if state is None
-            else {name for name, value in values.items() if value is state}
-        )
-        # The statements between `resume` and the loop have not run yet, so we predict their effect.
-        # If a statement mentions restored state, all of its variables count as restored. For any
-        # other statement, we can predict a variable's value only if the statement assigns a
-        # literal.
-        for statement in before:
-            uses = list(_uses(statement))
-            if statement is before[0] or _mentions(statement, restored):
-                restored.update(name for name, _ in uses)
-                continue
-            for name in [name for name, reads in uses if not reads]:
-                values.pop(name, None)
-            match statement:
-                case ast.Assign([ast.Name(name)], value):
-                    with contextlib.suppress(ValueError, TypeError):
-                        values[name] = ast.literal_eval(value)
-        # A variable that only decides when to save, such as the time of the last checkpoint, may
-        # safely be reset by a restart.
-        timers = {
-            name
-            for node in ast.walk(loop)
-            if isinstance(node, ast.If) and _saves(node)
-            for name, _ in _uses(node.test)
-        }
-        first_uses = dict(reversed(list(_uses(loop))))
-        self._watched = sorted(
-            name for name, reads in first_uses.items() if reads and name not in restored | timers
-        )
-        self._first = {name: _summary(values[name]) for name in self._watched if name in values}
-        if (
-            state is None
-            and isinstance(loop, ast.For)
-            and _is_fixed(loop.iter, values)
-            and not _depends_on_state(loop, restored)
-        ):
-            self.restarts = loop.lineno
+        self._is_stream = is_stream
+        self._watches: list[tuple[_Variable, Watch]] = []
+        self._stale: dict[str, set[int]] = {}
+        """The variables that refer to the state, each with the `keys_of` the parts in question."""
+        # The loop may be in a caller of the function that resumes.
+        for caller, line in traceback.walk_stack(frame):
+            code = caller.f_code
+            at = next(itertools.islice(code.co_positions(), caller.f_lasti // 2, None))
+            place = at[0] or line, at[2] or 0
+            if source := loop_source.find_loop(code.co_filename, place, is_stream):
+                self._stale = _Scope(caller, source, is_stream).referring_to(initial)
+                self._await_loop(caller, source, resumed)
+            if source or is_stream or not is_user_code(caller.f_globals.get("__name__")):
+                break
 
-    def forgotten(self) -> str:
-        """Return the name of a variable that has changed but would not be restored, or "" if there
-        is none.
+    def _await_loop(self, caller: FrameType, source: LoopSource, resumed: Any) -> None:
+        """Call `_begin` when the program reaches the loop.
+
+        The statements after `resume` often create objects, such as an optimiser. The first
+        checkpoint would be too late to look at these, because one iteration has changed them by
+        then. We therefore trace these few statements, and stop before the loop runs.
         """
-        frames = (
-            frame
-            for frame, _ in traceback.walk_stack(sys._getframe())
-            if frame.f_code is self._code
-        )
-        if self._watched and (frame := next(frames, None)):
-            values = {**frame.f_globals, **frame.f_locals}
-            for name in self._watched:
-                if (
-                    name in values
-                    and self._first.setdefault(name, now := _summary(values[name])) != now
-                ):
-                    return name
-        return ""
-
-
-def _statements(frame: FrameType, stream: bool) -> list[ast.stmt]:
-    """Return a list of consecutive statements. It begins with the frame's current statement, and
-    ends with the first statement that saves a checkpoint.
-
-    For a stream, return only the current statement. Return an empty list if the statements can't be
-    found.
-    """
-    for node in ast.walk(_parse("".join(linecache.getlines(frame.f_code.co_filename)))):
-        block = getattr(node, "body", None)
-        for at, statement in enumerate(block if isinstance(block, list) else ()):
-            head = statement.iter if isinstance(statement, ast.For) else statement
-            if not hasattr(head, "body") and statement.lineno <= frame.f_lineno <= (
-                head.end_lineno or 0
-            ):
-                rest = node.body[at:]  # type: ignore[attr-defined]
-                return next(
-                    (rest[: end + 1] for end, each in enumerate(rest) if stream or _saves(each)), []
-                )
-    return []
-
-
-@functools.lru_cache(maxsize=1)
-def _parse(source: str) -> ast.AST:
-    # Parsing can fail for a notebook cell, or for a file that was edited after the script started.
-    with contextlib.suppress(SyntaxError, ValueError):
-        return ast.parse(source)
-    return ast.Pass()
-
-
-def _uses(node: ast.AST) -> Iterator[tuple[str, bool]]:
-    """Yield a pair for each use of a variable in `node`, in the order of evaluation. The pair holds
-    the variable's name, and True for a read or False for an assignment.
-
-    Calls of `resume` are skipped, including their arguments.
-    """
-    children = list(ast.iter_child_nodes(node))
-    match node:
-        case ast.Name(name, context):
-            yield name, isinstance(context, ast.Load)
-        case ast.arg(name):
-            yield name, False
-        case ast.AugAssign(ast.Name(name)):
-            yield name, True
-        case ast.Call(function) if _name(function) == "resume":
+        if not source.before or sys.gettrace() is not None:
+            # If a debugger has the trace function, what these statements use stays unchecked.
+            self._begin(caller, source, resumed, unknown=words(*source.before[1:]))
             return
-        case ast.Assign() | ast.AnnAssign() | ast.NamedExpr():
-            children.reverse()
-        case ast.For() | ast.comprehension():
-            children[:2] = node.iter, node.target
-        case ast.ListComp() | ast.SetComp() | ast.DictComp() | ast.GeneratorExp():
-            children.sort(key=lambda child: not isinstance(child, ast.comprehension))
-    for child in children:
-        yield from _uses(child)
+        lines = range(source.loop.lineno, (source.loop.end_lineno or 0) + 1)
+
+        def trace(frame: FrameType, event: str, _: Any) -> Any:
+            has_loop = frame.f_code.co_name == source.function
+            is_reached = has_loop and event == "line" and frame.f_lineno in lines
+            if is_reached or (event == "return" and frame is caller):
+                sys.settrace(None)
+                frame.f_trace = caller.f_trace = None
+                if is_reached:
+                    self._begin(frame, source, resumed)
+                return None
+            return trace if has_loop or frame is caller else None
+
+        caller.f_trace = trace
+        sys.settrace(trace)
+
+    def _begin(
+        self, frame: FrameType, source: LoopSource, resumed: Any, unknown: Iterable[str] = ()
+    ) -> None:
+        """Remember the first values of the loop's variables."""
+        self._code = frame.f_code
+        scope = _Scope(frame, source, self._is_stream)
+        self._watches = scope.watches(resumed, unknown)
+        values = frame.f_globals | scope.local
+        if not self._is_stream and loop_source.starts_over(source.loop, scope.loaded, values):
+            self.restarts = source.loop.lineno
+
+    def forgotten(self, state: object) -> list[Forgotten]:
+        """Return the variables that would be wrong after a restart with `state`."""
+        saved = keys_of(Walker(lambda *_: False).parts(state)) if self._stale else set()
+        stale = [name for name, keys in self._stale.items() if keys & saved]
+        found = {name: Forgotten(name, object, refers_to_state=True) for name in stale}
+        frames = (frame for frame, _ in traceback.walk_stack(sys._getframe()))
+        if frame := next((frame for frame in frames if frame.f_code is self._code), None):
+            local = locals_of(frame) if self._code.co_flags & OPTIMIZED else {}
+            for variable, watch in self._watches:
+                if variable.name not in found and watch.changed(value := variable.value(local)):
+                    found[variable.name] = Forgotten(variable.name, type(value))
+        return list(found.values())
 
 
-def _name(node: ast.AST) -> str:
-    return (
-        node.id
-        if isinstance(node, ast.Name)
-        else node.attr
-        if isinstance(node, ast.Attribute)
-        else ""
+class _Scope:
+    """The variables that a loop can reach at one moment, from the frame that runs it."""
+
+    def __init__(self, frame: FrameType, source: LoopSource, is_stream: bool) -> None:
+        self._code = code = frame.f_code
+        self._globals = frame.f_globals
+        self._source, self._is_stream = source, is_stream
+        self.local = dict(frame.f_locals) if code.co_flags & OPTIMIZED else {}
+        self._walker = Walker(lambda inner, name: _shares(code, inner, name))
+        self._walker.bookkeeping |= bookkeeping_names(loop_source.tree_of(code.co_filename))
+        self._found: dict[tuple[int, str], _Variable] = {}
+        """The variables to check, by the `id` of their owner and their key."""
+        self._words = words(source.loop, *source.before)
+        """The names in all code that has been reached."""
+        self._overwritten: list[_Variable] = []
+        self._rebound = {use.path for use in uses(*source.before) if use.way == BIND}
+        self._loading = loop_source.loading(source)
+        self.loaded = source.program.reach({"resume", *named(*self._loading)})
+        """The names in the code that loads the state."""
+        self._saved = source.program.reach(named(*loop_source.saving(source)))
+
+    # ---- the two checks ----
+
+    def referring_to(self, state: Any) -> dict[str, set[int]]:
+        """Return the variables that refer to a part of `state`, before `resume` has replaced it.
+
+        Only the state's own members count, and the parameters of a PyTorch model. A part deeper
+        inside is often a shared constant, such as a configuration, and counts only if it changes.
+        """
+        walker = self._walker
+        members = walker.parts(state, lambda part: type(part) in CONTAINERS)
+        in_place = [state] if self._is_stream else []
+        members = list(filter(_is_mutable, members[len(in_place) :]))
+        if not members:
+            return {}
+        rebound = self._skip(self._rebound)
+        self._find(self._iteration())
+        in_loop = set(self._found)
+        self._find(uses(*self._source.before))
+        # A state dictionary shares memory with its model, which is loaded in place and not copied.
+        reloaded = [each for each in self._values(self._reloaded()) if not is_among(each, rebound)]
+        kept = keys_of(walker.parts(reloaded)) - rebound
+        members = [part for part in members if not is_among(part, kept)]
+        members += filter(_is_parameter, walker.parts(members))
+        keys, ends, found = keys_of(members), keys_of(members + in_place), {}
+        for place, variable in self._found.items():
+            value = variable.value(self.local)
+            if place in in_loop or not is_among(value, keys):
+                parts = walker.parts(value, lambda part: not is_among(part, ends))
+                if shared := keys & {key for part in parts for key in (id(part), memory_of(part))}:
+                    found[variable.name] = shared
+        return found
+
+    def watches(self, resumed: Any, unknown: Iterable[str]) -> list[tuple[_Variable, Watch]]:
+        """Start to watch the variables that the loop must not change, except those in `unknown`."""
+        walker = self._walker
+        self._skip([*((name,) for name in unknown), *self._assigned_by_resume(), *self._deciding()])
+        self._find(self._iteration())
+        reloaded = self._reloaded()
+        # An object from before `resume` keeps its old parts, but a later one gets restored parts.
+        rebound = {".".join(path) for path in self._rebound}
+        in_place = [each for each in reloaded if each.name not in rebound] + self._overwritten
+        for_old = keys_of([*_global_generators(), *([resumed] if self._is_stream else [])])
+        for_old |= keys_of(walker.parts(self._values(in_place), _restores_its_parts))
+        for_new = for_old | keys_of(walker.parts(resumed))
+        for_new |= keys_of(walker.parts(self._values(reloaded), _restores_its_parts))
+        new = {path[0] for path in self._rebound | _receivers(self._loading)}
+        return [
+            (each, Watch(each.value(self.local), walker, for_new if each.key in new else for_old))
+            for each in self._found.values()
+            if not walker.is_bookkeeping(each.key) and each.place not in walker.skipped
+        ]
+
+    # ---- what a restart restores ----
+
+    def _assigned_by_resume(self) -> Iterator[Path]:
+        """Yield the targets of `resume`, and what the next statements compute from its numbers."""
+        returned: set[Path] = set()
+        for statement in self._loading:
+            found = uses(statement)
+            bound = {use.path for use in found if use.way == BIND}
+            inputs = [self._value(use.path) for use in found if use.path[:1] in returned]
+            is_member = len(loop_source.path_of(getattr(statement, "value", statement))) > 1
+            if statement is self._loading[0]:
+                yield from bound
+            elif not (isinstance(statement, ast.If) or is_member):
+                if set(map(type, inputs)) == {int}:
+                    yield from bound | _receivers([statement])
+                yield from (path for path in bound if _is_position(self._value(path)))
+            returned |= bound
+
+    def _deciding(self) -> Iterator[Path]:
+        """Yield the numbers that only decide when to save, such as the last saved step."""
+        for node in ast.walk(self._source.loop):
+            if isinstance(node, ast.If) and self._source.program.saves(node):
+                for path, *_ in uses(node.test):
+                    if (
+                        type(self._value(path)) in SCALARS
+                        and path[0] not in self._source.read_after
+                    ):
+                        yield path
+
+    def _reloaded(self) -> list[_Variable]:
+        """Return the variables that are both loaded after `resume` and saved, and skip them.
+
+        If that holds for only some attributes of one of the script's objects, then its other
+        attributes are added to `_found`.
+        """
+        both = self.loaded & self._saved
+        named_here = [self._variable((name,)) for name in sorted(both)]
+        found = []
+        for variable in named_here + [each for each in self._found.values() if each.key in both]:
+            value = variable.value(self.local)
+            is_plain = is_own(type(value)) and sort_of(value) is Sort.PLAIN
+            stored = attributes_of(value) if is_plain else {}
+            parts = [_Variable(f"{variable.name}.{key}", value, key) for key in stored]
+            is_whole = (variable.key,) in self._rebound or both & {"__dict__", "vars"}
+            if not is_whole and not both.isdisjoint(stored):
+                found += [part for part in parts if part.key in both]
+                self._walker.skipped.add(variable.place)
+                self._found.update((part.place, part) for part in parts)
+            elif not isinstance(value, types.FunctionType | types.ModuleType | type):
+                found.append(variable)
+        self._walker.skipped.update(variable.place for variable in found)
+        return found
+
+    # ---- what the loop carries from one iteration to the next ----
+
+    def _iteration(self) -> list[Use]:
+        """Return the uses of variables in one iteration of the loop."""
+        loop = self._source.loop
+        if isinstance(loop, ast.While):
+            return uses(loop.test, *loop.body)
+        # The head of a loop may skip an iterator's finished items. That of a stream runs in tasks.
+        head = [] if self._is_stream else uses(loop.iter)
+        head = [use for use in head if not _is_position(self._value(use.path))]
+        return head + uses(loop.target, *loop.body)
+
+    def _find(self, found: list[Use]) -> None:
+        """Add the variables whose earlier values these uses may read, and skip the others."""
+        read: set[Path] = set()
+        sometimes: list[Path] = []
+        for path, way, is_certain in found:
+            variable = self._variable(path)
+            if way == READ or (way == FIT and not _fits_afresh(variable.value(self.local))):
+                if is_certain or path not in sometimes:
+                    read.add(path)
+                    self._add(self._variable(path[:1]))
+            elif not is_certain:
+                sometimes.append(path)
+            elif read.isdisjoint(path[:end] for end in range(1, len(path) + 1)):
+                if way != BIND:
+                    self._overwritten.append(variable)
+                    self._add(self._variable(path[:1]))
+                elif variable.place not in self._found:
+                    self._skip([path])
+        # An assignment that only some iterations make lasts, as that of the best model so far does.
+        for path in sometimes:
+            if path[1:] or path[0] in self._source.read_after:
+                self._add(self._variable(path[:1]))
+
+    def _add(self, first: _Variable) -> None:
+        """Add a variable, and the variables of the functions and classes that it leads to."""
+        pending = [first]
+        for variable in pending:
+            if variable.place in self._found or variable.place in self._walker.skipped:
+                continue
+            self._found[variable.place] = variable
+            for part in self._walker.parts(variable.value(self.local)):
+                pending += (
+                    each for each in self._behind(part) if each.value(self.local) is not _UNBOUND
+                )
+
+    def _behind(self, part: Any) -> Iterator[_Variable]:
+        """Yield the variables of the script that a function, module, class or instance can use."""
+        if is_own_function(part):
+            code, namespace = part.__code__, part.__globals__
+            self._words.update(*(each.co_names for each in nested(code)))
+            self._walker.bookkeeping |= bookkeeping_names(loop_source.tree_of(code.co_filename))
+            for name in cloudpickle._extract_code_globals(code):
+                yield _Variable(name, namespace, name)
+            for name in code.co_freevars:
+                if _shares(self._code, code, name):
+                    yield _Variable(name, None, name)
+        elif type(part) is types.ModuleType and is_user_code(part.__name__):
+            for name in sorted(self._words.intersection(vars(part))):
+                yield _Variable(f"{part.__name__}.{name}", vars(part), name)
+        elif is_own(kind := part if isinstance(part, type) else type(part)):
+            for base in filter(is_own, kind.__mro__ if not is_service(kind) else ()):
+                for name, value in vars(base).items():
+                    if is_own_function(value) or not (name[0] == name[-1] == "_"):
+                        yield _Variable(f"{base.__name__}.{name}", base, name)
+
+    # ---- looking up ----
+
+    def _variable(self, path: Path) -> _Variable:
+        code = self._code
+        if path[1:]:
+            owner = self._value(path[:-1])
+            owner = vars(owner) if type(owner) is types.ModuleType else owner
+            return _Variable(".".join(path), _UNBOUND if owner is None else owner, path[-1])
+        is_local = path[0] in code.co_varnames + code.co_cellvars + code.co_freevars
+        owner = None if is_local and code.co_flags & OPTIMIZED else self._globals
+        return _Variable(path[0], owner, path[0])
+
+    def _value(self, path: Path) -> Any:
+        return self._variable(path).value(self.local)
+
+    def _values(self, variables: Iterable[_Variable]) -> list[Any]:
+        return [variable.value(self.local) for variable in variables]
+
+    def _skip(self, paths: Iterable[Path]) -> set[int]:
+        """Leave these variables out of all searches. Return the `keys_of` their present values."""
+        variables = list(map(self._variable, paths))
+        self._walker.skipped.update(each.place for each in variables)
+        return keys_of(self._values(variables))
+
+
+def _shares(outer: CodeType, inner: CodeType, name: str) -> bool:
+    """Return True if the closure variable `name` of `inner` is a variable of `outer`."""
+    return any(
+        part is inner or _shares(part, inner, name)
+        for part in outer.co_consts
+        if isinstance(part, CodeType) and name in part.co_freevars
     )
 
 
-def _mentions(node: ast.AST, names: set[str]) -> bool:
-    return any(_name(each) in names for each in ast.walk(node))
+def _receivers(statements: list[ast.stmt]) -> set[Path]:
+    """Return the objects whose methods these statements call for their effect."""
+    calls = (node for each in statements for node in ast.walk(each) if isinstance(node, ast.Expr))
+    paths = (loop_source.path_of(getattr(node.value, "func", node)) for node in calls)
+    return {path[:-1] for path in paths if path[1:]}
 
 
-def _saves(node: ast.AST) -> bool:
-    return _mentions(node, {"checkpoint"})
+def _global_generators() -> list[Any]:
+    """Return the generators behind functions such as `random.random`, which checkpoints hold."""
+    places = ("random", "_inst"), ("numpy.random.mtrand", "_rand"), ("torch", "default_generator")
+    return [getattr(sys.modules.get(module), name, _UNBOUND) for module, name in places]
 
 
-def _is_fixed(items: ast.expr, values: dict[str, Any]) -> bool:
-    """Return True if the iterable of a `for` loop yields the same items in every run. A range does,
-    but a queue does not.
+def _is_mutable(part: Any) -> bool:
+    is_constant = type(part) in (*SCALARS, tuple, frozenset, range, object, types.FunctionType)
+    return not is_constant and sort_of(part) not in (Sort.CONSTANT, Sort.SERVICE)
+
+
+def _is_parameter(part: Any) -> bool:
+    return sort_of(part) is Sort.ARRAY and getattr(part, "requires_grad", False)
+
+
+def _is_position(value: Any) -> bool:
+    return type(value) in SCALARS or hasattr(type(value), "__next__")
+
+
+def _restores_its_parts(part: Any) -> bool:
+    """Return False for an object that only refers to others. Loading an optimiser doesn't restore
+    its model, and loading a scheduler doesn't restore its optimiser.
     """
-    match items:
-        case ast.Call(ast.Name("enumerate" | "sorted" | "zip"), [inner, *_]):
-            return _is_fixed(inner, values)
-        case ast.Call(ast.Name("range")) | ast.List() | ast.Tuple():
-            return True
-    return isinstance(items, ast.Name) and isinstance(values.get(items.id), list | tuple | range)
+    return sort_of(part) is Sort.PLAIN or hasattr(type(part), "named_parameters")
 
 
-def _depends_on_state(loop: ast.For, restored: set[str]) -> bool:
-    """Return True if a restored variable may decide which iterations run. We assume so if a
-    condition, comparison or iterable in the loop mentions the variable.
-    """
-    parts = (getattr(node, field, None) for node in ast.walk(loop) for field in ("test", "iter"))
-    comparisons = (node for node in ast.walk(loop) if isinstance(node, ast.Compare))
-    return any(_mentions(part, restored) for part in (*parts, *comparisons) if part is not None)
-
-
-def _summary(value: Any, depth: int = 2) -> object:
-    """Return a small summary of a value. If two summaries differ, the values differ too.
-
-    A `grid.Ref` or `grid.File` refers to data stored on the grid. Saving a checkpoint frees the
-    data that no live `Ref` or `File` refers to. A summary must not hold such an object, because the
-    data would then never be freed during the loop.
-    """
-    numpy, generators = sys.modules.get("numpy"), sys.modules.get("numpy.random")
-    if isinstance(value, float | complex):
-        # We compare the text, because NaN is not equal to itself.
-        return repr(value)
-    if isinstance(value, int | str | bytes):
-        return value
-    if isinstance(value, list | tuple | dict | set | deque):
-        items = list(
-            itertools.islice(
-                value.values() if isinstance(value, dict) else value, ITEMS_MAX if depth else 0
-            )
-        )
-        return len(value), [_summary(item, depth - 1) for item in items]
-    if type(value) is random.Random:
-        return value.getstate()
-    if numpy is not None and (type(value) is numpy.ndarray or isinstance(value, numpy.number)):
-        return value.shape, hash(value.flat[:: 1 + value.size // ITEMS_MAX**depth].tobytes())
-    if generators is not None and isinstance(value, generators.Generator):
-        return repr(value.bit_generator.state)
-    if generators is not None and isinstance(value, generators.RandomState):
-        return repr(value.get_state(legacy=False))
-    return value is None
+def _fits_afresh(model: Any) -> bool:
+    """Return True for an estimator of scikit-learn whose `fit` forgets the previous one."""
+    return hasattr(type(model), "get_params") and not attributes_of(model).get("warm_start")

@@ -267,7 +267,7 @@ def _first(collection: Any) -> Any:
 
 
 def _is_mutable(value: Any) -> bool:
-    """Return True if `value` can change in a way that `_snapshot` would detect."""
+    """Return True if `value` can change in a way that `snapshot` would detect."""
     if type(value) is tuple:
         return any(map(_is_mutable, value))
     kind = type(value)
@@ -315,7 +315,7 @@ class _Variable:
         self.due = 0
         """The time at which the next comparison is due, on the clock of `time.perf_counter_ns`."""
         start = time.perf_counter_ns()
-        self._before = _snapshot(value, columns)
+        self._before = snapshot(value, columns)
         self._cost = time.perf_counter_ns() - start
         """The duration of the fastest snapshot so far, in nanoseconds. We use the minimum because
         an interruption can inflate any single measurement.
@@ -333,7 +333,7 @@ class _Variable:
         if start < self.due and not (last and (self._is_small or self._cost < CHEAP_NS)):
             return False
         value = self._get()
-        now = _snapshot(value, self._columns)
+        now = snapshot(value, self._columns)
         end = time.perf_counter_ns()
         self._cost = min(self._cost, end - start)
         self.due = end + PAUSE_FACTOR * self._cost
@@ -424,7 +424,7 @@ class Guard:
         def compared(item: Any) -> Any:
             start = clock()
             is_deep = start >= self._argument_due
-            look = partial(_snapshot, columns=self._columns()) if is_deep else _parts
+            look = partial(snapshot, columns=self._columns()) if is_deep else _parts
             before = look(_contents(item, self._private))
             called = clock()
             value = call(item)
@@ -435,7 +435,7 @@ class Guard:
                 self._argument_due = end + PAUSE_FACTOR * (called - start + end - returned)
                 changed = before != after
             else:
-                changed = not same_objects(before, after) and _snapshot(before) != _snapshot(after)
+                changed = not same_objects(before, after) and snapshot(before) != snapshot(after)
             if changed and not _shares(value, item):
                 self._raise_error(ARGUMENT)
             return value
@@ -547,14 +547,16 @@ class _Pickler(pickle.Pickler):
         return id, (id(obj),)
 
 
-def _snapshot(value: Any, columns: frames.Columns | None = None) -> Any:
+def snapshot(value: Any, columns: frames.Columns | None = None, opaque: Iterable[Any] = ()) -> Any:
     """Return a snapshot of a value's contents, which can be compared with a later snapshot of the
-    same value.
+    same value. The contents of the objects in `opaque` are left out.
     """
     buffers: list[pickle.PickleBuffer] = []
     out = io.BytesIO()
     pickler = _Pickler(out, 5, buffer_callback=buffers.append)
     pickler.columns = columns or frames.Columns(None)
+    # For an object in its memo, a pickler writes only a reference.
+    pickler.memo = {id(part): (number, part) for number, part in enumerate(opaque)}
     try:
         pickler.dump(value)
         return out.getvalue(), [zlib.crc32(buffer.raw()) for buffer in buffers]
@@ -563,9 +565,9 @@ def _snapshot(value: Any, columns: frames.Columns | None = None) -> Any:
         return id(value)
 
 
-def _is_small(snapshot: Any) -> bool:
+def _is_small(taken: Any) -> bool:
     """Return True if a snapshot is a short pickle. A checksum may hide a large array."""
-    if not isinstance(snapshot, tuple):
+    if not isinstance(taken, tuple):
         return False
-    pickled, checksums = snapshot
+    pickled, checksums = taken
     return len(pickled) <= CHEAP_BYTES and not checksums

@@ -28,7 +28,7 @@ import signal
 import types
 import warnings
 from collections import ChainMap, deque
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from copyreg import dispatch_table
 from typing import Any, Final, NamedTuple, TypeAlias
 
@@ -96,12 +96,16 @@ class _Unpickler(pickle.Unpickler):
 
 
 class Original:
-    """Remembers an object's present state, in order to compare the object with it later."""
+    """Remembers an object's present state, in order to compare the object with it later.
 
-    def __init__(self, thing: Any, view: View) -> None:
+    The parts of the object that are in `opaque` are compared only by identity.
+    """
+
+    def __init__(self, thing: Any, view: View, opaque: Iterable[Any] = ()) -> None:
         self.thing = thing
         self._view = view
         self._code: dict[int, Any] = {}
+        self._opaque = {id(part): part for part in opaque}
         self._old = self._dump(PICKLE_BYTES_MAX)
         self._harmless = self._old
         """The latest state that was found to look like the original."""
@@ -131,6 +135,8 @@ class Original:
 
         pickler = _Pickler(types.SimpleNamespace(write=write), 5)
         pickler.code = self._code
+        if self._opaque:
+            pickler.persistent_id = lambda part: id(part) if id(part) in self._opaque else None  # type: ignore[method-assign]
         try:
             pickler.dump(self.thing)
         except Exception:
@@ -142,6 +148,7 @@ class Original:
     def _load(self, data: bytes) -> Any:
         unpickler = _Unpickler(io.BytesIO(data))
         unpickler.code = self._code
+        unpickler.persistent_load = self._opaque.__getitem__  # type: ignore[method-assign]
         return unpickler.load()
 
 

@@ -22,7 +22,7 @@ from grid.api.session.seeds import GENERATORS
 LOOPS_MAX: Final = 256
 """The number of loops of one task that can save. A checkpoint holds those of earlier loops too."""
 TASK_GENERATORS: Final = {**GENERATORS, "torch": ("get_rng_state", "set_rng_state")}
-"""The global generators in a task's checkpoint. A script's has those that all releases know."""
+"""The global generators that a checkpoint holds."""
 
 
 class LoopCheckpoint(NamedTuple):

@@ -27,7 +27,7 @@ from functools import partial
 from typing import Any, Final
 
 from grid.api import calls
-from grid.api.analysis.loop_state import LoopState
+from grid.api.analysis.loop_state import Forgotten, LoopState
 from grid.api.checkpoints import Loop
 from grid.api.errors import warn
 from grid.api.folders import folder, unsent_messages
@@ -180,7 +180,7 @@ def _run(
     progress, loop = _Progress(), None
     if state is not None:
         loop = Loop((progress, state))
-        variables = LoopState(sys._getframe(1), state)
+        variables = LoopState(sys._getframe(1), state, state, is_stream=True)
         progress, saved = loop.state
         if saved is not state:
             state.clear()
@@ -194,7 +194,7 @@ def _run(
                 return
             _advance(progress, rules, read(progress.position), follow)
             if loop is not None:
-                if _may_save(variables, source):
+                if _may_save(variables.forgotten(state), source):
                     loop.save((progress, state))
             elif batches == UNSAVED_BATCHES_WARN:
                 warn(
@@ -203,7 +203,7 @@ def _run(
                 )
 
 
-def _may_save(variables: LoopState, source: Source) -> bool:
+def _may_save(forgotten: list[Forgotten], source: Source) -> bool:
     """Return whether to save a checkpoint. Warn if the user's loop changes a variable that is not
     stored in `state`.
 
@@ -213,14 +213,15 @@ def _may_save(variables: LoopState, source: Source) -> bool:
     always needs checkpoints.
     """
     needed = isinstance(source, tcp.Socket)
-    if name := variables.forgotten():
+    for name, _, refers_to_state in forgotten:
+        verb = "uses" if refers_to_state else "changes"
         # Example: "the loop changes `total`, which a takeover would reset: use state[...] instead".
         harm = "which a takeover would reset" if needed else "so the stream makes no checkpoints"
         warn(
-            f"the loop changes `{name}`, {harm}: use state[{name!r}] instead",
+            f"the loop {verb} `{name}`, {harm}: use state[{name!r}] instead",
             about=f"stream {name}",
         )
-    return needed or not name
+    return needed or not forgotten
 
 
 def _advance(progress: _Progress, rules: Rules, batch: Batch, follow: bool) -> None:

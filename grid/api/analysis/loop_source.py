@@ -1,0 +1,313 @@
+"""Reads the source of a loop that saves checkpoints, for `loop_state.py`.
+
+This module only looks at syntax trees. It finds the loop that follows a call of `grid.resume`,
+lists the variables that the loop uses, and finds the statements that load and save the state.
+"""
+
+from __future__ import annotations
+
+import ast
+import builtins
+import contextlib
+import functools
+import linecache
+import sys
+from collections import defaultdict
+from collections.abc import Iterator
+from typing import Any, Final, NamedTuple, TypeAlias
+
+from grid.api.pickling.module_origin import is_user_code
+
+READ: Final = "read"
+BIND: Final = "bind"
+"""The code assigns another object to the variable."""
+OVERWRITE: Final = "overwrite"
+"""The code replaces the contents of the variable's object, as in `x[:] = y` or `x.clear()`."""
+FIT: Final = "fit"
+"""The code calls `x.fit`, with which some models start afresh and others continue."""
+_WAYS_BY_METHOD: Final = {
+    **dict.fromkeys(("clear", "fill", "fill_", "reset", "zero_"), OVERWRITE),
+    **dict.fromkeys(("manual_seed", "seed", "seek", "set_epoch"), OVERWRITE),
+    "fit": FIT,
+}
+FUNCTIONS: Final = (ast.FunctionDef, ast.AsyncFunctionDef)
+_JUMPS: Final = (ast.Break, ast.Continue, ast.Raise, ast.Return)
+
+Path: TypeAlias = tuple[str, ...]
+"""A variable with the attributes and string keys that follow it, such as `("self", "model")`."""
+
+
+class Use(NamedTuple):
+    """One use of a variable. `way` is one of the constants from `READ` to `FIT`."""
+
+    path: Path
+    way: str
+    is_certain: bool = True
+    """False if the use is in a branch that an iteration may skip."""
+
+
+class Program:
+    """The functions in the user's source files, by name. Equal names are not told apart."""
+
+    def __init__(self, *trees: ast.Module) -> None:
+        self.functions: dict[str, list[Any]] = defaultdict(list)
+        self._mentions: dict[str, set[str]] = defaultdict(set)
+        for node in (node for tree in trees for node in ast.walk(tree)):
+            match node:
+                case ast.FunctionDef(name) | ast.AsyncFunctionDef(name):
+                    self.functions[name].append(node)
+                    # Training code often has a variable with the name `checkpoint`.
+                    self._mentions[name] |= words(node) - {"checkpoint"} | _callees(node)
+                case ast.alias("checkpoint", str(name)) | ast.Assign(
+                    [ast.Name(name)], ast.Name("checkpoint") | ast.Attribute(_, "checkpoint")
+                ):
+                    self._mentions[name].add("checkpoint")
+
+    def reach(self, names: set[str]) -> set[str]:
+        """Return `names`, and the names in all functions that they lead to."""
+        found = set(names)
+        while names := {each for name in names for each in self._mentions.get(name, ())} - found:
+            found |= names
+        return found
+
+    def saves(self, node: ast.AST) -> bool:
+        """Return True if `node` may call `grid.checkpoint`, directly or through functions."""
+        return "checkpoint" in self.reach(words(node))
+
+
+class LoopSource(NamedTuple):
+    """A loop with checkpoints, and the statements around it."""
+
+    program: Program
+    function: str
+    """The name of the function that contains the loop, as its code object has it."""
+    loop: ast.For | ast.While
+    before: list[ast.stmt]
+    """The statements from the one that resumes up to the loop. It is empty if the loop's own head
+    resumes.
+    """
+    read_after: set[str]
+    """The variables that the code after the loop reads before it assigns them."""
+
+
+def tree_of(file: str) -> ast.Module:
+    """Return the syntax tree of a source file, which is empty if the source is unavailable."""
+    return _parse("".join(linecache.getlines(file)))
+
+
+@functools.lru_cache(32)
+def _parse(source: str) -> ast.Module:
+    # Parsing can fail for a notebook cell, or for a file that was edited after the script started.
+    with contextlib.suppress(SyntaxError, ValueError):
+        return ast.parse(source)
+    return ast.Module([], [])
+
+
+def find_loop(file: str, place: tuple[int, int], is_stream: bool) -> LoopSource | None:
+    """Return the first loop with checkpoints that runs after `place`, a line and a column.
+
+    For a stream, return the loop whose head is at that place.
+    """
+    modules = (module for name, module in list(sys.modules.items()) if is_user_code(name))
+    files = sorted({getattr(module, "__file__", None) or file for module in modules} - {file})
+    # Parsing all modules of a large project would take seconds.
+    texts = ("".join(linecache.getlines(each)) for each in files)
+    others = [_parse(text) for text in texts if "checkpoint" in text or "resume" in text]
+    return _find_loop(place, is_stream, tree_of(file), *others)
+
+
+@functools.lru_cache(32)
+def _find_loop(place: tuple[int, int], is_stream: bool, *trees: ast.Module) -> LoopSource | None:
+    program = Program(*trees)
+    around = [
+        node
+        for node in ast.walk(trees[0])
+        if isinstance(node, FUNCTIONS) and _start(node.body[0]) <= place < _end(node)
+    ]
+    # The search is breadth-first, and goes on in the functions that save checkpoints themselves.
+    pending: list[tuple[Any, list[ast.stmt]]] = [([trees[0], *around][-1], [])]
+    for scope, earlier in pending:
+        statements = list(_statements_from(scope, (0, 0) if earlier else place, program))
+        for at, each in enumerate(statements[:1] if is_stream else statements):
+            before = earlier + statements[:at]
+            if isinstance(each, ast.For | ast.While) and (is_stream or program.saves(each)):
+                ways = {use.path[0]: use.way for use in reversed(uses(*statements[at + 1 :]))}
+                read_after = {name for name, way in ways.items() if way == READ}
+                return LoopSource(program, name_of(scope) or "<module>", each, before, read_after)
+            pending += [
+                (function, [*before, each])
+                for name in sorted(words(each))
+                for function in program.functions.get(name, ())
+                if program.saves(function) and all(function is not seen for seen, _ in pending)
+            ]
+    return None
+
+
+def _statements_from(node: ast.AST, place: tuple[int, int], program: Program) -> Iterator[ast.stmt]:
+    """Yield the statements in `node` from `place` on.
+
+    A compound statement is replaced with its parts if `place` is in its body, or if it encloses a
+    loop with checkpoints.
+    """
+    for part in ast.iter_child_nodes(node):
+        if isinstance(part, ast.ExceptHandler | ast.match_case):
+            yield from _statements_from(part, place, program)
+        elif isinstance(part, ast.stmt) and _end(part) > place:
+            body = getattr(part, "body", None)
+            encloses = isinstance(part, ast.If | ast.With | ast.Try) and program.saves(part)
+            if body and (_start(body[0]) <= place or encloses):
+                yield from _statements_from(part, place, program)
+            elif not isinstance(part, (*FUNCTIONS, ast.ClassDef)):
+                yield part
+
+
+def _start(node: ast.stmt) -> tuple[int, int]:
+    return node.lineno, node.col_offset
+
+
+def _end(node: ast.stmt) -> tuple[int, int]:
+    return node.end_lineno or 0, node.end_col_offset or 0
+
+
+def uses(*nodes: ast.AST) -> list[Use]:
+    """Return the uses of variables in `nodes`, in the order of evaluation.
+
+    Calls of `resume` are skipped, including their arguments.
+    """
+    return [use for node in nodes for use in _uses(node)]
+
+
+def _uses(node: ast.AST) -> list[Use]:
+    children = list(ast.iter_child_nodes(node))
+    match node:
+        case ast.Name() | ast.Attribute() | ast.Subscript() if path := path_of(node):
+            return [Use(path, BIND if isinstance(node.ctx, ast.Store) else READ)]
+        case ast.Call(function) if name_of(function) == "resume":
+            return []
+        case ast.Call(ast.Attribute(owner, method)) if path := path_of(owner):
+            return [*uses(*children[1:]), Use(path, _WAYS_BY_METHOD.get(method, READ))]
+        case ast.keyword("out", whole) | ast.Subscript(
+            whole, ast.Slice(None, None, None) | ast.Constant(builtins.Ellipsis), ast.Store()
+        ) if path := path_of(whole):
+            return [Use(path, OVERWRITE)]
+        case ast.AugAssign(target):
+            return [*(use._replace(way=READ) for use in uses(target)), *uses(*children)]
+        case ast.If() if "checkpoint" not in words(node):
+            return _uses_in_branches(node)
+        case ast.Lambda(arguments, body):
+            return _without(uses(body), uses(arguments))
+        case ast.ListComp() | ast.SetComp() | ast.DictComp() | ast.GeneratorExp():
+            return _without(uses(*children), uses(*(part.target for part in node.generators)))
+        case ast.Assign() | ast.AnnAssign() | ast.NamedExpr():
+            children.reverse()
+        case ast.For():
+            children[:2] = node.iter, node.target
+    # Definitions, parameters, imports and patterns bind a name without an `ast.Name`.
+    binds = not isinstance(node, ast.expr | ast.keyword) and name_of(node)
+    return [*([Use((binds,), BIND)] if binds else []), *uses(*children)]
+
+
+def _without(found: list[Use], own: list[Use]) -> list[Use]:
+    """Drop the uses of the variables that a lambda or a comprehension has for itself."""
+    names = {use.path[0] for use in own if use.way == BIND}
+    return [use for use in found if use.path[0] not in names]
+
+
+def _uses_in_branches(node: ast.If) -> list[Use]:
+    """Return the uses in an `if`. An assignment is certain if each branch that goes on has it."""
+    branches = [(uses(*block), block[-1:]) for block in (node.body, node.orelse)]
+    assigned = [
+        {use.path for use in found if use.way != READ and use.is_certain}
+        for found, last in branches
+        if not (last and isinstance(last[0], _JUMPS))
+    ]
+    return uses(node.test) + [
+        use._replace(is_certain=all(use.path in paths for paths in assigned))
+        for found, _ in branches
+        for use in found
+    ]
+
+
+def path_of(node: ast.AST) -> Path:
+    """Return the path that an expression consists of, or () for any other expression."""
+    if isinstance(node, ast.Attribute | ast.Subscript) and name_of(node):
+        owner = path_of(node.value)
+        return (*owner, name_of(node)) if owner else ()
+    return (node.id,) if isinstance(node, ast.Name) else ()
+
+
+def name_of(node: ast.AST) -> str:
+    """Return the variable, attribute or string key that a node names, or ""."""
+    if isinstance(node, ast.Subscript):
+        key = node.slice.value if isinstance(node.slice, ast.Constant) else ""
+        return key if isinstance(key, str) else ""
+    names = (getattr(node, field, None) for field in ("id", "attr", "arg", "asname", "name"))
+    return next((name.partition(".")[0] for name in names if isinstance(name, str)), "")
+
+
+def words(*nodes: ast.AST) -> set[str]:
+    """Return the names of all variables and attributes in `nodes`."""
+    parts = (part for node in nodes for part in ast.walk(node))
+    return {name_of(part) for part in parts if isinstance(part, ast.Name | ast.Attribute)}
+
+
+def named(*nodes: ast.AST) -> set[str]:
+    """Return the variables and attributes in `nodes` outside `resume(...)`, and all callees."""
+    return {word for use in uses(*nodes) for word in use.path} | _callees(*nodes)
+
+
+def _callees(*nodes: ast.AST) -> set[str]:
+    parts = (part for node in nodes for part in ast.walk(node))
+    return {name_of(part.func) for part in parts if isinstance(part, ast.Call)} - {""}
+
+
+def loading(source: LoopSource) -> list[Any]:
+    """Return the call of `resume`, and the statements before the loop that use its result."""
+    found: list[Any] = source.before[:1] or [getattr(source.loop, "iter", ast.Pass())]
+    for statement in source.before[1:]:
+        if named(statement) & {use.path[-1] for use in uses(*found) if use.way == BIND}:
+            found.append(statement)
+    return found
+
+
+def saving(source: LoopSource) -> list[ast.AST]:
+    """Return the loop's calls of `checkpoint`, and the expressions that build their arguments."""
+    nodes = [node for statement in source.loop.body for node in ast.walk(statement)]
+    found: list[ast.AST] = [
+        node for node in nodes if isinstance(node, ast.Call) and source.program.saves(node.func)
+    ]
+    statements = [node for node in nodes if isinstance(node, ast.Assign | ast.Expr)]
+    for statement in sorted(statements, key=_start, reverse=True):
+        match statement:
+            case ast.Assign([target], value) | ast.Expr(
+                ast.Call(ast.Attribute(target, "update")) as value
+            ) if path := path_of(target):
+                # `w = w + velocity` advances the state, and does not put `velocity` into it.
+                advances = any(path[: len(use.path)] == use.path for use in uses(value))
+                if path[0] in words(*found) and (isinstance(statement, ast.Expr) or not advances):
+                    found.append(value)
+    return found
+
+
+def starts_over(loop: ast.For | ast.While, restored: set[str], values: dict[str, Any]) -> bool:
+    """Return True for a `for` loop that would begin at its first item again after a restart.
+
+    We assume that a restored variable decides which iterations run if any condition, comparison or
+    iterable in the loop mentions it.
+    """
+    parts = (getattr(node, field, None) for node in ast.walk(loop) for field in ("test", "iter"))
+    comparisons = (node for node in ast.walk(loop) if isinstance(node, ast.Compare))
+    deciding = words(*filter(None, parts), *comparisons)
+    return isinstance(loop, ast.For) and _is_fixed(loop.iter, values) and not deciding & restored
+
+
+def _is_fixed(items: ast.expr, values: dict[str, Any]) -> bool:
+    """Return True if the iterable of a `for` loop yields the same items in every run. A range does,
+    but a queue does not.
+    """
+    match items:
+        case ast.Call(ast.Name("enumerate" | "sorted" | "zip"), [inner, *_]):
+            return _is_fixed(inner, values)
+        case ast.Call(ast.Name("range")) | ast.List() | ast.Tuple():
+            return True
+    return isinstance(items, ast.Name) and isinstance(values.get(items.id), list | tuple | range)
