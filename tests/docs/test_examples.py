@@ -2,7 +2,7 @@
 
 - `python`: a complete script, which must succeed under `python` in an empty folder. If the next
   block is fenced `output`, that block is the script's exact stdout. A first line such as `# pi.py`
-  names the script's file.
+  names the script's file. A script that imports PyTorch runs only where that is installed.
 - `python fragment`: the code is only compiled.
 - `sh` and `console`: each `grid` command is parsed by the real command line, but not run. Values
   aren't checked, because examples have placeholders such as `JOB`.
@@ -11,6 +11,7 @@
 from __future__ import annotations
 
 import functools
+import importlib.util
 import os
 import re
 import shlex
@@ -95,6 +96,8 @@ def mistake(arguments: list[str]) -> str:
 @pytest.mark.real
 @pytest.mark.parametrize(("script", "output"), list(scripts()))
 def test_script_runs_and_prints_what_the_page_shows(script, output, tmp_path):
+    if "import torch" in script and not importlib.util.find_spec("torch"):
+        pytest.skip("PyTorch is not installed")
     folder = tmp_path / "work"
     folder.mkdir()
     named = re.match(r"# (\w+\.py)\b", script)
