@@ -21,6 +21,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, precondition,
 from grid.api.pickling.class_table import ClassTable
 from grid.api.pickling.serialize import SegmentWriter
 from grid.api.pickling.values import pickle_call
+from grid.ipc.ranges import RangeSet
 from grid.ipc.segment_format import CALL, ONE
 from grid.protocol.job import Stored
 from grid.protocol.signed import StageOptions
@@ -30,6 +31,9 @@ from grid.replication.state.records import Done
 from grid.replication.state.snapshot import decode_state, encode_state
 from grid.scheduler.replay.items import digest
 from grid.scheduler.replay.matching import RecordMatcher
+from grid.scheduler.replay.record import Record
+from grid.scheduler.replay.unsealer import Unsealer
+from tests.scheduler.replay.sealing import read, seal
 
 T = TypeVar("T")
 P = b"p" * 20
@@ -71,13 +75,19 @@ class Epoch:
     """One leader's term. It reuses the recorded results, and runs and records the other calls."""
 
     def __init__(
-        self, job_state: JobState, blobs: Blobs, run: Callable[[Call], str], dice: random.Random
+        self,
+        job_state: JobState,
+        blobs: Blobs,
+        run: Callable[[Call], str],
+        dice: random.Random,
+        record: Record | None = None,
     ) -> None:
         self.job_state = job_state
         self.blobs = blobs
         self.run = run
         self.dice = dice
-        self.replay = RecordMatcher(job_state)
+        self.replay = RecordMatcher(job_state, record)
+        self.unsealer = Unsealer(self.replay, job_state.apply)
         for stored in self.replay.needed():
             self.replay.supply(stored, blobs.get(stored))
         self.delivered: list[tuple[Call, str]] = []
@@ -113,6 +123,7 @@ class Epoch:
             arguments: Where = None
             if count > 1:
                 arguments = self.blobs.put(data) if self.dice.random() < 0.5 else data
+            self.unsealer.make_way(stage, first, first + count)
             events.append(SegmentsCut(stage, first, ((count, len(data), digest(data)),), arguments))
             events += [one.event for one in verdict.reuse]
         self.propose(*events)
@@ -129,6 +140,8 @@ class Epoch:
                 value.startswith(f"{call}") for call, value in zip(own, values, strict=True)
             ), "of another call"
             self.offers.append((stage, one.lo, one.hi, list(zip(own, values, strict=True))))
+        for task in missing:
+            self.unsealer.restore(stage, task, task + 1)
         if missing:
             self.todo.append((stage, sorted(missing.items())))
 
@@ -197,6 +210,7 @@ class Leaders(RuleBasedStateMachine):
         super().__init__()
         self.job_state = JobState()
         self.blobs = Blobs()
+        self.volumes: dict[bytes, bytes] = {}
         self.runs = 0
         self.calls: list[Call] = []
         self.history: list[tuple[Call, str | None]] = []
@@ -206,6 +220,9 @@ class Leaders(RuleBasedStateMachine):
     )
     def job(self, calls: list[Call]) -> None:
         self.calls = calls
+
+    def record(self) -> Record:
+        return read(self.job_state, self.volumes)
 
     def run(self, call: Call) -> str:
         self.runs += 1
@@ -222,7 +239,7 @@ class Leaders(RuleBasedStateMachine):
 
     @rule(seed=st.integers(0, 1 << 32), threads=st.booleans())
     def lead(self, seed: int, threads: bool) -> None:
-        epoch = Epoch(self.job_state, self.blobs, self.run, random.Random(seed))
+        epoch = Epoch(self.job_state, self.blobs, self.run, random.Random(seed), self.record())
         for function, segments in self.sent(epoch.dice, threads):
             first = segment([argument for _, argument in segments[0]])
             stage = epoch.open(function, first, len(segments[0]))
@@ -275,12 +292,16 @@ class Leaders(RuleBasedStateMachine):
             for stage, one, values in self.recorded():
                 if gone & set(values):
                     gone.update(values)
+                    matcher = RecordMatcher(self.job_state, self.record())
+                    Unsealer(matcher, self.job_state.apply).restore(stage, one.lo, one.hi)
                     self.job_state.apply(Redo(stage, one.lo, one.hi))
             if len(gone) == before:
                 break
         self.history = [(call, None if value in gone else value) for call, value in self.history]
 
     def recorded(self) -> list[tuple[int, Done, list[str]]]:
+        record = self.record()
+        views = (record.view(index, 0, 99) for index in range(self.job_state.next_stage))
         return [
             (
                 stage.index,
@@ -289,10 +310,21 @@ class Leaders(RuleBasedStateMachine):
                     one.lo - one.first : one.hi - one.first
                 ],
             )
-            for stage in self.job_state.stages.values()
+            for stage in views
             for table in (stage.results, stage.left_results)
             for one in (table.all() if table is not None else ())
         ]
+
+    @rule(seed=st.integers(0, 1 << 32))
+    def seal(self, seed: int) -> None:
+        """Move some stages, and the start of the others, into a volume."""
+        dice = random.Random(seed)
+        starts = {
+            index: RangeSet([(0, dice.randint(0, 9))])
+            for index in self.job_state.stages
+            if dice.random() < 0.5
+        }
+        seal(self.job_state, self.volumes, starts)
 
     @rule()
     def power_off(self) -> None:
@@ -334,6 +366,8 @@ def test_many_leaders_in_a_row(seed: int) -> None:
         leaders.lead(dice.getrandbits(32), dice.random() < 0.5)
         if dice.random() < 0.3 and leaders.history:
             leaders.lose(dice.getrandbits(32))
+        if dice.random() < 0.5:
+            leaders.seal(dice.getrandbits(32))
         if dice.random() < 0.3:
             leaders.power_off()
     assert len(leaders.history) == len(leaders.calls)
