@@ -40,6 +40,7 @@ BATCH_CALLS_MAX: Final = 128
 """The most calls in one message. A larger batch would leave the actor idle while it fills."""
 UNREAD_ERRORS_MAX: Final = 3
 """Each process reports only this many errors that nobody has read, because a loop may make many."""
+_UNKNOWN: Final = None, wire.ANSWERED_AHEAD
 _unread_errors = itertools.count()
 
 
@@ -115,6 +116,33 @@ class ActorCalls(open_stages.Stage):
             self.fail(session.error)
         return future
 
+    def repeat(self, actor: bytes, args: tuple[Any, ...]) -> ActorFuture | None:
+        """Return the finished future of a call whose answer has come ahead, or None.
+
+        This is a shortcut for the commonest case of `call`, on which the speed of a replay depends.
+        It leaves starting and sending a batch to `call`. `args` ends with the method's name.
+        """
+        if not self._ahead or actor != self._actor:
+            return None
+        digest, session = parcels.scalar_digest(actor, args), self._session
+        with self._lock:
+            position, batch = session.caller.calls, self._batch
+            known, answer = self._ahead.get(position, _UNKNOWN)
+            if (
+                known != digest
+                or not (batch and position == self._first + len(batch))
+                or position + 1 not in self._ahead
+                or (answer.blobs or answer.error or answer.printed)
+                or (self._futures or not session.callbacks.idle)
+            ):
+                return None
+            del self._ahead[position]
+            batch.append((digest, wire.ANSWERED_AHEAD))
+            future = ActorFuture(session, self)
+            future.index, future.call = session.caller.next_call(), next(folder.calls)
+            future.settle(_Answer(answer))
+        return future
+
     def _has_room(self) -> bool:
         return (
             not self._futures or self._sent_bytes - self._answered_bytes < UNANSWERED_BYTES_MAX / 2
@@ -162,7 +190,7 @@ class ActorCalls(open_stages.Stage):
 
     def _answer_ahead(self, position: int) -> bool:
         """Complete a call with its recorded answer. Return False if the leader has to answer it."""
-        digest, answer = self._ahead.pop(position, (None, wire.ANSWERED_AHEAD))
+        digest, answer = self._ahead.pop(position, _UNKNOWN)
         if digest != self._futures[position].digest:
             # The leader fails the job if the call differs, and no later call may succeed meanwhile.
             self._ahead.clear()

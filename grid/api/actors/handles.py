@@ -13,7 +13,7 @@ from concurrent.futures import Future
 from typing import Any, NoReturn
 
 from grid.api.actors import local, parcels, serving
-from grid.api.actors.calls import ActorFuture, calls_of
+from grid.api.actors.calls import ActorCalls, ActorFuture, calls_of
 from grid.api.needs import ACTORS, GPUS, need
 from grid.api.pickling import serialize
 from grid.api.session.current import current
@@ -46,7 +46,7 @@ class Actor:
 
     def __call__(self, /, *args: Any, **kwargs: Any) -> Future[Any]:
         """Call the object itself."""
-        return _call(self._identity, "__call__", *args, **kwargs)
+        return _call(self._identity, "__call__", args, kwargs)
 
     def __dir__(self) -> list[str]:
         return list(self._methods or ())
@@ -73,7 +73,7 @@ class Method:
 
     def __call__(self, /, *args: Any, **kwargs: Any) -> Future[Any]:
         """Call the method, and return the future of its answer."""
-        return _call(self._actor._identity, self.__name__, *args, **kwargs)
+        return _call(self._actor._identity, self.__name__, args, kwargs)
 
     def __getattr__(self, name: str) -> NoReturn:
         raise AttributeError(
@@ -131,8 +131,11 @@ def create(
     return Actor(bytes.fromhex(reply.text), name, methods)
 
 
-def _call(actor: bytes, method: str, /, *args: Any, **kwargs: Any) -> Future[Any]:
+def _call(actor: bytes, method: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Future[Any]:
     session = current()
+    calls: ActorCalls | None = session.actor_calls
+    if calls is not None and not kwargs and (future := calls.repeat(actor, (*args, method))):
+        return future
     try:
         digest, arguments = parcels.pack_call(actor, method, args, kwargs)
     except parcels.DependencyError as failure:

@@ -7,11 +7,10 @@ as a blob, and the data only names it.
 
 from __future__ import annotations
 
-import contextlib
 import hashlib
-import io
 import os
 import pickle
+import types
 from collections.abc import Callable
 from concurrent.futures import CancelledError, Future
 from typing import Any, Final
@@ -20,6 +19,7 @@ from grid.api import refs
 from grid.api.channel import requests
 from grid.api.pickling import placeholders, serialize
 from grid.api.pickling.class_table import ClassTable
+from grid.api.pickling.definitions import SCALARS
 from grid.api.pickling.paths import relocatable
 from grid.api.pickling.values import BlobRead, Pickled, pickle_call, pickle_value
 from grid.api.stages.outcomes import Failure
@@ -33,6 +33,10 @@ ANSWER_BYTES_MAX: Final = 16 << 10
 DIGEST_BYTES: Final = 4
 """The length of the hash by which the leader compares a repeated call with the first one. It
 misses one difference in four billion, and is about half of what the record keeps of a small call.
+"""
+_plain_picklers: Final[list[tuple[pickle.Pickler, list[bytes]]]] = []
+"""The idle picklers of `_without_identities`, each with its output. There is at most one for each
+thread. Making a pickler takes longer than pickling a small call.
 """
 
 
@@ -72,6 +76,17 @@ def pack_call(
     return digest.digest(), _wrap(item, table, ARGUMENT_BYTES_MAX)
 
 
+def scalar_digest(actor: bytes, args: tuple[Any, ...]) -> bytes:
+    """Return the digest that `pack_call` gives a small call, in half of its time, or b"".
+
+    `args` ends with the method's name. This works only if all arguments are scalars.
+    """
+    if not SCALARS.issuperset(map(type, args)):
+        return b""
+    data = actor + _without_identities((args, {}))
+    return hashlib.blake2b(data, digest_size=DIGEST_BYTES).digest()
+
+
 def _with_results(item: Pickled, futures: list[Future[Any]]) -> Pickled:
     segments: list[bytes] = []
     names: list[str] = []
@@ -94,13 +109,21 @@ def _without_identities(value: Any) -> bytes:
 
     A script that resumes from a checkpoint has the same values as before, but in other objects.
     """
-    out = io.BytesIO()
-    pickler = pickle.Pickler(out, 5)
-    pickler.fast = True
-    with contextlib.suppress(ValueError, RecursionError):  # The value contains itself.
+    # A pickler leaves the pool while it is in use, and doesn't return after an error.
+    try:
+        pickler, parts = _plain_picklers.pop()
+    except IndexError:
+        parts = []
+        pickler = pickle.Pickler(types.SimpleNamespace(write=parts.append), 5)
+        pickler.fast = True
+    try:
         pickler.dump(value)
-        return relocatable(out.getvalue())
-    return b""
+    except (ValueError, RecursionError):  # The value contains itself.
+        return b""
+    data = b"".join(parts)
+    parts.clear()
+    _plain_picklers.append((pickler, parts))
+    return relocatable(data)
 
 
 def _wrap(item: bytes | Pickled, table: ClassTable, inline_bytes_max: int) -> wire.Parcel:

@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Final
 from blake3 import blake3
 
 from grid.ipc import wire
-from grid.replication.state.actors import SCRIPT, TASK_BYTES, Made
+from grid.replication.state.actors import SCRIPT, TASK_BYTES, Caller, Made
 from grid.replication.state.events import Origin
 
 if TYPE_CHECKING:
@@ -49,7 +49,10 @@ class Link:
     queued: deque[wire.ActorCalls] = field(default_factory=deque)
     """The calls that wait for a read from the archive. The caller limits its unanswered calls."""
     page: dict[int, Made] = field(default_factory=dict)
-    """The recorded calls that a rerun is repeating at present."""
+    recorded: Caller | None = None
+    """`page` has the calls that a rerun is repeating at present. They come from `recorded`, which
+    is in the table or in a volume.
+    """
     ahead: int = 0
     """The position after the last answer that was sent in a `wire.ActorAhead`."""
     held: list[int] = field(default_factory=list)

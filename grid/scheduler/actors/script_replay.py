@@ -29,6 +29,8 @@ if TYPE_CHECKING:
 
 AHEAD_BYTES_MAX: Final = 256 << 10
 """The size at which a batch of answers that are sent ahead is closed."""
+AHEAD_CALLS_MIN: Final = 1024
+"""The next batch is sent when the script has fewer answers left, so that it never runs out."""
 
 
 class ScriptReplay:
@@ -75,22 +77,25 @@ class ScriptReplay:
                 self._order.expect(turn + lo - first, turn + hi - first)
 
     def send_ahead(self, link: Link, first: int) -> None:
-        """Send the answers in `link.page` from position `first` on, as far as their turns are next.
+        """Send the script its next answers, as far as their turns come next too.
 
-        The script must have made all calls before `first`.
+        The script has reported all calls before position `first`.
         """
-        if link.wanted or link.ahead > first:
+        start = max(first, link.ahead)
+        if link.wanted or link.recorded is None or start - first >= AHEAD_CALLS_MIN:
             return
+        if start not in link.page and start in (following := link.recorded.page(start)):
+            link.page = {at: made for at, made in link.page.items() if at >= first} | following
         calls: list[tuple[bytes, wire.Parcel]] = []
         turn, size = self._order.next_turn, 0
-        while size < AHEAD_BYTES_MAX and (made := link.page.get(first + len(calls))) is not None:
-            if made.answer is None or (turn >= 0 and made.turn != turn + len(calls)):
+        while size < AHEAD_BYTES_MAX and (made := link.page.get(at := start + len(calls))):
+            if made.answer is None or (turn >= 0 and made.turn != turn + at - first):
                 break
             calls.append((made.digest, made.answer))
             size += wire.ACTOR_ITEM_BYTES + size_of(made.answer)
         if calls:
-            link.ahead = first + len(calls)
-            link.post(wire.ActorAhead(first, tuple(calls)), b"")
+            link.ahead = start + len(calls)
+            link.post(wire.ActorAhead(start, tuple(calls)), b"")
 
 
 async def _turns(script: Caller) -> list[tuple[int, int, int]]:

@@ -174,7 +174,7 @@ class Actors:
                 return
             if caller is not None and message.first < caller.end:
                 if message.first not in link.page:
-                    link.page = caller.page(message.first)
+                    link.page, link.recorded = caller.page(message.first), caller
                 if message.first not in link.page:
                     self._drain_after(link, partial(self._read, link, message))
                     return
@@ -258,7 +258,7 @@ class Actors:
                 if link is self.script and self.script_replay is not None:
                     await self.script_replay.place(blob, found)
                 if link.origin.path == path:
-                    link.page = page
+                    link.page, link.recorded = page, found
                 return
         if link.queued:
             self._dropped(message)
@@ -480,7 +480,7 @@ class Actors:
                 del self._links[link.origin.identity]
         link.wanted.clear()
         link.held.clear()
-        link.page = {}
+        link.page, link.recorded = {}, None
 
     def dismiss(self, link: Link) -> None:
         """End a worker whose attempt has been replaced."""
