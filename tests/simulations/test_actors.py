@@ -2,30 +2,151 @@
 
 from __future__ import annotations
 
-import pytest
+import errno
+from dataclasses import replace
 
+import pytest
+import trio
+
+from grid.peer.members.profile import Profile
+from grid.protocol import features
+from grid.protocol.job import JobId
 from grid.replication.state import actors
-from grid.scheduler.actors import archive, record, volumes
+from grid.scheduler.actors import archive, keeping, record, volumes
 from grid.scheduler.tasks.speculation import Speculator
 from simulations import programs, scenario, world
+from simulations.doubles import actors as doubles
+from simulations.programs import Function
 from simulations.scenario import Job
 from tests.simulations import test_takeover
 
 
-@pytest.mark.long
-def test_tickets_are_exact_when_reruns_read_their_answers_from_volumes(monkeypatch):
-    reads, read = [], archive.Archive.read
+@pytest.fixture
+def reads(monkeypatch):
+    """Make volumes tiny, and return a list that gets the contents of each volume that is read."""
+    found, read = [], archive.Archive.read
 
     async def noted(self, blob):
-        reads.append(blob)
-        return await read(self, blob)
+        found.append(await read(self, blob))
+        return found[-1]
 
     monkeypatch.setattr(archive.Archive, "read", noted)
     monkeypatch.setattr(actors, "RUN_CALLS", 2)
     monkeypatch.setattr(record, "VOLUME_BYTES", 1000)
     monkeypatch.setattr(volumes, "VOLUME_BYTES", 1000)
+    return found
+
+
+@pytest.fixture
+def long_history(monkeypatch, reads):
+    """Make the job of a story draw tickets without any checkpoint or snapshot of its actor."""
+
+    async def program(script):
+        desk = await script.desk()
+        async for ticket in script.tickets(desk, Function("draw", script.mean_s), script.tasks):
+            script.say(f"{ticket}")
+
+    monkeypatch.setitem(programs.PROGRAMS, "tickets", program)
+    monkeypatch.setattr(test_takeover, "JOB", Job("tickets", 40, 1.0))
+    monkeypatch.setattr(doubles, "SAVE_EVERY", 1 << 30)
+
+
+def replica_on(host, story):
+    return host.peer.replicas.get(JobId(bytes.fromhex(story.job.id)))
+
+
+async def answered(host, story, count):
+    """Wait until the host's replica has this many answers, and return its table of actors."""
+    with trio.fail_after(60):
+        while True:
+            table = replica_on(host, story).job_state.actors
+            if any(actor.answered >= count for actor in table.actors.values()):
+                return table
+            await trio.sleep(0.05)
+
+
+@pytest.mark.long
+def test_tickets_are_exact_when_reruns_read_their_answers_from_volumes(reads):
     assert world.run(scenario.load("actors"), 6).violations == []
     assert reads
+
+
+@pytest.mark.usefixtures("long_history")
+def test_next_leader_reads_the_scripts_answers_and_the_actors_calls_from_volumes(reads):
+    async def plot(story, laptop, one, two):
+        await story.detach()
+        table = await answered(one, story, 110)
+        assert len(table.volumes) > 2
+        assert not reads, "a first run has looked for its callers on the disk"
+        leader = next(host for host in story.hosts if replica_on(host, story).leads())
+        await leader.kill(power=True)
+        await story.finishes(one if leader is two else two)
+
+    test_takeover.play(plot, 3)
+    assert any(actors.SCRIPT.path in each.callers for each in reads)
+    assert any(0 in calls for each in reads for calls in each.lists.values())
+
+
+@pytest.mark.usefixtures("long_history")
+def test_job_waits_for_the_only_machine_that_still_has_a_volume():
+    async def plot(story, *hosts):
+        await story.detach()
+        table = await answered(hosts[1], story, 110)
+        first = next(blob for blob, volume in table.volumes.items() if volume.script)
+        leader = next(host for host in hosts if replica_on(host, story).leads())
+        others = [host for host in hosts if host is not leader]
+        await leader.kill()
+        for host in others:
+            (await host.peer.services.store.path(first)).unlink()
+        await trio.sleep(30)
+        assert (await story.ask(others[0], "show"))["state"] == "running"
+        leader.start(story.nursery)
+        await story.finishes(others[0])
+
+    test_takeover.play(plot, 3)
+
+
+@pytest.mark.usefixtures("long_history")
+def test_calls_stay_in_the_table_while_the_leader_cannot_store_a_volume(monkeypatch):
+    has_room, put = trio.Event(), keeping._put
+
+    async def put_if_room(data, volume):
+        if not has_room.is_set():
+            raise OSError(errno.ENOSPC, "No space left on device")
+        return await put(data, volume)
+
+    async def plot(story, laptop, helper):
+        await story.detach()
+        assert not (await answered(helper, story, 80)).volumes
+        has_room.set()
+        assert (await answered(helper, story, 130)).volumes
+        await story.finishes(helper)
+
+    monkeypatch.setattr(keeping, "_put", put_if_room)
+    test_takeover.play(plot, 2)
+
+
+@pytest.mark.usefixtures("long_history")
+@pytest.mark.parametrize("is_urgent", [False, True])
+def test_replica_of_an_earlier_release_stays_until_the_table_is_too_large(monkeypatch, is_urgent):
+    hello = Profile.hello
+
+    def earlier_on_last_host(profile):
+        lacks = features.HISTORY if profile.name == "h2" else ""
+        kept = tuple(name for name in features.SUPPORTED if name != lacks)
+        return replace(hello(profile), features=kept)
+
+    async def plot(story, laptop, one, earlier):
+        await story.detach()
+        table = await answered(one, story, 130)
+        assert bool(table.volumes) == is_urgent
+        assert (earlier.identity.id in replica_on(one, story).members) != is_urgent
+        await story.finishes(one)
+
+    monkeypatch.setattr(Profile, "hello", earlier_on_last_host)
+    if is_urgent:
+        monkeypatch.setattr(record, "URGENT_BYTES", 4000)
+    test_takeover.play(plot, 3)
 
 
 @pytest.mark.parametrize("has_actor", [False, True])

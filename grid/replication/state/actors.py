@@ -17,7 +17,6 @@ which it applies each event at once. Invalid events are ignored. This module doe
 from __future__ import annotations
 
 import bisect
-import functools
 import itertools
 import zlib
 from collections.abc import Callable, Iterable, Iterator
@@ -81,6 +80,10 @@ class Run(msgspec.Struct, array_like=True, gc=False):
         data = zlib.compress(_encoder.encode(calls), 1)
         return Run(min(calls), max(calls) + 1, data, blobs, stored_bytes(answers))
 
+    def calls(self) -> dict[int, Made]:
+        """Decompress the calls, and return them by position."""
+        return _run_decoder.decode(zlib.decompress(self.data))
+
 
 class Caller(msgspec.Struct, array_like=True, gc=False):
     """The calls of one caller, by position. The earlier ones are in `runs`, the rest in `calls`."""
@@ -98,12 +101,12 @@ class Caller(msgspec.Struct, array_like=True, gc=False):
         if not self.runs or position >= self.runs[-1].hi:
             return self.calls
         run = self.runs[bisect.bisect_right(self.runs, position, key=lambda run: run.hi)]
-        return _calls_in(run.data)
+        return run.calls()
 
     def items(self) -> Iterator[tuple[int, Made]]:
         """Yield all calls with their positions, in order."""
         for run in self.runs:
-            yield from _calls_in(run.data).items()
+            yield from run.calls().items()
         yield from self.calls.items()
 
     def turns(self) -> Iterator[tuple[int, int, int]]:
@@ -166,7 +169,7 @@ class Caller(msgspec.Struct, array_like=True, gc=False):
         for run in self.runs:
             if run.hi <= lo or hi <= run.lo:
                 runs.append(run)
-            elif (run.lo < lo or hi < run.hi) and (rest := others(_calls_in(run.data))):
+            elif (run.lo < lo or hi < run.hi) and (rest := others(run.calls())):
                 runs.append(Run.of(rest))
         self.runs, self.calls = tuple(runs), others(self.calls)
         return before - self.weigh(0, self.end)[0]
@@ -461,11 +464,6 @@ class ActorTable(msgspec.Struct, array_like=True):
 _encoder: Final = msgpack.Encoder()
 _decoder: Final[msgpack.Decoder[ActorTable]] = msgpack.Decoder(ActorTable)
 _run_decoder: Final[msgpack.Decoder[dict[int, Made]]] = msgpack.Decoder(dict[int, Made])
-
-
-@functools.lru_cache(maxsize=16)
-def _calls_in(data: bytes) -> dict[int, Made]:
-    return _run_decoder.decode(zlib.decompress(data))
 
 
 def own_blobs(parcels: Iterable[Parcel | None]) -> list[tuple[bytes, int]]:

@@ -23,7 +23,7 @@ import trio
 from grid.ipc.wire import Parcel
 from grid.protocol import codec
 from grid.protocol.errors import NotLeadingError, RefusedError
-from grid.replication.state.actors import ActorTable, Answer, Volume, own_blobs, stored_bytes
+from grid.replication.state.actors import SCRIPT, ActorTable, Answer, own_blobs, stored_bytes
 from grid.replication.state.events import ActorEvent, ActorSaved, ActorsTrimmed
 from grid.scheduler.actors.archive import Archive
 from grid.scheduler.actors.volumes import ROWS_MAX, VOLUME_BYTES, Draft, OpenWork
@@ -40,6 +40,10 @@ for the next volume, and the leader gives up if it can't store one.
 STORE_SHARE: Final = 1 / 3
 """The share of the job's disk space that the record may fill before large answers are deleted.
 Replicas keep copies only up to half of their space.
+"""
+BLOBS_MAX: Final = 200_000
+"""Large answers are also deleted once the record has this many blobs, because each blob takes
+memory on the replicas and room in each snapshot of the log.
 """
 STEP_SHARE: Final = 0.125
 STEP_BYTES_MAX: Final = 512 << 20
@@ -105,12 +109,11 @@ class Record:
         for caller in table.callers.values():
             if caller.weigh(0, caller.end)[1]:
                 self._blobs.update(own_blobs(made.answer for _, made in caller.items()))
-        for volume in table.volumes.values():
-            self._entrust(volume)
+        self._disown(blob for volume in table.volumes.values() for blob in volume.blobs)
 
-    def _entrust(self, volume: Volume) -> None:
-        """Leave the blobs that a volume refers to alone. They are deleted together with it."""
-        for blob in volume.blobs:
+    def _disown(self, blobs: Iterable[bytes]) -> None:
+        """Stop tracking blobs that are deleted, or that a volume keeps for as long as it exists."""
+        for blob in blobs:
             self._blobs.pop(blob, None)
 
     def add(self, event: ActorEvent, parcels: Sequence[Parcel] = ()) -> list[Answer]:
@@ -148,8 +151,7 @@ class Record:
     def _free(self, blobs: list[bytes]) -> None:
         if blobs and self._nursery is not None and self._delete is not None:
             self._nursery.start_soon(self._delete, blobs)
-        for blob in blobs:
-            self._blobs.pop(blob, None)
+        self._disown(blobs)
 
     # ---- the log's lag ----
 
@@ -175,16 +177,24 @@ class Record:
         if self._is_archiving or (self._steps < 1 and table.size - self._size < VOLUME_BYTES):
             return
         self._steps = 0.0
-        # An empty event drops the calls of the methods that no rebuild will repeat.
-        self.add(ActorsTrimmed((), ()))
+        # A script without a log never runs again, so it needs no answer that it has read. Even an
+        # empty event drops the calls of the methods that no rebuild will repeat.
+        read = (SCRIPT.identity, *self._open_work().spare(SCRIPT.identity))
+        self.add(ActorsTrimmed((), () if self._scheduler.recorder.keeps else (read,)))
         self._free_unused()
-        archived = sum(volume.size + volume.stored_bytes for volume in table.volumes.values())
-        if (excess := archived + sum(self._blobs.values()) - self._room_bytes) > 0:
+        if (excess := self._excess_bytes()) > 0:
             self._drop(excess)
             self._free_unused()
         if table.size - self._size >= VOLUME_BYTES / 2 and self._nursery is not None:
             self._is_archiving = True
             self._nursery.start_soon(self._archive)
+
+    def _excess_bytes(self) -> int:
+        """Return the bytes by which the record exceeds its room. Too many blobs leave no room."""
+        volumes = self.table.volumes.values()
+        count = len(self._blobs) + sum(len(volume.blobs) for volume in volumes)
+        size = sum(self._blobs.values()) + sum(each.size + each.stored_bytes for each in volumes)
+        return size - (self._room_bytes if count <= BLOBS_MAX else 0)
 
     def _free_unused(self) -> None:
         used = dict(self.table.recent_blobs()) if self._blobs else {}
@@ -215,7 +225,7 @@ class Record:
         blob = await self.archive.put(data)
         event = draft.event(blob, len(data), self.table, self._open_work())
         self.add(event, [Parcel(b"", ((blob, len(data)),))])
-        self._entrust(self.table.volumes[blob])
+        self._disown(self.table.volumes[blob].blobs)
 
     def _drop(self, excess_bytes: int) -> None:
         """Drop answers whose blobs take about `excess_bytes`, so that the disk doesn't fill up.
@@ -245,8 +255,8 @@ class Record:
         if is_needed:
             self._scheduler.recorder.tell(
                 "actors",
-                "the calls to actors are filling the disk, so large ones are being deleted, and "
-                "the job may fail if it loses a machine: call grid.checkpoint in the loop of calls",
+                "there is no room for more large calls to actors, so they are being deleted. The "
+                "job may fail if it loses a machine: call grid.checkpoint in the loop of calls",
             )
 
 

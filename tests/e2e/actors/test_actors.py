@@ -187,6 +187,72 @@ print(len(futures))
     assert "the script ran again, and ended after 1 of the 2501 calls" in done.said
 
 
+BULKY = """
+import os, random, grid
+
+class Pages:
+    def __init__(self, below=None):
+        self.count, self.below, self.lazy = 0, below, (each for each in ())
+    def next(self, *given):
+        self.count += 1
+        number = self.below.next().result()[0] if self.below else self.count
+        return number, random.Random(number).randbytes(3800)
+    def crash_once(self, path):
+        if is_first(path):
+            os._exit(1)
+
+def is_first(path):
+    return not os.path.exists(path) and open(path, "w").close() is None
+
+def read(pages, count):
+    return [future.result()[0] for future in [pages.next(at) for at in range(count)]]
+"""
+"""An actor that can't be pickled, and whose answers fill a volume every few hundred calls."""
+
+
+@pytest.mark.long
+def test_retries_and_rebuilds_read_old_calls_from_the_disk(one: Peer, tmp_path: Path) -> None:
+    script = f"""
+def parent(pages):
+    numbers = read(pages, 500) + sum(grid.map(read, [pages] * 30, [20] * 30), [])
+    if not grid.context().attempt:
+        raise OSError
+    return sorted(numbers) == list(range(1, 1101))
+
+below = grid.actor(Pages)
+above = grid.actor(Pages, below)
+print(grid.options(retries=1).submit(parent, above).result())
+above.crash_once("{tmp_path}/above").result(), below.crash_once("{tmp_path}/below").result()
+print(read(above, 1), read(below, 1))
+"""
+    runs(python(one, BULKY + script), "True\n[1101] [1102]\n")
+
+
+@pytest.mark.long
+@pytest.mark.clocks("failures")
+def test_replayed_script_reads_its_answers_from_the_disk(grid: Grid, tmp_path: Path) -> None:
+    one = grid.found()
+    script = """
+pages = grid.actor(Pages)
+numbers = read(pages, 900)
+step, numbers = grid.resume((0, numbers))
+for step in range(step, 3):
+    numbers += read(pages, 600)
+    if step == 0:
+        grid.checkpoint((1, numbers))
+numbers += [pages.next({argument}).result()[0] for at in range(200)]
+numbers += read(pages, 900)
+if is_first("{path}"):
+    os.kill(os.getpid(), 9)
+print(numbers + read(pages, 100) == list(range(1, 3901)))
+"""
+    done = one.job(BULKY + script.format(path=tmp_path / "same", argument="at"))
+    assert (done.status, done.out) == (0, "True\n"), done.err
+    differs = f"at == 150 and os.path.exists('{tmp_path / 'other'}')"
+    done = one.job(BULKY + script.format(path=tmp_path / "other", argument=differs))
+    assert "the script ran again, and its call number 2852 to an actor (Pages)" in done.said
+
+
 def test_nested_tasks_keep_their_seeds_when_their_parent_runs_again(one: Peer) -> None:
     script = """
 def draw(counter):

@@ -92,6 +92,36 @@ def test_trimmed_tasks_are_known_until_a_checkpoint_drops_their_stage() -> None:
     ).actors.trimmed
 
 
+def archived(blob: bytes, finished: tuple = (), calls: tuple = (), lists: tuple = ()):
+    return events.ActorsArchived(blob * 32, 100, (), None, finished, calls, lists)
+
+
+def test_archived_calls_leave_the_table_but_their_blobs_stay_needed() -> None:
+    state = state_after(archived(b"v", (b"task",), ((b"", 0, 1),), ((b"a", 3),)))
+    assert answers(state) == {b"": [], b"method": [b"2"]}
+    actor = state.actors.actors[b"a"]
+    assert (actor.calls, actor.start, actor.base, state.actors.callers[b""].end) == ([], 0, 3, 1)
+    assert {stored.blob for stored in state.blobs()} == {b"b" * 32, b"v" * 32}
+
+
+def test_checkpoint_keeps_only_the_volumes_that_a_rerun_or_a_rebuild_may_read() -> None:
+    def kept(stages: tuple, calls: tuple[int, int], *more: events.JobEvent) -> bytes:
+        state = state_after(
+            archived(b"s", calls=((b"", 0, 1),)),
+            archived(b"t", finished=(b"task",)),
+            archived(b"m", finished=(b"method",)),
+            archived(b"l", lists=((b"a", 2),)),
+            *more,
+            events.Checkpointed(0, stages, (0, 0), b"", (), calls),
+        )
+        return bytes(blob[0] for blob in state.actors.volumes)
+
+    assert kept(((3, 4),), (1, 1)) == b"stml"
+    assert kept(((3, 4),), (0, 1)) == b"tml"
+    assert kept(((2, 3),), (1, 1)) == b"sml"
+    assert kept(((3, 4),), (1, 1), events.ActorSaved(b"a", 3, Parcel(b""))) == b"st"
+
+
 def test_dead_actor_answers_waiting_and_later_calls_with_its_failure() -> None:
     state = state_after(
         events.ActorCalled(b"a", SCRIPT, 1, ((b"d", STORED),)),
