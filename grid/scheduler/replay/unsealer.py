@@ -69,6 +69,10 @@ class Unsealer:
                 declared = self._declared.get(stage, RangeSet())
                 if piece.hi <= lo or hi <= piece.lo or declared.touches(piece.lo, piece.hi):
                     continue
+                # The rest of a replaced segment can't be declared. Nor is that needed: no new
+                # segment equals it, so `make_way` is called for its tasks before they run.
+                if piece.hi - piece.lo < piece.count:
+                    continue
                 self.make_way(stage, piece.lo, piece.hi)
                 table = ((piece.count, piece.size, piece.digest),)
                 self._log(SegmentsCut(stage, piece.lo, table, piece.arguments))

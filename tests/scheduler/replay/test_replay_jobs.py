@@ -285,7 +285,7 @@ class Leaders(RuleBasedStateMachine):
     def lose(self, seed: int) -> None:
         """Simulate the loss of every copy of some results."""
         value = random.Random(seed).choice([value for _, value in self.history if value])
-        gone = {value}
+        gone, snapshot = {value}, encode_state(self.job_state)
         # Values that are stored together are lost together, in every place where they are recorded.
         while True:
             before = len(gone)
@@ -297,6 +297,10 @@ class Leaders(RuleBasedStateMachine):
                     self.job_state.apply(Redo(stage, one.lo, one.hi))
             if len(gone) == before:
                 break
+        if any(gone & set(values) for _, _, values in self.recorded()):
+            # The sealed rest of a replaced segment can't be marked as lost at its old position.
+            self.job_state = decode_state(snapshot)
+            return
         self.history = [(call, None if value in gone else value) for call, value in self.history]
 
     def recorded(self) -> list[tuple[int, Done, list[str]]]:
