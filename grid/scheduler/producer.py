@@ -69,8 +69,6 @@ class Producer(StageOwner):
         self._reuser = None if nested else scheduler.reuser
         self._functions: dict[int, Function] = {}
         """The process's functions by number. The process reuses the numbers of old functions."""
-        self._stale: dict[int, Function] = {}
-        """The functions that were defined before the script's last `grid.checkpoint`."""
         self._removed = -1
         """The highest stage number, in the process's numbering, that has been removed."""
         self._unopened: dict[int, wire.Stage] = {}
@@ -112,7 +110,6 @@ class Producer(StageOwner):
                     )
                 digest = payloads.hash_of(body)
                 self._functions[fn] = Function(same or digest, digest, body, name)
-                self._stale.pop(fn, None)
             case wire.Stage():
                 self._open(message)
             case wire.Cancel(stage, lo, hi):
@@ -169,16 +166,6 @@ class Producer(StageOwner):
         number = self._numbers.pop(index)
         del self._stages[number]
         self._removed = max(self._removed, number)
-
-    def checkpointed(self) -> None:
-        """Drop old functions, because the script defines its functions again after each checkpoint.
-
-        Other threads of the script may still use the most recent definitions, so those are kept
-        until the next checkpoint.
-        """
-        for fn in self._stale:
-            del self._functions[fn]
-        self._stale = dict(self._functions)
 
     def _lacks(self, number: int) -> bool:
         return number not in self._stages and number not in self._unopened
@@ -407,7 +394,7 @@ class Producer(StageOwner):
     def close(self) -> None:
         """Cancel the unfinished tasks of the process, which is gone."""
         self.closed = True
-        self._functions, self._stale = {}, {}
+        self._functions = {}
         self._actors.close(self.link)
         for stage in self._stages.values():
             self._abandon(stage.index)

@@ -134,11 +134,6 @@ class Functions:
         described = self.describe(pickled, states) if self.describe else None
         return Defined(lease, refs, states[DEFINITIONS.name], blobs, described)
 
-    def forget(self) -> None:
-        """Forget the sent functions, so that the peer may drop them. Later calls resend them."""
-        with self._lock:
-            self._sent.clear()
-
 
 def fetched(data: wire.Buffer) -> wire.Buffer:
     """Return the pickled function in the message body `data`. If `data` names a blob, fetch the
