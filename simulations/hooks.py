@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import importlib
 import logging
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, get_args
@@ -21,6 +20,11 @@ from grid.replication.raft.log import Durable
 from grid.replication.raft.raft import Raft
 from grid.replication.raft_loop import RaftLoop
 from grid.replication.replica import Replica
+from grid.replication.state import actors, history
+from grid.replication.state.events import ActorsArchived, Sealed
+from grid.scheduler.actors import record, volumes
+from grid.scheduler.history import fragments, sealer
+from grid.scheduler.replay import sealed_record
 from grid.scheduler.scheduler import Scheduler
 from grid.storage.job_output import JobOutput
 from grid.transport.channel import SecureChannel, Way
@@ -37,6 +41,15 @@ SMALL: list[tuple[Any, str, Any]] = [
     (log, "LOG_TRAIL_BYTES_MAX", 1 << 10),
 ]
 """The lower Raft limits that apply if the scenario sets `small_batches`."""
+SMALL_VOLUMES: list[tuple[Any, str, Any]] = [
+    (sealer, "SEAL_EVENTS", 10),
+    (fragments, "VOLUME_ROWS", 40),
+    *((module, "FRAGMENT_TASKS", 4) for module in (fragments, sealed_record)),
+    *((module, "MERGED_VOLUMES", 3) for module in (history, sealer)),
+    *((module, "VOLUME_BYTES", 500) for module in (volumes, record)),
+    (actors, "RUN_CALLS", 2),
+]
+"""The lower limits that apply if the scenario sets `small_volumes`."""
 NAMES: dict[bytes, str] = {
     bytes((kind.__struct_config__.tag,)): kind.__name__ for kind in get_args(AnyMessage)
 }
@@ -125,10 +138,8 @@ def installed(scene: Scene, checks: Checks) -> Iterator[None]:
         *_ledger(scene),
         *_paths(scene, name_of),
         *(SMALL if scene.scenario.small_batches else []),
+        *(SMALL_VOLUMES if scene.scenario.small_volumes else []),
     ]
-    for constant, value in scene.scenario.limits.items():
-        module, _, name = constant.rpartition(".")
-        replaced.append((importlib.import_module(module), name, value))
     before = [(owner, name, getattr(owner, name)) for owner, name, _ in replaced]
     faults = Faults(scene)
     loggers = [logging.getLogger(name) for name in ("grid", "dht")]
@@ -182,6 +193,8 @@ def _ledger(scene: Scene) -> list[tuple[Any, str, Any]]:
 
     def told(self: HostedJobs, replica: Replica, event: Any) -> None:
         groups.applied(replica, _host(), event)
+        if isinstance(event, Sealed | ActorsArchived):
+            scene.count("volumes" if isinstance(event, Sealed) else "actors' volumes")
         applied(self, replica, event)
 
     def replaced(self: HostedJobs, replica: Replica) -> None:

@@ -90,7 +90,8 @@ class Scenario(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     - `leaderships_max` limits the number of leaders in a world. It is for faults that may be
       mistaken for a failure at first, but to which the peers must adapt.
     - `ends_despite_faults` means that the jobs must become final within `faults_s`.
-    - `limits` replaces constants of the product, each named as "module.CONSTANT".
+    - `small_volumes` moves a job's history to disk after a few calls, in small pieces. A short
+      world then meets what a real job meets after hours.
     - `site` puts hosts behind NATs, and `without_udp` has the numbers of hosts that can't use UDP.
       Both need `dht`, because the directory knows nothing of tunnels.
     - `gpus` is the number of GPUs that each machine offers.
@@ -111,7 +112,7 @@ class Scenario(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     steady: bool = False
     leaderships_max: float = inf
     ends_despite_faults: bool = False
-    limits: dict[str, int] = {}
+    small_volumes: bool = False
     gpus: int = 0
     expects: tuple[str, ...] = ()
     without_udp: tuple[int, ...] = ()
