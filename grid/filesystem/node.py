@@ -119,10 +119,10 @@ class FileNode:
             self.holdings.tidy()
             await self.cache.trim(self.holdings.copies)
 
-    def _post(self, peer: PeerId, mail: messages.Mail) -> None:
+    def _post(self, peer: PeerId, mail: messages.Mail, urgent: bool) -> None:
         # `post` only uses a connection that is already open. The regular status requests to all
         # peers keep those connections open.
-        self.peers.mesh.post(peer, messages.encode(mail))
+        self.peers.mesh.post(peer, messages.encode(mail), urgent)
 
     async def request(self, peer: PeerId, message: messages.Files) -> messages.Files:
         """Answer a request from another peer. Raises NoAnswer or CodecError."""

@@ -70,7 +70,9 @@ class Links(Protocol):
 
     def hello(self, peer: PeerId) -> Hello | None: ...
 
-    def post(self, peer: PeerId, message: bytes) -> bool: ...
+    def post(self, peer: PeerId, message: bytes, urgent: bool = False) -> bool: ...
+
+    def tolerate(self, peer: PeerId, silence_s: float) -> None: ...
 
     async def request(self, peer: PeerId, message: bytes, timeout_s: float) -> bytes: ...
 
@@ -108,9 +110,9 @@ class ReplicaClient:
         self._has_left = has_left
         self._dismissed_s: dict[NodeId, float] = {}
 
-    def mail(self, peer: PeerId, mail: Mail) -> None:
+    def mail(self, peer: PeerId, mail: Mail, urgent: bool) -> None:
         """Send a Raft message, without any guarantee of delivery."""
-        self._links.post(peer, encode(mail))
+        self._links.post(peer, encode(mail), urgent)
 
     def dismiss(self, job: bytes, branch: bytes, node: NodeId) -> None:
         """Tell `node` that it is not a member of the group, at most once per `DISMISS_AGAIN_S`."""
@@ -133,13 +135,16 @@ class ReplicaClient:
     async def keep_connected(self, replica: Replica) -> None:
         """Keep connections to a replica's members open, until cancelled.
 
-        This is necessary because `mail` only uses connections that already exist.
+        This is necessary because `mail` only uses connections that already exist. A connection
+        must also outlast the election timeout, because a follower takes its end for the leader's
+        death.
         """
         while True:
             connected = {self._me, *self._links.connected()}
             for peer in replica.members:
                 if peer not in connected:
                     self._links.keep(peer)
+                self._links.tolerate(peer, replica.patience_s(peer) + CONNECT_S)
             await trio.sleep(CONNECT_S)
 
     def release(self, peers: set[PeerId]) -> None:
@@ -287,9 +292,8 @@ async def collect_endorsements(
             )
 
     async def ask(peer: PeerId) -> None:
-        answer = await client.request(
-            peer, Endorse(replica.job, replica.branch.name, term), ENDORSE_S
-        )
+        request = Endorse(replica.job, replica.branch.name, term)
+        answer = await client.request(peer, request, ENDORSE_S + replica.raft.grace_s)
         if isinstance(answer, Endorsed) and _is_valid(
             replica, term, identity.id, peer, answer.endorsement
         ):

@@ -14,6 +14,12 @@ The loop works in rounds. A round passes the queued events to the state machine,
 A member therefore never sends a vote or an acknowledgement before the matching record is on disk.
 While the disk is busy, new events wait in the inbox.
 
+Signs of life must not wait for a round, or a slow disk would look like a dead machine. While its
+round is slow or its heartbeats go unanswered, a leader therefore sends pulses (see `AppendEntries`)
+from a second task. A follower answers a pulse on arrival, and the leader renews its lease on the
+answer's arrival. Both messages overtake the other traffic on their connection. A member whose disk
+fails or hangs sends neither, so that its group continues without it.
+
 Before sending each message, the loop calls the hook `Journal.at` with the name of that protocol
 step. A test can use the hook to kill the process at any such step.
 """
@@ -30,11 +36,24 @@ import trio
 from dht.core.identity import PeerId
 from grid.protocol.messages import Mail
 from grid.replication.batch import Batch
+from grid.replication.delays import Delays
 from grid.replication.journal.journal import Journal
 from grid.replication.raft import effects as fx
 from grid.replication.raft.base import Role
-from grid.replication.raft.limits import ELECTION_S, ELECTION_SPREAD_S
-from grid.replication.raft.messages import NodeId, decode, encode
+from grid.replication.raft.limits import ELECTION_SPREAD_S, HEARTBEAT_S
+from grid.replication.raft.messages import (
+    AppendEntries,
+    AppendReply,
+    InstallSnapshot,
+    NodeId,
+    RaftMessage,
+    RequestVote,
+    SnapshotReply,
+    TimeoutNow,
+    decode,
+    encode,
+    is_pulse,
+)
 from grid.replication.raft.raft import Raft
 from grid.replication.stickiness import Stickiness
 
@@ -45,6 +64,12 @@ safe because Raft resends them.
 INBOX_BYTES_MAX: Final = 32 << 20
 ROUND_EVENTS_MAX: Final = 512
 """The maximum number of events in one round. All their writes share one fsync."""
+SLOW_ROUND_S: Final = HEARTBEAT_S / 4
+"""A round that has taken this long may delay a heartbeat or its answer, so pulses stand in."""
+HUNG_ROUND_S: Final = 30.0
+"""If a round has taken this long, the disk hangs, and the member stops giving signs of life."""
+UNANSWERED_S: Final = 2 * HEARTBEAT_S
+"""A follower gets pulses if it has answered no message that was sent within this time."""
 CLOCK_SLACK_S: Final = 1e-6
 """The amount by which a timer may fire early. Deadlines are sums of floats, so they have rounding
 errors.
@@ -55,7 +80,8 @@ new leader until the old leader has been silent for a while (see `stickiness.py`
 message they accept a new leader at once.
 """
 
-Post = Callable[[PeerId, Mail], object]
+Post = Callable[[PeerId, Mail, bool], object]
+"""A function that sends a message. If the flag is set, the message overtakes those that wait."""
 
 
 class RaftLoop:
@@ -84,6 +110,7 @@ class RaftLoop:
         """True if the group has had a leader at any time since this loop started."""
         self.led_term = raft.log.last_term
         """The latest term that is known to have had a leader."""
+        self.delays = Delays()
         self._first = first
         self._stickiness = Stickiness(raft)
         self._journal = journal
@@ -92,6 +119,9 @@ class RaftLoop:
         self._clock = clock
         self._wake = trio.lowlevel.ParkingLot()
         self._wake_s = math.inf
+        self._round_began_s = clock()
+        """The start of the round in progress, or infinity between rounds."""
+        self._leading = trio.lowlevel.ParkingLot()
         self._inbox: deque[tuple[fx.Event, int]] = deque()
         self._inbox_bytes = 0
 
@@ -103,26 +133,88 @@ class RaftLoop:
         raft = self.raft
         if raft.role is Role.LEADER:
             return self._clock() < raft.quorum_until_s()
-        return (
-            raft.leader is not None
-            and self._clock() < raft.leader_heard_s + ELECTION_S + ELECTION_SPREAD_S
-        )
+        return raft.leader is not None and self._clock() < raft.promised_s + ELECTION_SPREAD_S
 
     def mail(self, sender: NodeId, data: bytes) -> None:
         """Queue a message from another member, or drop it if the inbox is full.
 
         Raises CodecError if the message is malformed.
         """
+        raft, now_s = self.raft, self._clock()
         if data == STEPPED_DOWN:
+            self.delays.excuse(sender)
+            if sender == raft.leader and raft.grace_s:
+                # If the chosen successor fails, the next election need not wait for a grace period.
+                raft.promise(now_s, 0.0)
             if waited := self._stickiness.release(sender):
                 self.push(waited)
             return
         message = decode(data)
+        from_leader = sender == raft.leader != raft.node
+        leads = (
+            from_leader
+            and message.term == raft.term
+            and isinstance(message, AppendEntries | InstallSnapshot)
+        )
+        self.delays.heard(sender, leads, now_s)
+        if leads and isinstance(message, AppendEntries):
+            self._answer_at_once(sender, message, now_s)
+            if is_pulse(message):
+                return
+        elif isinstance(message, AppendReply | SnapshotReply) and message.term == raft.term:
+            self._renew_lease(sender, message, now_s)
+        elif from_leader and isinstance(message, RequestVote) and message.term > raft.term:
+            # The leader has lost its lease. If it runs an earlier release, it knows nothing of this
+            # member's grace period, and the group would have no leader for all that time.
+            self.push(fx.Disconnected(sender))
         if len(self._inbox) < INBOX_EVENTS_MAX and self._inbox_bytes + len(data) <= INBOX_BYTES_MAX:
             self.push(fx.Receive(sender, self.raft.node, message), len(data))
 
+    def _is_working(self, now_s: float) -> bool:
+        return not self._journal.stuck and now_s - self._round_began_s < HUNG_ROUND_S
+
+    def _answer_at_once(self, leader: NodeId, message: AppendEntries, now_s: float) -> None:
+        """Answer a pulse, or a heartbeat that would otherwise wait for a slow round."""
+        raft = self.raft
+        self.delays.lengthen(message.grace_ms / 1000, now_s)
+        is_held_up = not message.entries and now_s - self._round_began_s > SLOW_ROUND_S
+        if (is_held_up or is_pulse(message)) and self._is_working(now_s):
+            raft.grace_s = self.delays.grace_s(now_s)
+            raft.promise(now_s, raft.grace_s)
+            self.heard_s = now_s
+            # Every release takes a rejection of index 0 for a sign of life and nothing more.
+            reply = AppendReply(raft.term, False, 0, 0, 0, message.sent_us, raft.grace_ms)
+            self._send(leader, reply)
+
+    def _renew_lease(
+        self, sender: NodeId, reply: AppendReply | SnapshotReply, now_s: float
+    ) -> None:
+        """Count a reply towards the lease. Its delay matters only if the lease depends on it, so
+        that one slow follower doesn't lengthen the timeouts of all.
+        """
+        until_s = self.raft.quorum_until_s()
+        self.raft.heard(sender, reply, now_s)
+        if self.raft.quorum_until_s() > until_s or now_s >= until_s:
+            self.delays.saw(now_s - reply.sent_us / 1e6, now_s)
+
+    async def _send_pulses(self) -> None:
+        raft = self.raft
+        while True:
+            if not raft.progress:
+                await self._leading.park()
+            await trio.sleep(HEARTBEAT_S)
+            now_s = self._clock()
+            if self._is_working(now_s) and now_s < raft.quorum_until_s():
+                raft.grace_s, self.heard_s = self.delays.grace_s(now_s), now_s
+                is_slow = now_s - self._round_began_s > SLOW_ROUND_S
+                for node, progress in raft.progress.items():
+                    if is_slow or now_s - progress.contact_s > UNANSWERED_S:
+                        self._send(node, raft.pulse(now_s))
+
     def push(self, event: fx.Event, size: int = 0) -> None:
         """Queue an event for the state machine."""
+        if isinstance(event, fx.Disconnected):
+            self.delays.excuse(event.node)
         self._inbox.append((event, size))
         self._inbox_bytes += size
         self.wake()
@@ -136,8 +228,15 @@ class RaftLoop:
 
         The loop handles writes, messages and timers itself, and passes all other effects to `take`.
         """
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._send_pulses)
+            await self._run_rounds(take)
+
+    async def _run_rounds(self, take: Callable[[fx.Effect], Awaitable[None]]) -> None:
         effects = self._first
         while True:
+            if self.raft.progress:
+                self._leading.unpark()
             first = next(
                 (at for at, effect in enumerate(effects) if isinstance(effect, fx.Persist)),
                 len(effects),
@@ -145,31 +244,41 @@ class RaftLoop:
             for effect in effects[:first]:
                 await self._do(effect, take)
             if persists := [effect for effect in effects[first:] if isinstance(effect, fx.Persist)]:
+                began_s = self._clock()
                 await self._journal.write(persists)
+                # The timeout must cover an election's two writes. Four write times are enough.
+                self.delays.saw((self._clock() - began_s) / 2, self._clock())
             for effect in effects[first:]:
                 if not isinstance(effect, fx.Persist):
                     await self._do(effect, take)
+            self._round_began_s = math.inf
             await self._until_due()
             effects = self._round()
 
     async def _do(self, effect: fx.Effect, take: Callable[[fx.Effect], Awaitable[None]]) -> None:
         if isinstance(effect, fx.Send):
             self._journal.at(f"before {effect.point}")
-            self._send(effect.to, encode(effect.message))
+            self._send(effect.to, effect.message)
         elif isinstance(effect, fx.WakeAt):
             self._wake_s = effect.time_s
         else:
             if isinstance(effect, fx.SteppedDown) and effect.why is not fx.Why.LOST_QUORUM:
                 for node in self.raft.log.config.members:
                     if node != self.raft.node:
-                        self._send(node, STEPPED_DOWN)
+                        self._post_data(node, STEPPED_DOWN, False)
             await take(effect)
 
-    def _send(self, to: NodeId, data: bytes) -> None:
+    def _send(self, to: NodeId, message: RaftMessage) -> None:
+        """Send a message. It is urgent unless it must stay behind the entries sent before it."""
+        in_order = isinstance(message, AppendEntries | InstallSnapshot | TimeoutNow)
+        self._post_data(to, encode(message), is_pulse(message) or not in_order)
+
+    def _post_data(self, to: NodeId, data: bytes, urgent: bool) -> None:
         info = self._journal.info
         self._post(
             PeerId(to.peer),
             Mail(info.job, info.branch.name, info.node.incarnation, to.incarnation, data),
+            urgent,
         )
 
     async def _until_due(self) -> None:
@@ -190,7 +299,8 @@ class RaftLoop:
 
         Return the resulting effects.
         """
-        now_s = self._clock()
+        now_s = self._round_began_s = self._clock()
+        self.raft.grace_s = self.delays.grace_s(now_s)
         if now_s < self._wake_s <= now_s + CLOCK_SLACK_S:
             now_s = self._wake_s
         effects: list[fx.Effect] = []

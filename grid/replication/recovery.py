@@ -170,7 +170,7 @@ class QuorumRecovery:
             if silent_s > EMPTY_S:
                 replica.stop("empty")
         elif (
-            silent_s < RECOVERY_S
+            silent_s < RECOVERY_S + replica.raft.grace_s
             or replica.job_state.outcome is not None
             or replica.loop.hears_leader()
         ):
@@ -204,7 +204,7 @@ class QuorumRecovery:
             for node in replica.raft.log.config.members
             if node != replica.node
         }
-        answers = await self._client.survey_all(surveys, SURVEY_TIMEOUT_S)
+        answers = await self._client.survey_all(surveys, SURVEY_TIMEOUT_S + replica.raft.grace_s)
         if replica.loop.hears_leader() or replica.closed.is_set():
             return
         if any(answer.overtaken for answer in answers.values()):

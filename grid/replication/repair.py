@@ -8,8 +8,9 @@ learner, which receives the log but has no vote, and becomes a voter once it has
 Replacing lost members:
 
 - A member is lost when it has been silent for `SILENT_S`, or for `LOST_S` if it is also
-  disconnected. The eligible peer with the longest uptime replaces it. A peer that is still running
-  but has lost its replica may rejoin the group.
+  disconnected. The member's grace period (see `delays.py`) is added to both. The eligible peer with
+  the longest uptime replaces a lost member. A peer that is still running but has lost its replica
+  may rejoin the group.
 - A lost voter may come back with its log intact. It is therefore kept if no peer can replace it.
   However, it is removed if a majority would then need fewer votes. For example, a group of four
   voters needs three votes, but a group of three needs only two.
@@ -249,7 +250,8 @@ class GroupRepair:
         if self._has_left(node):
             return True
         progress = self._replica.raft.progress.get(node)
-        silent_s = self._clock() - progress.contact_s if progress is not None else 0.0
+        # The member's promise ends `ELECTION_S` plus its grace period after its last answer.
+        silent_s = self._clock() - progress.promised_s + ELECTION_S if progress is not None else 0.0
         return silent_s > (SILENT_S if PeerId(node.peer) in self._client.ages() else LOST_S)
 
     def _to_remove(self, config: Config, silent: list[NodeId]) -> NodeId | None:

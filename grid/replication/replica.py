@@ -11,8 +11,8 @@ in the peer's daemon, and `Hooks` reports to the rest of the daemon what happens
   feature which this release lacks.
 - An elected leader must apply all earlier events before it starts to act (`Hooks.took_over`). A
   majority of the voters must also have signed a statement that it is the leader.
-- A leader may act only during its lease. The lease ends a fixed time after a majority last answered
-  the leader. When a laptop wakes from sleep, any trio task may run before the timer that ends the
+- A leader may act only during its lease. The lease ends an election timeout after a majority last
+  answered. When a laptop wakes from sleep, any trio task may run before the timer that ends the
   lease. `leads` therefore reads a clock on every call, and that clock keeps running during sleep.
 """
 
@@ -42,7 +42,7 @@ from grid.replication.batch import PENDING_BYTES_MAX, Batch
 from grid.replication.journal.journal import Journal
 from grid.replication.raft import effects as fx
 from grid.replication.raft.base import Role
-from grid.replication.raft.limits import SNAPSHOT_BYTES_MAX
+from grid.replication.raft.limits import ELECTION_S, SNAPSHOT_BYTES_MAX
 from grid.replication.raft.log import InvariantError
 from grid.replication.raft.messages import Config, Entry, Kind, NodeId, Snapshot
 from grid.replication.raft.raft import Raft
@@ -288,6 +288,16 @@ class Replica:
             and self._own_term == raft.term
             and self._clock() < raft.quorum_until_s()
         )
+
+    def patience_s(self, peer: PeerId) -> float:
+        """Return for how long the member on `peer` may be silent from now on without being lost."""
+        now_s = self._clock()
+        promises_s = [
+            each.promised_s - now_s
+            for node, each in self.raft.progress.items()
+            if node.peer == peer
+        ]
+        return max([ELECTION_S + self.raft.grace_s, *promises_s])
 
     # ---- actions of the leader ----
 

@@ -18,7 +18,6 @@ from __future__ import annotations
 from grid.replication.raft.base import Role
 from grid.replication.raft.effects import Receive
 from grid.replication.raft.election import adopts_term
-from grid.replication.raft.limits import ELECTION_S
 from grid.replication.raft.messages import AppendEntries, InstallSnapshot, NodeId, RequestVote
 from grid.replication.raft.raft import Raft
 
@@ -58,9 +57,7 @@ class Stickiness:
             )
         else:
             over = (
-                raft.doubts_leader
-                or self._released_term == raft.term
-                or now_s >= raft.leader_heard_s + ELECTION_S
+                raft.doubts_leader or self._released_term == raft.term or now_s >= raft.promised_s
             )
         if not over and isinstance(message, RequestVote) and message.force:
             self._candidacy = mail

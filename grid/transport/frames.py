@@ -12,10 +12,11 @@ from typing import Final, NamedTuple
 import trio
 
 from grid.transport.errors import PeerUnreachable
-from grid.transport.limits import QUEUE_BYTES_MAX, WRITE_BYTES_TARGET
+from grid.transport.limits import QUEUE_BYTES_MAX, URGENT_FRAMES_MAX, WRITE_BYTES_TARGET
 from grid.transport.noise import Buffer
 
 MESSAGE: Final = 1
+"""A one-way message. Its id is 1 if it is urgent, and otherwise 0. Earlier releases ignore that."""
 REQUEST: Final = 2
 REPLY: Final = 3
 ERROR: Final = 4
@@ -61,6 +62,8 @@ class FrameQueue:
     def __init__(self) -> None:
         self._frames: deque[Frame] = deque()
         self._bytes = 0
+        self._urgent = 0
+        """The number of urgent frames, all of which are at the front of `_frames`."""
         self._room = trio.lowlevel.ParkingLot()
         self._work = trio.lowlevel.ParkingLot()
         self._closed: PeerUnreachable | None = None
@@ -79,6 +82,15 @@ class FrameQueue:
         if self._bytes >= QUEUE_BYTES_MAX:
             return False
         self.force(frame)
+        return True
+
+    def offer_urgent(self, frame: Frame) -> bool:
+        """Add a frame behind only the other urgent ones, or return False if those are too many."""
+        if self._urgent >= URGENT_FRAMES_MAX:
+            return False
+        self.force(frame)
+        self._frames.insert(self._urgent, self._frames.pop())
+        self._urgent += 1
         return True
 
     async def put(self, frame: Frame) -> None:
@@ -103,6 +115,7 @@ class FrameQueue:
             taken.append(self._frames.popleft())
             size += len(taken[-1].payload) + FRAME_OVERHEAD_BYTES
         self._bytes -= size
+        self._urgent = max(0, self._urgent - len(taken))
         self._room.unpark_all()
         return taken
 

@@ -21,7 +21,8 @@ class MeshHandler(Protocol):
         """Handle a one-way message.
 
         A peer's messages are handled in order, one at a time. The call is not cancelled if the
-        connection breaks.
+        connection breaks. Neither holds for urgent messages (see `Mesh.post`), which are handled on
+        arrival and must not block.
         """
 
     async def on_request(self, peer: PeerId, message: bytes) -> bytes:

@@ -49,7 +49,9 @@ RECEIVE_BYTES: Final = 64 << 10
 KEEPALIVE_S: Final = 2.0
 """A connection that has had nothing to send for this long sends a ping."""
 DEAD_S: Final = 6.0
-"""A connection is dead if a read gets no byte for this long. Two pings are missing by then."""
+"""A connection is dead if a read gets no byte for this long. Two pings are missing by then.
+`Mesh.tolerate` allows a slow peer more time.
+"""
 CLOSE_S: Final = 2.0
 """The time that a closing connection waits for the other side to close too."""
 TWIN_S: Final = 2.0
@@ -67,6 +69,10 @@ QUEUE_BYTES_MAX: Final = 4 << 20
 
 When the outgoing queue is full, `Mesh.send` waits and `Mesh.post` returns False. When the incoming
 queue is full, the connection stops reading.
+"""
+URGENT_FRAMES_MAX: Final = 4096
+"""The number of urgent messages that may wait in front of an outgoing queue, even if it is full.
+They have about 100 bytes each.
 """
 UNREPORTED_LINKS_MAX: Final = 8
 """The maximum number of control connections (those for messages, not blobs) with one peer.

@@ -9,6 +9,8 @@ and id of every frame. Each frame's payload follows in a record of its own.
   what they have queued.
 - The timeout for a silent peer runs only while this side is waiting to read. A slow local handler
   therefore never makes the other peer look dead.
+- An urgent message overtakes the frames in both sides' queues. It waits only for the batch that is
+  being written, because trio lets the kernel hold just 16 KiB of unsent data for each socket.
 - A link can move from a relayed connection to a direct one without losing or reordering a frame.
   Each side ends its use of the old connection with a `MOVE` frame, and the other side reads the
   old connection up to that frame before it reads the new one.
@@ -120,6 +122,12 @@ class Link:
         """The handlers of `PATH_REQUEST` and `PATH_NOTE` frames. The owner sets them if both sides
         have the feature "paths". Otherwise such a frame is an error.
         """
+        self.on_urgent: Callable[[bytes], Awaitable[None]] | None = None
+        """The handler of urgent messages, which must not block. Until the owner sets it, they are
+        queued like other messages.
+        """
+        self.tolerated_until_s = -math.inf
+        """A read that starts now doesn't give up before this time, even if `DEAD_S` has passed."""
         self._original = channel
         self._replies_moving = 0
         """The number of directions in which an answer is being written or read at this moment."""
@@ -281,9 +289,9 @@ class Link:
         try:
             while True:
                 moves = False
-                for kind, number in _HEADER.iter_unpack(await channel.receive(DEAD_S)):
+                for kind, number in _HEADER.iter_unpack(await self._receive(channel)):
                     self._replies_moving += kind == REPLY
-                    frame = Frame(kind, number, await channel.receive(DEAD_S))
+                    frame = Frame(kind, number, await self._receive(channel))
                     self.traffic.received_bytes += len(frame.payload)
                     if kind == REPLY:
                         self._reply_moved()
@@ -298,6 +306,9 @@ class Link:
         except ChannelClosed as error:
             self.end(str(error))
 
+    async def _receive(self, channel: SecureChannel) -> bytes:
+        return await channel.receive(max(DEAD_S, self.tolerated_until_s - trio.current_time()))
+
     def _reply_moved(self) -> None:
         self._replies_moving -= 1
         self._replied_s = trio.current_time()
@@ -311,7 +322,9 @@ class Link:
             self.on_note(bytes(payload))
             return
         self.last_used = trio.current_time()
-        if kind == MESSAGE:
+        if kind == MESSAGE and number and self.on_urgent is not None:
+            await self.on_urgent(bytes(payload))
+        elif kind == MESSAGE:
             await self.inbox.put(frame)
         elif kind in (REQUEST, DIAL_ME, TWIN) or (kind == PATH_REQUEST and self.on_path):
             if number in self._answering:

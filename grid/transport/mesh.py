@@ -9,7 +9,8 @@ dial a peer means to open a connection to it.
 - `send`, `request` and `read_blob` connect on demand. Concurrent callers share one attempt.
 - A peer that can't be dialled is reached through another member (see `grid.transport.paths`).
 - A peer's messages are handled in order, one at a time, between the handler's `on_up` and
-  `on_down`. Its requests are handled concurrently. A slow handler delays only that peer.
+  `on_down`. Its requests are handled concurrently. A slow handler delays only that peer. Urgent
+  messages, such as heartbeats, overtake the others.
 - Delivery is at most once. A connection that breaks loses its queued and in-flight messages.
 - If two running processes have the same key, for example because a disk was cloned, the process
   that started first keeps its connection (see `grid.transport.twins`).
@@ -312,15 +313,22 @@ class Mesh:
         link = await self._reach(peer, message)
         await link.outbox.put(Frame(MESSAGE, 0, message))
 
-    def post(self, peer: PeerId, message: bytes) -> bool:
-        """Queue a message now, or return False if `peer` is not connected or its queue is full."""
+    def post(self, peer: PeerId, message: bytes, urgent: bool = False) -> bool:
+        """Queue a message now, or return False if `peer` is not connected or its queue is full.
+
+        An `urgent` message must be small. It overtakes the messages that wait on either side.
+        """
         check_size(message)
         link = self._remotes.link(peer)
-        return (
-            link is not None
-            and not link.finishing
-            and link.outbox.offer(Frame(MESSAGE, 0, message))
-        )
+        if link is None or link.finishing:
+            return False
+        offer = link.outbox.offer_urgent if urgent else link.outbox.offer
+        return offer(Frame(MESSAGE, int(urgent), message))
+
+    def tolerate(self, peer: PeerId, silence_s: float) -> None:
+        """Keep the connection to `peer` for the next `silence_s`, even if the peer falls silent."""
+        if (link := self._remotes.link(peer)) is not None:
+            link.tolerated_until_s = max(link.tolerated_until_s, trio.current_time() + silence_s)
 
     async def request(self, peer: PeerId, message: bytes, timeout_s: float) -> bytes:
         """Send a request to `peer` and return its answer.

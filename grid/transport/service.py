@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from functools import partial
 
 import trio
 
@@ -57,13 +58,17 @@ class Service:
             with self._disconnect_on_error(remote, link, lose):
                 await self.handler.on_up(remote.id, link.channel.hello)
             link.known.set()
+            link.on_urgent = deliver = partial(self._deliver, remote, link, lose)
             while frames := await link.inbox.take():
                 for frame in frames:
-                    with self._disconnect_on_error(remote, link, lose):
-                        await self.handler.on_message(remote.id, bytes(frame.payload))
+                    await deliver(bytes(frame.payload))
             with self._disconnect_on_error(remote, link, lose):
                 await self.handler.on_down(remote.id, link.why)
             remote.unreported_links.popleft()
+
+    async def _deliver(self, remote: Remote, link: Link, lose: Lose, message: bytes) -> None:
+        with self._disconnect_on_error(remote, link, lose):
+            await self.handler.on_message(remote.id, message)
 
     @contextmanager
     def _disconnect_on_error(self, remote: Remote, link: Link, lose: Lose) -> Iterator[None]:

@@ -114,7 +114,7 @@ class Host:
         reached = other is not self and self.running and other.running and other.side == self.side
         return SimpleNamespace(info=b"") if reached else None
 
-    def post(self, peer: bytes, data: bytes) -> None:
+    def post(self, peer: bytes, data: bytes, urgent: bool = False) -> None:
         self.world.messages += 1
         if self.hello(peer):
             self.world.hosts[peer].node.group.mail(self.id, messages.decode(data))

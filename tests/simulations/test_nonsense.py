@@ -164,7 +164,9 @@ class Hostile(World):
 
         peer.router._handle = answer  # type: ignore[method-assign]
         peer.mesh.send = send_twisted  # type: ignore[method-assign]
-        peer.mesh.post = lambda to, message: post(to, encode(twisted(decode(message))))  # type: ignore[method-assign]
+        peer.mesh.post = lambda to, message, *more: post(
+            to, encode(twisted(decode(message))), *more
+        )  # type: ignore[method-assign]
 
         async def ask(other: PeerId, data: bytes) -> None:
             with contextlib.suppress(TransportError, trio.TooSlowError):

@@ -96,6 +96,12 @@ class RaftBase:
         self.election_due_s = math.inf
         self.leader_heard_s = -math.inf
         """The time at which this member last received a message from a leader."""
+        self.grace_s = 0.0
+        """The time that this member adds to `ELECTION_S`. The caller sets it, from the delays that
+        it has seen. It must fall more slowly than time passes, or a promise would be shortened.
+        """
+        self.promised_s = -math.inf
+        """The time until which this member has promised its leader to ignore candidates."""
         self.doubts_leader = False
         """True if the connection to the leader broke and no message from it has arrived since."""
         self._rng = rng
@@ -192,15 +198,28 @@ class RaftBase:
 
     def _follow(self, leader: NodeId) -> None:
         """Record that a message from the leader of the current term has just arrived."""
-        self.leader_heard_s = self._now_s
-        self.doubts_leader = False
-        self._restart_election_timer()
+        self.promise(self._now_s, self.grace_s)
         if self.leader != leader:
             self._require(
                 self.leader is None, f"two leaders in term {self.term}: {self.leader} and {leader}"
             )
             self.leader = leader
             self._emit(LeaderKnown(self.term, leader))
+
+    def promise(self, now_s: float, grace_s: float) -> None:
+        """Ignore candidates, and start no election, for `ELECTION_S` plus `grace_s` from now.
+
+        This has no effects, so the caller may use it while it still carries out earlier ones.
+        """
+        self.leader_heard_s = self._now_s = max(self._now_s, now_s)
+        self.promised_s = self._now_s + ELECTION_S + grace_s
+        self.doubts_leader = False
+        self.election_due_s = self.promised_s + ELECTION_SPREAD_S * self._rng.random()
+
+    @property
+    def grace_ms(self) -> int:
+        """`grace_s` for a message. It is rounded down, so that a lease is never too long."""
+        return math.floor(self.grace_s * 1000)
 
     def _stop_leading(self) -> None:
         """Clear the state that only a leader has. `LeaderRole` overrides this."""
@@ -217,8 +236,15 @@ class RaftBase:
         return log.config_index > self.commit and self.node in log.config_at(self.commit).voters
 
     def _restart_election_timer(self) -> None:
-        """Schedule the next election after a random timeout (section 3.4)."""
-        self.election_due_s = self._now_s + ELECTION_S + ELECTION_SPREAD_S * self._rng.random()
+        """Schedule the next election after a random timeout (section 3.4).
+
+        A split vote should be repeated soon, but on slow disks no election may fit into
+        `ELECTION_S`. The timeout therefore grows with each failed term, up to the grace period.
+        """
+        failed_terms = max(0, self.term - self.log.last_term - 1)
+        scale = 1 + min(2 * failed_terms, self.grace_s / ELECTION_S)
+        timeout_s = ELECTION_S + ELECTION_SPREAD_S * self._rng.random()
+        self.election_due_s = self._now_s + scale * timeout_s
 
     def _commit_to(self, index: int) -> None:
         """Mark the entries up to `index` as committed, and pass the new ones to the caller."""

@@ -8,7 +8,7 @@ Section numbers refer to Diego Ongaro's dissertation on Raft.
 - A disconnected member must not keep raising its term. The higher term would depose the leader when
   the member reconnects. A member therefore first holds a pre-vote, which asks whether a majority
   would elect it (9.6). A member skips the pre-vote only if the leader named it as successor (3.10).
-- A member that has heard from its leader within the minimum election timeout ignores candidates
+- A member that has heard from its leader within its election timeout ignores candidates
   (4.2.3). This rule only prevents needless elections and is not required for safety. A broken
   connection to the leader suggests that the leader has died, so the member then stops applying the
   rule.
@@ -21,7 +21,7 @@ from __future__ import annotations
 from grid.replication.raft.base import Role
 from grid.replication.raft.effects import Point
 from grid.replication.raft.leader import LeaderRole
-from grid.replication.raft.limits import DOUBT_S, ELECTION_S
+from grid.replication.raft.limits import DOUBT_S
 from grid.replication.raft.messages import NodeId, RequestVote, VoteReply
 
 
@@ -80,14 +80,14 @@ class CandidateRole(LeaderRole):
             self._become_follower(self.term, None)
 
     def _hears_leader(self) -> bool:
-        """Return whether a known leader was heard within the minimum election timeout."""
+        """Return whether a known leader was heard within the election timeout."""
         if self.role is Role.LEADER:
             # This member is the leader itself. It must still have its majority, because it would
             # otherwise have stepped down.
             return True
         if self.leader is None or self.doubts_leader:
             return False
-        return self._now_s < self.leader_heard_s + ELECTION_S
+        return self._now_s < self.promised_s
 
     def _disconnected(self, node: NodeId) -> None:
         """Bring the next election forward if the connection to the leader broke.

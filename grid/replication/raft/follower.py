@@ -66,11 +66,11 @@ class FollowerRole(RaftBase):
             self._persist(Point.PERSIST_FOLLOWER_ENTRIES, (Appended(new),))
         last = entries[-1].index if entries else previous
         self._commit_to(min(message.commit, last))
-        self._send(
-            Point.SEND_APPEND_REPLY,
-            sender,
-            AppendReply(self.term, True, last, sent_us=message.sent_us),
-        )
+        self._acknowledge(sender, last, message.sent_us)
+
+    def _acknowledge(self, leader: NodeId, index: int, sent_us: int) -> None:
+        reply = AppendReply(self.term, True, index, sent_us=sent_us, grace_ms=self.grace_ms)
+        self._send(Point.SEND_APPEND_REPLY, leader, reply)
 
     def _new_entries(self, entries: tuple[Entry, ...]) -> tuple[Entry, ...]:
         """Return `entries` without the leading ones that are already in the log (3.7)."""
@@ -93,6 +93,7 @@ class FollowerRole(RaftBase):
             hint,
             self.log.term_at(hint) or 0,
             sent_us=message.sent_us,
+            grace_ms=self.grace_ms,
         )
         self._send(Point.SEND_APPEND_REPLY, sender, reply)
 
@@ -103,11 +104,7 @@ class FollowerRole(RaftBase):
             # and keeps the later ones.
             self.incoming = None
             self._commit_to(message.index)
-            self._send(
-                Point.SEND_APPEND_REPLY,
-                sender,
-                AppendReply(self.term, True, self.commit, sent_us=message.sent_us),
-            )
+            self._acknowledge(sender, self.commit, message.sent_us)
             return
         key = (message.term, message.index, message.last_term, message.total_bytes)
         if self.incoming is None or self.incoming.key != key:
@@ -126,8 +123,4 @@ class FollowerRole(RaftBase):
         self.commit = snapshot.index
         self._snapshot_asked = False
         self._emit(ApplySnapshot(snapshot))
-        self._send(
-            Point.SEND_APPEND_REPLY,
-            sender,
-            AppendReply(self.term, True, message.index, sent_us=message.sent_us),
-        )
+        self._acknowledge(sender, message.index, message.sent_us)

@@ -7,8 +7,8 @@ Section numbers refer to Diego Ongaro's dissertation on Raft.
 - It commits an entry once a majority has stored it. This rule applies only to entries from the
   leader's own term (3.6.2). The leader begins its term with a no-op entry, so that older entries
   are committed together with the no-op (6.4).
-- It steps down if a majority has not answered for an election timeout (6.2). The period for which
-  it may keep leading without further answers is called its lease.
+- It steps down if a majority has not answered within their election timeouts (6.2). The period for
+  which it may keep leading without further answers is called its lease.
 - It adds or removes one voter at a time. The previous change must be committed first, and so must
   an entry from the leader's own term (4.1, with the correction published on raft-dev in July 2015).
 - It sends entries to the followers while its own disk is still writing them (10.2.1). Its own copy
@@ -91,18 +91,19 @@ class LeaderRole(RaftBase):
         """Return the time at which this leader's lease ends, or -inf if this member is not the
         leader.
 
-        The lease lasts for one election timeout. It starts at the send time of the latest message
-        that a majority has answered. The lease only ensures that a leader steps down promptly after
-        losing its majority. Unlike in some Raft implementations, the lease is never used to serve
-        reads without asking a majority.
+        With each answer, a follower promises to ignore candidates for its election timeout, which
+        the leader counts from the time at which it sent the message. The lease lasts while the
+        promises of a majority do. It only ensures that a leader steps down promptly after losing
+        its majority. Unlike in some Raft implementations, the lease is never used to serve reads
+        without asking a majority.
         """
         if self.role is not Role.LEADER:
             return -math.inf
         config, me, progress = self.log.config, self.node, self.progress
         times = sorted(
-            [math.inf if node == me else progress[node].contact_s for node in config.voters]
+            [math.inf if node == me else progress[node].promised_s for node in config.voters]
         )
-        return times[-config.quorum] + ELECTION_S
+        return times[-config.quorum]
 
     def _check_quorum(self) -> None:
         """Step down if the lease has ended.
@@ -134,8 +135,22 @@ class LeaderRole(RaftBase):
             self._send(Point.SEND_TIMEOUT_NOW, successor, TimeoutNow(self.term))
         self._become_follower(self.term, None, Why.RESIGNED)
 
-    def _heard(self, progress: Progress, sent_us: int) -> None:
-        progress.contact_s = max(progress.contact_s, min(sent_us / 1e6, self._now_s))
+    def heard(self, sender: NodeId, reply: AppendReply | SnapshotReply, now_s: float) -> None:
+        """Renew the lease with a reply in this term, unless the lease has already ended.
+
+        This has no effects, so the caller may use it while it still carries out earlier ones.
+        """
+        progress = self.progress.get(sender)
+        if progress is not None and now_s < self.quorum_until_s():
+            sent_s = min(reply.sent_us / 1e6, now_s)
+            grace_s = reply.grace_ms / 1000 if isinstance(reply, AppendReply) else 0.0
+            progress.contact_s = max(progress.contact_s, sent_s)
+            progress.promised_s = max(progress.promised_s, sent_s + ELECTION_S + grace_s)
+
+    def pulse(self, now_s: float) -> AppendEntries:
+        """Return a heartbeat that is independent of the log (see `AppendEntries`)."""
+        self._now_s = max(self._now_s, now_s)
+        return AppendEntries(self.term, 0, 0, 0, (), self._now_us(), self.grace_ms)
 
     # ---- appending ----
 
@@ -188,11 +203,10 @@ class LeaderRole(RaftBase):
         assert previous_term is not None, (
             f"entry {previous} is before the log's base index {self.log.base_index}"
         )
-        self._send(
-            point,
-            node,
-            AppendEntries(self.term, previous, previous_term, self.commit, entries, self._now_us()),
+        message = AppendEntries(
+            self.term, previous, previous_term, self.commit, entries, self._now_us(), self.grace_ms
         )
+        self._send(point, node, message)
 
     def _now_us(self) -> int:
         """Return the time in microseconds, for a follower to echo in its reply.
@@ -203,8 +217,10 @@ class LeaderRole(RaftBase):
         return max(0, math.floor(self._now_s * 1e6))
 
     def _lead_tick(self) -> None:
-        """Send heartbeats if they are due. A follower that needs a snapshot gets a chunk of the
-        snapshot instead of a heartbeat.
+        """Send heartbeats if they are due.
+
+        A chunk of a snapshot is repeated only after an election timeout. On a slow link, a copy
+        with every heartbeat would fill the queue faster than the link can empty it.
         """
         if self._now_s < self._heartbeat_due_s:
             return
@@ -212,8 +228,10 @@ class LeaderRole(RaftBase):
         for node, progress in self.progress.items():
             if progress.mode is not Mode.SNAPSHOT and progress.next <= self.log.base_index:
                 self._begin_snapshot(node, progress)
-            elif progress.mode is Mode.SNAPSHOT:
+            elif progress.mode is Mode.SNAPSHOT and self._now_s >= progress.chunk_due_s:
                 self._send_chunk(node, progress)
+            elif progress.mode is Mode.SNAPSHOT:
+                self._send(Point.SEND_HEARTBEAT, node, self.pulse(self._now_s))
             else:
                 self._send_entries(Point.SEND_HEARTBEAT, node, progress, ())
 
@@ -223,7 +241,10 @@ class LeaderRole(RaftBase):
         progress = self.progress.get(sender)
         if self.role is not Role.LEADER or progress is None:
             return
-        self._heard(progress, reply.sent_us)
+        self.heard(sender, reply, self._now_s)
+        if not reply.index:
+            # This answers a pulse, so it doesn't show where the logs agree.
+            return
         if not reply.ok:
             self._refused(sender, progress, reply)
             return
@@ -304,13 +325,14 @@ class LeaderRole(RaftBase):
             data,
             self._now_us(),
         )
+        progress.chunk_due_s = self._now_s + ELECTION_S + self.grace_s
         self._send(Point.SEND_SNAPSHOT_CHUNK, node, chunk)
 
     def _snapshot_reply(self, sender: NodeId, reply: SnapshotReply) -> None:
         progress = self.progress.get(sender)
         if self.role is not Role.LEADER or progress is None:
             return
-        self._heard(progress, reply.sent_us)
+        self.heard(sender, reply, self._now_s)
         snapshot = progress.snapshot
         if (
             snapshot is None
@@ -319,8 +341,10 @@ class LeaderRole(RaftBase):
         ):
             return
         advanced = reply.offset > progress.offset
-        # If the reply shows no progress, the chunk is sent again with the next heartbeat. Sending
-        # it at once would multiply duplicate messages.
+        # If the follower has lost chunks, they are sent again from the next heartbeat on. Sending
+        # one at once would multiply duplicate messages.
+        if reply.offset < progress.offset:
+            progress.chunk_due_s = self._now_s
         progress.offset = reply.offset
         if advanced:
             self._send_chunk(sender, progress)
@@ -369,7 +393,7 @@ class LeaderRole(RaftBase):
         Promoting a learner that is far behind could delay commits until it has caught up (4.2.1).
         """
         progress = self.progress.get(node)
-        if progress is None or self._now_s - progress.contact_s >= ELECTION_S:
+        if progress is None or self._now_s >= progress.promised_s:
             return False
         return (
             progress.mode is Mode.REPLICATE

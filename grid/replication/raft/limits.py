@@ -18,10 +18,14 @@ handover. TCP doubles its retransmission delay after each attempt, so such an ou
 connection for 1.7 seconds. For example, a first delay of 0.24 s gives attempts at 0.24, 0.72 and
 1.68 s. The timeout also allows for one heartbeat interval of silence before the outage began.
 """
-ELECTION_SPREAD_S: Final = 1.2
+GRACE_S_MAX: Final = 120.0
+"""The longest grace period, which is the time that a member adds to `ELECTION_S` after it has seen
+delays. It also limits what a faulty member can promise or ask for.
+"""
+ELECTION_SPREAD_S: Final = 0.8
 """The maximum random time that is added to `ELECTION_S`, so that followers do not start elections
-simultaneously. With four followers, the shortest of their random times averages a fifth of this
-value. The first election thus typically starts 2 + 0.24 s after the leader fell silent.
+simultaneously. On a calm grid, every follower thus starts one within 2.8 s of the leader's last
+message, which leaves time to replace an unplugged leader within three seconds.
 """
 DOUBT_S: Final = 0.15
 """The maximum delay before a follower starts an election after its connection to the leader broke.
@@ -63,8 +67,8 @@ LOG_TRAIL_BYTES_MAX: Final = 1 << 20
 They let a follower that is slightly behind catch up without downloading the snapshot.
 """
 SNAPSHOT_CHUNK_BYTES: Final = 256 << 10
-"""The size of the chunks in which a snapshot is sent. Each chunk also acts as a heartbeat, and is
-small enough not to delay other messages for long.
+"""The size of the chunks in which a snapshot is sent. A chunk is small enough not to delay other
+messages for long.
 """
 SNAPSHOT_BYTES_MAX: Final = 64 << 20
 """The maximum size of a snapshot. It is far more than the few MB of a job's state, and far less

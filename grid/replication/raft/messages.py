@@ -27,6 +27,7 @@ from grid.replication.raft.limits import (
     APPEND_ENTRIES_MAX,
     ENTRY_BYTES_MAX,
     ENTRY_OVERHEAD_BYTES,
+    GRACE_S_MAX,
     INDEX_MAX,
     MEMBERS_MAX,
     NODE_BYTES_MAX,
@@ -37,6 +38,7 @@ from grid.replication.raft.limits import (
 Index: TypeAlias = Annotated[int, msgspec.Meta(ge=0, le=INDEX_MAX)]
 Term: TypeAlias = Annotated[int, msgspec.Meta(ge=0, le=INDEX_MAX)]
 Microseconds: TypeAlias = Annotated[int, msgspec.Meta(ge=0, le=1 << 62)]
+GraceMs: TypeAlias = Annotated[int, msgspec.Meta(ge=0, le=int(GRACE_S_MAX * 1000))]
 
 
 class NodeId(codec.Struct, array_like=True, frozen=True, order=True, gc=False):
@@ -193,7 +195,11 @@ class AppendEntries(codec.Struct, array_like=True, frozen=True, gc=False, tag=3)
     """The leader's entries that follow entry `prev_index`. Without entries, it is a heartbeat.
 
     `sent_us` is the leader's time of sending. The reply echoes this time, so the leader can tell
-    how recently a majority of the voters still accepted it as leader.
+    how recently a majority of the voters still accepted it as leader. `grace_ms` is the time that
+    the leader asks the follower to add to its election timeout.
+
+    A heartbeat with a `prev_index` of 0 is a *pulse*. It matches every log and commits nothing, so
+    it may overtake other messages, and it needs no write to the disk on either side.
     """
 
     term: Term
@@ -202,6 +208,7 @@ class AppendEntries(codec.Struct, array_like=True, frozen=True, gc=False, tag=3)
     commit: Index
     entries: Annotated[tuple[Entry, ...], msgspec.Meta(max_length=APPEND_ENTRIES_MAX)] = ()
     sent_us: Microseconds = 0
+    grace_ms: GraceMs = 0
 
 
 class AppendReply(codec.Struct, array_like=True, frozen=True, gc=False, tag=4):
@@ -212,6 +219,9 @@ class AppendReply(codec.Struct, array_like=True, frozen=True, gc=False, tag=4):
     - `index` is the `prev_index` that did not match.
     - `hint_index` is the last index at which the two logs might still agree.
     - `hint_term` is the term of the follower's entry at `hint_index`.
+
+    The follower promises to ignore candidates for `ELECTION_S` plus `grace_ms`, unless it loses its
+    connection to the leader. A reply with an `index` of 0 says nothing about the log.
     """
 
     term: Term
@@ -220,6 +230,7 @@ class AppendReply(codec.Struct, array_like=True, frozen=True, gc=False, tag=4):
     hint_index: Index = 0
     hint_term: Term = 0
     sent_us: Microseconds = 0
+    grace_ms: GraceMs = 0
 
 
 class InstallSnapshot(codec.Struct, array_like=True, frozen=True, gc=False, tag=5):
@@ -267,6 +278,11 @@ RaftMessage: TypeAlias = (
 )
 
 _message_decoder: Final[msgpack.Decoder[RaftMessage]] = msgpack.Decoder(RaftMessage)
+
+
+def is_pulse(message: RaftMessage) -> bool:
+    """Return whether the message is a pulse (see `AppendEntries`)."""
+    return isinstance(message, AppendEntries) and not message.prev_index and not message.entries
 
 
 def encode(value: RaftMessage | Record | Config) -> bytes:

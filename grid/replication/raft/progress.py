@@ -15,7 +15,7 @@ from __future__ import annotations
 import enum
 from collections import deque
 
-from grid.replication.raft.limits import INFLIGHT_APPENDS_MAX, INFLIGHT_BYTES_MAX
+from grid.replication.raft.limits import ELECTION_S, INFLIGHT_APPENDS_MAX, INFLIGHT_BYTES_MAX
 from grid.replication.raft.messages import Entry, Snapshot
 
 
@@ -38,12 +38,14 @@ class Progress:
     __slots__ = (
         "_inflight",
         "_inflight_bytes",
+        "chunk_due_s",
         "contact_s",
         "match",
         "mode",
         "next",
         "offset",
         "paused",
+        "promised_s",
         "snapshot",
     )
 
@@ -56,8 +58,12 @@ class Progress:
         self.snapshot: Snapshot | None = None
         self.offset = 0
         """The number of bytes of `snapshot` that the follower has received."""
+        self.chunk_due_s = now_s
+        """The time at which an unanswered chunk of `snapshot` is sent again."""
         self.contact_s = now_s
         """The send time of the latest message that this follower has answered."""
+        self.promised_s = now_s + ELECTION_S
+        """The time until which this follower has promised to ignore candidates."""
         self._inflight: deque[tuple[int, int]] = deque()
         """The last index and the size of each unanswered message, oldest first."""
         self._inflight_bytes = 0

@@ -208,7 +208,7 @@ def test_snapshot_overtaken_by_the_next() -> None:
     cluster.stabilize(1, 2)
     compact(cluster, 1)
     cluster.drop()
-    cluster.advance(1)
+    cluster.advance(3)  # An unanswered chunk is repeated after an election timeout.
     assert cluster[3].commit == 5
 
 

@@ -12,6 +12,7 @@ import trio.testing
 from grid.protocol.errors import NotLeadingError
 from grid.protocol.messages import Message
 from grid.replication.batch import PATIENCE_S, PENDING_BYTES_MAX
+from grid.replication.raft_loop import HUNG_ROUND_S
 from tests.replication.replica.conftest import Peers
 from tests.replication.replica.world import Host, output
 
@@ -66,18 +67,15 @@ async def test_a_leader_that_slept_does_nothing_before_it_steps_down(
         await world.led(job)
 
 
-async def test_a_stopped_leader_is_replaced_and_follows_when_it_goes_on(
+async def test_a_leader_whose_disk_hangs_is_replaced_and_follows_when_it_goes_on(
     peers: Peers, autojump_clock: object
 ) -> None:
-    """Simulate SIGSTOP for a minute, in which the leader's disk calls hang and messages queue
-    up.
-    """
     async with peers(3) as world:
         job = await world.found()
         host, replica = await world.led(job)
         host.disk.gate = trio.Event()
         replica.propose([output(0, b"a")])
-        after, new = await world.led(job, but=host)
+        after, new = await world.led(job, HUNG_ROUND_S + 3, but=host)
         assert host.said[-1] == ("stepped down", "a majority of the voters did not answer in time")
         await trio.sleep(60)
         assert not replica.leads()

@@ -154,7 +154,7 @@ class Host:
             return None
         return Hello(host.identity.public, b"", (), "", info=placement.hello_info(host.started_s))
 
-    def post(self, peer: PeerId, message: bytes) -> bool:
+    def post(self, peer: PeerId, message: bytes, urgent: bool = False) -> bool:
         host = self.world.by_id[peer]
         if not self.world.linked(self, host):
             return False
@@ -179,6 +179,9 @@ class Host:
             return encode(answer)
 
     def keep(self, peer: PeerId, addresses: Sequence[Address] = ()) -> None:
+        pass
+
+    def tolerate(self, peer: PeerId, silence_s: float) -> None:
         pass
 
     def unkeep(self, peer: PeerId) -> None:

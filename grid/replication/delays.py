@@ -1,0 +1,83 @@
+"""Adapts one Raft member's election timeout to the delays that the member has seen.
+
+The problem: silence is the only sign that a machine was unplugged, but a busy machine or a full
+network link is silent at times too. A short timeout restarts healthy jobs, and a long one leaves
+every job without a leader for long after a real failure.
+
+The approach: long delays rarely come without shorter ones before them. The timeout is therefore
+`DELAY_FACTOR` times the longest recent delay, and at least `ELECTION_S`. The part beyond
+`ELECTION_S` is called the grace period. These count as delays:
+
+- A follower gets a heartbeat late, whether the leader, the network or the follower itself stalled.
+- A replaced leader turns out to be alive. The takeover was needless, and the whole silence counts.
+- A leader gets an answer late, and it needs that answer for its majority.
+- A write to the disk is slow. An election takes two writes, which must fit into one timeout.
+
+A leader asks its followers for its own grace period, and each follower promises at least that.
+
+The invariant: a leader's lease rests only on the promises that it has received, never on its own
+estimate (see `LeaderRole.quorum_until_s`). Members may thus disagree about the timeout, and earlier
+releases, which promise no grace period, can be among them.
+
+For example, a heartbeat arrives 0.5 s late. The follower then waits 4 s for a silent leader, and
+that time falls back towards 2 s while heartbeats are punctual. This module does no I/O.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from grid.replication.raft.limits import ELECTION_S, GRACE_S_MAX, HEARTBEAT_S
+from grid.replication.raft.messages import NodeId
+
+DELAY_FACTOR: Final = 8.0
+"""The ratio of the timeout to the longest recent delay. Delays of up to a quarter of a second,
+which calm machines have too, leave the timeout at `ELECTION_S`.
+"""
+DELAY_S_MAX: Final = 30.0
+"""The longest timeout that delays can cause. A longer silence is ignored, because it was an outage,
+such as a laptop's sleep, and no job should have waited for its end.
+"""
+HALF_LIFE_S: Final = 600.0
+"""The time in which the grace period halves. Stalls that recur every few minutes are remembered."""
+GRACE_S_MIN: Final = 0.05
+"""A grace period that has decayed below this is over."""
+
+
+class Delays:
+    """One member's memory of delays. All times are read from the member's clock."""
+
+    def __init__(self) -> None:
+        self._peak_s = 0.0
+        """The grace period at the time `_peak_at_s`, from which it decays."""
+        self._peak_at_s = 0.0
+        self._leaders: dict[NodeId, float] = {}
+        """The time of the last message from the leader, and from leaders that fell silent."""
+
+    def grace_s(self, now_s: float) -> float:
+        """Return the time to add to `ELECTION_S`."""
+        grace_s: float = self._peak_s * 0.5 ** (max(0.0, now_s - self._peak_at_s) / HALF_LIFE_S)
+        return grace_s if grace_s >= GRACE_S_MIN else 0.0
+
+    def lengthen(self, grace_s: float, now_s: float) -> None:
+        """Raise the grace period to `grace_s`, but not beyond `GRACE_S_MAX`."""
+        if grace_s > self.grace_s(now_s):
+            self._peak_s, self._peak_at_s = min(grace_s, GRACE_S_MAX), now_s
+
+    def saw(self, delay_s: float, now_s: float) -> None:
+        """Record that something took `delay_s` longer than it does on a calm grid."""
+        if delay_s <= DELAY_S_MAX:
+            self.lengthen(min(DELAY_FACTOR * delay_s, DELAY_S_MAX) - ELECTION_S, now_s)
+
+    def heard(self, sender: NodeId, leads: bool, now_s: float) -> None:
+        """Record a message. If its sender led when it was last heard, its silence was a delay."""
+        if (since_s := self._leaders.pop(sender, None)) is not None:
+            self.saw(now_s - since_s - HEARTBEAT_S, now_s)
+        if leads:
+            self._leaders = {
+                node: at_s for node, at_s in self._leaders.items() if now_s - at_s <= DELAY_S_MAX
+            } | {sender: now_s}
+
+    def excuse(self, leader: NodeId) -> None:
+        """Record that `leader` has died or resigned, so that its silence is no delay."""
+        self._leaders.pop(leader, None)
