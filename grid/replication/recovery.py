@@ -38,6 +38,7 @@ from grid.protocol.branches import Branch, Standing
 from grid.protocol.errors import RefusedError
 from grid.protocol.job import JobId
 from grid.protocol.messages import Survey
+from grid.replication.absence import awaited_voters
 from grid.replication.client import ReplicaClient
 from grid.replication.replica import Replica
 from grid.replication.state.snapshot import encode_state
@@ -234,7 +235,8 @@ class QuorumRecovery:
             and not self._led_elsewhere()
         ):
             await self._branch(
-                [PeerId(node.peer) for node, answer in answers.items() if answer.incarnation]
+                [PeerId(node.peer) for node, answer in answers.items() if answer.incarnation],
+                awaited_voters(replica, verdict.missing, answers),
             )
         else:
             await trio.sleep(SURVEY_S)
@@ -250,13 +252,11 @@ class QuorumRecovery:
         lacks = known is not None and known[0][0].lacks(replica.branch.name, *replica.final_end)
         return known is not None and known[2] < RECOVERY_S and not lacks
 
-    async def _branch(self, survivors: list[PeerId]) -> None:
-        """Open a branch that starts from this replica's log."""
+    async def _branch(self, survivors: list[PeerId], awaited: tuple[bytes, ...]) -> None:
+        """Open a branch from this replica's log, which most of `awaited` must join to confirm."""
         replica = self._replica
         raft_log = replica.raft.log
-        provisional = replica.job_state.branched(
-            tuple(node.peer for node in raft_log.config.voters)
-        )
+        provisional = replica.job_state.branched(awaited)
         state, payloads = encode_state(replica.job_state, provisional), replica.uncommitted()
         epoch, version = base(replica, self._knowledge)
         try:

@@ -52,6 +52,7 @@ from dht.core.identity import PeerId
 from grid.protocol.errors import NotLeadingError
 from grid.protocol.messages import Enlist
 from grid.replication import membership
+from grid.replication.absence import DetachedMember
 from grid.replication.client import ReplicaClient
 from grid.replication.placement import newcomers
 from grid.replication.raft.limits import ELECTION_S
@@ -107,6 +108,7 @@ class GroupRepair:
         self._replica = replica
         self._clock = clock
         self._client = client
+        self._detached = DetachedMember(replica)
         self._backoff_until_s: dict[PeerId, float] = {}
         self._replacing_since_s: float | None = None
         self._dropped: NodeId | None = None
@@ -134,7 +136,8 @@ class GroupRepair:
             if self._replica.job_state.outcome is not None:
                 self._dissolve()
             elif self._replica.leads() and membership.is_settled(self._replica.raft):
-                if not (needs and await self._meet(needs)):
+                is_away = self._detached.is_away(now_s, self._client.ages, self._newcomers)
+                if not (is_away or (needs and await self._meet(needs))):
                     await self._repair_members()
             elif not self._replica.leads():
                 self._replacing_since_s = self._dropped = None
