@@ -154,7 +154,8 @@ class Walker:
             found = self._items(part, base)
         elif sort_of(part) is Sort.PLAIN and not is_own(kind) and not _is_namespace(kind):
             # A method, a partial, an iterator or a generator has no attributes for what it holds.
-            return gc.get_referents(part)
+            # The referents of an instance change when its `__dict__` is first read, so we read it.
+            return [*attributes_of(part), *gc.get_referents(part)]
         for name, value in attributes_of(part).items() if kind not in CONTAINERS else ():
             is_cached = isinstance(getattr(kind, name, None), functools.cached_property)
             if not (is_cached or self.is_bookkeeping(name) or (id(part), name) in self.skipped):

@@ -265,7 +265,9 @@ def loading(source: LoopSource) -> list[Any]:
     """Return the call of `resume`, and the statements before the loop that use its result."""
     found: list[Any] = source.before[:1] or [getattr(source.loop, "iter", ast.Pass())]
     for statement in source.before[1:]:
-        if named(statement) & {use.path[-1] for use in uses(*found) if use.way == BIND}:
+        returned = {use.path[-1] for use in uses(*found) if use.way == BIND}
+        is_message = isinstance(statement, ast.Expr) and _callees(statement) & {"info", "print"}
+        if returned & named(statement) and not is_message:
             found.append(statement)
     return found
 

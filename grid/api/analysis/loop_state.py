@@ -201,9 +201,11 @@ class _Scope:
         inside is often a shared constant, such as a configuration, and counts only if it changes.
         """
         walker = self._walker
-        members = walker.parts(state, lambda part: type(part) in CONTAINERS)
         in_place = [state] if self._is_stream else []
-        members = list(filter(_is_mutable, members[len(in_place) :]))
+        # `state` may be None, with a line such as `if saved: model = saved` after `resume`.
+        replaced = [self._value(use.path) for use in uses(*self._loading) if use.way == BIND]
+        held = walker.parts((state, *replaced), _only_holds_values)
+        members = [part for part in held if _is_mutable(part) and id(part) not in map(id, in_place)]
         if not members:
             return {}
         rebound = self._skip(self._rebound)
@@ -222,6 +224,8 @@ class _Scope:
                 parts = walker.parts(value, lambda part: not is_among(part, ends))
                 if shared := keys & {key for part in parts for key in (id(part), memory_of(part))}:
                     found[variable.name] = shared
+                    # `self.optimizer` says more than `self`.
+                    found.pop(variable.name.rpartition(".")[0], None)
         return found
 
     def watches(self, resumed: Any, unknown: Iterable[str]) -> list[tuple[_Variable, Watch]]:
@@ -411,9 +415,20 @@ def _global_generators() -> list[Any]:
     return [getattr(sys.modules.get(module), name, _UNBOUND) for module, name in places]
 
 
+def _only_holds_values(part: Any) -> bool:
+    """Return True for a container, or for a record such as a dataclass without methods."""
+    if not is_own(kind := type(part)) or callable(part):
+        return isinstance(part, (*CONTAINERS, types.SimpleNamespace))
+    members = (item for base in kind.__mro__ for item in vars(base).items())
+    has_methods = any(is_own_function(value) for name, value in members if name[0] != "_")
+    return sort_of(part) is Sort.PLAIN and not has_methods
+
+
 def _is_mutable(part: Any) -> bool:
-    is_constant = type(part) in (*SCALARS, tuple, frozenset, range, object, types.FunctionType)
-    return not is_constant and sort_of(part) not in (Sort.CONSTANT, Sort.SERVICE)
+    is_frozen = getattr(getattr(type(part), "__dataclass_params__", None), "frozen", False)
+    is_constant = type(part) in (*SCALARS, frozenset, range, object, types.FunctionType)
+    is_ignored = sort_of(part) in (Sort.CONSTANT, Sort.SERVICE)
+    return not (is_frozen or is_constant or is_ignored or isinstance(part, tuple))
 
 
 def _is_parameter(part: Any) -> bool:

@@ -300,6 +300,103 @@ WRONG = [
         "model",
         "model = Model()\ni = resume(0)\nwhile True:\n if i == 3: break\n i += 1; model.w += 1; checkpoint(i)",
     ),
+    (
+        "&opt",
+        "model = Model(); opt = Optimizer(model)\ndef train(m, o, start):\n for i in range(start, 3):\n  o.step(); checkpoint((i + 1, m))\nfirst, model = resume((0, model))\ntrain(model, opt, first)",
+    ),
+    (
+        "o",
+        "def train(m, start):\n o = Optimizer(m, True)\n for i in range(start, 3):\n  o.step(); checkpoint((i + 1, m))\nfirst, model = resume((0, Model()))\ntrain(model, first)",
+    ),
+    (
+        "losses",
+        "def train(start):\n losses = []\n for i in range(start, 3):\n  losses.append(i); checkpoint(i + 1)\ntrain(resume(0))",
+    ),
+    (
+        "total",
+        "def train(start):\n total = 0\n for i in range(start, 3):\n  total += 1; checkpoint(i + 1)\ntrain(resume(0))",
+    ),
+    (
+        "model",
+        "model = Model()\ndef epoch(i): model.partial_fit(); checkpoint(i + 1)\nfor i in range(resume(0), 3): epoch(i)",
+    ),
+    (
+        "model",
+        "model = Model()\nfor e in range(resume(0), 3):\n for b in range(2): model.partial_fit()\n if e % 1 == 0: checkpoint(e + 1)",
+    ),
+    (
+        "model",
+        "model = Model()\nfirst = resume(0)\nif first < 3:\n for e in range(first, 3):\n  model.partial_fit(); checkpoint(e + 1)",
+    ),
+    (
+        "model",
+        "model = Model()\nfirst = resume(\n 0\n)\ntry:\n for e in range(first, 3):\n  model.partial_fit(); checkpoint(e + 1)\nfinally: pass",
+    ),
+    (
+        "model",
+        "model = Model()\nfirst = resume(0); print(first)\nfor e in range(first, 3): model.partial_fit(); checkpoint(e + 1)",
+    ),
+    (
+        "model",
+        "model = Model()\nfirst, l = resume((0, []))\nfor e in range(first, 3):\n model.partial_fit(); l.append(model.w); checkpoint((e + 1, l))",
+    ),
+    (
+        "model",
+        "model = Model()\nfirst, w = resume((0, 0))\nprint(w, model.w)\nfor e in range(first, 3):\n model.partial_fit(); checkpoint((e + 1, model.w))",
+    ),
+    (
+        "&model",
+        "model = Model()\nfirst, _ = resume((0, model))\nfor e in range(first, 3):\n model.partial_fit(); checkpoint((e + 1, model))",
+    ),
+    (
+        "&model",
+        "model = Model()\ns = resume({'e': 0, 'model': model})\nfor e in range(s['e'], 3):\n model.partial_fit(); checkpoint({'e': e + 1, 'model': model})",
+    ),
+    (
+        "&opt",
+        "model = Model(); opt = Optimizer(model)\ns = resume({'e': 0, 'model': model})\nmodel = s['model']\nfor e in range(s['e'], 3):\n opt.step(); checkpoint({'e': e + 1, 'model': model})",
+    ),
+    (
+        "&opt",
+        "model = Model(); opt = Optimizer(model)\ns = resume(types.SimpleNamespace(e=0, model=model))\nwhile s.e < 3:\n opt.step(); s.e += 1; checkpoint(s)",
+    ),
+    (
+        "&opt",
+        "model = Model(); opt = Optimizer(model)\ns = resume(None)\nfirst = 0\nif s: first, model = s\nfor e in range(first, 3):\n opt.step(); checkpoint((e + 1, model))",
+    ),
+    (
+        "model",
+        "model = Model()\nfirst = resume(0)\nfor e in range(3):\n if e < first: continue\n model.w += 1; checkpoint(e + 1)",
+    ),
+    (
+        "self.m",
+        "class T:\n def __init__(self): self.i = 0; self.m = Model()\n def run(self):\n  self.i = resume(0)\n  while self.i < 3:\n   self.i += 1; self.m.w += 1; checkpoint(self.i)\nT().run()",
+    ),
+    (
+        "&self.o",
+        "class T:\n def __init__(self): self.m = Model(); self.o = Optimizer(self.m)\n def run(self):\n  f, self.m = resume((0, self.m))\n  for i in range(f, 3):\n   self.o.step(); checkpoint((i + 1, self.m))\nT().run()",
+    ),
+    (
+        "ema",
+        loop(
+            "model = Model(); ema = copy.deepcopy(model)", "model.w += 1; ema.w += model.w", "model"
+        ),
+    ),
+    (
+        "ema",
+        loop(
+            "model = Model()",
+            "model.w += 1; ema.w += model.w",
+            "model",
+            "ema = copy.deepcopy(model)",
+        ),
+    ),
+    ("best", loop("l = 5.0", "l -= 1; best = min(best, l)", "l", "best = float('inf')")),
+    ("c", loop("c = collections.UserDict(a=1)", "c['a'] += 1")),
+    (
+        "&opt",
+        loop("class S: pass\ns = S(); s.m = Model(); opt = Optimizer(s.m)", "opt.step()", "s"),
+    ),
 ]
 RIGHT = [
     loop("total = 0", "total += 1", "total"),
@@ -360,6 +457,15 @@ RIGHT = [
     loop("loss = None", "for b in range(2): loss = b + i\nprint(loss)", after="print(loss)"),
     loop("import enum\nclass C(enum.Enum):\n a = 1", "C(1); C.a"),
     loop("class A: pass", "copy.copy(A())"),
+    "def train(m, start):\n o = Optimizer(m)\n for i in range(start, 3):\n  o.step(); checkpoint((i + 1, m))\nfirst, model = resume((0, Model()))\ntrain(model, first)",
+    "def train(m, n):\n while n < 3:\n  m.w += 1; n += 1; checkpoint((n, m))\nfirst, model = resume((0, Model()))\ntrain(model, first)",
+    "model = Model()\ns = resume({'e': 0, 'model': model})\nmodel = s['model']\nfor e in range(s['e'], 3):\n model.w += 1; checkpoint({'e': e + 1, 'model': model})",
+    loop("import time; t0 = time.time()", "print(time.time() - t0)"),
+    "import time\nlast = time.time()\nfor i in range(resume(0), 3):\n if time.time() - last >= 0:\n  checkpoint(i + 1); last = time.time()",
+    loop("import dataclasses as d; c = k = d.make_dataclass('C', 'n', frozen=True)(1)", "k.n", "c"),
+    loop("c = collections.UserDict(a=1); d = collections.ChainMap(c)", "c['a'], d['a']"),
+    loop("import configparser as p; c = p.ConfigParser(); c['a'] = {'b': '1'}", "c['a']['b']"),
+    loop("xs = [1, 2, 3]; items = iter(xs)", "next(items), len(xs)", "items"),
     # Temporaries
     loop("x = 9; nan = float('nan')", "y = [x for x in (1, nan)]; x = i"),
     loop("model = Model()", "model = Model(); model.partial_fit()", after="print(model)"),
@@ -512,6 +618,12 @@ LIBRARIES = [
         f"{TORCH}{ADAM}\nfirst, model, saved = resume((0, model, opt.state_dict()))\n"
         "opt.load_state_dict(saved)\nfor i in range(first, 3):\n"
         " train(); checkpoint((i + 1, model, opt.state_dict()))",
+    ),
+    (
+        "&opt",
+        f"{TORCH}{ADAM}\nfirst, saved = resume((0, None))\n"
+        "if saved: model = saved[0]; opt.load_state_dict(saved[1])\nfor i in range(first, 3):\n"
+        " train(); checkpoint((i + 1, (model, opt.state_dict())))",
     ),
     ("loader", loop(f"{ALL}; {SEEDED}", EPOCH, "model, opt, sched")),
     (
