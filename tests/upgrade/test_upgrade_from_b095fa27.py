@@ -10,7 +10,7 @@ from grid.replication.state.history import Volume
 from grid.scheduler.actors.record import URGENT_BYTES
 from grid.scheduler.history import fragments
 from grid.scheduler.recorder import INLINE_JOB_BYTES
-from tests.e2e.gates import Gate
+from tests.e2e.gates import GATE, Gate
 from tests.e2e.grids import Grid, runs
 from tests.e2e.reuse.conftest import summary
 from tests.e2e.survival.jobs import NOTE, Diary, Watched, ask, can_come_back, see_each_other
@@ -113,6 +113,18 @@ def cube(number):
 
 print(sum(grid.map(cube, range(20))), flush=True)
 grid.submit(cube, "typo").result()
+"""
+
+LONG_TYPO = f"""{GATE}
+import random
+import grid
+
+def noise(number):
+    return random.Random(number + 1).randbytes({RESULT_BYTES})
+
+print(sum(len(grid.submit(noise, number).result()) for number in range({6 * MAPS})), flush=True)
+gate()
+grid.submit(noise, "typo").result()
 """
 
 
@@ -270,3 +282,23 @@ def test_trace_and_reusable_results_of_an_ended_job_open_whole(tmp_path, release
         # Results are reused only by the version that computed them.
         stale = "0 of 20; not reused: 20 changed packages or Python"
         assert summary(done) == ("20 of 20" if api.__version__ == "0.8.0" else stale)
+
+
+def test_old_peer_reads_the_trace_and_reuses_the_results_of_a_job_with_volumes(tmp_path, release):
+    with Grid(tmp_path) as grid:
+        new, old = Machine(grid, "new", None), Machine(grid, "old", release(THIRD))
+        gate = Gate(tmp_path / "gate")
+        job = new.start().detached(LONG_TYPO, *gate.options)
+        until(lambda: sealed_tasks(new), "the history moves to disk")
+        old.start(new("invite", "--json", "--same-owner").json["invite"])
+        see_each_other([new, old])
+        gate.open()
+        assert old("wait", job).status == 1
+        tasks = until(lambda: old("tasks", job, "--failed", "--json").json["tasks"], "the trace")
+        assert [task["arguments"] for task in tasks] == ["('typo')"]
+
+        done = old.job(LONG_TYPO.rpartition("grid.submit")[0], "--reuse", job, *gate.options)
+        runs(done, f"{6 * MAPS * RESULT_BYTES}\n")
+        count = f"{6 * MAPS:,}"
+        stale = f"0 of {count}; not reused: {count} changed packages or Python"
+        assert summary(done) == (f"{count} of {count}" if api.__version__ == "0.8.0" else stale)
