@@ -57,7 +57,7 @@ def test_recording_adds_and_widens_but_never_drops_or_narrows():
         "key": "string",
     }
     extended = snapshot.extended(recorded, offered)
-    assert extended == recorded | {"new": 2, "a range": [0, 9], "key": "string"}
+    assert extended == recorded | {"new": 2, "a range": [0, 9]}, "a key that was null stays so"
     assert [line.split(":")[0] for line in snapshot.broken(extended, offered)] == [
         "gone",
         "retyped",
