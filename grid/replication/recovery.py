@@ -216,7 +216,8 @@ class QuorumRecovery:
         # The job of a revoked submitter needs a leader only in order to be cancelled.
         strict = replica.spec.options.strict and not replica.is_submitter_revoked
         verdict = judge(replica.node, end, raft_log.config, answers, strict, replica.revoked())
-        self.waiting = _waiting_message(replica, verdict, self._name)
+        lines = _waiting_message(replica, verdict, self._name), replica.explain_takeovers()
+        self.waiting = "; ".join(filter(None, lines))
         log.debug(
             "job %s has no leader (recovery step: %s): %s",
             replica.job.hex()[:8],

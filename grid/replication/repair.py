@@ -62,9 +62,10 @@ from grid.replication.state.events import Confirmed, Needed
 from grid.replication.state.job_state import Provisional
 from grid.replication.survey import RECOVERY_S
 
-SILENT_S: Final = ELECTION_S + 1.0
-"""The silence after which a connected member counts as lost. It is longer than an election timeout,
-so that a brief stall of a disk or an interpreter does not cause a replacement.
+SILENT_S: Final = ELECTION_S + 5.0
+"""The silence after which a connected member counts as lost. The connection to an unplugged machine
+has ended by then, so this applies to a peer that runs but has lost its replica or its disk. It is
+long so that the first stall of a busy machine does not cause a replacement.
 """
 LOST_S: Final = ELECTION_S + 0.3
 """A disconnected member counts as lost after this much silence. Its process is probably dead.

@@ -56,6 +56,18 @@ NO_DELAY_S: Final = 10.0
 """After a member was lost or a new leader took over, events are replicated without the usual
 batching delay for this long. One failure is often followed by others.
 """
+FUTILE_TAKEOVERS: Final = 3
+"""This many takeovers in a row without progress suggest that the takeover itself, such as the
+replay, silences each new leader. Every further one doubles the election timeout until it suffices.
+"""
+PROGRESS: Final = (
+    events.RangeDone,
+    events.TaskFailed,
+    events.Output,
+    events.Checkpointed,
+    events.ActorAnswered,
+)
+"""The events which show that a job advances."""
 log = logging.getLogger(__name__)
 
 
@@ -99,7 +111,7 @@ class Hooks(Protocol):
         """Handle the replacement of `replica.job_state` by a new object from a snapshot."""
 
     def compacting(self, replica: Replica) -> None:
-        """Prepare for a snapshot that discards the applied events. This may block on the disk."""
+        """Prepare for a snapshot that discards the applied events. This runs in a disk thread."""
 
     def took_over(self, replica: Replica, term: int) -> None:
         """Start to lead the job. By now `replica.leads()` is true and `replica.proof` is set."""
@@ -173,6 +185,10 @@ class Replica:
         self.closed = trio.Event()
         self.recruit: PeerId | None = None
         """A peer to add as a voter even if the group is full, but only while this member leads."""
+        self._takeovers = 0
+        """The number of takeovers since the job last made progress."""
+        self._futile_takeovers = 0
+        """The length of the latest run of at least `FUTILE_TAKEOVERS` takeovers, or 0."""
         self._enlister = enlister
         self._hooks = hooks
         self._collect = collect
@@ -299,6 +315,19 @@ class Replica:
         ]
         return max([ELECTION_S + self.raft.grace_s, *promises_s])
 
+    def explain_takeovers(self) -> str:
+        """Return a line for users about recent takeovers without progress, or "" if none were."""
+        grace_s = self.loop.delays.grace_s(self._clock())
+        is_over = self._takeovers < FUTILE_TAKEOVERS
+        if not self._futile_takeovers or (is_over and not grace_s):
+            return ""
+        return (
+            f"the job changed its leader {self._futile_takeovers} times in a row without a new "
+            f"result or output{', and has advanced since' if is_over else ''}. In case the "
+            "machines are only slow, a silent leader is now given "
+            f"{ELECTION_S + grace_s:.0f} s before it is replaced"
+        )
+
     # ---- actions of the leader ----
 
     def propose(self, proposed: Sequence[JobEvent], patient: bool = False) -> int:
@@ -412,7 +441,7 @@ class Replica:
             case fx.ApplySnapshot():
                 await self._restore(effect.snapshot)
             case fx.SnapshotWanted():
-                self._snapshot()
+                await self._snapshot()
             case fx.BecameLeader() | fx.LeaderKnown():
                 self.progress.unpark_all()
             case fx.SteppedDown():
@@ -433,6 +462,10 @@ class Replica:
                         await self._take_needs(event.needs)
                     self.job_state.apply(event)
                     self._hooks.applied(self, event)
+                    if isinstance(event, PROGRESS):
+                        self._takeovers = 0
+            elif entry.kind is Kind.NOOP and entry.term > 1:
+                self._count_takeover()
             self.applied_index = entry.index
             self._batch.applied(entry.index)
             if (
@@ -445,6 +478,14 @@ class Replica:
             elif entry.kind is Kind.CONFIG and self.leads():
                 self._collect(self, self.raft.term)
         self.progress.unpark_all()
+
+    def _count_takeover(self) -> None:
+        self._takeovers += 1
+        if self._takeovers >= FUTILE_TAKEOVERS:
+            self._futile_takeovers = self._takeovers
+            # `lengthen` has a limit that 16 doublings exceed. More could overflow a float.
+            timeout_s = ELECTION_S * 2 ** min(self._takeovers - 1, 16)
+            self.loop.delays.lengthen(timeout_s - ELECTION_S, self._clock())
 
     async def _take_needs(self, needs: tuple[str, ...]) -> None:
         """Record the features that the log requires, and stop the replica if this peer lacks one.
@@ -480,7 +521,7 @@ class Replica:
         self._settled(self)
         self.progress.unpark_all()
 
-    def _snapshot(self) -> None:
+    async def _snapshot(self) -> None:
         # A snapshot lacks the leader's final description of the job, which only the event `Ended`
         # has. The log of an ended job is about to be deleted anyway.
         if self.job_state.outcome is not None:
@@ -493,7 +534,7 @@ class Replica:
                 format_size(len(data)),
             )
             return
-        self._hooks.compacting(self)
+        await self._journal.in_thread(self._hooks.compacting, self)
         self.loop.push(fx.Compacted(self.applied_index, data))
 
     def knows(self, peer: PeerId) -> bool:

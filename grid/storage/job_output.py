@@ -54,7 +54,7 @@ class JobLog:
         self.length = path.stat().st_size if path.exists() else 0
         self._sidecar = path.with_name(path.name + ".missing")
         self._missing = self._load_missing()
-        self._unsynced = self.length > 0
+        self._writes, self._synced_writes = int(self.length > 0), 0
 
     def _load_missing(self) -> RangeSet:
         try:
@@ -98,7 +98,7 @@ class JobLog:
         with self.path.open("r+b" if self.path.exists() else "w+b") as file:
             file.seek(at)
             file.write(data)
-        self._unsynced = True
+        self._writes += 1
         if self._missing.remove(at, at + len(data)):
             self._save_missing()
         self.length = max(self.length, at + len(data))
@@ -132,11 +132,12 @@ class JobLog:
         return list(self._missing)
 
     def sync(self) -> None:
-        """Flush the written output to the disk. Raises OSError."""
-        if self._unsynced:
+        """Flush the written output to the disk. This may run in a thread. Raises OSError."""
+        writes = self._writes
+        if self._synced_writes < writes:
             with self.path.open("rb") as file:
                 sync(file.fileno())
-            self._unsynced = False
+            self._synced_writes = writes
 
 
 class Prints:

@@ -684,3 +684,41 @@ async def test_the_addresses_for_a_newcomer_take_turns_among_the_members(grid: G
         hosts = [host for host, _ in inviter.mesh.grid_addresses()]
         assert hosts == ["own1", other.name, "own2", "public", "own3"]
         await inviter.stop()
+
+
+async def test_tolerated_silence_does_not_end_a_connection(
+    autojump_clock: Any, memory_world: World, grid: Grid
+) -> None:
+    assert memory_world.memory is not None
+    async with peers(memory_world, grid, 2) as (one, two):
+        await one.mesh.connect(two.id)
+        one.mesh.tolerate(two.id, 30)
+        await trio.sleep(3)
+        memory_world.memory.partition(one.name, two.name)
+        await trio.sleep(25)
+        assert one.handler.count("down") == 0
+        await trio.sleep(3)
+        assert one.handler.count("down") == 1
+
+
+async def test_urgent_message_overtakes_the_queues_of_both_sides(
+    autojump_clock: Any, memory_world: World, grid: Grid
+) -> None:
+    async with peers(memory_world, grid, 2) as (one, two):
+        await one.mesh.connect(two.id)
+        await trio.sleep(1)
+        seen: list[bytes] = []
+
+        async def hold(peer: PeerId, message: bytes) -> None:
+            seen.append(message[:6])
+            await trio.sleep(1 if len(message) > 6 else 0)
+
+        two.handler.hold = hold
+        assert one.mesh.post(two.id, bytes(100_000))
+        await trio.sleep(0.5)
+        while one.mesh.post(two.id, bytes(100_000)):
+            pass
+        assert one.mesh.post(two.id, b"first", urgent=True)
+        assert one.mesh.post(two.id, b"second", urgent=True)
+        await trio.sleep(0.25)
+        assert seen == [bytes(6), b"first", b"second"]

@@ -170,6 +170,12 @@ class JobAnswers:
             machines = await self.machines(run, for_progress)
             # Tasks may have started or ended while the machines were asked.
             reasons = explain(run, here, self.jobs.names, machines)
+        if (
+            run.replica is not None
+            and not for_progress
+            and (text := run.replica.explain_takeovers())
+        ):
+            reasons.append(Reason("takeovers", text))
         return reasons + self.refusing(run.spec)
 
     async def reply(self, peer: PeerId, message: Ask) -> Answer:

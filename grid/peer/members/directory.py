@@ -76,9 +76,11 @@ class Directory:
                 await trio.sleep(SAVE_S)
             finally:
                 self._unsaved = trio.Event()
-                with suppress(OSError):
+                # A slow fsync on the peer's own thread would hold up its heartbeats.
+                with suppress(OSError), trio.CancelScope(shield=True):
                     if self._home.joined:
-                        write_file(self._home.machines, codec.encode(list(self._met.values())))
+                        data = codec.encode(list(self._met.values()))
+                        await trio.to_thread.run_sync(write_file, self._home.machines, data)
 
     async def meet_all(self, node: Node, mesh: Mesh) -> None:
         """Connect to the running machines that are not in the directory yet, and record them."""

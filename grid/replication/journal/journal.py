@@ -125,6 +125,8 @@ class Journal:
         self.stuck = False
         """True from the failure of a write until a retry succeeds."""
         self._disk = disk
+        self.in_thread = disk.run
+        """Runs a function that blocks on the disk, without holding up the peer's thread."""
         self.at = at
         self._chain = Chain()
         self._generation = 0
