@@ -8,7 +8,8 @@ parts of this package too. Start with `replicas.py` and `replica.py`.
 - `replicas.py` manages all replicas on this peer, and `store.py` finds their folders on disk.
 - `replica.py` is one replica. It applies the log's events to the job's state.
 - `raft_loop.py` connects Raft to the disk and the network. It uses `batch.py` to pack events into
-  log entries, and `stickiness.py` to protect a working leader from disruption.
+  log entries, `stickiness.py` to protect a working leader from disruption, and `delays.py` to adapt
+  the election timeout.
 - `client.py` sends requests to the replicas on other peers.
 - `placement.py` chooses the peers of a group, `membership.py` computes changes of members, and
   `repair.py` decides when a job's group needs such a change.
