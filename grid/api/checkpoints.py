@@ -215,6 +215,8 @@ class Loop:
             _warn_not_saved(f"the script has more than {BLOBS_MAX} files and stored objects")
             return
         spent.forget()
+        # The checkpoint replaces the record from which a replay took its previews.
+        session.stages.previews.clear()
         span = self._first_call, calls
         session.requests.ask(lambda number: wire.Checkpoint(number, *lists, span), *parts)
 

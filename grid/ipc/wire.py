@@ -773,6 +773,34 @@ class CountEnded(FromChild, tag=70, frozen=True):
     stage: int
 
 
+class Preview(FromChild, tag=120, frozen=True):
+    """Asks for up to `count` of the next unused recorded maps with the function of `stage`, which
+    has no page yet. `Reply.text` is a msgpack list of `Previewed`, in base64.
+    """
+
+    id: int
+    stage: int
+    count: int
+
+
+class Previewed(msgspec.Struct, array_like=True, frozen=True):
+    """A recorded map that has one small segment, and a small result for each task."""
+
+    index: int
+    """The stage's index in the job."""
+    arguments: bytes
+    results: list[tuple[int, int, int, bytes]]
+    """The `lo`, `hi`, `skip` and body of each `Result` that the peer would send."""
+
+
+class Repeated(FromChild, tag=121, frozen=True):
+    """Ends a stage that has no page, because it has taken the results of `Previewed.index`."""
+
+    stage: int
+    fn: int
+    index: int
+
+
 class Need(FromChild, tag=61, frozen=True):
     """Declares that the job uses an optional protocol feature. The peer replies once the job is
     allowed to use the feature.

@@ -147,9 +147,14 @@ class Ledger:
 
     def remove(self, index: int) -> None:
         """Remove a stage that `finished` has listed, and add its counts to `dropped`."""
-        stage, (first, done, failed) = self._stages.pop(index), self.dropped
+        stage = self._stages.pop(index)
         del self._finished[index]
-        self.dropped = index if first < 0 else first, done + stage.done, failed + stage.failed
+        self.sum_up(index, stage.done, stage.failed)
+
+    def sum_up(self, index: int, done: int, failed: int) -> None:
+        """Add the counts of a stage that is not in the ledger to `dropped`."""
+        first, done_before, failed_before = self.dropped
+        self.dropped = index if first < 0 else first, done_before + done, failed_before + failed
 
     def open_stage(
         self,

@@ -17,6 +17,7 @@ scheduler, and sends the results back.
 
 from __future__ import annotations
 
+import base64
 from collections.abc import Callable, Sequence
 from itertools import accumulate
 from typing import TYPE_CHECKING
@@ -25,7 +26,7 @@ import msgspec
 from blake3 import blake3
 
 from grid.ipc import wire
-from grid.protocol import limits
+from grid.protocol import codec, limits
 from grid.protocol.errors import RefusedError
 from grid.protocol.resources import GPUS_MAX
 from grid.protocol.signed import StageOptions
@@ -44,6 +45,8 @@ Post = Callable[[wire.ToChild, Payload], None]
 """Sends a frame and its body to the process, without waiting."""
 DIGEST_THREADS_BYTES = 1 << 20
 """A segment of at least this size is hashed on all cores."""
+PREVIEW_STAGES_MAX = 64
+"""The most stages in one answer to `wire.Preview`. Reading them takes a few milliseconds."""
 
 
 class Producer(StageOwner):
@@ -124,6 +127,13 @@ class Producer(StageOwner):
             case wire.CountEnded(number, stage):
                 state = self._stage(stage)
                 self._post(wire.Reply(number, text=f"{state.done} {state.failed}"), b"")
+            case wire.Preview(number, stage, count):
+                self._post(wire.Reply(number, text=self._preview(stage, count)), b"")
+            case wire.Repeated(stage, fn, index) if fn in self._functions and not self._nested:
+                self._unopened.pop(stage, None)
+                self._removed = max(self._removed, stage)
+                if self._replayer is not None:
+                    self._replayer.repeated(self._functions[fn].same, index)
             case wire.ActorCalls():
                 self._actors.call(self.link, message)
             case wire.ActorDone() | wire.ActorSnapshot() | wire.ActorDiverged():
@@ -166,6 +176,14 @@ class Producer(StageOwner):
         number = self._numbers.pop(index)
         del self._stages[number]
         self._removed = max(self._removed, number)
+
+    def _preview(self, number: int, count: int) -> str:
+        """Return the answer to `wire.Preview`."""
+        found: list[wire.Previewed] = []
+        if self._replayer is not None and number in self._unopened and not self._nested:
+            function = self._functions[self._unopened[number].fn]
+            found = self._replayer.preview(function.same, min(count, PREVIEW_STAGES_MAX))
+        return base64.b64encode(codec.encode(found)).decode()
 
     def _lacks(self, number: int) -> bool:
         return number not in self._stages and number not in self._unopened

@@ -6,6 +6,7 @@ no scheduling and knows no other peers, so its results are the reference for a r
 
 from __future__ import annotations
 
+import base64
 import contextlib
 import hashlib
 import os
@@ -17,6 +18,8 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
+
+import msgspec
 
 from grid.api import refs
 from grid.api.pickling import serialize
@@ -57,6 +60,8 @@ class FakePeer:
         self.release.set()
         self.inputs: dict[str, bytes] = {}
         self.manifest: list[Any] = []
+        self.recorded: list[wire.Previewed] = []
+        """The unused maps of an earlier run. A map that is sent as usual uses up the first."""
         self.fail_next: list[wire.Failure] = []
         self._channel = Channel(ours, wire.from_child_decoder)
         self._functions: dict[int, Any] = {}
@@ -141,6 +146,11 @@ class FakePeer:
                 self.post(wire.Reply(id_, path=str(known)))
             case wire.Need(id_, "futures"):
                 self.post(wire.Reply(id_))
+            case wire.Preview(id_, _, count):
+                preview = msgspec.msgpack.encode(self.recorded[:count])
+                self.post(wire.Reply(id_, text=base64.b64encode(preview).decode()))
+            case wire.Repeated(index=index):
+                assert self.recorded.pop(0).index == index
             case wire.CountSlots(id_):
                 self.post(wire.Reply(id_, text="3", warning=self.slots_warning))
             case wire.ListInputs(id_):
@@ -167,6 +177,7 @@ class FakePeer:
         assert len(page.counts) == len(page.lengths)
         if page.counts:
             self.pages.append(page)
+            del self.recorded[:1]
         offset, first = 0, page.first
         for count, length in zip(page.counts, page.lengths, strict=True):
             self._work.append((page.stage, first, data[offset : offset + length], count))

@@ -85,6 +85,8 @@ class OpenStages:
         when another machine takes over its job. Using the same sizes makes it cheaper to match
         tasks with their recorded results.
         """
+        self.previews: dict[str, Any] = {}
+        """In a replay, the `grid.api.stages.previews.Preview` of each name of a mapped function."""
         self.count = 0
         """The number that the next stage will get."""
         self._unread: dict[Stage, None] = {}

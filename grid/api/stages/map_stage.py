@@ -33,6 +33,7 @@ from grid.api.pickling import exceptions, serialize, unsendable
 from grid.api.session import task_output
 from grid.api.session.session import Session
 from grid.api.stages.outcomes import Failure, Outcome, open_results
+from grid.api.stages.previews import Preview
 from grid.api.stages.stage import SEGMENT_BYTES, Stage
 from grid.ipc import segment_format, wire
 
@@ -132,6 +133,7 @@ class MapStage(Stage):
         super().__init__(session, function, iterables, name, ordered, options, kind)
         session.stages.maps.add(self)
         self._cuts = session.stages.recorded_cuts.take(name, ordered)
+        self._is_previewable = ordered and len(self._cuts) == 1 and not session.judge
         if self._cuts:
             # A replay ends a segment before it knows whether the input ends there too. Without
             # this delay, each small map would need a second page to say so.
@@ -236,6 +238,26 @@ class MapStage(Stage):
                 or time.monotonic() - self._flushed_at > FLUSH_S
             ):
                 self._send_page(cut=False)
+
+    def _send_page(self, final: bool = False, cut: bool = True) -> None:
+        """Send a page, unless it is a whole map whose results a preview can supply."""
+        session, previews = self.session, self.session.stages.previews
+        if self._flushed or session.worker or not session.setup.replay:
+            super()._send_page(final, cut)
+            return
+        preview = previews.get(self.name) or previews.setdefault(self.name, Preview())
+        arguments = None
+        if final and self._is_previewable:
+            self._cut()
+            if len(self._segments) == 1 and self._segment_bytes <= SEGMENT_BYTES:
+                arguments = b"".join(self._segments[0][0])
+        with preview.lock:
+            if (found := preview.take(session, self.number, self._lease, arguments)) is None:
+                super()._send_page(final, cut)
+                return
+        self._segments, self.total = [], self.sent
+        for lo, hi, skip, body in found.results:
+            self.on_result(lo, hi, bytearray(body), "", skip)
 
     # ---- what arrives ----
 

@@ -50,11 +50,12 @@ from grid.replication.state.actors import SCRIPT
 from grid.replication.state.events import RangeDone, TaskFailed, Where
 from grid.replication.state.job_state import JobState
 from grid.replication.state.records import Piece, StageRecord, among
+from grid.scheduler.history.fragments import Fragment
 from grid.scheduler.replay.calls import Arguments, Call, Pool
 from grid.scheduler.replay.entries import Entry, entries, known_count, pieces
 from grid.scheduler.replay.items import Keys, kind_of
 from grid.scheduler.replay.order import Order
-from grid.scheduler.replay.record import Kind, Parent, Record
+from grid.scheduler.replay.record import Kind, Parent, Record, kept_count
 
 POOL_CALLS_MAX: Final = 32_768
 """A call that has moved is looked for among this many of the earliest unused calls of its function.
@@ -215,6 +216,33 @@ class RecordMatcher:
         self._kinds.pop(stage, None)
         self._used.pop(stage, None)
         self._blobs.pop(stage, None)
+
+    def upcoming(self, function: bytes, count: int) -> Iterator[Fragment]:
+        """Yield up to `count` stages that the script's next ordered maps of `function` would
+        continue, as long as they are *plain*: each has one segment, which is in the record itself
+        like all of its results, and no task has stored a blob.
+        """
+        for each in self.record.upcoming((function, True, None), count):
+            piece, results = each.segments[0], each.results
+            if (
+                (piece.lo, piece.hi, piece.count) != (0, each.hi, each.hi)
+                or not isinstance(piece.arguments, bytes)
+                or not all(isinstance(done.result, bytes) for done in results)
+                or kept_count(results) != each.hi
+                or each.opened.stage in self._blobs
+            ):
+                return
+            yield each
+
+    def use_up(self, function: bytes, stage: int) -> Fragment | None:
+        """Use all results of the first stage that `upcoming` yields, if it is `stage`."""
+        whole = next(self.upcoming(function, 1), None)
+        if whole is None or whole.opened.stage != stage:
+            return None
+        self.record.take((function, True, None), (whole.hi, whole.segments[0].digest))
+        self.record.spend(stage)
+        self._accounted += whole.hi
+        return whole
 
     def _used_in(self, stage: int) -> int:
         return self._used[stage].count if stage in self._used else 0

@@ -71,6 +71,12 @@ class Record:
                 return index
         return free.pop(0) if free and first is not None else None
 
+    def upcoming(self, kind: Kind, count: int) -> Iterator[Fragment]:
+        """Yield the sealed fragments of the earliest `count` stages of this kind that are still
+        free, in order. Stop at the first stage that doesn't consist of a single fragment.
+        """
+        return iter(())
+
     def knows(self, stage: int) -> bool:
         """Return True if the stage is recorded."""
         return stage in self.live

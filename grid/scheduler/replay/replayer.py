@@ -24,14 +24,16 @@ import logging
 from collections.abc import Sequence
 from dataclasses import dataclass
 from itertools import accumulate, groupby
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, cast
 
 import trio
 
+from dht.core.identity import PeerId
 from grid.ipc import segment_hints, wire
 from grid.ipc.phrases import plural
 from grid.ipc.ranges import RangeSet, TaskRange
 from grid.protocol import limits
+from grid.protocol.errors import RefusedError
 from grid.protocol.job import Stored
 from grid.replication.state.events import DIGEST_BYTES, RangeDone, Redo, TaskFailed, Where
 from grid.scheduler.replay.matching import Reuse
@@ -59,6 +61,8 @@ COMPARE_S: Final = 5.0
 """The script's process has this long to compare two segments. The limit is needed because the
 process may be too busy running the script to answer.
 """
+PREVIEW_BYTES_MAX: Final = 512 << 10
+"""The limit on the arguments and results in one preview, which must fit into a frame's header."""
 QUIET_SWEEPS_MAX: Final = 2
 """The recorded order is abandoned after this many calls of `Replayer.sweep` without progress."""
 log = logging.getLogger(__name__)
@@ -174,6 +178,32 @@ class Replayer:
         """Note that the scheduler removes a stage, whose tasks are all settled and delivered."""
         self._replay.forget(stage.index, stage.cancelled)
         self._unsealer.forget(stage.index)
+
+    def preview(self, function: bytes, count: int) -> list[wire.Previewed]:
+        """Return up to `count` of the next recorded maps of `function`. See `wire.Preview`."""
+        found, size = [], 0
+        for each in self._replay.upcoming(function, count):
+            arguments = cast(bytes, each.segments[0].arguments)
+            results = [
+                (done.lo, done.hi, done.lo - done.first, cast(bytes, done.result))
+                for done in each.results
+            ]
+            size += len(arguments) + sum(len(result[3]) for result in results)
+            if size > PREVIEW_BYTES_MAX:
+                break
+            found.append(wire.Previewed(each.opened.stage, arguments, results))
+        return found
+
+    def repeated(self, function: bytes, stage: int) -> None:
+        """Count a previewed stage, whose results the script has taken, as finished and removed."""
+        scheduler = self._scheduler
+        if (whole := self._replay.use_up(function, stage)) is None:
+            raise RefusedError(f"stage {stage} is not the next recorded map of its function")
+        scheduler.ledger.opened.add(stage, stage + 1)
+        scheduler.ledger.sum_up(stage, whole.hi, 0)
+        for done in whole.results:
+            scheduler.tallies[PeerId(done.peer)].done += done.hi - done.lo
+        scheduler.changed()
 
     def knows(self, stage: int) -> bool:
         """Return True if the record has this stage."""

@@ -180,6 +180,14 @@ class SealedRecord(Record):
             return int(stage)
         return None
 
+    def upcoming(self, kind: Kind, count: int) -> Iterator[Fragment]:
+        free = "SELECT stage, total FROM stages WHERE is_free AND kind = ? ORDER BY stage LIMIT ?"
+        for stage, total in self._query(free, _key(kind), count):
+            found = self.fragments(stage, 0, total or 0) if stage not in self.live else []
+            if len(found) != 1 or (found[0].lo, found[0].hi) != (0, total):
+                return
+            yield found[0]
+
     def knows(self, stage: int) -> bool:
         return bool(self._query("SELECT 1 FROM stages WHERE stage = ?", stage))
 

@@ -155,3 +155,24 @@ def test_numbers_of_a_generator_give_the_same_bytes_however_they_were_taken(batc
     assert b"".join(bytes(part) for part in writer.finish()[0]) == segment(
         [*values, "text", 7, (1,), 8]
     )
+
+
+def test_small_maps_take_previewed_results_unless_they_differ(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # However busy the machine is, each map must be sent as one page.
+    monkeypatch.setattr(map_stage, "FLUSH_S", 600.0)
+    hints = [segment_hints.StageCuts("repr", True, (2,))] * 20
+    with driving(tmp_path / "peer", replay=recorded(tmp_path, *hints)) as peer:
+        for index in range(20):
+            writer = serialize.ResultWriter()
+            for value in ("skipped", index, -index):
+                writer.add(value)
+            body = b"".join(writer.finish()[0])
+            peer.recorded.append(wire.Previewed(index, segment(["a", "b"]), [(0, 2, 1, body)]))
+        found = [list(grid.map(repr, ["a", "c" if i == 9 else "b"])) for i in range(20)]
+        # After a difference, one more map is sent as usual.
+        assert found[9:11] == [["'a'", "'c'"], ["'a'", "'b'"]]
+        assert found[:9] + found[11:] == [[i, -i] for i in range(20) if i not in (9, 10)]
+        assert len(peer.pages) == 2
+        assert [each.count for each in peer.of(wire.Preview)] == [1, 2, 4, 8, 1, 2, 4, 8]
