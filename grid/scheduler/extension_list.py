@@ -55,7 +55,8 @@ def start_extensions(
     from grid.scheduler.verify.gate import VerifyReport
 
     if isinstance(recorder := scheduler.recorder, EventRecorder) and copies is not None:
-        extensions.append(Sealer(run, recorder, scheduler.ledger, place.data, checkpoints.free))
+        store = place.data.store
+        extensions.append(Sealer(run, recorder, scheduler.ledger, store, checkpoints.free))
     return [
         *extensions,
         Reuse(scheduler, place, nursery, run),

@@ -20,7 +20,7 @@ from grid.storage.blobs.blob import StoreFull
 
 if TYPE_CHECKING:
     from grid.scheduler.ledger import Ledger
-    from grid.storage.job_blobs import JobData
+    from grid.storage.blobs.store import BlobStore
 
 SEAL_EVENTS: Final = 8_000
 """Finished work is sealed after this many events. A short job never gets that far."""
@@ -42,7 +42,7 @@ class Sealer(Extension):
         run: Run,
         recorder: EventRecorder,
         ledger: Ledger,
-        data: JobData,
+        store: BlobStore,
         delete: Callable[[list[bytes]], Awaitable[None]],
     ) -> None:
         """`delete` deletes blobs once the events so far are committed."""
@@ -52,29 +52,34 @@ class Sealer(Extension):
         self._run, self._replica, self._copies = run, run.replica, run.copies
         self._recorder = recorder
         self._ledger = ledger
-        self._data = data
+        self._store = store
         self._delete = delete
         for volume in self._replica.job_state.history.volumes:
             self._copies.add(volume.blob, volume.size, vital=True)
 
+    @property
+    def _progress(self) -> int:
+        """A number that grows with each event, and with each stage that a replay passes."""
+        return self._recorder.appended + self._ledger.opened.count
+
     async def _watch(self) -> None:
         recorder, state = self._recorder, self._replica.job_state
-        # What earlier leaders have left in the state counts as new events.
-        since, inline_bytes = -sum(stage.rows for stage in state.stages.values()), 0
-        checkpoints = 0
+        checkpoints, since, inline_bytes = -1, 0, 0
         with contextlib.suppress(NotLeadingError):
             while True:
                 await trio.sleep(LOOK_S)
                 if recorder.checkpoints != checkpoints:
-                    checkpoints = recorder.checkpoints
-                    since = recorder.appended - sum(stage.rows for stage in state.stages.values())
-                events = recorder.appended - since
+                    # What a checkpoint or an earlier leader has left in the state counts as new.
+                    checkpoints, inline_bytes = recorder.checkpoints, 0
+                    await recorder.flushed()
+                    since = self._progress - sum(stage.rows for stage in state.stages.values())
+                events = self._progress - since
                 is_due = (
                     events >= SEAL_EVENTS
                     or state.inline_bytes - inline_bytes >= INLINE_JOB_BYTES // 2
                 )
                 if is_due and await recorder.allows_history(events >= URGENT_EVENTS):
-                    since = recorder.appended
+                    since = self._progress
                     try:
                         while await self._seal():
                             pass
@@ -86,7 +91,7 @@ class Sealer(Extension):
 
     async def _seal(self) -> bool:
         """Write one volume. Return True if more finished work may be waiting."""
-        recorder, ledger, data = self._recorder, self._ledger, self._data
+        recorder, ledger, store = self._recorder, self._ledger, self._store
         # The state lags behind the ledger. Once the events up to this moment are applied, nothing
         # changes the record of the tasks that are settled at this moment.
         settled = {stage.index: stage.settled.copy() for stage in ledger.live}
@@ -96,8 +101,8 @@ class Sealer(Extension):
         if not draft.fragments:
             return False
         merged = await self._mergeable()
-        volume = await data.store.disk.run(fragments.encode, draft.fragments, merged.values())
-        blob = bytes(await data.store.put(volume, durable=True, owner=data.owner))
+        volume = await store.disk.run(fragments.encode, draft.fragments, merged.values())
+        blob = bytes(await store.put(volume, durable=True, owner=recorder.owner))
         if recorder.checkpoints == checkpoints and recorder.keep is not None:
             await recorder.keep({blob: len(volume)})
         # A checkpoint deletes the blobs that the state doesn't name, which includes the new one.
