@@ -103,6 +103,11 @@ HISTORY: Final = "history"
 replicas need this feature, and peers without it can still run the job's tasks.
 """
 
+DETACH: Final = "detach"
+"""In a group of two, the peer continues at once when the machine that the log names as detached
+falls silent. See `grid.replication.absence`.
+"""
+
 ABILITIES: Final[dict[str, str]] = {
     PREPARE: "prepare a job's packages ahead of a takeover",
     FORGET: "remove a job when its owner types `grid forget`",
@@ -128,6 +133,7 @@ ABILITIES: Final[dict[str, str]] = {
     REUSE: "take part in jobs that were submitted with --reuse",
     FUTURES: "take part in jobs that pass futures as arguments",
     HISTORY: "keep the log of a job that has made very many calls",
+    DETACH: "continue a job without delay when the only other machine is switched off",
 }
 """Each feature of this release, with a phrase that completes "this machine can't ..." in messages.
 In a takeover, another machine starts to run a job's script, for example after a crash.

@@ -47,9 +47,8 @@ class Story(world.World):
             self.checks.leaks()
             self.nursery.cancel_scope.cancel()
 
-    async def detach(self, **options):
-        """Submit the job as `grid submit -d` does. Return what the user is told."""
-        archive, told = self.folder / "job.tar", {}
+    def submission(self, **options):
+        archive = self.folder / "job.tar"
         world._pack(archive, f'["{JOB.program}", {JOB.tasks}, {JOB.mean_s}]'.encode())
         submission = {
             "name": "job",
@@ -58,8 +57,11 @@ class Story(world.World):
             "code": str(archive),
             "python": python_minor(),
         }
-        submission |= {"env": {"TOKEN": "sealed"}, "options": {"alone-after": 5.0, **options}}
-        params = {"submission": submission, "detach": True}
+        return submission | {"env": {"TOKEN": "sealed"}, "options": {"alone-after": 5.0, **options}}
+
+    async def detach(self, **options):
+        """Submit the job as `grid submit -d` does. Return what the user is told."""
+        params, told = {"submission": self.submission(**options), "detach": True}, {}
         await self.hosts[0].ask("submit", params, lambda name, data, body: told.update(data))
         self.job = SimJob(
             0, JOB, serial(JOB.program, JOB.tasks, JOB.mean_s), self.hosts[0], told["job"]

@@ -20,6 +20,7 @@ from grid.peer.network.checkup import Checkup
 from grid.peer.network.locations import Whereabouts
 from grid.peer.policy.refusals import refusals
 from grid.peer.router import MessageRouter
+from grid.peer.takeover.detaching import Detaching
 from grid.peer.upkeep import Upkeep
 from grid.peer.usage.accounts import Accounts
 from grid.peer.watching.polls import Polls
@@ -78,6 +79,7 @@ class Parts:
             node,
             lead.owner_requests,
             net.releases,
+            Detaching(lead.hosted, lead.led.candidates, net.inventory, lead.manners.neighbours),
         )
         self.settings = Settings(
             local.home, profile, work.services, work.helper, lead.manners.apply

@@ -38,7 +38,7 @@ from grid.ipc.control_client import ControlError
 from grid.peer.commands.follower import Follower
 from grid.peer.control import Call
 from grid.peer.params import bad_request
-from grid.peer.takeover.standby import until_standby
+from grid.peer.takeover.detaching import Detaching
 from grid.protocol.errors import PeerError
 from grid.protocol.job import FAILED, JobId
 from grid.scheduler.summary import machines_in
@@ -81,6 +81,7 @@ class Commands:
     node: Node
     owner_requests: OwnerRequests
     releases: Releases
+    detaching: Detaching
 
     def declare(self, wiring: Wiring) -> None:
         """Handle the commands that start, follow and manage jobs."""
@@ -128,17 +129,21 @@ class Commands:
             await call.event("accepted", Accepted(job.hex()))
             for note in self.submissions.notes(spec):
                 await call.event("note", Note(note))
-            await self._follow(call, job, {})
+            try:
+                await self._follow(call, job, {})
+            finally:
+                # If the job is still running, the user has stopped watching it.
+                self.detaching.later(job)
             return
         await call.event("submitted", Accepted(job.hex()))
 
-        async def report_missing(missing: int) -> None:
-            await call.event("copying", Copying(missing))
+        async def report(missing: int | None) -> None:
+            if missing is None:
+                await call.event("preparing")
+            else:
+                await call.event("copying", Copying(missing))
 
-        warning, reasons = await self.hosted.durable(job, report_missing), list[str]()
-        if not warning:
-            await call.event("preparing")
-            warning, reasons = await until_standby(self.led.candidates, job)
+        warning, reasons = await self.detaching.detach(job, report)
         if warning:
             await call.event("note", Note(warning))
         copies = [] if warning else [self.presence.name(peer) for peer in self.hosted.copies(job)]

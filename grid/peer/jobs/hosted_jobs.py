@@ -351,6 +351,15 @@ class HostedJobs:
         self, job: JobId, output: JobOutput, history: bytes, fd: int, name: str, at: int
     ) -> bool:
         """Fetch the output at offset `at` from any replica that has it. Return True on success."""
+        # The state of the replica here has the start of the output, even if the disk was full.
+        replica = self.replicas.get(job)
+        if (
+            replica is not None
+            and replica.branch.name == history
+            and (kept := replica.job_state.output[fd][at:])
+        ):
+            output.write_at(fd, at, bytes(kept))
+            return True
         params = {
             "stdout": -1,
             "stderr": -1,

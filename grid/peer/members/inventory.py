@@ -226,6 +226,12 @@ class Inventory:
 
     # ---- one other machine ----
 
+    async def account(self, peer: PeerId) -> Occupancy | None:
+        """Ask one machine for its current account. Return None if it doesn't answer in time."""
+        with trio.move_on_after(SURVEY_S):
+            return await self._ask(peer)
+        return None
+
     async def _connect_and_ask(self, peer: PeerId) -> Occupancy | None:
         with suppress(TransportError):
             await self._mesh.connect(peer, [self._far[peer].address] if peer in self._far else ())

@@ -30,8 +30,8 @@ from __future__ import annotations
 
 import errno
 import time
-from collections.abc import Awaitable, Callable
-from contextlib import suppress
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager, suppress
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
@@ -64,6 +64,10 @@ STARTABLE: Final = "startable"
 """The key of a note in the log, whose value is `YES` once a machine was able to start the job."""
 YES: Final = b"yes"
 NO: Final = b""
+DELAY_S: Final = 5.0
+"""The longest time that a script waits for a planned handover before it starts here. A script that
+has started runs again on the next leader, and repeats its side effects.
+"""
 
 
 def note_startable(replica: Replica) -> None:
@@ -101,6 +105,7 @@ class ReplicatedRun(JobRun):
     _was_running = False
     """True if, before this run began, an earlier leader had announced the job as running."""
     _has_timer = False
+    _may_start: trio.Event | None = None
     _code = ""
     """The error code of the outcome if the job fails for lack of a machine."""
     _exit_code: int | None = None
@@ -162,6 +167,21 @@ class ReplicatedRun(JobRun):
         )
 
     # ---- starting ----
+
+    @contextmanager
+    def delayed_start(self) -> Iterator[None]:
+        """Keep the script from starting during a `with` block, but for at most `DELAY_S`."""
+        self._may_start = may_start = trio.Event()
+        try:
+            yield
+        finally:
+            may_start.set()
+
+    @property
+    def is_concluding(self) -> bool:
+        """True once the script has exited or the job was ended, so that moving it gains nothing."""
+        driver = self._execution.driver
+        return self.is_ending or (driver is not None and driver.exited.is_set())
 
     async def _attempt(self) -> Outcome | None:
         """Run the job and return its outcome, or return None if this machine failed to run it."""
@@ -230,6 +250,9 @@ class ReplicatedRun(JobRun):
     ) -> Outcome:
         """Run the script. Raises DiskError if it or a task has failed because of this disk."""
         note_startable(self.replica)
+        if self._may_start is not None:
+            with trio.move_on_after(DELAY_S):
+                await self._may_start.wait()
         if not self._can_move:
             return await super()._drive(place, scheduler, nursery)
         place.runner.supervisor.blame_machine = partial(blame_disk, place.folder)

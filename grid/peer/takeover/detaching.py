@@ -1,0 +1,131 @@
+"""Prepares a job for the loss of this machine, when its user detaches from it.
+
+The user detaches with `grid submit -d`, or by ending a `grid submit` that shows the job. The
+machine may be switched off once these steps have succeeded:
+
+1. Most replicas have the job's files (`detach_wait.py`).
+2. Another voter has shown that it can start the job (`standby.py`).
+3. Some other machine runs tasks.
+4. If the job has only two voters, the other one leads it, and the log names this machine as
+   detached. The other voter then needs no majority to continue (see `grid.replication.absence`).
+   A larger group simply elects a new leader when this machine goes.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from contextlib import nullcontext, suppress
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Final
+
+import trio
+
+from dht.core.identity import PeerId
+from grid.peer.takeover.replicated_run import ReplicatedRun
+from grid.peer.takeover.standby import until_standby
+from grid.peer.takeover.successors import PAUSE_S_MIN, REASONS_MAX, Candidates
+from grid.protocol import features
+from grid.protocol.errors import NotLeadingError
+from grid.protocol.job import JobId, JobSpec
+from grid.replication.absence import DETACHED
+from grid.replication.state.events import Noted
+
+if TYPE_CHECKING:
+    from grid.peer.jobs.hosted_jobs import HostedJobs
+    from grid.peer.members.inventory import Inventory
+    from grid.peer.rest.neighbours import Neighbours
+
+HAND_OVER_S: Final = 5.0
+"""The time that the other voter gets to take over. If it is slower, it does so when this machine
+goes, which delays the job by a few seconds.
+"""
+BUSY_S: Final = 30.0
+"""The job stays here if a task has run here for this long, because moving would end that task."""
+
+
+@dataclass
+class Detaching:
+    """Takes the steps after which a job no longer needs this machine."""
+
+    hosted: HostedJobs
+    candidates: Candidates
+    inventory: Inventory
+    neighbours: Neighbours
+
+    def later(self, job: JobId) -> None:
+        """Take the steps in the background if the job has two voters. Nobody hears the result."""
+
+        async def ignore(missing_bytes: int | None) -> None:
+            pass
+
+        if self._pair(job) is not None:
+            self.hosted.nursery.start_soon(self.detach, job, ignore)
+
+    async def detach(
+        self, job: JobId, report: Callable[[int | None], Awaitable[None]]
+    ) -> tuple[str, list[str]]:
+        """Return a warning, which is "" if this machine may be switched off, and further remarks.
+
+        `report` gets the number of bytes that remain to be copied, and None once all are copied.
+        """
+        pair = self._pair(job)
+        with pair[0].delayed_start() if pair else nullcontext():
+            if warning := await self.hosted.durable(job, report):
+                return warning, []
+            await report(None)
+            warning, remarks = await until_standby(self.candidates, job)
+            held = self.candidates.jobs.hosted.get(job)
+            if warning or held is None or held.output.outcome is not None:
+                return warning, remarks
+            if idle := await self._why_all_idle(held.spec):
+                return "leave this machine on: no other machine will run the job's tasks", idle
+            if pair := self._pair(job):
+                await self._hand_over(*pair)
+            return "", self._remarks_on_release(job)
+
+    def _pair(self, job: JobId) -> tuple[ReplicatedRun, PeerId] | None:
+        """Return the job's run here and its only other voter, if that can continue alone."""
+        run = self.candidates.jobs.running(job)
+        if not isinstance(run, ReplicatedRun) or run.spec.options.strict:
+            return None
+        others = self.hosted.copies(job)
+        return (run, others[0]) if len(others) == 1 and self._is_recent(others[0]) else None
+
+    def _is_recent(self, peer: PeerId) -> bool:
+        hello = self.candidates.mesh.hello(peer)
+        return hello is not None and features.DETACH in hello.features
+
+    def _remarks_on_release(self, job: JobId) -> list[str]:
+        others = self.hosted.copies(job)
+        if len(others) != 1 or self._is_recent(others[0]):
+            return []
+        name = self.candidates.jobs.names(others)
+        return [f"while this machine is off, {name} shows the output late: upgrade peergrid there"]
+
+    async def _why_all_idle(self, spec: JobSpec) -> list[str]:
+        """Return why the other machines run no tasks, or [] if one of them does or may do so."""
+        reasons = []
+        for peer in self.candidates.mesh.connected():
+            if self.candidates.may_run(peer, spec):
+                account = await self.inventory.account(peer)
+                if account is None or (account.slots and not account.rests_because):
+                    return []
+                why = account.rests_because or "it has no slots, as with --no-work"
+                reasons.append(f"{self.inventory.name(peer)} runs no tasks: {why}")
+        return reasons[:REASONS_MAX]
+
+    async def _hand_over(self, run: ReplicatedRun, other: PeerId) -> None:
+        """Name this machine in the log as detached, and wait until `other` leads the job."""
+        jobs, replica = self.candidates.jobs, run.replica
+        with trio.move_on_after(HAND_OVER_S), suppress(NotLeadingError):
+            await replica.committed(replica.propose([Noted(DETACHED, jobs.me)]))
+            # A reluctant machine would pass the job straight back (see `grid.peer.rest.scripts`).
+            is_busy = run.place is not None and run.place.runner.held_s > BUSY_S
+            if is_busy or self.neighbours.reluctance(other, run.spec):
+                return
+            while (entry := jobs.board.get(run.job)) is not None and entry.leader != other:
+                if not run.abandoned:
+                    if run.is_concluding:
+                        return
+                    await run.hand_over([other])
+                await trio.sleep(PAUSE_S_MIN)
