@@ -333,7 +333,8 @@ def small_disk(tmp_path: Path) -> Iterator[Path]:
 
 
 @pytest.mark.long
-def test_full_disk_fails_the_job_not_the_peer(grid: Grid, small_disk: Path) -> None:
+@pytest.mark.clocks("failures")
+def test_a_job_that_fills_a_small_disk_moves_to_a_larger_one(grid: Grid, small_disk: Path) -> None:
     peer = Peer(grid, small_disk / "home").start()
     (peer.folder / "big.bin").unlink(missing_ok=True)
     other = grid.join(peer)
@@ -344,18 +345,19 @@ def test_full_disk_fails_the_job_not_the_peer(grid: Grid, small_disk: Path) -> N
         "stdout": "for _ in range(70): print('x' * (1 << 20))",
     }
     healthy = "import grid\nprint(sum(grid.map(abs, range(100))))"
+    size = f"{70 << 20}\n"
+    printed = {
+        "object": size,
+        "result": size,
+        "output": "",
+        "stdout": ("x" * (1 << 20) + "\n") * 70,
+    }
     for name, script in scripts.items():
-        done = peer.job(script)
+        done = peer.job(script, "--alone-after", "1h")
         assert peer.running, (name, peer.log.read_text()[-2000:])
-        # If the job's log is the first thing to run out of space, the other peer, which also stores
-        # the log, takes the job over and finishes it.
-        if name == "stdout" and done.status == 0:
-            assert done.out == ("x" * (1 << 20) + "\n") * 70
-            assert state(peer, "last") == "finished"
-        else:
-            assert done.status != 0, name
-            assert "space" in done.err, (name, done.err[-500:])
-            assert state(peer, "last") == "failed", name
+        # The status is not checked, because the small disk has no room to download the file.
+        is_exact = done.out == printed[name]
+        assert (state(peer, "last"), is_exact) == ("finished", True), (name, done.err[-500:])
         again = peer.job(healthy)
         assert again.out == "4950\n", (name, again.err, peer.log.read_text()[-2000:])
     done = peer.job("import grid\nprint(grid.submit(len, bytes(70 << 20)).result())")

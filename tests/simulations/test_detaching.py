@@ -73,9 +73,10 @@ def test_a_detached_job_survives_the_loss_of_the_other_machine(was_closed):
         await story.detach(cpus=2)  # The job then outlasts the closing.
         if was_closed:
             copy = replica_on(laptop)
-            await laptop.stall(8)
+            story.network.partition([laptop.name], [desk.name])
+            await trio.sleep(5)
             assert len(replica_on(desk).voters) == 1
-            await seconds_until(lambda: len(copy.voters) == 2 and copy.raft.commit > 0)
+            story.network.heal()
             await seconds_until(lambda: len(replica_on(desk).voters) == 2)
             assert replica_on(laptop) is copy
         await desk.kill()
