@@ -296,7 +296,7 @@ def test_job_is_followed_past_its_leaders_death(grid: Grid, gate: Gate) -> None:
     second = grid.join(first)
     ended = first.detached("print('kept')")
     assert second("result", ended).out == "kept\n"
-    job = first.detached(steps(), *gate.options, "--alone-after", "1s")
+    job = second.detached(steps(), *gate.options, "--alone-after", "1s")  # It moves to `first`.
     follower = second.begin("logs", "-f", job)
     follower.lines_until("stdout", "begun")
     until(lambda: gate.seen(second.id), "the second peer works")

@@ -362,10 +362,13 @@ class ReplicatedRun(JobRun):
     def _failure(self, search: Search, reasons: list[Reason]) -> str:
         """Return the error message for a job that no machine could start.
 
-        If all machines gave the same reason, the message states it only once.
+        If all machines gave the same reason, the message states it only once. A full disk is
+        always named with its machine.
         """
-        if self._own is not None and all(
-            answer in (None, self._own) for answer in search.answers.values()
+        if (
+            self._own is not None
+            and not self._code
+            and all(answer in (None, self._own) for answer in search.answers.values())
         ):
             return self._own.reason
         return "; ".join(reason.text for reason in reasons)
