@@ -147,6 +147,6 @@ async def _keep(copies: CopyManager, replica: Replica, blobs: dict[bytes, int]) 
         payloads.release(body)
         copies.add(blob, size, vital=True)
     with trio.move_on_after(COPY_S + sum(blobs.values()) / COPY_BYTES_PER_S):
-        while not await copies.durable(blobs, replica.voters, AGAIN_S):
+        while not await copies.durable(blobs, copies.willing(replica.voters, blobs), AGAIN_S):
             pass
     return True
