@@ -73,8 +73,8 @@ def test_put_large_array_arrives_as_a_read_only_map(peer: FakePeer) -> None:
 def test_put_cache_keeps_what_was_used_last(
     peer: FakePeer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(ref_cache, "CACHE_BYTES_MAX", 3000)
-    first, second, third = (grid.put(bytes([n]) * 1000) for n in range(3))
+    monkeypatch.setattr(ref_cache, "CACHE_BYTES_MAX", 50_000)
+    first, second, third = (grid.put(bytes([n]) * 20_000) for n in range(3))
     fetch = mock.Mock(wraps=current().requests.fetch)
     monkeypatch.setattr(current().requests, "fetch", fetch)
 

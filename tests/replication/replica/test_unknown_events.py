@@ -64,7 +64,7 @@ async def test_a_replica_stops_at_a_need_that_it_lacks_and_keeps_its_journal(
         follower = world[2].replica(job)
         await world.until(lambda: follower.job_state.output_length[1] == 2)
         if from_snapshot:
-            follower._snapshot()
+            await follower._snapshot()
             await world.until(lambda: follower.raft.log.snapshot.index == follower.applied_index)
         await trio.sleep(0.1)
         await world.kill(2)
