@@ -60,14 +60,6 @@ FUTILE_TAKEOVERS: Final = 3
 """This many takeovers in a row without progress suggest that the takeover itself, such as the
 replay, silences each new leader. Every further one doubles the election timeout until it suffices.
 """
-PROGRESS: Final = (
-    events.RangeDone,
-    events.TaskFailed,
-    events.Output,
-    events.Checkpointed,
-    events.ActorAnswered,
-)
-"""The events which show that a job advances."""
 log = logging.getLogger(__name__)
 
 
@@ -462,7 +454,7 @@ class Replica:
                         await self._take_needs(event.needs)
                     self.job_state.apply(event)
                     self._hooks.applied(self, event)
-                    if isinstance(event, PROGRESS):
+                    if isinstance(event, events.PROGRESS):
                         self._takeovers = 0
             elif entry.kind is Kind.NOOP and entry.term > 1:
                 self._count_takeover()

@@ -286,8 +286,9 @@ class EventRecorder(Recorder):
         self._lone_bytes = self._cheap_bytes = 0
         self._sequence = 0
         self.appended = 0
-        self.checkpoints = 0
-        """The numbers of events and of checkpoints that this leader has recorded."""
+        """The number of events that this leader has recorded."""
+        self.retirements = 0
+        """The number of times that this leader has made stages obsolete, by a checkpoint."""
         self._proposed = 0
         self._told: set[str] = set()
         self._passed_on = trio.lowlevel.ParkingLot()
@@ -525,7 +526,7 @@ class EventRecorder(Recorder):
 
         Raises NotLeadingError if this peer has lost the leadership.
         """
-        self.checkpoints += 1
+        self.retirements += 1
         self._blobs, self._blob_count, self._argument_bytes = {}, 0, 0
         await self.shorten(event)
 

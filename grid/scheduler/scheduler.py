@@ -100,7 +100,7 @@ class Scheduler(Dispatcher):
         self.reruns.inherit(job_state.notes)
         dropped = job_state.dropped
         self.ledger.dropped = dropped.first, dropped.done, dropped.failed
-        self.ledger.has_retired = bool(job_state.checkpoints)
+        self.ledger.has_retired = job_state.has_retired
         self.tallies |= {PeerId(peer): PeerTally(done) for peer, done in dropped.tallies}
 
     def start_replay(self, replayer: Replayer) -> None:

@@ -139,7 +139,7 @@ def logged_progress(job_state: JobState) -> Description:
     """Return a description with only the stages and the peers, computed from a job's log."""
     # The sealed part of a stage is counted among the removed stages.
     dropped, is_sealed = job_state.dropped, bool(job_state.history.volumes)
-    stages = _dropped(dropped.first, dropped.done, dropped.failed, bool(job_state.checkpoints)) + [
+    stages = _dropped(dropped.first, dropped.done, dropped.failed, job_state.has_retired) + [
         Stage(
             index=index,
             name=stage.name,

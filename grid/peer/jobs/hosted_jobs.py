@@ -57,14 +57,13 @@ from grid.protocol.job import (
 from grid.protocol.messages import Discard, Keep, Release
 from grid.replication.aside import BROKEN, FAILED
 from grid.replication.state.events import (
-    ActorsArchived,
+    NEW_VOLUME,
     Checkpointed,
     Confirmed,
     Ended,
     JobEvent,
     Output,
     RangeDone,
-    Sealed,
     SegmentsCut,
     Told,
 )
@@ -257,8 +256,8 @@ class HostedJobs:
             case Checkpointed(blobs=named):
                 for blob, _ in named:
                     self._pin_if_stored(replica.job, blob)
-            case Sealed(blob=blob) | ActorsArchived(blob=blob):
-                self._pin_if_stored(replica.job, blob)
+            case _ if isinstance(event, NEW_VOLUME):
+                self._pin_if_stored(replica.job, event.blob)
             case Confirmed():
                 held.output.hold(None)
             case Ended(outcome, shown):

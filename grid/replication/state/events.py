@@ -410,6 +410,11 @@ JobEvent: TypeAlias = (
     | ActorEvent
 )
 
+PROGRESS: Final = (RangeDone, TaskFailed, Output, Checkpointed, ActorAnswered)
+"""The events which show that a job advances."""
+NEW_VOLUME: Final = (Sealed, ActorsArchived)
+"""The events that name a new volume in their field `blob`."""
+
 _decoder: msgpack.Decoder[tuple[JobEvent, ...]] = msgpack.Decoder(tuple[JobEvent, ...])
 
 

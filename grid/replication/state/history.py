@@ -55,7 +55,7 @@ class History(msgspec.Struct, array_like=True):
             self.unmerged = 0
         self.volumes.append(Volume(event.blob, event.size, tuple(spanned)))
 
-    def checkpointed(self, kept: RangeSet) -> None:
+    def keep_only(self, kept: RangeSet) -> None:
         """Drop everything that doesn't descend from the roots in `kept`."""
         narrowed = (
             (volume, tuple(part for span in volume.roots for part in kept.intersect(*span)))

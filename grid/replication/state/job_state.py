@@ -172,6 +172,11 @@ class JobState:
         used.pop(records.NOWHERE, None)
         return used
 
+    @property
+    def has_retired(self) -> bool:
+        """True if a checkpoint has made earlier stages obsolete."""
+        return bool(self.checkpoints)
+
     def failures(self) -> Iterator[events.TaskFailed]:
         """Yield the failures that the state has. Of the sealed ones, it has only the first few."""
         yield from (failure for _, failure in self.history.failures)
@@ -450,7 +455,7 @@ class JobState:
             if not (index in kept if stage.parent is None else stage.parent[0] in self.stages):
                 gone.append((self.stages.pop(index), 0, limits.TASKS_MAX))
         self.actors.checkpointed(kept, event.calls)
-        self.history.checkpointed(kept)
+        self.history.keep_only(kept)
         self.answers[:] = [answer for answer in self.answers if answer.loop < event.loop]
         self._drop(gone)
 

@@ -64,13 +64,13 @@ class Sealer(Extension):
 
     async def _watch(self) -> None:
         recorder, state = self._recorder, self._replica.job_state
-        checkpoints, since, inline_bytes = -1, 0, 0
+        retirements, since, inline_bytes = -1, 0, 0
         with contextlib.suppress(NotLeadingError):
             while True:
                 await trio.sleep(LOOK_S)
-                if recorder.checkpoints != checkpoints:
+                if recorder.retirements != retirements:
                     # What a checkpoint or an earlier leader has left in the state counts as new.
-                    checkpoints, inline_bytes = recorder.checkpoints, 0
+                    retirements, inline_bytes = recorder.retirements, 0
                     await recorder.flushed()
                     since = self._progress - sum(stage.rows for stage in state.stages.values())
                 events = self._progress - since
@@ -95,7 +95,7 @@ class Sealer(Extension):
         # The state lags behind the ledger. Once the events up to this moment are applied, nothing
         # changes the record of the tasks that are settled at this moment.
         settled = {stage.index: stage.settled.copy() for stage in ledger.live}
-        opened, checkpoints = ledger.opened.copy(), recorder.checkpoints
+        opened, retirements = ledger.opened.copy(), recorder.retirements
         await recorder.flushed()
         draft = fragments.Draft(self._replica.job_state, opened, settled)
         if not draft.fragments:
@@ -103,10 +103,10 @@ class Sealer(Extension):
         merged = await self._mergeable()
         volume = await store.disk.run(fragments.encode, draft.fragments, merged.values())
         blob = bytes(await store.put(volume, durable=True, owner=recorder.owner))
-        if recorder.checkpoints == checkpoints and recorder.keep is not None:
+        if recorder.retirements == retirements and recorder.keep is not None:
             await recorder.keep({blob: len(volume)})
         # A checkpoint deletes the blobs that the state doesn't name, which includes the new one.
-        if recorder.checkpoints != checkpoints:
+        if recorder.retirements != retirements:
             return False
         event = Sealed(blob, len(volume), tuple(draft.parts), tuple(draft.finished), bool(merged))
         await recorder.shorten(event)

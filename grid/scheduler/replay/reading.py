@@ -47,7 +47,7 @@ async def read_record(
     them, and the script has not started yet. If this peer loses the leadership meanwhile, this call
     is cancelled before the next leader's events are applied.
     """
-    if not (job_state.stages or job_state.checkpoints or job_state.history.volumes):
+    if not (job_state.stages or job_state.has_retired or job_state.history.volumes):
         return None
     record = None
     if job_state.history.volumes and copies is not None:
