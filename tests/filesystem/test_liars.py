@@ -126,7 +126,7 @@ async def test_a_history_that_a_worker_brings_destroys_nothing(
             await liar.node.peers.ask(
                 leader.id, asked.Commit(Event(b"", merge(Catalogue()))), Outcome
             )
-        liar.post = lambda peer, data: None
+        liar.post = lambda peer, data, urgent: None
         await trio.sleep(ALONE_S)
     for history, operation in ((b"x", Rename("a", "b")), (b"y", Remove(("lost+found",), True))):
         claimed = decode(leader.node.group.replica.state.encode())
