@@ -12,6 +12,7 @@ and is listed in `reruns`.
 # ruff: noqa: ASYNC230, ASYNC240 - small files
 from __future__ import annotations
 
+import base64
 import contextlib
 import hashlib
 import os
@@ -223,6 +224,10 @@ class Run:
                 known = Path(self.setup.spool) / ref
                 known.write_bytes(self._blobs[ref])
                 _post(child, wire.Reply(number, path=str(known)))
+            case wire.Preview(number):
+                # This leader seals nothing, so its previews are empty.
+                empty = base64.b64encode(msgspec.msgpack.encode([])).decode()
+                _post(child, wire.Reply(number, text=empty))
             case wire.Same(number, ranges):
                 self.same[number] = ranges
                 if len(self.same) == self._asked:
