@@ -15,7 +15,8 @@ import hashlib
 import itertools
 import json
 import math
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterable
+from contextlib import aclosing
 from dataclasses import dataclass
 from typing import Protocol
 
@@ -133,7 +134,7 @@ class Script(Protocol):
 
     def map(
         self, function: Function, arguments: Iterable[int], ordered: bool = True
-    ) -> AsyncIterator[int | None]:
+    ) -> AsyncGenerator[int | None, None]:
         """Yield the tasks' results, in order or as they arrive, with None for a task that raised.
 
         The map starts when the first result is requested.
@@ -362,25 +363,27 @@ async def optimiser(script: Script) -> None:
     changes every later line. The first map is read only at the end, so it stays open throughout.
     """
     desk, best = await script.desk(), 0
-    early = script.map(Function("fold", script.mean_s), range(3))
-    first = await anext(early)
-    for number in range(script.tasks // 2):
-        values: list[int | None]
-        if number % 10 == 9:
-            values = [
-                each async for each in script.tickets(desk, Function("draw", script.mean_s), 1)
-            ]
-        elif number % 3 == 2:
-            values = await script.submit_all(Function("call", script.mean_s), [[best], [best + 1]])
-        else:
-            function = Function("nest" if number % 25 == 0 else "odd", script.mean_s)
-            values = [
-                each async for each in script.map(function, (best, best + 1), number % 2 == 0)
-            ]
-        best = (best + sum(value or 0 for value in values)) % 1_000_003
-        if number % 5 == 0:
-            script.say(f"round {number}: {best}")
-    script.say(f"best {best}, early {[first] + [each async for each in early]}")
+    async with aclosing(script.map(Function("fold", script.mean_s), range(3))) as early:
+        first = await anext(early)
+        for number in range(script.tasks // 2):
+            values: list[int | None]
+            if number % 10 == 9:
+                values = [
+                    each async for each in script.tickets(desk, Function("draw", script.mean_s), 1)
+                ]
+            elif number % 3 == 2:
+                values = await script.submit_all(
+                    Function("call", script.mean_s), [[best], [best + 1]]
+                )
+            else:
+                function = Function("nest" if number % 25 == 0 else "odd", script.mean_s)
+                values = [
+                    each async for each in script.map(function, (best, best + 1), number % 2 == 0)
+                ]
+            best = (best + sum(value or 0 for value in values)) % 1_000_003
+            if number % 5 == 0:
+                script.say(f"round {number}: {best}")
+        script.say(f"best {best}, early {[first] + [each async for each in early]}")
 
 
 PROGRAMS: dict[str, Callable[[Script], Awaitable[None]]] = {
@@ -430,7 +433,7 @@ class Serial:
 
     async def map(
         self, function: Function, arguments: Iterable[int], ordered: bool = True
-    ) -> AsyncIterator[int | None]:
+    ) -> AsyncGenerator[int | None, None]:
         for argument in arguments:
             yield value_of(function, argument)
 

@@ -5,10 +5,11 @@ A worker runs tasks, and a driver runs a test program in place of a user's scrip
 
 from __future__ import annotations
 
+import contextlib
 import json
 import pickle
 from collections import deque
-from collections.abc import AsyncIterator, Callable, Iterable
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable
 from contextlib import aclosing
 from pathlib import Path
 from typing import Any, NoReturn
@@ -237,12 +238,13 @@ class _Driver:
 
     async def map(
         self, function: Function, arguments: Iterable[int], ordered: bool = True
-    ) -> AsyncIterator[int | None]:
+    ) -> AsyncGenerator[int | None, None]:
         stage = self.session.open(function.dump(), function.name, ordered)
         listed = list(arguments)
         self._nursery.start_soon(self._feed, stage, function, listed)
-        async for index, value in stage.values():
-            yield self._checked(stage, index, function, listed[index], value)
+        async with contextlib.aclosing(stage.values()) as values:
+            async for index, value in values:
+                yield self._checked(stage, index, function, listed[index], value)
 
     def _checked(
         self, stage: SimStage, index: int, function: Function, argument: int, value: Any
