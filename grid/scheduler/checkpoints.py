@@ -267,9 +267,13 @@ class LoggedCheckpoints(Checkpoints):
         began_s = trio.current_time()
         with trio.move_on_after(COPY_S + sum(blobs.values()) / COPY_BYTES_PER_S) as patience:
             while not await self._copies.durable(blobs, self._replica.voters, AGAIN_S):
-                for blob in blobs:
-                    if not self._copies.holders(blob):
-                        await self._place.data.recover(None, blob)
+                lost = [blob for blob in blobs if not self._copies.holders(blob)]
+                for blob in lost:
+                    await self._place.data.recover(None, blob)
+                # A disk that stays full would otherwise hold up the script at each checkpoint.
+                voters = self._replica.voters
+                if not lost and 2 * len(self._copies.willing(voters, blobs)) <= len(voters):
+                    patience.cancel()
         if patience.cancelled_caught:
             return (
                 "too few machines could keep a copy of the checkpoint; "

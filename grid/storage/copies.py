@@ -521,10 +521,11 @@ class CopyManager:
 
     def willing(self, peers: Iterable[PeerId], blobs: Iterable[bytes]) -> list[PeerId]:
         """Return `peers` without those that have refused one of `blobs`, as a full disk does."""
+        plan, now_s = self._plan, trio.current_time()
         return [
             peer
             for peer in peers
-            if peer == self._me or not any(self._plan.has_refused(peer, blob) for blob in blobs)
+            if peer == self._me or not any(plan.has_refused(peer, blob, now_s) for blob in blobs)
         ]
 
     async def copied(self, blobs: Sequence[bytes], source: PeerId) -> None:

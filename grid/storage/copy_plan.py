@@ -108,6 +108,8 @@ class _Peer:
     asked_bytes: int = 0
     backoff: Backoff = field(default_factory=lambda: Backoff(PEER_PAUSE_S, PEER_PAUSE_S_MAX))
     paused_until_s: float = 0.0
+    refuses_until_s: float = 0.0
+    """The end of the pause if a refusal has caused it. A peer that is merely slow may catch up."""
 
 
 class _Asked(NamedTuple):
@@ -368,6 +370,8 @@ class CopyPlan:
         # source now, a new request might succeed, so there is no pause.
         if could_copy or (could_copy is False and not self._sources(blob)):
             self._pause(peer, blob, now_s)
+            if known := self._peers.get(peer):
+                known.refuses_until_s = known.paused_until_s
         self._requeue(name)
 
     # ---- planning ----
@@ -441,10 +445,15 @@ class CopyPlan:
         blob = self._blobs.get(name)
         return blob is not None and peer in blob.holders
 
-    def has_refused(self, peer: PeerId, name: bytes) -> bool:
-        """Return whether the peer has failed to make a copy of the blob when it was asked to."""
-        blob = self._blobs.get(name)
-        return blob is not None and peer in blob.paused and peer not in blob.holders
+    def has_refused(self, peer: PeerId, name: bytes, now_s: float) -> bool:
+        """Return whether the peer lacks the blob, and has failed to copy it or refused another one.
+
+        After a refusal the peer isn't asked for any blob for a while, so waiting is useless.
+        """
+        blob, known = self._blobs.get(name), self._peers.get(peer)
+        if blob is None or peer in blob.holders:
+            return False
+        return peer in blob.paused or (known is not None and known.refuses_until_s > now_s)
 
     def holders(self, name: bytes) -> list[PeerId]:
         """Return the connected peers that have the blob. Peers with a confirmed copy come first."""
