@@ -407,10 +407,12 @@ class EventRecorder(Recorder):
     ) -> None:
         index, size, made_s = stage.index, payloads.size_of(body), elapsed_us / 1e6
 
-        stored_by = self._blobs.get(index, {})
+        stored_by = self._blobs.pop(index, {})
         blobs = tuple(
             (task - lo, tuple(stored_by.pop(task))) for task in list(stored_by) if lo <= task < hi
         )
+        if stored_by:
+            self._blobs[index] = stored_by
 
         def event(where: Where) -> RangeDone:
             return RangeDone(index, lo, hi, first, where, peer, elapsed_us, blobs=blobs)

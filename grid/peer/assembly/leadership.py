@@ -74,7 +74,7 @@ class Leadership:
             overseer,
             net.access,
             self.readiness,
-            Candidates(jobs, mesh, self._may_run, lambda: self.submissions.connect_widely()),
+            Candidates(jobs, mesh, self._may_keep, lambda: self.submissions.connect_widely()),
             self.manners.scripts.elected,
         )
         self.queries = JobQueries(self._answers(), mesh, membership.grid)
@@ -127,7 +127,7 @@ class Leadership:
             admission=Admission(
                 check=lambda signed: open_spec(signed, self._check, local.membership.grid),
                 has_left=net.node.has_left,
-                runs=self._may_run,
+                runs=self._may_keep,
                 revoked=lambda: net.members.out,
                 needs=local.jobs.board.needs,
                 has_room=lambda: has_room(local.store),
@@ -139,10 +139,11 @@ class Leadership:
         return self._local.membership.check(chain, time.time())
 
     def _may_run(self, peer: PeerId, spec: JobSpec) -> bool:
-        """Return True if the peer may keep the job's log, and so run its script."""
+        """Return True if the peer may run the job's tasks."""
+        return self._net.access.runs(peer, spec) and not self.quarantine.bars(spec.owner, peer)
+
+    def _may_keep(self, peer: PeerId, spec: JobSpec) -> bool:
+        """Return True if the peer may also keep the job's log, and so run its script."""
         access = self._net.access
-        return (
-            access.runs(peer, spec)
-            and not access.jobs.board.needs.missing(spec, access.features_of(peer) or ())
-            and not self.quarantine.bars(spec.owner, peer)
-        )
+        features = access.features_of(peer) or ()
+        return self._may_run(peer, spec) and not access.jobs.board.needs.missing(spec, features)
