@@ -67,6 +67,10 @@ class OutgoingQueue:
             return
         queue.append(item)
 
+    def length(self, peer: bytes) -> int:
+        """Return the number of messages that are queued for a peer."""
+        return len(self._queues.get(PeerId(peer), ()))
+
     async def _deliver(self, peer: PeerId) -> None:
         """Send until the queue is empty. The next `post` then starts a new task."""
         queue = self._queues[peer]
