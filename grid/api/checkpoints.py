@@ -465,6 +465,7 @@ def _advice(variable: Forgotten) -> str:
     else:
         fix = (
             f"write `..., {name} = grid.resume((..., {name}))`, and pass it to grid.checkpoint too"
+            + (", or put `cache` into its name if it is only a cache" if kind is dict else "")
         )
     return f"the loop changes `{name}`, which doesn't come from grid.resume; {fix}"
 

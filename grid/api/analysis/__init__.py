@@ -16,6 +16,6 @@ source code and live objects to find the cases in which that matters.
 - `uses.py` finds the variables that a function can reach.
 - `liveness.py` finds the variables that the script may still read after a call.
 - `loop_state.py` finds variables that a loop changes but leaves out of its checkpoints (the saved
-  state from which a restarted script resumes). `loop_source.py` reads the loop for it,
-  `loop_objects.py` compares the values, and `bookkeeping.py` recognises loggers, caches and timers.
+  state from which a restarted script resumes). `loop_source.py` reads the loop for it, and
+  `loop_objects.py` compares the values.
 """

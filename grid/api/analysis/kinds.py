@@ -4,12 +4,14 @@
   `lost_updates.py`).
 - Objects of libraries are compared by what their users can see (see `library_updates.py`).
 - Random number generators are not compared, but reseeded.
+- Loggers, progress bars and caches may lose their changes without changing a program's result.
 """
 
 from __future__ import annotations
 
 import functools
 import io
+import re
 from typing import Any, Final
 
 from grid.api.analysis.uses import is_own
@@ -30,6 +32,14 @@ COMPARED_MODULES: Final = (
 stores something in them.
 """
 _STATELESS_BASES: Final = ("abc", "collections.abc", "typing")
+_SERVICE_PACKAGES: Final = frozenset(
+    {"logging", "loguru", "mlflow", "structlog", "tensorboardX", "wandb"}
+    | {"alive_progress", "progressbar", "rich", "tqdm"}
+    | {"_thread", "asyncio", "concurrent", "multiprocessing", "queue", "threading"}
+    | {"_io", "_socket", "mmap", "sqlite3", "tempfile"}
+    | {"cachetools", "weakref"}
+)
+"""The objects of these packages report progress, or stand for something outside the process."""
 
 
 def is_compared_by_content(kind: type) -> bool:
@@ -71,3 +81,19 @@ def is_from_library(kind: Any) -> bool:
         not is_compared_by_content(base) and base.__module__ not in _STATELESS_BASES
         for base in kind.__mro__
     )
+
+
+@functools.lru_cache(1024)
+def is_service(kind: Any) -> bool:
+    """Return True for the classes of loggers, progress bars, caches, files and locks."""
+    return not issubclass(kind, io.StringIO | io.BytesIO) and any(
+        str(base.__module__).partition(".")[0] in _SERVICE_PACKAGES
+        or base.__name__.endswith(("Cache", "Logger", "ProgressBar", "SummaryWriter"))
+        for base in kind.__mro__
+    )
+
+
+@functools.lru_cache(1024)
+def is_cache_name(name: str) -> bool:
+    """Return True if the name of a variable or attribute declares it to be a cache."""
+    return bool(re.search(r"cache|memo(?![a-z])|memoi[sz]", name, re.IGNORECASE))

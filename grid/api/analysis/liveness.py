@@ -302,37 +302,37 @@ class _Scope:
         self._note_ways(part)
         match part:
             case ast.Call(func=ast.Attribute(value, name)):
-                self.reads.append((name, CALLED, _end(part)))
+                self.reads.append((name, CALLED, end_of(part)))
                 if self._ways.get(part) == COMMAND:
-                    self.reads.append((f".{name}", COMMAND, _end(part)))
+                    self.reads.append((f".{name}", COMMAND, end_of(part)))
                 if part.args or part.keywords:
-                    self.reads.append((f".{name}", WITH_ARGUMENTS, _end(part)))
+                    self.reads.append((f".{name}", WITH_ARGUMENTS, end_of(part)))
                 if isinstance(value, ast.Name) and self._ways.get(value) == MEMBER:
-                    self.reads.append((value.id, METHOD, _end(value)))
+                    self.reads.append((value.id, METHOD, end_of(value)))
                 elif isinstance(value, ast.Attribute):
-                    self.reads.append((f".{value.attr}", METHOD, _end(value)))
+                    self.reads.append((f".{value.attr}", METHOD, end_of(value)))
                 return [value, *part.args, *part.keywords]
             case ast.Subscript(ast.Name(name) as value, _, ast.Store()):
-                self.reads.append((name, STORED, _end(value)))
+                self.reads.append((name, STORED, end_of(value)))
             case ast.Subscript(_, index):
                 keys = (getattr(each, "value", None) for each in ast.walk(index))
-                self.reads += [(f"[{key}", KEY, _end(part)) for key in keys if type(key) is str]
+                self.reads += [(f"[{key}", KEY, end_of(part)) for key in keys if type(key) is str]
             case ast.Name(name, ast.Store()):
                 self.assigned.add(name)
             case ast.Global(names) | ast.Nonlocal(names):
                 self.outer.update(names)
             case ast.Name(name, ast.Load()):
-                self.reads.append((name, self._ways.get(part, VALUE), _end(part)))
+                self.reads.append((name, self._ways.get(part, VALUE), end_of(part)))
             case ast.Attribute(_, name, ast.Load()):
-                self.reads.append((name, ATTRIBUTE, _end(part)))
+                self.reads.append((name, ATTRIBUTE, end_of(part)))
                 way = self._ways.get(part)
                 way = way if way in (MEMBER, APPLIED, SENT) else VALUE
-                self.reads.append((f".{name}", way, _end(part)))
+                self.reads.append((f".{name}", way, end_of(part)))
             case ast.AugAssign(ast.Name(name)):
-                self.reads.append((name, VALUE, _start(part)))
+                self.reads.append((name, VALUE, start_of(part)))
             case ast.Assign(targets):
                 self.bound += [
-                    (target.id, _start(part), _end(part))
+                    (target.id, start_of(part), end_of(part))
                     for target in targets
                     if isinstance(target, ast.Name)
                 ]
@@ -342,8 +342,8 @@ class _Scope:
             )
             self.loops.append(
                 (
-                    (_start(part), _end(part)),
-                    (_start(once), _end(once)) if once else ((0, 0), (0, 0)),
+                    (start_of(part), end_of(part)),
+                    (start_of(once), end_of(once)) if once else ((0, 0), (0, 0)),
                 )
             )
         return ast.iter_child_nodes(part)
@@ -365,11 +365,11 @@ class _Scope:
         return (name for name, start, end in self.bound if start < place <= end)
 
 
-def _start(node: Any) -> Position:
+def start_of(node: Any) -> Position:
     return node.lineno, node.col_offset
 
 
-def _end(node: Any) -> Position:
+def end_of(node: Any) -> Position:
     return node.end_lineno, node.end_col_offset
 
 

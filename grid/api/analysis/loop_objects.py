@@ -12,10 +12,8 @@ do so within a time budget.
 
 from __future__ import annotations
 
-import array
 import contextlib
 import copyreg
-import enum
 import functools
 import gc
 import io
@@ -33,7 +31,6 @@ from typing import Any, Final
 from cloudpickle import cloudpickle
 
 from grid.api.analysis import kinds
-from grid.api.analysis.bookkeeping import is_named_as_service, is_service
 from grid.api.analysis.lost_updates import PAUSE_FACTOR, snapshot
 from grid.api.analysis.uses import is_own
 from grid.api.analysis.visible_changes import Original, View
@@ -42,55 +39,45 @@ from grid.api.pickling.module_origin import is_user_code
 
 LARGE_ITEMS: Final = 1000
 """An array or container with more items than this is large, and is usually only sampled."""
-SAMPLE_ITEMS: Final = 10
-"""The number of items that are sampled at each end of a large container."""
+SAMPLE_ITEMS: Final = 20
+"""The number of items that are sampled at the start of a large container."""
 PARTS_MAX: Final = 20_000
 """A walk enters no further part once it has found this many. Those parts count as large."""
 LIBRARY_OBJECTS_MAX: Final = 20
 """The number of library objects in one variable of which a copy is kept for comparisons."""
 CHUNK_ITEMS: Final = 1 << 20
-"""The number of an array's items that are compared at a time, because that may copy them."""
+"""The number of an array's items that are compared at a time, because that copies them."""
 CHEAP_S: Final = 0.001
 """A comparison that takes less processor time than this is made at every checkpoint."""
 ALLOWANCE_S: Final = 0.1
 """The processor time that a costlier comparison may use in all before its budget applies."""
 CONTAINERS: Final = (dict, list, tuple, set, frozenset, deque)
-_DEFINITIONS: Final = (type, types.ModuleType, types.CodeType, types.FrameType)
+_CONSTANTS: Final = (type, types.ModuleType, types.CodeType, types.FrameType, str, bytes)
 
 
-class Sort(enum.Enum):
-    """The way in which a part is compared."""
-
-    PLAIN = "by the scalars that it holds, and by its further parts"
-    BUFFER = "as a whole, as a pandas frame or a bytearray is"
-    ARRAY = "by its memory, as a NumPy array or a PyTorch tensor is"
-    GENERATOR = "by the state of its random numbers"
-    LIBRARY = "by what its users can see"
-    CONSTANT = "by its hash"
-    SERVICE = "not at all, apart from the position in a file that is only read"
-
-
-def sort_of(part: object) -> Sort:
-    return _sort_of_class(type(part))  # type: ignore[arg-type]
+def is_array(kind: type) -> bool:
+    """Return True for the classes of NumPy's arrays and PyTorch's tensors."""
+    return hasattr(kind, "__array_finalize__") or hasattr(kind, "untyped_storage")
 
 
 @functools.lru_cache(1024)
-def _sort_of_class(kind: Any) -> Sort:
-    bases = {f"{str(base.__module__).partition('.')[0]}.{base.__name__}" for base in kind.__mro__}
-    if is_service(kind) or "numpy.memmap" in bases:
-        return Sort.SERVICE
-    if bases & {"numpy.ndarray", "torch.Tensor"}:
-        return Sort.ARRAY
-    if kinds.is_random_generator(kind) or "torch.Generator" in bases:
-        return Sort.GENERATOR
-    if kind in (bytearray, array.array) or (kinds.is_from_pandas(kind) and hasattr(kind, "iloc")):
-        return Sort.BUFFER
-    if kinds.is_from_library(kind) and kind not in (io.StringIO, io.BytesIO):
-        return Sort.LIBRARY
-    is_plain = kinds.is_compared_by_content(kind) or issubclass(kind, functools.partial)
-    if issubclass(kind, (*_DEFINITIONS, str, bytes, enum.Enum)) or not is_plain:
-        return Sort.CONSTANT
-    return Sort.PLAIN
+def is_library(kind: Any) -> bool:
+    """Return True if the instances of `kind` are compared by what their users can see."""
+    is_other = is_array(kind) or _is_generator(kind) or kind in (io.StringIO, io.BytesIO)
+    return kinds.is_from_library(kind) and not (is_other or kinds.is_service(kind))
+
+
+@functools.lru_cache(1024)
+def is_plain(kind: Any) -> bool:
+    """Return True if the instances of `kind` are compared by everything that they hold."""
+    is_other = is_array(kind) or _is_generator(kind) or is_library(kind) or kinds.is_service(kind)
+    has_content = kinds.is_compared_by_content(kind) or kind is functools.partial
+    return has_content and not (is_other or issubclass(kind, _CONSTANTS))
+
+
+def _is_generator(kind: type) -> bool:
+    is_of_torch = kind is getattr(sys.modules.get("torch"), "Generator", None)
+    return is_of_torch or kinds.is_random_generator(kind)
 
 
 def is_own_function(part: Any) -> bool:
@@ -109,24 +96,17 @@ def attributes_of(part: Any) -> dict[str, Any]:
 
 
 class Walker:
-    """Finds the parts of objects. It leaves out caches, timers and the entries in `skipped`.
+    """Finds the parts of objects. It leaves out caches and the attributes in `skipped`.
 
-    `is_shared` says whether a function's closure variable is a local variable of the loop.
+    `code` contains the loop. Its variables don't count as parts of the closures that share them.
     """
 
-    def __init__(self, is_shared: Callable[[types.CodeType, str], bool]) -> None:
+    def __init__(self, code: types.CodeType) -> None:
         self.skipped: set[tuple[int, str]] = set()
-        """Attributes and string keys, each with the `id` of its owner."""
-        self.bookkeeping: set[str] = set()
-        """The names of the variables and attributes that are timers or caches."""
-        self._is_shared = is_shared
+        """Variables and attributes, each with the `id` of its owner."""
+        self._code = code
 
-    def is_bookkeeping(self, name: str) -> bool:
-        return name in self.bookkeeping or is_named_as_service(name)
-
-    def walk(
-        self, value: Any, enters: Callable[[Any], bool] = lambda _: True
-    ) -> list[tuple[Any, list[Any] | None]]:
+    def walk(self, value: Any, enters: Callable[[Any], bool]) -> list[tuple[Any, list[Any] | None]]:
         """Return `value` and its parts, each with its contents, or with None if not entered."""
         found: list[tuple[Any, list[Any] | None]] = []
         pending, seen = [value], {id(value)}
@@ -144,68 +124,77 @@ class Walker:
 
     def _contents(self, part: Any) -> list[Any]:
         """Return the objects that `part` holds directly. A large container gives a sample."""
-        kind = type(part)
-        if kind in SCALARS or sort_of(part) not in (Sort.PLAIN, Sort.LIBRARY):
+        kind: Any = type(part)
+        if not (is_plain(kind) or is_library(kind)):
             return []
-        if kind is types.FunctionType:
-            return self._captured(part)
-        found = []
-        if base := next((base for base in CONTAINERS if issubclass(kind, base)), None):
-            found = self._items(part, base)
-        elif sort_of(part) is Sort.PLAIN and not is_own(kind) and not _is_namespace(kind):
-            # A method, a partial, an iterator or a generator has no attributes for what it holds.
-            # The referents of an instance change when its `__dict__` is first read, so we read it.
-            return [*attributes_of(part), *gc.get_referents(part)]
-        for name, value in attributes_of(part).items() if kind not in CONTAINERS else ():
+        named = self._captured(part) if kind is types.FunctionType else attributes_of(part)
+        found = gc.get_referents(part) if _hides_contents(kind) else _items(part)
+        for name, value in named.items():
             is_cached = isinstance(getattr(kind, name, None), functools.cached_property)
-            if not (is_cached or self.is_bookkeeping(name) or (id(part), name) in self.skipped):
+            if not (is_cached or kinds.is_cache_name(name) or (id(part), name) in self.skipped):
                 found += name, value
         return found
 
-    def _items(self, container: Any, base: Any) -> list[Any]:
-        items = dict.items(container) if base is dict else container
-        if (count := base.__len__(container)) > LARGE_ITEMS:
-            ends = iter(items), () if base in (set, frozenset) else reversed(items)
-            items = [item for end in ends for item in itertools.islice(end, SAMPLE_ITEMS)]
-        if base is not dict:
-            return [count, *items]
-        kept = [item for item in list(items) if (id(container), item[0]) not in self.skipped]
-        return [count > LARGE_ITEMS and count, *itertools.chain(*kept)]
-
-    def _captured(self, function: types.FunctionType) -> list[Any]:
+    def _captured(self, function: types.FunctionType) -> dict[str, Any]:
         """Return a function's closure variables, defaults and attributes, but not its globals."""
         if not is_own_function(function):
-            return [vars(function).get("__wrapped__")]
+            return {"__wrapped__": vars(function).get("__wrapped__")}
         code = function.__code__
         parameters = reversed(code.co_varnames[: code.co_argcount])
-        captured = {
+        defaults = dict(zip(parameters, reversed(function.__defaults__ or ()), strict=False))
+        closure = {
             name: cloudpickle._get_cell_contents(cell)
             for name, cell in zip(code.co_freevars, function.__closure__ or (), strict=True)
-            if not self._is_shared(code, name)
+            if not shares(self._code, code, name)
         }
-        captured.update(zip(parameters, reversed(function.__defaults__ or ()), strict=False))
-        captured |= (function.__kwdefaults__ or {}) | vars(function)
-        return [value for name, value in captured.items() if not self.is_bookkeeping(name)]
+        return closure | defaults | (function.__kwdefaults__ or {}) | vars(function)
 
 
-def _is_namespace(kind: type) -> bool:
-    return kind is types.SimpleNamespace or kind.__module__ == "argparse"
+def shares(outer: types.CodeType, inner: types.CodeType, name: str) -> bool:
+    """Return True if the closure variable `name` of `inner` is a variable of `outer`."""
+    return any(
+        part is inner or shares(part, inner, name)
+        for part in outer.co_consts
+        if isinstance(part, types.CodeType) and name in part.co_freevars
+    )
+
+
+def _hides_contents(kind: Any) -> bool:
+    """Return True for a built-in object that holds more than attributes and items, as a method, a
+    partial or an iterator does.
+    """
+    has_attributes = kind.__dictoffset__ and kind not in (
+        functools.partial,
+        io.StringIO,
+        io.BytesIO,
+    )
+    return is_plain(kind) and not (has_attributes or is_own(kind) or issubclass(kind, CONTAINERS))
+
+
+def _items(part: Any) -> list[Any]:
+    """Return the length and the items of a container, without running a subclass's code."""
+    base: Any = next((base for base in CONTAINERS if issubclass(type(part), base)), None)
+    if base is None:
+        return []
+    items = itertools.chain.from_iterable(dict.items(part)) if base is dict else base.__iter__(part)
+    count = base.__len__(part)
+    return [count, *itertools.islice(items, SAMPLE_ITEMS if count > LARGE_ITEMS else None)]
 
 
 def _is_small_scalar(value: Any) -> bool:
     return type(value) in SCALARS and not (type(value) in (str, bytes) and len(value) > LARGE_ITEMS)
 
 
-def _memory(part: Any) -> tuple[int, bool]:
+def memory_of(part: Any) -> tuple[int, bool]:
     """Return a number that all views of an array share, and whether `part` shows all of it."""
-    if sort_of(part) is Sort.ARRAY:
+    if is_array(type(part)):
         # A sparse tensor has no storage, and an empty one has no address.
         with contextlib.suppress(Exception):
             if _is_tensor(part):
                 storage = part.untyped_storage()
                 return storage.data_ptr() or id(part), storage.nbytes() == part.nbytes
-            if sort_of(part.base) is Sort.ARRAY:
-                return _memory(part.base)[0], part.base.nbytes == part.nbytes
+            if is_array(type(part.base)):
+                return id(part.base), part.base.nbytes == part.nbytes
     return id(part), True
 
 
@@ -215,15 +204,11 @@ def _is_tensor(part: Any) -> bool:
 
 def keys_of(parts: Iterable[Any]) -> set[int]:
     """Return the numbers by which `is_among` recognises these objects, and views of them."""
-    return {key if whole else id(part) for part in parts for key, whole in [_memory(part)]}
-
-
-def memory_of(part: Any) -> int:
-    return _memory(part)[0]
+    return {key if whole else id(part) for part in parts for key, whole in [memory_of(part)]}
 
 
 def is_among(part: Any, keys: set[int]) -> bool:
-    return id(part) in keys or memory_of(part) in keys
+    return id(part) in keys or memory_of(part)[0] in keys
 
 
 class Watch:
@@ -241,12 +226,8 @@ class Watch:
         # position. Its generators and arrays are compared in place, which also lifts the limit
         # that `Original` has on the object's size.
         outer = {id(part): part for part in walker.parts(value, self._enters)}
-        self._inner = [
-            part
-            for part in parts
-            if id(part) not in outer and id(part) not in self._restored and _holds_numbers(part)
-        ]
-        libraries = [part for part in outer.values() if sort_of(part) is Sort.LIBRARY]
+        self._inner = [part for part in parts if id(part) not in outer and _holds_numbers(part)]
+        libraries = [part for part in outer.values() if is_library(type(part))]  # type: ignore[arg-type]
         opaque = [*self._restored.values(), *self._inner]
         originals = [
             Original(part, View(values=True, additions=True), opaque)
@@ -265,7 +246,7 @@ class Watch:
         return any(comparison.differs(value) for comparison in self._comparisons)
 
     def _enters(self, part: Any) -> bool:
-        return id(part) not in self._restored and sort_of(part) is not Sort.LIBRARY
+        return id(part) not in self._restored and not is_library(type(part))  # type: ignore[arg-type]
 
     def _walk(self, value: Any) -> list[tuple[Any, list[Any] | None]]:
         found = self._walker.walk(value, self._enters) + [(part, []) for part in self._inner]
@@ -279,10 +260,10 @@ class Watch:
         """Return a checksum of each part that `_sampled` doesn't read in full."""
         return [
             _array_checksum(part, whole=True)
-            if sort_of(part) is Sort.ARRAY
+            if is_array(type(part))
             else _checksum(part, self._restored.values())
             for part, contents in self._walk(value)
-            if _is_large(part) or (contents is None and sort_of(part) is Sort.PLAIN)
+            if _is_large(part) or (contents is None and is_plain(type(part)))  # type: ignore[arg-type]
         ]
 
 
@@ -310,54 +291,48 @@ def _processor_s() -> float:
 
 
 def _holds_numbers(part: Any) -> bool:
-    sort = sort_of(part)
-    return sort is Sort.GENERATOR or (sort is Sort.ARRAY and (_is_tensor(part) or _is_large(part)))
+    kind = type(part)
+    return _is_generator(kind) or _is_tensor(part) or (is_array(kind) and _is_large(part))
+
+
+def _is_frame(kind: type) -> bool:
+    return kinds.is_from_pandas(kind) and hasattr(kind, "iloc")
 
 
 def _is_large(part: Any) -> bool:
-    if sort_of(part) in (Sort.ARRAY, Sort.BUFFER):
+    kind: Any = type(part)
+    if is_array(kind) or _is_frame(kind):
         # A tensor of a lazy module has no shape yet.
         with contextlib.suppress(RuntimeError):
-            return bool(
-                math.prod(part.shape if hasattr(part, "shape") else [len(part)]) > LARGE_ITEMS
-            )
-    is_plain = sort_of(part) is Sort.PLAIN
-    return is_plain and issubclass(type(part), CONTAINERS) and len(part) > LARGE_ITEMS
+            return bool(math.prod(part.shape) > LARGE_ITEMS)
+    return is_plain(kind) and issubclass(kind, CONTAINERS) and len(part) > LARGE_ITEMS
 
 
 def _summary(part: Any, contents: list[Any]) -> Any:
     """Return a value that changes if `part` itself changes, but not if only its parts do."""
-    kind = type(part)
+    kind: Any = type(part)
     # The classes of scripts and libraries may raise anything when they are hashed or pickled.
     with contextlib.suppress(Exception):
-        match sort_of(part):
-            case Sort.PLAIN:
-                inner = {id(each): each for each in contents if not _is_small_scalar(each)}
-                # An iterator or a `StringIO` has a state beyond the objects that it holds.
-                has_more = not (issubclass(kind, CONTAINERS) or is_own(kind) or _is_namespace(kind))
-                return (
-                    kind,
-                    _checksum(contents, inner.values()),
-                    has_more and _checksum(part, inner.values()),
-                    kind is types.GeneratorType and part.gi_frame.f_lasti,
-                    kind is itertools.count and repr(part),
-                )
-            case Sort.SERVICE if issubclass(kind, io.IOBase) and not part.writable():
-                return part.tell()
-            case Sort.BUFFER:
-                return len(part) if _is_large(part) else _checksum(part)
-            case Sort.ARRAY:
-                return _array_checksum(part, whole=False)
-            case Sort.GENERATOR if kind.__module__.startswith("torch"):
-                return bytes(part.get_state().tolist())
-            case Sort.GENERATOR:
-                return pickle.dumps(part)
-            case Sort.LIBRARY:
-                # An iterator, such as that of a `DataLoader`, keeps its position to itself.
-                position = attributes_of(part).values() if hasattr(kind, "__next__") else ()
-                return id(part), [each for each in position if type(each) is int]
-            case Sort.CONSTANT:
-                return hash(part)
+        if is_plain(kind):
+            inner = {id(each): each for each in contents if not _is_small_scalar(each)}.values()
+            # An iterator or a `StringIO` has a state beyond the objects that it holds.
+            hidden = _hides_contents(kind) and _checksum(part, inner)
+            return kind, _checksum(contents, inner), hidden, kind is itertools.count and repr(part)
+        if is_library(kind):
+            # An iterator, such as that of a `DataLoader`, keeps its position to itself.
+            position = attributes_of(part).values() if hasattr(kind, "__next__") else ()
+            return id(part), [each for each in position if type(each) is int]
+        if is_array(kind):
+            return _array_checksum(part, whole=False)
+        if _is_frame(kind):
+            return part.shape if _is_large(part) else _checksum(part)
+        if _is_generator(kind):
+            is_of_torch = hasattr(kind, "initial_seed")
+            return bytes(part.get_state().tolist()) if is_of_torch else pickle.dumps(part)
+        if kinds.is_service(kind):
+            # A restart would read an input file from its beginning again.
+            return issubclass(kind, io.IOBase) and not part.writable() and part.tell()
+        return hash(part)
     return None
 
 
@@ -369,28 +344,20 @@ def _checksum(value: Any, opaque: Iterable[Any] = ()) -> int | None:
 def _array_checksum(part: Any, whole: bool) -> Any:
     """Return the checksums of an array or a tensor, or of about `LARGE_ITEMS` of its items."""
     try:
+        count = math.prod(part.shape)
+        chunks = (slice(at, at + CHUNK_ITEMS) for at in range(0, count, CHUNK_ITEMS))
+        pieces = chunks if whole else [slice(0, None, 1 + count // LARGE_ITEMS)]
         if _is_tensor(part):
-            items = part.detach()
-        elif part.flags.writeable:
-            items = sys.modules["numpy"].asarray(part.T if part.flags.f_contiguous else part)
-        else:
-            # A read-only array may be a huge mapped file, as those from `grid.put` are.
+            # NumPy lacks some of PyTorch's types, and a tensor that it has seen can't be resized.
+            flat, uint8 = part.detach().reshape(-1), sys.modules["torch"].uint8
+            return [_checksum(flat[at].cpu().clone().view(uint8).numpy()) for at in pieces]
+        # A read-only array may be a huge mapped file, as those from `grid.put` are. A `memmap` is
+        # one too, and is saved as a file.
+        if not part.flags.writeable or hasattr(part, "filename"):
             return memory_of(part)
-        items, count = items if items.ndim else items[None], math.prod(items.shape)
-        if whole:
-            rows = max(1, CHUNK_ITEMS * len(items) // count)
-            chunks = [items[at : at + rows] for at in range(0, len(items), rows)]
-        else:
-            per_axis = LARGE_ITEMS ** (1 / items.ndim) if count > LARGE_ITEMS else math.inf
-            chunks = [items[tuple(slice(0, None, 1 + int(n / per_axis)) for n in items.shape)]]
-        return part.shape, [_checksum(_as_numpy(chunk)) for chunk in chunks]
+        flat = sys.modules["numpy"].asarray(part.T if part.flags.f_contiguous else part)
+        flat = flat.reshape(-1) if flat.flags.c_contiguous else flat.flat
+        return part.shape, [_checksum(flat[at]) for at in pieces]
     except Exception:
         # The memory of some tensors can't be read, but all count their changes in place.
         return getattr(part, "_version", None)
-
-
-def _as_numpy(chunk: Any) -> Any:
-    if not _is_tensor(chunk):
-        return chunk
-    # NumPy lacks some of PyTorch's types, and a tensor that it has seen can't be resized any more.
-    return chunk.cpu().reshape(-1).clone().view(sys.modules["torch"].uint8).numpy()

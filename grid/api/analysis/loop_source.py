@@ -7,7 +7,6 @@ lists the variables that the loop uses, and finds the statements that load and s
 from __future__ import annotations
 
 import ast
-import builtins
 import contextlib
 import functools
 import linecache
@@ -16,32 +15,22 @@ from collections import defaultdict
 from collections.abc import Iterator
 from typing import Any, Final, NamedTuple, TypeAlias
 
+from grid.api.analysis.liveness import end_of, start_of
 from grid.api.pickling.module_origin import is_user_code
 
-READ: Final = "read"
-BIND: Final = "bind"
-"""The code assigns another object to the variable."""
-OVERWRITE: Final = "overwrite"
-"""The code replaces the contents of the variable's object, as in `x[:] = y` or `x.clear()`."""
-FIT: Final = "fit"
-"""The code calls `x.fit`, with which some models start afresh and others continue."""
-_WAYS_BY_METHOD: Final = {
-    **dict.fromkeys(("clear", "fill", "fill_", "reset", "zero_"), OVERWRITE),
-    **dict.fromkeys(("manual_seed", "seed", "seek", "set_epoch"), OVERWRITE),
-    "fit": FIT,
-}
-FUNCTIONS: Final = (ast.FunctionDef, ast.AsyncFunctionDef)
+_FUNCTIONS: Final = (ast.FunctionDef, ast.AsyncFunctionDef)
 _JUMPS: Final = (ast.Break, ast.Continue, ast.Raise, ast.Return)
 
 Path: TypeAlias = tuple[str, ...]
-"""A variable with the attributes and string keys that follow it, such as `("self", "model")`."""
+"""A variable with the attributes that follow it, such as `("self", "model")`."""
 
 
 class Use(NamedTuple):
-    """One use of a variable. `way` is one of the constants from `READ` to `FIT`."""
+    """One use of a variable."""
 
     path: Path
-    way: str
+    binds: bool = False
+    """True if the code assigns to the variable, and False if it reads it."""
     is_certain: bool = True
     """False if the use is in a branch that an iteration may skip."""
 
@@ -90,11 +79,6 @@ class LoopSource(NamedTuple):
     """The variables that the code after the loop reads before it assigns them."""
 
 
-def tree_of(file: str) -> ast.Module:
-    """Return the syntax tree of a source file, which is empty if the source is unavailable."""
-    return _parse("".join(linecache.getlines(file)))
-
-
 @functools.lru_cache(32)
 def _parse(source: str) -> ast.Module:
     # Parsing can fail for a notebook cell, or for a file that was edited after the script started.
@@ -113,7 +97,7 @@ def find_loop(file: str, place: tuple[int, int], is_stream: bool) -> LoopSource 
     # Parsing all modules of a large project would take seconds.
     texts = ("".join(linecache.getlines(each)) for each in files)
     others = [_parse(text) for text in texts if "checkpoint" in text or "resume" in text]
-    return _find_loop(place, is_stream, tree_of(file), *others)
+    return _find_loop(place, is_stream, _parse("".join(linecache.getlines(file))), *others)
 
 
 @functools.lru_cache(32)
@@ -122,7 +106,7 @@ def _find_loop(place: tuple[int, int], is_stream: bool, *trees: ast.Module) -> L
     around = [
         node
         for node in ast.walk(trees[0])
-        if isinstance(node, FUNCTIONS) and _start(node.body[0]) <= place < _end(node)
+        if isinstance(node, _FUNCTIONS) and start_of(node.body[0]) <= place < end_of(node)
     ]
     # The search is breadth-first, and goes on in the functions that save checkpoints themselves.
     pending: list[tuple[Any, list[ast.stmt]]] = [([trees[0], *around][-1], [])]
@@ -131,8 +115,8 @@ def _find_loop(place: tuple[int, int], is_stream: bool, *trees: ast.Module) -> L
         for at, each in enumerate(statements[:1] if is_stream else statements):
             before = earlier + statements[:at]
             if isinstance(each, ast.For | ast.While) and (is_stream or program.saves(each)):
-                ways = {use.path[0]: use.way for use in reversed(uses(*statements[at + 1 :]))}
-                read_after = {name for name, way in ways.items() if way == READ}
+                first = {use.path[0]: use.binds for use in reversed(uses(*statements[at + 1 :]))}
+                read_after = {name for name, binds in first.items() if not binds}
                 return LoopSource(program, name_of(scope) or "<module>", each, before, read_after)
             pending += [
                 (function, [*before, each])
@@ -152,21 +136,13 @@ def _statements_from(node: ast.AST, place: tuple[int, int], program: Program) ->
     for part in ast.iter_child_nodes(node):
         if isinstance(part, ast.ExceptHandler | ast.match_case):
             yield from _statements_from(part, place, program)
-        elif isinstance(part, ast.stmt) and _end(part) > place:
+        elif isinstance(part, ast.stmt) and end_of(part) > place:
             body = getattr(part, "body", None)
             encloses = isinstance(part, ast.If | ast.With | ast.Try) and program.saves(part)
-            if body and (_start(body[0]) <= place or encloses):
+            if body and (start_of(body[0]) <= place or encloses):
                 yield from _statements_from(part, place, program)
-            elif not isinstance(part, (*FUNCTIONS, ast.ClassDef)):
+            elif not isinstance(part, (*_FUNCTIONS, ast.ClassDef)):
                 yield part
-
-
-def _start(node: ast.stmt) -> tuple[int, int]:
-    return node.lineno, node.col_offset
-
-
-def _end(node: ast.stmt) -> tuple[int, int]:
-    return node.end_lineno or 0, node.end_col_offset or 0
 
 
 def uses(*nodes: ast.AST) -> list[Use]:
@@ -180,18 +156,14 @@ def uses(*nodes: ast.AST) -> list[Use]:
 def _uses(node: ast.AST) -> list[Use]:
     children = list(ast.iter_child_nodes(node))
     match node:
-        case ast.Name() | ast.Attribute() | ast.Subscript() if path := path_of(node):
-            return [Use(path, BIND if isinstance(node.ctx, ast.Store) else READ)]
+        case ast.Name() | ast.Attribute() if path := path_of(node):
+            return [Use(path, isinstance(node.ctx, ast.Store))]
         case ast.Call(function) if name_of(function) == "resume":
             return []
-        case ast.Call(ast.Attribute(owner, method)) if path := path_of(owner):
-            return [*uses(*children[1:]), Use(path, _WAYS_BY_METHOD.get(method, READ))]
-        case ast.keyword("out", whole) | ast.Subscript(
-            whole, ast.Slice(None, None, None) | ast.Constant(builtins.Ellipsis), ast.Store()
-        ) if path := path_of(whole):
-            return [Use(path, OVERWRITE)]
+        case ast.Call(ast.Attribute(owner)) if path := path_of(owner):
+            return [*uses(*children[1:]), Use(path)]
         case ast.AugAssign(target):
-            return [*(use._replace(way=READ) for use in uses(target)), *uses(*children)]
+            return [*(Use(use.path) for use in uses(target)), *uses(*children)]
         case ast.If() if "checkpoint" not in words(node):
             return _uses_in_branches(node)
         case ast.Lambda(arguments, body):
@@ -203,13 +175,13 @@ def _uses(node: ast.AST) -> list[Use]:
         case ast.For():
             children[:2] = node.iter, node.target
     # Definitions, parameters, imports and patterns bind a name without an `ast.Name`.
-    binds = not isinstance(node, ast.expr | ast.keyword) and name_of(node)
-    return [*([Use((binds,), BIND)] if binds else []), *uses(*children)]
+    name = not isinstance(node, ast.expr | ast.keyword) and name_of(node)
+    return [*([Use((name,), binds=True)] if name else []), *uses(*children)]
 
 
 def _without(found: list[Use], own: list[Use]) -> list[Use]:
     """Drop the uses of the variables that a lambda or a comprehension has for itself."""
-    names = {use.path[0] for use in own if use.way == BIND}
+    names = {use.path[0] for use in own if use.binds}
     return [use for use in found if use.path[0] not in names]
 
 
@@ -217,7 +189,7 @@ def _uses_in_branches(node: ast.If) -> list[Use]:
     """Return the uses in an `if`. An assignment is certain if each branch that goes on has it."""
     branches = [(uses(*block), block[-1:]) for block in (node.body, node.orelse)]
     assigned = [
-        {use.path for use in found if use.way != READ and use.is_certain}
+        {use.path for use in found if use.binds and use.is_certain}
         for found, last in branches
         if not (last and isinstance(last[0], _JUMPS))
     ]
@@ -230,17 +202,14 @@ def _uses_in_branches(node: ast.If) -> list[Use]:
 
 def path_of(node: ast.AST) -> Path:
     """Return the path that an expression consists of, or () for any other expression."""
-    if isinstance(node, ast.Attribute | ast.Subscript) and name_of(node):
+    if isinstance(node, ast.Attribute):
         owner = path_of(node.value)
-        return (*owner, name_of(node)) if owner else ()
+        return (*owner, node.attr) if owner else ()
     return (node.id,) if isinstance(node, ast.Name) else ()
 
 
 def name_of(node: ast.AST) -> str:
-    """Return the variable, attribute or string key that a node names, or ""."""
-    if isinstance(node, ast.Subscript):
-        key = node.slice.value if isinstance(node.slice, ast.Constant) else ""
-        return key if isinstance(key, str) else ""
+    """Return the variable, attribute or definition that a node names, or ""."""
     names = (getattr(node, field, None) for field in ("id", "attr", "arg", "asname", "name"))
     return next((name.partition(".")[0] for name in names if isinstance(name, str)), "")
 
@@ -265,7 +234,7 @@ def loading(source: LoopSource) -> list[Any]:
     """Return the call of `resume`, and the statements before the loop that use its result."""
     found: list[Any] = source.before[:1] or [getattr(source.loop, "iter", ast.Pass())]
     for statement in source.before[1:]:
-        returned = {use.path[-1] for use in uses(*found) if use.way == BIND}
+        returned = {use.path[-1] for use in uses(*found) if use.binds}
         is_message = isinstance(statement, ast.Expr) and _callees(statement) & {"info", "print"}
         if returned & named(statement) and not is_message:
             found.append(statement)
@@ -279,9 +248,9 @@ def saving(source: LoopSource) -> list[ast.AST]:
         node for node in nodes if isinstance(node, ast.Call) and source.program.saves(node.func)
     ]
     statements = [node for node in nodes if isinstance(node, ast.Assign | ast.Expr)]
-    for statement in sorted(statements, key=_start, reverse=True):
+    for statement in sorted(statements, key=start_of, reverse=True):
         match statement:
-            case ast.Assign([target], value) | ast.Expr(
+            case ast.Assign([ast.Subscript(target) | target], value) | ast.Expr(
                 ast.Call(ast.Attribute(target, "update")) as value
             ) if path := path_of(target):
                 # `w = w + velocity` advances the state, and does not put `velocity` into it.

@@ -19,10 +19,14 @@ we remember the variables that carry a value from one iteration to the next, inc
 functions that it may call. Each checkpoint compares them with these first values. A variable is
 exempt if a restart gives it the right value anyway:
 
-- It is assigned by `resume`, or computed from the restored counter.
+- It is assigned by `resume`, or is a counter or an iterator that is positioned with its result.
 - It is loaded after `resume` and also saved, as a model is with `load_state_dict` and `state_dict`.
-- Each iteration assigns or overwrites it before reading it.
-- It is a logger, a progress bar, a cache or a timer (see `bookkeeping.py`).
+- Each iteration assigns it before reading it.
+- It is a logger, a progress bar or a cache (see `kinds.py`).
+
+We don't try to recognise other harmless changes, such as a total of durations or a buffer that a
+method resets. A needless skip is safe and says what to type, but a wrong exemption would silently
+change the result.
 
 `loop_source.py` reads the loop's source, and `loop_objects.py` compares the values. A loop over a
 stream saves checkpoints automatically, and gets the same check.
@@ -36,32 +40,34 @@ import sys
 import traceback
 import types
 from collections.abc import Iterable, Iterator, Mapping
-from types import CodeType, FrameType
+from types import FrameType
 from typing import Any, Final, NamedTuple
 
 from cloudpickle import cloudpickle
 
 from grid.api.analysis import loop_source
-from grid.api.analysis.bookkeeping import bookkeeping_names, is_service
+from grid.api.analysis.kinds import is_cache_name, is_service
 from grid.api.analysis.liveness import OPTIMIZED, locals_of
 from grid.api.analysis.loop_objects import (
     CONTAINERS,
-    Sort,
     Walker,
     Watch,
     attributes_of,
     is_among,
+    is_array,
     is_own_function,
+    is_plain,
     keys_of,
     memory_of,
-    sort_of,
+    shares,
 )
-from grid.api.analysis.loop_source import BIND, FIT, READ, LoopSource, Path, Use, named, uses, words
+from grid.api.analysis.loop_source import LoopSource, Path, Use, named, uses, words
 from grid.api.analysis.uses import is_own
 from grid.api.pickling.definitions import SCALARS, nested
 from grid.api.pickling.module_origin import is_user_code
 
 _UNBOUND: Final = object()
+_DEFINITIONS: Final = (type, types.ModuleType, types.FunctionType)
 
 
 class Forgotten(NamedTuple):
@@ -124,7 +130,8 @@ class LoopState:
 
         The statements after `resume` often create objects, such as an optimiser. The first
         checkpoint would be too late to look at these, because one iteration has changed them by
-        then. We therefore trace these few statements, and stop before the loop runs.
+        then. If it were saved unchecked, it would also stay the last one for good. We therefore
+        trace these few statements, and stop before the loop runs.
         """
         if not source.before or sys.gettrace() is not None:
             # If a debugger has the trace function, what these statements use stays unchecked.
@@ -159,7 +166,7 @@ class LoopState:
 
     def forgotten(self, state: object) -> list[Forgotten]:
         """Return the variables that would be wrong after a restart with `state`."""
-        saved = keys_of(Walker(lambda *_: False).parts(state)) if self._stale else set()
+        saved = keys_of(Walker(self._code).parts(state)) if self._stale else set()
         stale = [name for name, keys in self._stale.items() if keys & saved]
         found = {name: Forgotten(name, object, refers_to_state=True) for name in stale}
         frames = (frame for frame, _ in traceback.walk_stack(sys._getframe()))
@@ -179,14 +186,12 @@ class _Scope:
         self._globals = frame.f_globals
         self._source, self._is_stream = source, is_stream
         self.local = dict(frame.f_locals) if code.co_flags & OPTIMIZED else {}
-        self._walker = Walker(lambda inner, name: _shares(code, inner, name))
-        self._walker.bookkeeping |= bookkeeping_names(loop_source.tree_of(code.co_filename))
+        self._walker = Walker(code)
         self._found: dict[tuple[int, str], _Variable] = {}
         """The variables to check, by the `id` of their owner and their key."""
         self._words = words(source.loop, *source.before)
         """The names in all code that has been reached."""
-        self._overwritten: list[_Variable] = []
-        self._rebound = {use.path for use in uses(*source.before) if use.way == BIND}
+        self._rebound = {use.path for use in uses(*source.before) if use.binds}
         self._loading = loop_source.loading(source)
         self.loaded = source.program.reach({"resume", *named(*self._loading)})
         """The names in the code that loads the state."""
@@ -203,7 +208,7 @@ class _Scope:
         walker = self._walker
         in_place = [state] if self._is_stream else []
         # `state` may be None, with a line such as `if saved: model = saved` after `resume`.
-        replaced = [self._value(use.path) for use in uses(*self._loading) if use.way == BIND]
+        replaced = [self._value(use.path) for use in uses(*self._loading) if use.binds]
         held = walker.parts((state, *replaced), _only_holds_values)
         members = [part for part in held if _is_mutable(part) and id(part) not in map(id, in_place)]
         if not members:
@@ -222,7 +227,9 @@ class _Scope:
             value = variable.value(self.local)
             if place in in_loop or not is_among(value, keys):
                 parts = walker.parts(value, lambda part: not is_among(part, ends))
-                if shared := keys & {key for part in parts for key in (id(part), memory_of(part))}:
+                if shared := keys & {
+                    key for part in parts for key in (id(part), memory_of(part)[0])
+                }:
                     found[variable.name] = shared
                     # `self.optimizer` says more than `self`.
                     found.pop(variable.name.rpartition(".")[0], None)
@@ -231,40 +238,37 @@ class _Scope:
     def watches(self, resumed: Any, unknown: Iterable[str]) -> list[tuple[_Variable, Watch]]:
         """Start to watch the variables that the loop must not change, except those in `unknown`."""
         walker = self._walker
-        self._skip([*((name,) for name in unknown), *self._assigned_by_resume(), *self._deciding()])
+        self._skip([*((name,) for name in unknown), *self._positioned(), *self._deciding()])
         self._find(self._iteration())
         reloaded = self._reloaded()
         # An object from before `resume` keeps its old parts, but a later one gets restored parts.
         rebound = {".".join(path) for path in self._rebound}
-        in_place = [each for each in reloaded if each.name not in rebound] + self._overwritten
+        in_place = [each for each in reloaded if each.name not in rebound]
         for_old = keys_of([*_global_generators(), *([resumed] if self._is_stream else [])])
         for_old |= keys_of(walker.parts(self._values(in_place), _restores_its_parts))
         for_new = for_old | keys_of(walker.parts(resumed))
         for_new |= keys_of(walker.parts(self._values(reloaded), _restores_its_parts))
-        new = {path[0] for path in self._rebound | _receivers(self._loading)}
+        new = {path[0] for path in self._rebound}
         return [
             (each, Watch(each.value(self.local), walker, for_new if each.key in new else for_old))
             for each in self._found.values()
-            if not walker.is_bookkeeping(each.key) and each.place not in walker.skipped
+            if not is_cache_name(each.key) and each.place not in walker.skipped
         ]
 
     # ---- what a restart restores ----
 
-    def _assigned_by_resume(self) -> Iterator[Path]:
-        """Yield the targets of `resume`, and what the next statements compute from its numbers."""
-        returned: set[Path] = set()
+    def _positioned(self) -> Iterator[Path]:
+        """Yield the targets of `resume`, and the iterators and numbers that its result positions.
+
+        Examples are `rows = islice(rows, first, None)` and `step = first * 50`.
+        """
         for statement in self._loading:
-            found = uses(statement)
-            bound = {use.path for use in found if use.way == BIND}
-            inputs = [self._value(use.path) for use in found if use.path[:1] in returned]
-            is_member = len(loop_source.path_of(getattr(statement, "value", statement))) > 1
-            if statement is self._loading[0]:
-                yield from bound
-            elif not (isinstance(statement, ast.If) or is_member):
-                if set(map(type, inputs)) == {int}:
-                    yield from bound | _receivers([statement])
-                yield from (path for path in bound if _is_position(self._value(path)))
-            returned |= bound
+            is_arithmetic = isinstance(getattr(statement, "value", None), ast.BinOp)
+            for path, binds, _ in uses(statement):
+                value = self._value(path)
+                is_counter = is_arithmetic and type(value) in (int, float)
+                if _is_iterator(value) or (binds and (is_counter or statement is self._loading[0])):
+                    yield path
 
     def _deciding(self) -> Iterator[Path]:
         """Yield the numbers that only decide when to save, such as the last saved step."""
@@ -288,8 +292,7 @@ class _Scope:
         found = []
         for variable in named_here + [each for each in self._found.values() if each.key in both]:
             value = variable.value(self.local)
-            is_plain = is_own(type(value)) and sort_of(value) is Sort.PLAIN
-            stored = attributes_of(value) if is_plain else {}
+            stored = attributes_of(value) if is_own(type(value)) and is_plain(type(value)) else {}  # type: ignore[arg-type]
             parts = [_Variable(f"{variable.name}.{key}", value, key) for key in stored]
             is_whole = (variable.key,) in self._rebound or both & {"__dict__", "vars"}
             if not is_whole and not both.isdisjoint(stored):
@@ -310,27 +313,28 @@ class _Scope:
             return uses(loop.test, *loop.body)
         # The head of a loop may skip an iterator's finished items. That of a stream runs in tasks.
         head = [] if self._is_stream else uses(loop.iter)
-        head = [use for use in head if not _is_position(self._value(use.path))]
+        # The head is evaluated once, so it doesn't carry a number to the next iteration.
+        values = ((use, self._value(use.path)) for use in head)
+        head = [
+            use for use, value in values if type(value) not in SCALARS and not _is_iterator(value)
+        ]
         return head + uses(loop.target, *loop.body)
 
     def _find(self, found: list[Use]) -> None:
         """Add the variables whose earlier values these uses may read, and skip the others."""
         read: set[Path] = set()
         sometimes: list[Path] = []
-        for path, way, is_certain in found:
-            variable = self._variable(path)
-            if way == READ or (way == FIT and not _fits_afresh(variable.value(self.local))):
+        for path, binds, is_certain in found:
+            if not binds:
                 if is_certain or path not in sometimes:
                     read.add(path)
                     self._add(self._variable(path[:1]))
             elif not is_certain:
                 sometimes.append(path)
-            elif read.isdisjoint(path[:end] for end in range(1, len(path) + 1)):
-                if way != BIND:
-                    self._overwritten.append(variable)
-                    self._add(self._variable(path[:1]))
-                elif variable.place not in self._found:
-                    self._skip([path])
+            elif self._variable(path).place not in self._found and read.isdisjoint(
+                path[:end] for end in range(1, len(path) + 1)
+            ):
+                self._skip([path])
         # An assignment that only some iterations make lasts, as that of the best model so far does.
         for path in sometimes:
             if path[1:] or path[0] in self._source.read_after:
@@ -353,11 +357,10 @@ class _Scope:
         if is_own_function(part):
             code, namespace = part.__code__, part.__globals__
             self._words.update(*(each.co_names for each in nested(code)))
-            self._walker.bookkeeping |= bookkeeping_names(loop_source.tree_of(code.co_filename))
             for name in cloudpickle._extract_code_globals(code):
                 yield _Variable(name, namespace, name)
             for name in code.co_freevars:
-                if _shares(self._code, code, name):
+                if shares(self._code, code, name):
                     yield _Variable(name, None, name)
         elif type(part) is types.ModuleType and is_user_code(part.__name__):
             for name in sorted(self._words.intersection(vars(part))):
@@ -393,22 +396,6 @@ class _Scope:
         return keys_of(self._values(variables))
 
 
-def _shares(outer: CodeType, inner: CodeType, name: str) -> bool:
-    """Return True if the closure variable `name` of `inner` is a variable of `outer`."""
-    return any(
-        part is inner or _shares(part, inner, name)
-        for part in outer.co_consts
-        if isinstance(part, CodeType) and name in part.co_freevars
-    )
-
-
-def _receivers(statements: list[ast.stmt]) -> set[Path]:
-    """Return the objects whose methods these statements call for their effect."""
-    calls = (node for each in statements for node in ast.walk(each) if isinstance(node, ast.Expr))
-    paths = (loop_source.path_of(getattr(node.value, "func", node)) for node in calls)
-    return {path[:-1] for path in paths if path[1:]}
-
-
 def _global_generators() -> list[Any]:
     """Return the generators behind functions such as `random.random`, which checkpoints hold."""
     places = ("random", "_inst"), ("numpy.random.mtrand", "_rand"), ("torch", "default_generator")
@@ -416,36 +403,30 @@ def _global_generators() -> list[Any]:
 
 
 def _only_holds_values(part: Any) -> bool:
-    """Return True for a container, or for a record such as a dataclass without methods."""
-    if not is_own(kind := type(part)) or callable(part):
-        return isinstance(part, (*CONTAINERS, types.SimpleNamespace))
-    members = (item for base in kind.__mro__ for item in vars(base).items())
-    has_methods = any(is_own_function(value) for name, value in members if name[0] != "_")
-    return sort_of(part) is Sort.PLAIN and not has_methods
+    kind = type(part)
+    is_record = hasattr(kind, "__dataclass_fields__") and not callable(part)
+    return is_record or issubclass(kind, (*CONTAINERS, types.SimpleNamespace))
 
 
 def _is_mutable(part: Any) -> bool:
-    is_frozen = getattr(getattr(type(part), "__dataclass_params__", None), "frozen", False)
-    is_constant = type(part) in (*SCALARS, frozenset, range, object, types.FunctionType)
-    is_ignored = sort_of(part) in (Sort.CONSTANT, Sort.SERVICE)
-    return not (is_frozen or is_constant or is_ignored or isinstance(part, tuple))
+    """Return False for a value that is hashed by its contents, and for a definition or a logger."""
+    kind: Any = type(part)
+    is_shared = (
+        issubclass(kind, _DEFINITIONS) or kind in (object, types.NoneType) or is_service(kind)
+    )
+    return (kind.__hash__ in (None, object.__hash__) or is_array(kind)) and not is_shared
 
 
 def _is_parameter(part: Any) -> bool:
-    return sort_of(part) is Sort.ARRAY and getattr(part, "requires_grad", False)
+    return is_array(type(part)) and getattr(part, "requires_grad", False)
 
 
-def _is_position(value: Any) -> bool:
-    return type(value) in SCALARS or hasattr(type(value), "__next__")
+def _is_iterator(value: Any) -> bool:
+    return hasattr(type(value), "__next__")
 
 
 def _restores_its_parts(part: Any) -> bool:
     """Return False for an object that only refers to others. Loading an optimiser doesn't restore
     its model, and loading a scheduler doesn't restore its optimiser.
     """
-    return sort_of(part) is Sort.PLAIN or hasattr(type(part), "named_parameters")
-
-
-def _fits_afresh(model: Any) -> bool:
-    """Return True for an estimator of scikit-learn whose `fit` forgets the previous one."""
-    return hasattr(type(model), "get_params") and not attributes_of(model).get("warm_start")
+    return is_plain(type(part)) or hasattr(type(part), "named_parameters")  # type: ignore[arg-type]

@@ -32,7 +32,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from copyreg import dispatch_table
 from typing import Any, Final, NamedTuple, TypeAlias
 
-from grid.api.analysis.kinds import is_random_generator
+from grid.api.analysis.kinds import is_cache_name, is_random_generator
 from grid.api.pickling import reducers
 from grid.api.settings import threads
 
@@ -223,7 +223,7 @@ def _parts(versions: _Versions, additions: bool) -> Iterator[_Versions]:
 
 
 def _is_public(name: str) -> bool:
-    return not name.startswith("_") and "cache" not in name
+    return not name.startswith("_") and not is_cache_name(name)
 
 
 def _attribute(versions: _Versions, name: str) -> _Versions:
