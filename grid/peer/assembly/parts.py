@@ -9,6 +9,7 @@ from grid.peer.assembly.connections import Connections
 from grid.peer.assembly.leadership import Leadership
 from grid.peer.assembly.local import Local
 from grid.peer.assembly.work import Work
+from grid.peer.commands.detaching import Detaching
 from grid.peer.commands.file_commands import FileCommands
 from grid.peer.commands.grid_commands import GridCommands
 from grid.peer.commands.job_commands import Commands
@@ -20,7 +21,6 @@ from grid.peer.network.checkup import Checkup
 from grid.peer.network.locations import Whereabouts
 from grid.peer.policy.refusals import refusals
 from grid.peer.router import MessageRouter
-from grid.peer.takeover.detaching import Detaching
 from grid.peer.upkeep import Upkeep
 from grid.peer.usage.accounts import Accounts
 from grid.peer.watching.polls import Polls

@@ -35,10 +35,10 @@ from grid.ipc.answers.jobs import (
     Resolved,
 )
 from grid.ipc.control_client import ControlError
+from grid.peer.commands.detaching import Detaching
 from grid.peer.commands.follower import Follower
 from grid.peer.control import Call
 from grid.peer.params import bad_request
-from grid.peer.takeover.detaching import Detaching
 from grid.protocol.errors import PeerError
 from grid.protocol.job import FAILED, JobId
 from grid.scheduler.summary import machines_in

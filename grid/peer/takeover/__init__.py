@@ -8,6 +8,6 @@ machine can run the job. The machine may lack the job's Python version, for exam
   this file first.
 - `successors.py` searches for another machine that can start the job.
 - `readiness.py` finds out whether this machine can start a job, by trying.
-- `detaching.py` prepares a job for the loss of the machine whose user detaches from it. It waits
-  until the job's files are copied (`detach_wait.py`) and another machine is ready (`standby.py`).
+- `detach_wait.py` makes `grid submit -d` wait until the job's files have been copied. `standby.py`
+  then makes it wait until another machine is ready to take over.
 """

@@ -3,8 +3,8 @@
 The user detaches with `grid submit -d`, or by ending a `grid submit` that shows the job. The
 machine may be switched off once these steps have succeeded:
 
-1. Most replicas have the job's files (`detach_wait.py`).
-2. Another voter has shown that it can start the job (`standby.py`).
+1. Most replicas have the job's files (`grid.peer.takeover.detach_wait`).
+2. Another voter has shown that it can start the job (`grid.peer.takeover.standby`).
 3. Some other machine runs tasks.
 4. If the job has only two voters, the other one leads it, and the log names this machine as
    detached. The other voter then needs no majority to continue (see `grid.replication.absence`).
