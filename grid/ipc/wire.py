@@ -495,6 +495,10 @@ class ActorStart(ToChild, tag=92, frozen=True):
 
     first: int
     snapshot: Parcel | None
+    credit: int = 0
+    """The bytes of answers (`data` and `printed`) that the actor may send before it needs more
+    credit. It is 0 if the leader is of an earlier release, which doesn't pace the answers.
+    """
 
 
 class ActorWork(ToChild, tag=93, frozen=True):
@@ -505,6 +509,8 @@ class ActorWork(ToChild, tag=93, frozen=True):
 
     calls: tuple[tuple[Parcel, Parcel | None], ...]
     save: bool = False
+    credit: int = 0
+    """The bytes that are added to `ActorStart.credit`."""
 
 
 # ---- child → peer ----

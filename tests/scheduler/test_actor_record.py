@@ -2,32 +2,40 @@
 
 from __future__ import annotations
 
+from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
+import trio
 
 from grid.api.actors import parcels
 from grid.ipc.wire import STORED_PARCEL, Parcel
 from grid.protocol.signed import StageOptions
 from grid.replication.state.actors import SCRIPT
-from grid.replication.state.events import ActorAnswered, ActorCalled, ActorCreated, Origin
-from grid.scheduler.actors import record
+from grid.replication.state.events import (
+    ActorAnswered,
+    ActorCalled,
+    ActorCreated,
+    ActorSaved,
+    Origin,
+)
+from grid.scheduler.actors import record, volumes
 from grid.scheduler.actors.callers import Link, origin_of
 from grid.scheduler.actors.volumes import HEADER, Draft, OpenWork, decoder
 from grid.scheduler.ledger import Ledger, StageState
 from grid.scheduler.recorder import Recorder
+from grid.storage.blobs.blob import StoreFull
 
 FUNCTION = b"f" * 32
 
 
 class Job:
-    """The record of a job with one stateless actor. `notices` has the keys of its notices."""
+    """The record of a job with one stateless actor."""
 
     def __init__(self, has_log: bool = True) -> None:
         self.ledger, self.script = Ledger(), Link(lambda *_: None, b"")
-        self.notices: list[str] = []
         recorder = Recorder()
-        recorder.keeps, recorder.tell = has_log, lambda key, text: self.notices.append(key)
+        recorder.keeps = has_log
         self.record = record.Record(SimpleNamespace(recorder=recorder), self.work)
         self.table = self.record.table
         self.record.add(ActorCreated(b"a", 0, "A", b"", b"", (), StageOptions(), True, b""))
@@ -99,22 +107,59 @@ def test_task_that_runs_again_while_its_volume_is_stored_keeps_its_place() -> No
     ]
 
 
+def stored(name: int) -> Parcel:
+    return Parcel(STORED_PARCEL, ((bytes([name]) * 32, 1 << 30),))
+
+
 @pytest.mark.parametrize(
-    ("has_log", "blobs_max", "kept", "notices"),
-    [(True, 10, range(10), []), (True, 9, [8, 9], ["actors"]), (False, 10, [8, 9], [])],
+    ("has_log", "kept"), [(True, [list(range(10)), [0], [0]]), (False, [[8, 9], [], [0]])]
 )
-def test_script_loses_answers_that_it_has_read_only_without_a_log_or_without_room(
-    monkeypatch, has_log, blobs_max, kept, notices
-) -> None:
-    monkeypatch.setattr(record, "BLOBS_MAX", blobs_max)
-    monkeypatch.setattr(record, "VOLUME_BYTES", 100)
+def test_answers_are_dropped_only_if_their_caller_can_never_run_again(has_log, kept) -> None:
     job = Job(has_log)
     for position in range(10):
-        job.call(SCRIPT, position, Parcel(STORED_PARCEL, ((bytes([position]) * 32, 5000),)))
+        job.call(SCRIPT, position, stored(position))
+    stage = job.open(2)
+    job.run(stage, range(1))
+    job.call(origin_of(job.ledger, {}, (stage.index, 1, -1)), 0, stored(10))
     job.script.spare = 0, 8
     job.record.tidy()
-    script = job.table.callers[SCRIPT.identity]
-    assert (list(script.calls), script.end, job.notices) == (list(kept), 10, notices)
+    assert [list(caller.calls) for caller in job.table.callers.values()] == kept
+
+
+def test_snapshot_frees_the_volume_with_its_actors_list_but_not_the_answers(monkeypatch) -> None:
+    monkeypatch.setattr(volumes, "VOLUME_BYTES", 100)
+    job, freed = Job(), []
+    nursery = SimpleNamespace(start_soon=lambda _, blobs=(): freed.extend(blobs))
+    job.record.begin(nursery, lambda blob: True, freed.extend, 1 << 30)
+    job.record.add(ActorCreated(b"b", 1, "B", b"", b"", (), StageOptions(), False, b""))
+    job.record.add(ActorCalled(b"b", SCRIPT, 0, ((b"d", stored(1)),)), [stored(1)])
+    job.record.add(ActorAnswered(b"b", 0, (Parcel(bytes(200)),)))
+    assert not decoder.decode(job.archive(b"list")).callers
+    job.archive(b"answers")
+    job.record.add(ActorSaved(b"b", 1, Parcel(b"state")))
+    job.record.tidy()
+    assert list(job.table.volumes) == [b"answers"]
+    assert set(freed) == {b"list", bytes([1]) * 32}
+
+
+async def test_full_disk_loses_no_answer_and_is_reported_once_the_table_is_full(
+    monkeypatch,
+) -> None:
+    async def refuse(volume: bytes) -> bytes:
+        raise StoreFull(Path("blobs"), len(volume), "the disk is full")
+
+    monkeypatch.setattr(record, "TABLE_BYTES_MAX", 5 << 20)
+    job, errors = Job(), []
+    job.record.archive.put, job.record.archive.disk_failed = refuse, errors.append
+    for batch in range(2):
+        assert not errors
+        async with trio.open_nursery() as nursery:
+            job.record.begin(nursery, lambda blob: True, None, 1 << 30)
+            for position in range(30 * batch, 30 * batch + 30):
+                job.call(SCRIPT, position, Parcel(bytes(100_000)))
+            job.record.tidy()
+    assert "the disk is full. Free some disk space, or call grid.checkpoint" in str(errors[0])
+    assert len(job.table.callers[SCRIPT.identity].calls) == 60
 
 
 @pytest.mark.parametrize("args", [(), (1, 2.5, None, True), ("text" * 100, b"data", "text" * 100)])

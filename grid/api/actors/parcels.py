@@ -27,9 +27,14 @@ from grid.ipc import segment_format, wire
 
 STORED: Final = wire.STORED_PARCEL
 ARGUMENT_BYTES_MAX: Final = 16 << 10
-"""Larger arguments and snapshots are stored as blobs, instead of in the job's log."""
-ANSWER_BYTES_MAX: Final = 16 << 10
-"""Larger answers get a blob each, which the peers track until the script's next checkpoint."""
+"""Larger arguments and snapshots are stored as blobs, instead of in the job's log. The actor's next
+snapshot frees them, so they don't pile up as answers do.
+"""
+ANSWER_BYTES_MAX: Final = 128 << 10
+"""Answers up to this size go through the log into volumes, where they take no memory. A larger one
+gets a blob, which the peers track until the script's next checkpoint. A message with one such
+answer and as much printed text must fit into an event of the log.
+"""
 DIGEST_BYTES: Final = 4
 """The length of the hash by which the leader compares a repeated call with the first one. It
 misses one difference in four billion, and is about half of what the record keeps of a small call.
@@ -167,7 +172,8 @@ def load(data: wire.Buffer) -> Any:
     """Return the value in the bytes that `fetch` returned. Errors from unpickling propagate."""
     if data[:1] == pickle.PROTO:
         return pickle.loads(data)
-    return serialize.load_results(data)[0]
+    # Arrays use the segment's memory, so it must be writable, as the mapping of a blob is.
+    return serialize.load_results(bytearray(data) if isinstance(data, bytes) else data)[0]
 
 
 def error_of(parcel: wire.Parcel) -> BaseException | None:

@@ -34,7 +34,8 @@ from grid.ipc import wire
 SAVE_AFTER_S: Final = 1.0
 SAVE_AFTER_BYTES: Final = 1 << 20
 """A snapshot is due once a rebuild would spend this long in methods, or once the calls since the
-last snapshot take this much of the job's log.
+last snapshot take this much of the job's log, and more than the snapshot does. The second
+condition needs a leader with volumes, to which long lists of calls can move.
 """
 SAVE_AFTER_STORED_BYTES: Final = 8 << 20
 """A snapshot is also due once it would free this many bytes of blobs, and more than it takes."""
@@ -42,6 +43,10 @@ ANSWER_SHARE: Final = 0.25
 """An answer's blob counts only in part, because its caller keeps it for some time anyway."""
 SAVE_SHARE: Final = 0.1
 """Snapshots that are due to time take at most this share of the time that the methods take."""
+UNPACED_ANSWER_BYTES_MAX: Final = 4 << 10
+"""The largest answer that is sent inline to a leader of an earlier release. Such a leader gives no
+credit and has no volumes, so it holds all inline answers in memory.
+"""
 BATCH_ANSWERS_MAX: Final = 128
 TRACEBACK_CHARS_MAX: Final = 4 << 10
 _REPLAYED: Final = wire.Parcel(b"")
@@ -100,21 +105,30 @@ class _Server(open_stages.Stage):
         """True once a snapshot of the object has been unpickled, which proves that it can be."""
         self._unsaved_s, self._unsaved_bytes, self._save_s = 0.0, 0, 0.0
         self._stored_bytes = self._snapshot_bytes = 0
+        self._credit_bytes = self._sent_bytes = 0
+        """The totals of the leader's credit, and of the answers that count against it. A leader
+        of an earlier release gives no credit.
+        """
 
     def take(self, message: wire.ActorStart | wire.ActorWork) -> None:
         """Queue a message from the leader. Any thread may call this."""
         with self._arrived:
             self._inbox.append(message)
+            self._credit_bytes += message.credit
             self._arrived.notify()
 
     def _next(self) -> Any:
+        self._wait(lambda: self._inbox)
+        return self._inbox.popleft()
+
+    def _wait(self, is_ready: Callable[[], object]) -> None:
+        """Wait until the leader's messages make `is_ready` true. Raises the session's error."""
         session = self._session
-        if not self._inbox:
+        if not is_ready():
             self.flush()
-            session.wait(self._arrived, lambda: self._inbox or session.error, keeps_slot=True)
+            session.wait(self._arrived, lambda: is_ready() or session.error, keeps_slot=True)
         if session.error is not None:
             raise session.error
-        return self._inbox.popleft()
 
     def begin(self) -> wire.ActorStart:
         """Announce this worker to the leader, and return the state to start from."""
@@ -145,6 +159,8 @@ class _Server(open_stages.Stage):
         while True:
             work: wire.ActorWork = self._next()
             for arguments, recorded in work.calls:
+                if 0 < self._credit_bytes < self._sent_bytes:
+                    self._wait(lambda: self._sent_bytes <= self._credit_bytes)
                 began_s = time.monotonic()
                 answer = self._answer(arguments, recorded)
                 self._number += 1
@@ -157,7 +173,8 @@ class _Server(open_stages.Stage):
                 self._stored_bytes += int(ANSWER_SHARE * parcels.stored_bytes(answer))
                 if self._can_save and (
                     self._unsaved_s > max(SAVE_AFTER_S, self._save_s / SAVE_SHARE)
-                    or self._unsaved_bytes > SAVE_AFTER_BYTES
+                    or self._unsaved_bytes
+                    > max(SAVE_AFTER_BYTES, self._snapshot_bytes if self._credit_bytes else 0)
                     or self._stored_bytes > max(SAVE_AFTER_STORED_BYTES, self._snapshot_bytes)
                 ):
                     self._save()
@@ -191,10 +208,11 @@ class _Server(open_stages.Stage):
             if self._session.error is not None:
                 raise
             error = raised
-        answer = _pack_error(error) if error is not None else _pack_value(value)
+        limit = parcels.ANSWER_BYTES_MAX if self._credit_bytes else UNPACED_ANSWER_BYTES_MAX
+        answer = _pack_error(error, limit) if error is not None else _pack_value(value, limit)
         printed = task_output.take_own()
         if recorded is None:
-            return _with_text(answer, printed) if printed else answer
+            return _with_text(answer, printed, limit) if printed else answer
         if not _is_alike(answer, recorded):
             why = (
                 f"the actor {type(self._object).__name__} was rebuilt in a new worker, "
@@ -210,6 +228,7 @@ class _Server(open_stages.Stage):
     def _add(self, answer: wire.Parcel, is_last: bool) -> None:
         with self._sending:
             self._answers.append(answer)
+            self._sent_bytes += len(answer.data) + len(answer.printed)
             self._answer_bytes += len(answer.data) + wire.ACTOR_ITEM_BYTES * (1 + len(answer.blobs))
             self._answer_bytes += sum(map(len, answer.error)) + len(answer.printed)
             if (
@@ -249,17 +268,21 @@ class _Server(open_stages.Stage):
         self._unsaved_s, self._unsaved_bytes, self._save_s = 0.0, 0, time.monotonic() - began_s
 
 
-def _pack_value(value: Any) -> wire.Parcel:
+def _pack_value(value: Any, inline_bytes_max: int) -> wire.Parcel:
     try:
-        return parcels.pack(value, parcels.ANSWER_BYTES_MAX)
-    except GridError:
+        return parcels.pack(value, inline_bytes_max)
+    except GridError as error:
         # The machine has failed to store the answer, which another machine might not.
+        error.args = (
+            f"an answer can't be stored: {error}. Answers are kept for reruns until the script "
+            "calls grid.checkpoint, so call that in the script's loop",
+        )
         raise
     except Exception as error:
-        return _pack_error(UnpicklableResult(unpicklable(value, error)))
+        return _pack_error(UnpicklableResult(unpicklable(value, error)), inline_bytes_max)
 
 
-def _pack_error(error: BaseException) -> wire.Parcel:
+def _pack_error(error: BaseException, inline_bytes_max: int) -> wire.Parcel:
     trace = error.__traceback__
     while trace is not None and trace.tb_frame.f_globals is globals():
         trace = trace.tb_next
@@ -268,15 +291,15 @@ def _pack_error(error: BaseException) -> wire.Parcel:
     text = "".join(lines)[-TRACEBACK_CHARS_MAX:]
     about = "raised", type(error).__qualname__, lines[-1].partition(": ")[2][:1000].strip(), text
     data = serialize.dump_exception(error)
-    if len(data) <= parcels.ANSWER_BYTES_MAX:
+    if len(data) <= inline_bytes_max:
         return wire.Parcel(data, (), about)
     parcel = parcels.stored([data], len(data), {})
     return wire.Parcel(parcel.data, parcel.blobs, about)
 
 
-def _with_text(answer: wire.Parcel, printed: bytes) -> wire.Parcel:
+def _with_text(answer: wire.Parcel, printed: bytes, inline_bytes_max: int) -> wire.Parcel:
     blobs = answer.blobs
-    if len(printed) > parcels.ANSWER_BYTES_MAX or printed == parcels.STORED:
+    if len(printed) > inline_bytes_max or printed == parcels.STORED:
         blob = bytes.fromhex(current().requests.put([printed], len(printed)))
         blobs, printed = (*blobs, (blob, len(printed))), parcels.STORED
     return wire.Parcel(answer.data, blobs, answer.error, printed)

@@ -40,6 +40,7 @@ from grid.peer.archive import keeping
 from grid.peer.archive.archive import pins_of
 from grid.peer.jobs.queries import HOLDERS_ASKED
 from grid.peer.takeover.detach_wait import until_copied
+from grid.platform.memory import release_freed_memory
 from grid.protocol import codec, limits
 from grid.protocol.codec import CodecError
 from grid.protocol.errors import RefusedError
@@ -271,6 +272,8 @@ class HostedJobs:
 
     def compacting(self, replica: Replica) -> None:
         """Sync the output files, because a snapshot is about to replace the log's output events."""
+        # Large entries fragment the heap. Without this, a long job would slowly grow the peer.
+        release_freed_memory()
         held = self.jobs.hosted.get(replica.job)
         if held is not None:
             try:

@@ -123,17 +123,11 @@ class Caller(msgspec.Struct, array_like=True, gc=False):
         if lo < hi:
             yield lo, hi, turn
 
-    def weigh(self, lo: int, hi: int) -> tuple[int, int]:
-        """Return the bytes that the calls [lo, hi) take in the table, and those in blobs.
-
-        A run counts whole if it overlaps the range.
-        """
-        runs = [run for run in self.runs if run.lo < hi and lo < run.hi]
-        answers = [made.answer for at, made in self.calls.items() if lo <= at < hi]
-        return (
-            sum(map(_run_bytes, runs)) + RECORD_BYTES * len(answers) + sum(map(size_of, answers)),
-            sum(run.stored_bytes for run in runs) + stored_bytes(answers),
-        )
+    @property
+    def size(self) -> int:
+        """The number of bytes that the calls take in the table."""
+        answers = (RECORD_BYTES + size_of(made.answer) for made in self.calls.values())
+        return sum(map(_run_bytes, self.runs)) + sum(answers)
 
     def blobs(self, lo: int, hi: int) -> Iterator[tuple[bytes, int]]:
         """Yield the blobs of the answers [lo, hi). A run counts whole if it overlaps the range."""
@@ -165,14 +159,14 @@ class Caller(msgspec.Struct, array_like=True, gc=False):
         def others(calls: dict[int, Made]) -> dict[int, Made]:
             return {at: made for at, made in calls.items() if not lo <= at < hi}
 
-        before, runs = self.weigh(0, self.end)[0], []
+        before, runs = self.size, []
         for run in self.runs:
             if run.hi <= lo or hi <= run.lo:
                 runs.append(run)
             elif (run.lo < lo or hi < run.hi) and (rest := others(run.calls())):
                 runs.append(Run.of(rest))
         self.runs, self.calls = tuple(runs), others(self.calls)
-        return before - self.weigh(0, self.end)[0]
+        return before - self.size
 
 
 class Received(msgspec.Struct, array_like=True, gc=False):
@@ -233,19 +227,21 @@ class Volume(msgspec.Struct, array_like=True, gc=False):
     blobs: dict[bytes, int] = {}
     """The sizes of the blobs that the volume's calls refer to."""
     stored_bytes: int = 0
+    """This field is unused, and only keeps the positions of the others."""
     script: Range | None = None
     roots: Range | None = None
     owners: dict[bytes, int] = {}
-    """The last three fields show when the volume is obsolete. They are a range with the positions
-    of the script's calls, one with the tasks' `Origin.root`, and the last call of each actor whose
+    """These three fields show when the volume is obsolete. They are a range with the positions of
+    the script's calls, one with the tasks' `Origin.root`, and the last call of each actor whose
     rebuild needs the volume.
     """
+    arguments: tuple[bytes, ...] = ()
+    """The blobs that hold the arguments in the volume's lists. Nothing else refers to them."""
 
     def take(self, caller: Caller, lo: int, hi: int) -> None:
         """Add a caller's calls [lo, hi) to the summary."""
         origin = caller.origin
         self.blobs.update(caller.blobs(lo, hi))
-        self.stored_bytes += caller.weigh(lo, hi)[1]
         if origin.owner:
             self.owners[origin.owner] = max(origin.call, self.owners.get(origin.owner, -1))
         elif origin.identity:
@@ -305,7 +301,7 @@ class ActorTable(msgspec.Struct, array_like=True):
         elif isinstance(event, ActorAnswered):
             answers = self._answered(actor, event)
         elif isinstance(event, ActorSaved):
-            if actor.base < event.count <= actor.answered:
+            if max(actor.start + 1, actor.base) <= event.count <= actor.answered:
                 self._forget(actor, event.count, event.snapshot)
         else:
             answers = self._died(actor, event)
@@ -383,7 +379,7 @@ class ActorTable(msgspec.Struct, array_like=True):
             if actor is not None and actor.base < count <= actor.answered:
                 calls, start = actor.calls[: count - actor.base], actor.start
                 volume.blobs.update(blob for call in calls for blob in call.blobs)
-                volume.stored_bytes += stored_bytes(call.arguments for call in calls)
+                volume.arguments += tuple(dict(own_blobs(call.arguments for call in calls)))
                 volume.owners[identity] = max(count - 1, volume.owners.get(identity, -1))
                 self._forget(actor, count, actor.snapshot)
                 actor.archived = count - start
@@ -420,6 +416,17 @@ class ActorTable(msgspec.Struct, array_like=True):
             if (caller := self.callers.get(identity)) is not None:
                 self.size -= caller.drop(lo, hi)
         self._remove(lambda origin: self.was_trimmed(origin.identity))
+        for blob in self.obsolete_volumes():
+            del self.volumes[blob]
+
+    def obsolete_volumes(self) -> list[bytes]:
+        """Return the volumes that only served rebuilds, and that snapshots have replaced."""
+        return [
+            blob
+            for blob, volume in self.volumes.items()
+            if not (volume.script or volume.roots)
+            and not any(self._repeats(*each) for each in volume.owners.items())
+        ]
 
     def was_trimmed(self, identity: bytes) -> bool:
         """Return whether this caller is a task that made calls, and was then dropped."""
@@ -441,7 +448,7 @@ class ActorTable(msgspec.Struct, array_like=True):
 
     def _delete(self, caller: Caller) -> None:
         del self.callers[caller.origin.identity]
-        self.size -= 2 * RECORD_BYTES + caller.weigh(0, caller.end)[0]
+        self.size -= 2 * RECORD_BYTES + caller.size
 
     def blobs(self) -> Iterator[tuple[bytes, int]]:
         """Yield the hash and the size of each blob that the table needs, possibly repeatedly."""

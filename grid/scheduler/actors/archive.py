@@ -17,10 +17,12 @@ from typing import Final, TypeAlias
 import trio
 
 from dht.core.bounded import BoundedTable
+from grid.protocol.errors import BlobLostError
 from grid.protocol.job import BlobRef
 from grid.replication.state.actors import Volume
 from grid.replication.state.events import ArchiveKey
 from grid.scheduler.actors.volumes import Contents, decoder
+from grid.storage.blobs.blob import StoreFull
 
 CACHED_MAX: Final = 3
 """The number of volumes that stay in memory after a read. Each takes up to about 8 MB there."""
@@ -33,7 +35,7 @@ class Archive:
     """The volumes of one job, as its leader reads them. `begin` must be called first."""
 
     put: Callable[[bytes], Awaitable[bytes]]
-    """A function that stores a volume and returns its hash. It raises OSError."""
+    """A function that stores a volume and returns its hash. It raises OSError or StoreFull."""
     disk_failed: Callable[[OSError], None]
     """A function that ends this run, because volumes can't be stored or read here."""
 
@@ -41,7 +43,7 @@ class Archive:
         """`volumes` returns the table's volumes. A checkpoint makes that a new dictionary."""
         self._volumes = volumes
         self._indexed: dict[bytes, Volume] = {}
-        self._indexed_count = 0
+        self._known: set[bytes] = set()
         self._bounds: list[ArchiveKey] = []
         self._covers: list[tuple[bytes, ...]] = [()]
         """`_bounds` has the ends of all spans, sorted. `_covers[i]` lists the volumes that cover
@@ -74,16 +76,19 @@ class Archive:
             self._steps.popleft()
 
     def may_have(self, key: ArchiveKey) -> tuple[bytes, ...]:
-        """Return the hashes of the volumes whose spans contain `key`, newest first."""
+        """Return the hashes of the volumes whose spans contain `key`, newest first.
+
+        Some of them may have become obsolete.
+        """
         volumes = self._volumes()
         if volumes is not self._indexed:
-            self._indexed, self._indexed_count, self._bounds, self._covers = volumes, 0, [], [()]
-        if added := len(volumes) - self._indexed_count:
-            self._indexed_count = len(volumes)
-            for blob in reversed(list(itertools.islice(reversed(volumes), added))):
-                for lo, hi in volumes[blob].spans:
-                    for at in range(self._split(lo), self._split(max(lo, hi))):
-                        self._covers[at] = (blob, *self._covers[at])
+            self._indexed, self._known, self._bounds, self._covers = volumes, set(), [], [()]
+        added = itertools.takewhile(lambda blob: blob not in self._known, reversed(volumes))
+        for blob in reversed(list(added)):
+            self._known.add(blob)
+            for lo, hi in volumes[blob].spans:
+                for at in range(self._split(lo), self._split(max(lo, hi))):
+                    self._covers[at] = (blob, *self._covers[at])
         return self._covers[bisect.bisect_right(self._bounds, key)]
 
     def _split(self, key: ArchiveKey) -> int:
@@ -96,7 +101,7 @@ class Archive:
         return at + 1
 
     async def read(self, blob: bytes) -> Contents:
-        """Return a volume's contents, which are empty if a checkpoint has made it obsolete.
+        """Return a volume's contents, which are empty if it has become obsolete.
 
         The job can't continue without the volume, so this waits until some machine offers it. If
         this machine can't read it, the run is ended, which cancels the call.
@@ -108,8 +113,10 @@ class Archive:
             try:
                 if data := await self._fetch(BlobRef(blob, volume.size), next(tries)):
                     self._cache[blob] = decoder.decode(data)
-            except (OSError, ValueError) as error:
+            except (OSError, StoreFull, BlobLostError, ValueError) as error:
                 if blob in self._volumes():
-                    self.disk_failed(OSError(errno.EIO, f"volume {blob.hex()[:12]}: {error}"))
+                    self.disk_failed(
+                        OSError(errno.EIO, f"old calls to actors can't be read: {error}")
+                    )
                     await trio.sleep_forever()
         return self._cache.renew(blob, self._cache[blob])

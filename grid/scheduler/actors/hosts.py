@@ -41,6 +41,10 @@ AHEAD_MAX: Final = 2048
 """The number of calls that an actor's worker gets before it has answered the first of them. It
 gets more once half are answered, so that the messages stay large.
 """
+CREDIT_BYTES: Final = 1 << 20
+"""The bytes of answers that a worker may send while the record is backlogged. Without this limit,
+the answers to `AHEAD_MAX` calls could take hundreds of MB on the leader.
+"""
 FAILURE_CHARS_MAX: Final = 4 << 10
 """The limit on each part of an actor's final failure, which is repeated in every later answer."""
 
@@ -68,6 +72,8 @@ class _Host:
     link: Link | None = None
     sent: int = 0
     done: int = 0
+    owed_bytes: int = 0
+    """The bytes of answers for which the worker has not got new credit yet."""
     save_at: int = 0
     """The number of calls that the script's checkpoint wants in a snapshot, or 0."""
     was_asked_to_save: bool = False
@@ -122,11 +128,11 @@ class Hosts(StageOwner):
             self._actors.dismiss(host.link)
         actor = self._record.table.actors[host.actor]
         host.link, link.serves, host.was_asked_to_save = link, host.actor, False
-        host.sent = host.done = actor.start
+        host.sent, host.done, host.owed_bytes = actor.start, actor.start, 0
         if actor.snapshot == DROPPED:
             self._cannot_rebuild(host)
             return
-        link.post(wire.ActorStart(actor.start, actor.snapshot), b"")
+        link.post(wire.ActorStart(actor.start, actor.snapshot, CREDIT_BYTES), b"")
         self._feed(host)
 
     def close(self, link: Link) -> None:
@@ -148,7 +154,12 @@ class Hosts(StageOwner):
     def _feed(self, host: _Host) -> None:
         """Send the worker its next calls, each with its recorded answer if it has one."""
         actor, link = self._record.table.actors[host.actor], host.link
-        if link is None or self._record.is_backlogged or host.sent - host.done > AHEAD_MAX / 2:
+        if link is None or self._record.is_backlogged:
+            return
+        if host.owed_bytes >= CREDIT_BYTES / 2:
+            link.post(wire.ActorWork((), credit=host.owed_bytes), b"")
+            host.owed_bytes = 0
+        if host.sent - host.done > AHEAD_MAX / 2:
             return
         end = min(actor.end, host.done + AHEAD_MAX)
         if host.sent >= actor.base:
@@ -158,7 +169,8 @@ class Hosts(StageOwner):
         elif host.page is not None and host.sent in host.page:
             calls = [host.page[at] for at in range(host.sent, end) if at in host.page]
         else:
-            if host.page is not None:
+            # The worker gets one volume at a time, because its calls may be large.
+            if host.page is not None and host.done == host.sent:
                 host.page = None
                 self._record.archive.later(partial(self._read, host, host.sent))
             return
@@ -204,9 +216,7 @@ class Hosts(StageOwner):
         else:
             actor = self._record.table.actors[host.actor]
             self._record.adopt((host.stage.index, 0), [message.snapshot])
-            if message.snapshot is None:
-                self._record.unpicklable[host.actor] = None
-            elif host.done > actor.base:
+            if message.snapshot is not None and host.done >= actor.base and host.done > actor.start:
                 calls = actor.calls[: host.done - actor.base]
                 replaced = [actor.snapshot, *(call.arguments for call in calls)]
                 event = ActorSaved(host.actor, host.done, message.snapshot)
@@ -224,6 +234,7 @@ class Hosts(StageOwner):
         check_size(new)
         self._record.adopt((host.stage.index, 0), new)
         host.done += len(answers)
+        host.owed_bytes += sum(len(each.data) + len(each.printed) for each in answers)
         if not new:
             self._feed(host)
             return
@@ -257,7 +268,7 @@ class Hosts(StageOwner):
         """Wait until every actor that can be pickled has a snapshot that covers its calls."""
         for host in list(self._hosts.values()):
             actor = self._record.table.actors[host.actor]
-            if actor.calls and not actor.created.stateless:
+            if actor.start < actor.end and not actor.created.stateless:
                 host.save_at, host.was_asked_to_save = actor.end, False
                 self._feed(host)
         while any(host.save_at for host in self._hosts.values()):

@@ -15,7 +15,6 @@ from typing import TYPE_CHECKING, Final
 import trio
 
 from grid.protocol import features
-from grid.protocol.errors import BlobLostError, in_one_line
 from grid.protocol.job import FAILED, BlobRef, Stored
 from grid.scheduler.extension import Extension, Run
 from grid.scheduler.recorder import EventRecorder, Recorder
@@ -62,10 +61,7 @@ class ActorKeeping(Extension):
         actors.record.begin(nursery, data.counts.hold, delete, quota_bytes)
         fetch = partial(_fetch, data, run.copies if run is not None else None, scheduler.recorder)
         actors.record.archive.begin(nursery, partial(_put, data), fetch)
-        actors.record.archive.disk_failed = lambda error: actors.fail(
-            f"old calls to actors can't be kept: {in_one_line(error)}. Free some disk space, or "
-            "call grid.checkpoint in the script's loop, which drops the earlier calls"
-        )
+        actors.record.archive.disk_failed = lambda error: actors.fail(str(error.strerror))
         if run is None:
             return
         actors.fail_job = partial(run.end, FAILED, None)
@@ -89,11 +85,8 @@ class ActorKeeping(Extension):
 
 
 async def _put(data: JobData, volume: bytes) -> bytes:
-    """Store a volume on this machine, and return its hash. Raises OSError."""
-    try:
-        blob = await data.store.put(volume, owner=data.owner)
-    except StoreFull as error:
-        raise OSError(errno.ENOSPC, in_one_line(error)) from error
+    """Store a volume on this machine, and return its hash. Raises OSError or StoreFull."""
+    blob = await data.store.put(volume, owner=data.owner)
     # No table names the blob yet, so a checkpoint may have released it in the meantime.
     if not data.store.has(blob):
         raise FileNotFoundError(errno.ENOENT, "a checkpoint has deleted the new volume")
@@ -104,12 +97,12 @@ async def _put(data: JobData, volume: bytes) -> bytes:
 async def _fetch(
     data: JobData, copies: CopyManager | None, recorder: Recorder, volume: BlobRef, tries: int
 ) -> bytes | None:
-    """Return a volume's bytes, or None if no machine offers it at present. Raises OSError."""
-    try:
-        if copies is None or await copies.fetch(Stored(volume.id, volume.size, 0, 1, ())):
-            return await data.read(volume)
-    except (StoreFull, BlobLostError) as error:
-        raise OSError(errno.EIO, in_one_line(error)) from error
+    """Return a volume's bytes, or None if no machine offers it at present.
+
+    Raises OSError, StoreFull or BlobLostError.
+    """
+    if copies is None or await copies.fetch(Stored(volume.id, volume.size, 0, 1, ())):
+        return await data.read(volume)
     if tries == QUIET_TRIES_MAX:
         recorder.tell(
             "volume",

@@ -4,16 +4,16 @@ An answer is needed for as long as its caller may run again, and a job may make 
 Whenever the table has grown by `VOLUME_BYTES`, the leader therefore moves its answered calls into a
 volume on disk (see `volumes.py`).
 
-A job may also move more bytes through its actors than its disks can hold. Rather than fail such a
-job, the leader then deletes large answers that have been read. The table still knows that their
-calls were made, so a rerun that needs one fails the job, and never repeats a call's effect.
+No answer that a rerun could need is ever dropped. If the disk fills up, the run ends with an error.
 
-The actors get no new calls while the log lags behind. Their callers then wait too.
+The actors get no new calls and no credit for their answers while the log, the volumes or the
+callers lag behind. Their callers then wait too.
 """
 
 from __future__ import annotations
 
 import contextlib
+import errno
 import logging
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from typing import TYPE_CHECKING, Final
@@ -23,10 +23,11 @@ import trio
 from grid.ipc.wire import Parcel
 from grid.protocol import codec
 from grid.protocol.errors import NotLeadingError, RefusedError
-from grid.replication.state.actors import SCRIPT, ActorTable, Answer, own_blobs, stored_bytes
+from grid.replication.state.actors import ActorTable, Answer, own_blobs, stored_bytes
 from grid.replication.state.events import ActorEvent, ActorSaved, ActorsTrimmed
 from grid.scheduler.actors.archive import Archive
-from grid.scheduler.actors.volumes import ROWS_MAX, VOLUME_BYTES, Draft, OpenWork
+from grid.scheduler.actors.volumes import VOLUME_BYTES, Draft, OpenWork
+from grid.storage.blobs.blob import StoreFull
 
 if TYPE_CHECKING:
     from grid.scheduler.tasks.dispatcher import Dispatcher
@@ -37,25 +38,19 @@ TABLE_BYTES_MAX: Final = 28 << 20
 """The table is a part of each snapshot of the log, which has 32 MiB. At this size the actors wait
 for the next volume, and the leader gives up if it can't store one.
 """
-STORE_SHARE: Final = 1 / 3
-"""The share of the job's disk space that the record may fill before large answers are deleted.
-Replicas keep copies only up to half of their space.
-"""
-BLOBS_MAX: Final = 200_000
-"""Large answers are also deleted once the record has this many blobs, because each blob takes
-memory on the replicas and room in each snapshot of the log.
-"""
-STEP_SHARE: Final = 0.125
+GROWTH_BYTES_MAX: Final = 6 << 20
+"""The actors also wait for the next volume once the table has grown by this much since the last."""
+STEP_SHARE: Final = 0.04
 STEP_BYTES_MAX: Final = 512 << 20
-"""Blobs are counted each time that they have grown by a step, which is the lesser of this size and
-`STEP_SHARE` of their room. The log may lag by one step.
+"""Unused blobs are freed each time that the record's blobs have grown by a step, which is the
+lesser of this size and `STEP_SHARE` of the job's disk space. The log may lag by one step.
 """
 LAG_BYTES_MAX: Final = 2560 << 10
 """The size of the events by which the log may lag."""
 EVENT_BYTES_MAX: Final = 512 << 10
 """The limit on one event, which must fit into an entry of the log."""
 DROPPED: Final = Parcel(b"dropped")
-"""The snapshot of an actor that can't be pickled, once its calls have been dropped."""
+"""The snapshot of an actor that can't be pickled, if an earlier release dropped its calls."""
 log = logging.getLogger(__name__)
 
 
@@ -70,14 +65,17 @@ class Record:
         self.hold: Callable[[bytes], bool] = lambda blob: True
         """A function that keeps `grid.discard` from deleting a blob, unless that is too late."""
         self.caught_up: Callable[[], None] = lambda: None
-        self.unpicklable: dict[bytes, None] = {}
+        self.delivered: Callable[[], Awaitable[None]] = trio.lowlevel.checkpoint
+        """A function that waits until few answers are queued for callers on other peers."""
         self._scheduler = scheduler
         self._open_work = open_work
         self._nursery: trio.Nursery | None = None
         self._delete: Callable[[list[bytes]], Awaitable[None]] | None = None
-        self._room_bytes = self._step_bytes = STEP_BYTES_MAX
-        self._blobs: dict[bytes, int] = {}
-        """The size of each blob that holds arguments or an answer of a call in the table."""
+        self._step_bytes = STEP_BYTES_MAX
+        self._blobs: set[bytes] = set()
+        """The blobs that hold arguments or answers of calls in the table. One that a volume names
+        is not among them, because it must stay for as long as that volume does.
+        """
         self._is_archiving = False
         self._steps = 0.0
         self._size = 0
@@ -95,8 +93,7 @@ class Record:
     ) -> None:
         """Prepare for events. `delete` deletes blobs once the events so far are committed."""
         self._nursery, self.hold, self._delete = nursery, hold, delete
-        self._room_bytes = int(STORE_SHARE * quota_bytes)
-        self._step_bytes = max(1, min(STEP_BYTES_MAX, int(STEP_SHARE * self._room_bytes)))
+        self._step_bytes = max(1, min(STEP_BYTES_MAX, int(STEP_SHARE * quota_bytes)))
 
     def restore(self, table: ActorTable) -> None:
         """Continue the table of earlier leaders."""
@@ -105,16 +102,11 @@ class Record:
             self.hold(blob)
         for actor in table.actors.values():
             for call in actor.calls:
-                self._blobs.update(own_blobs((call.arguments, call.answer)))
+                self._blobs.update(dict(own_blobs((call.arguments, call.answer))))
         for caller in table.callers.values():
-            if caller.weigh(0, caller.end)[1]:
-                self._blobs.update(own_blobs(made.answer for _, made in caller.items()))
-        self._disown(blob for volume in table.volumes.values() for blob in volume.blobs)
-
-    def _disown(self, blobs: Iterable[bytes]) -> None:
-        """Stop tracking blobs that are deleted, or that a volume keeps for as long as it exists."""
-        for blob in blobs:
-            self._blobs.pop(blob, None)
+            if any(caller.blobs(0, caller.end)):
+                self._blobs.update(dict(own_blobs(made.answer for _, made in caller.items())))
+        self._blobs.difference_update(*(volume.blobs for volume in table.volumes.values()))
 
     def add(self, event: ActorEvent, parcels: Sequence[Parcel] = ()) -> list[Answer]:
         """Apply and log an event with these `parcels`, and return the calls that it has answered.
@@ -130,7 +122,7 @@ class Record:
             self._lag_steps += steps
             if not isinstance(event, ActorSaved):
                 self._steps += steps
-                self._blobs.update(own_blobs(parcels))
+                self._blobs.update(dict(own_blobs(parcels)))
         if self._lag_steps > 0.5 and not self._is_flushing and self._nursery is not None:
             self._is_flushing = True
             self._nursery.start_soon(self._flush)
@@ -151,19 +143,23 @@ class Record:
     def _free(self, blobs: list[bytes]) -> None:
         if blobs and self._nursery is not None and self._delete is not None:
             self._nursery.start_soon(self._delete, blobs)
-        self._disown(blobs)
+        self._blobs.difference_update(blobs)
 
     # ---- the log's lag ----
 
     @property
     def is_backlogged(self) -> bool:
         """True if the actors must get no calls until `caught_up` is called."""
-        return self._lag_steps > 1 or (self._is_archiving and self.table.size > TABLE_BYTES_MAX)
+        return self._lag_steps > 1 or (
+            self._is_archiving
+            and self.table.size > min(self._size + GROWTH_BYTES_MAX, TABLE_BYTES_MAX)
+        )
 
     async def _flush(self) -> None:
         with contextlib.suppress(NotLeadingError):
             while (steps := self._lag_steps) > 0.5:
                 await self._scheduler.recorder.flushed()
+                await self.delivered()
                 self._lag_steps -= steps
                 self.caught_up()
             self._is_flushing = False
@@ -177,28 +173,18 @@ class Record:
         if self._is_archiving or (self._steps < 1 and table.size - self._size < VOLUME_BYTES):
             return
         self._steps = 0.0
-        # A script without a log never runs again, so it needs no answer that it has read. Even an
-        # empty event drops the calls of the methods that no rebuild will repeat.
-        read = (SCRIPT.identity, *self._open_work().spare(SCRIPT.identity))
-        self.add(ActorsTrimmed((), () if self._scheduler.recorder.keeps else (read,)))
-        self._free_unused()
-        if (excess := self._excess_bytes()) > 0:
-            self._drop(excess)
-            self._free_unused()
+        obsolete = [
+            blob
+            for each in table.obsolete_volumes()
+            for blob in (each, *table.volumes[each].arguments)
+        ]
+        spare = () if self._scheduler.recorder.keeps else self._open_work().spare(table)
+        # Even an empty event drops those volumes, and the calls of methods that no rebuild repeats.
+        self.add(ActorsTrimmed((), spare))
+        self._free(obsolete + sorted(self._blobs.difference(dict(table.recent_blobs()))))
         if table.size - self._size >= VOLUME_BYTES / 2 and self._nursery is not None:
             self._is_archiving = True
             self._nursery.start_soon(self._archive)
-
-    def _excess_bytes(self) -> int:
-        """Return the bytes by which the record exceeds its room. Too many blobs leave no room."""
-        volumes = self.table.volumes.values()
-        count = len(self._blobs) + sum(len(volume.blobs) for volume in volumes)
-        size = sum(self._blobs.values()) + sum(each.size + each.stored_bytes for each in volumes)
-        return size - (self._room_bytes if count <= BLOBS_MAX else 0)
-
-    def _free_unused(self) -> None:
-        used = dict(self.table.recent_blobs()) if self._blobs else {}
-        self._free([blob for blob in self._blobs if blob not in used])
 
     async def _archive(self) -> None:
         """Move the answered calls into volumes. If that fails, they stay until the next try."""
@@ -213,10 +199,14 @@ class Record:
                     break
         except NotLeadingError:
             return
-        except OSError as error:
+        except (OSError, StoreFull) as error:
             log.warning("old calls to actors can't be moved to the disk: %s", error)
             if self.table.size > TABLE_BYTES_MAX:
-                self.archive.disk_failed(error)
+                why = (
+                    f"old calls to actors can't be stored: {error}. Free some disk space, or call "
+                    "grid.checkpoint in the script's loop, which drops the earlier calls"
+                )
+                self.archive.disk_failed(OSError(errno.ENOSPC, why))
         self._is_archiving, self._size = False, self.table.size
         self.caught_up()
 
@@ -225,39 +215,7 @@ class Record:
         blob = await self.archive.put(data)
         event = draft.event(blob, len(data), self.table, self._open_work())
         self.add(event, [Parcel(b"", ((blob, len(data)),))])
-        self._disown(self.table.volumes[blob].blobs)
-
-    def _drop(self, excess_bytes: int) -> None:
-        """Drop answers whose blobs take about `excess_bytes`, so that the disk doesn't fill up.
-
-        Finished tasks go first, because they hardly ever run again. The heaviest running callers
-        follow, and finally the calls of actors that can't be pickled.
-        """
-        work, found = self._open_work(), []
-        for identity, caller in self.table.callers.items():
-            is_open = work.has(caller.origin)
-            lo, hi = work.spare(identity) if is_open else (0, caller.end)
-            if lo < hi and (weight := caller.weigh(lo, hi)[1]):
-                found.append((is_open, -weight, identity, lo, hi))
-        calls, is_needed = [], False
-        for is_open, saving, identity, lo, hi in sorted(found)[:ROWS_MAX]:
-            if excess_bytes > 0:
-                calls.append((identity, lo, hi))
-                excess_bytes, is_needed = excess_bytes + saving, is_open
-        self.add(ActorsTrimmed((), tuple(calls)))
-        # The list of an actor that can't be pickled keeps the blobs of its answers too.
-        for identity in self.unpicklable:
-            actor = self.table.actors[identity]
-            parcels = [each for call in actor.calls for each in (call.arguments, call.answer)]
-            if stored_bytes(parcels) > (0 if excess_bytes > 0 else self._step_bytes):
-                self.add(ActorSaved(identity, actor.answered, DROPPED))
-                is_needed = True
-        if is_needed:
-            self._scheduler.recorder.tell(
-                "actors",
-                "there is no room for more large calls to actors, so they are being deleted. The "
-                "job may fail if it loses a machine: call grid.checkpoint in the loop of calls",
-            )
+        self._blobs.difference_update(self.table.volumes[blob].blobs)
 
 
 def check_size(value: object) -> int:

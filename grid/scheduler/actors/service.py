@@ -17,6 +17,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Final
 
 import msgspec
+import trio
 
 from grid.ipc import wire
 from grid.ipc.ranges import Range
@@ -44,6 +45,11 @@ if TYPE_CHECKING:
 
 ACTORS_MAX: Final = 1_000
 """The most actors of one job. Each has a process of its own until the job ends."""
+UNSENT_MAX: Final = 64
+UNSENT_AGAIN_S: Final = 0.02
+"""No further answers are made or read from volumes while more than `UNSENT_MAX` messages wait for a
+caller's peer, which may have a slow connection. Its queue is looked at again at this interval.
+"""
 SAME_CALLS: Final = (
     "Code that calls actors must make the same calls in every run, and in every retry: keep "
     "clocks, unseeded randomness and racing threads out of them"
@@ -58,6 +64,8 @@ class Actors:
         self.exist = False
         """True if the job has actors, or may have had some under an earlier leader."""
         self.fail_job: Callable[[str], None] = lambda why: None
+        self.unsent: Callable[[bytes], int] = lambda peer: 0
+        """A function that returns the number of messages that are queued for a peer."""
         self.script: Link | None = None
         self.script_replay: ScriptReplay | None = None
         self._scheduler = scheduler
@@ -72,7 +80,7 @@ class Actors:
             scheduler, lambda: OpenWork(scheduler.ledger, self.hosts.stages, self._links)
         )
         self.hosts = Hosts(scheduler, self)
-        self.record.caught_up = self.hosts.feed
+        self.record.caught_up, self.record.delivered = self.hosts.feed, self._delivered
 
     @property
     def table(self) -> ActorTable:
@@ -229,6 +237,7 @@ class Actors:
 
     def _drain_after(self, link: Link, read: Callable[[], Awaitable[object]]) -> None:
         async def resume() -> None:
+            await self._delivered()
             await read()
             try:
                 if not self._has_failed:
@@ -266,8 +275,8 @@ class Actors:
     def _dropped(self, message: wire.ActorCalls) -> None:
         self.fail(
             f"{self._name(message.caller)} ran again, but the answer to its call number "
-            f"{message.first + 1} to an actor was dropped, because there was no room to keep it. "
-            "Call grid.checkpoint in long loops of calls"
+            f"{message.first + 1} to an actor was dropped, as earlier releases do when they lack "
+            "room. Upgrade all machines, and submit the job again"
         )
 
     # ---- callers ----
@@ -446,6 +455,13 @@ class Actors:
         ]
         for part in frames(answers, lambda each: size_of(each[1])):
             link.post(wire.ActorAnswers(part), b"")
+
+    async def _delivered(self) -> None:
+        """Wait until the callers' peers have taken most of the messages that were sent to them."""
+        while any(  # noqa: ASYNC110
+            self.unsent(link.peer) > UNSENT_MAX for links in self._links.values() for link in links
+        ):
+            await trio.sleep(UNSENT_AGAIN_S)
 
     # ---- processes ----
 

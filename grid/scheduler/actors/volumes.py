@@ -24,7 +24,7 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from grid import msgpack
-from grid.ipc.ranges import Range, RangeSet
+from grid.ipc.ranges import RangeSet
 from grid.protocol import limits
 from grid.protocol.errors import RefusedError
 from grid.replication.state.actors import (
@@ -93,10 +93,19 @@ class OpenWork:
             )
         )
 
-    def spare(self, identity: bytes) -> Range:
-        """Return the positions of the answers that a running caller could do without."""
-        links = self._links.get(identity, ())
-        return links[0].spare if len(links) == 1 else (0, 0)
+    def spare(self, table: ActorTable) -> tuple[tuple[bytes, int, int], ...]:
+        """Return the answers that a job without a log doesn't need, as `ActorsTrimmed.calls`.
+
+        Its script runs only once, and so needs no answer that it has read. The script's own tasks
+        need none once they have finished.
+        """
+        read = [(SCRIPT.identity, *link.spare) for link in self._links.get(SCRIPT.identity, ())]
+        finished = [
+            (identity, 0, caller.end)
+            for identity, caller in table.callers.items()
+            if len(caller.origin.path) == 2 * TASK_BYTES and not self.has(caller.origin)
+        ]
+        return (*read, *finished[:ROWS_MAX])
 
     def group(self, path: bytes) -> tuple[bytes, int]:
         """Return a value that two finished callers share only if no open work lies between them.
@@ -127,7 +136,8 @@ class Draft:
         self._listed_bytes = 0
         self._take_lists(table)
         for caller in table.callers.values():
-            if self._listed_bytes > LISTED_BYTES_MAX or len(self.callers) >= ROWS_MAX:
+            # Lists get a volume of their own, so that the actors' next snapshots free it.
+            if self.lists or self._listed_bytes > LISTED_BYTES_MAX or len(self.callers) >= ROWS_MAX:
                 self.is_full = True
                 break
             if caller.origin.path or caller.origin.identity == SCRIPT.identity:

@@ -37,6 +37,7 @@ class RemoteCalls:
         self._scheduler = scheduler
         self._data = data
         self._outgoing = outgoing
+        scheduler.actors.unsent = outgoing.length
         self.relays = Relays(data, self._serve, self.end)
         """Takes the helpers' frames, and has each one served once its body has arrived."""
 

@@ -320,38 +320,35 @@ for number in range(3):
 
 
 @pytest.mark.long
-def test_large_calls_fit_a_small_disk_and_a_rerun_never_repeats_a_dropped_one(grid: Grid) -> None:
+def test_answers_are_never_dropped_and_a_full_disk_is_named(grid: Grid) -> None:
     peer = grid.home().start("--scratch", "60M")
     script = """
-import os, grid
+import numpy, grid
 class Weights:
-    def __init__(self, is_picklable=True):
-        self.lazy = None if is_picklable else (each for each in ())
-    def swap(self, data):
-        return data
-    def crash(self):
-        os._exit(1)
-def swap(weights, count):
-    for step in range(count):
-        weights.swap(bytes([step]) * 2_000_000).result()
-"""
-    uses = """
+    def push(self, data):
+        pass
+    def pull(self, step, size):
+        return numpy.full(size, step % 256, "u1")
+def retried(weights):
+    futures = [weights.pull(step, 100_000) for step in range(400)]
+    for step, future in enumerate(futures):
+        array = future.result()
+        array -= step % 256
+        assert not array.any()
+    if not grid.context().attempt:
+        raise OSError
+    return len(futures)
 weights = grid.actor(Weights)
-unread = weights.swap(bytes(2_000_000))
-swap(weights, 12)
-print(len(unread.result()))
-swap(weights, 20)
-list(grid.map(swap, [weights] * 24, [1] * 24))
-def retried():
-    swap(weights, 12)
-    raise OSError
-grid.options(retries=1).submit(retried).result()
+for step in range(40):  # Together, these arguments are larger than the disk.
+    weights.push(bytes(2_000_000)).result()
+print(grid.options(retries=1).submit(retried, weights).result())
+for step in range(40):
+    weights.pull(step, 2_000_000).result()
 """
-    done = peer.job(script + uses)
-    assert done.out == "2000000\n", done.err
-    assert "the answer to its call number 1 to an actor was dropped" in done.said
-    done = peer.job(script + "w = grid.actor(Weights, False); swap(w, 10); w.crash().result()")
-    assert "the actor Weights has lost its worker, and can't be rebuilt" in done.said
+    done = peer.job(script)
+    assert (done.status, done.out) == (1, "400\n"), done.err
+    assert "an answer can't be stored: the job stored more than 60" in done.err
+    assert "grid.checkpoint" in done.err
 
 
 @pytest.mark.long
