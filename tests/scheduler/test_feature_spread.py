@@ -30,8 +30,12 @@ FEATURES = {
     "verification": Feature("verif(y|ying|ier|ication)", 38),
 }
 PROSE = re.compile(r'''""".*?"""|#[^\n]*|"(?:\\.|[^"\\\n])*"|'(?:\\.|[^'\\\n])*\'''', re.DOTALL)
-UNRELATED = re.compile(r"lowlevel\.checkpoint\w*|\bverify\w*\(|identity import (\([^)]*\)|.*)")
-"""Code that uses the same words for other things: trio's checkpoints, and checks of signatures."""
+UNRELATED = re.compile(
+    r"lowlevel\.checkpoint\w*|\.f_trace\b|\bverify\w*\(|identity import (\([^)]*\)|.*)"
+)
+"""Code that uses the same words for other things: trio's checkpoints, the attribute `f_trace` of
+Python's frames, and checks of signatures.
+"""
 
 
 def words_of(text: str) -> set[str]:

@@ -139,7 +139,7 @@ class LoopState:
             return
         lines = range(source.loop.lineno, (source.loop.end_lineno or 0) + 1)
 
-        def trace(frame: FrameType, event: str, _: Any) -> Any:
+        def on_event(frame: FrameType, event: str, _: Any) -> Any:
             has_loop = frame.f_code.co_name == source.function
             is_reached = has_loop and event == "line" and frame.f_lineno in lines
             if is_reached or (event == "return" and frame is caller):
@@ -148,10 +148,10 @@ class LoopState:
                 if is_reached:
                     self._begin(frame, source, resumed)
                 return None
-            return trace if has_loop or frame is caller else None
+            return on_event if has_loop or frame is caller else None
 
-        caller.f_trace = trace
-        sys.settrace(trace)
+        caller.f_trace = on_event
+        sys.settrace(on_event)
 
     def _begin(
         self, frame: FrameType, source: LoopSource, resumed: Any, unknown: Iterable[str] = ()
