@@ -292,7 +292,7 @@ class Loop:
         forgotten = self.variables.forgotten(state) if self.variables is not None else []
         reasons = list(filter(None, [*map(_advice, forgotten), self._obstacle()]))
         for why in reasons:
-            _warn_not_saved(why)
+            _warn_not_saved(why, self.variables.function if self.variables else "")
         return not reasons
 
     def _obstacle(self) -> str:
@@ -470,5 +470,5 @@ def _advice(variable: Forgotten) -> str:
     return f"the loop changes `{name}`, which doesn't come from grid.resume; {fix}"
 
 
-def _warn_not_saved(why: str) -> None:
-    warn(f"grid.checkpoint saves nothing: {why}", about=why)
+def _warn_not_saved(why: str, function: str = "") -> None:
+    warn(f"grid.checkpoint saves nothing: {why}", about=why + function)

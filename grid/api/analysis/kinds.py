@@ -12,6 +12,7 @@ from __future__ import annotations
 import functools
 import io
 import re
+from collections.abc import Mapping
 from typing import Any, Final
 
 from grid.api.analysis.uses import is_own
@@ -97,3 +98,8 @@ def is_service(kind: Any) -> bool:
 def is_cache_name(name: str) -> bool:
     """Return True if the name of a variable or attribute declares it to be a cache."""
     return bool(re.search(r"cache|memo(?![a-z])|memoi[sz]", name, re.IGNORECASE))
+
+
+def is_cache(name: str, value: object) -> bool:
+    """Return True for a mapping that is named as a cache. A counter of its hits is no cache."""
+    return is_cache_name(name) and isinstance(value, Mapping)

@@ -131,7 +131,7 @@ class Walker:
         found = gc.get_referents(part) if _hides_contents(kind) else _items(part)
         for name, value in named.items():
             is_cached = isinstance(getattr(kind, name, None), functools.cached_property)
-            if not (is_cached or kinds.is_cache_name(name) or (id(part), name) in self.skipped):
+            if not (is_cached or kinds.is_cache(name, value) or (id(part), name) in self.skipped):
                 found += name, value
         return found
 

@@ -46,7 +46,7 @@ from typing import Any, Final, NamedTuple
 from cloudpickle import cloudpickle
 
 from grid.api.analysis import loop_source
-from grid.api.analysis.kinds import is_cache_name, is_service
+from grid.api.analysis.kinds import is_cache, is_service
 from grid.api.analysis.liveness import OPTIMIZED, locals_of
 from grid.api.analysis.loop_objects import (
     CONTAINERS,
@@ -164,6 +164,11 @@ class LoopState:
         if not self._is_stream and loop_source.starts_over(source.loop, scope.loaded, values):
             self.restarts = source.loop.lineno
 
+    @property
+    def function(self) -> str:
+        """The name of the function that has the loop."""
+        return self._code.co_qualname
+
     def forgotten(self, state: object) -> list[Forgotten]:
         """Return the variables that would be wrong after a restart with `state`."""
         saved = keys_of(Walker(self._code).parts(state)) if self._stale else set()
@@ -252,7 +257,7 @@ class _Scope:
         return [
             (each, Watch(each.value(self.local), walker, for_new if each.key in new else for_old))
             for each in self._found.values()
-            if not is_cache_name(each.key) and each.place not in walker.skipped
+            if not is_cache(each.key, each.value(self.local)) and each.place not in walker.skipped
         ]
 
     # ---- what a restart restores ----

@@ -291,6 +291,8 @@ class JobAnswers:
                 if found is None
                 else f"no task {task}: that stage has {found.total} tasks"
             )
+            if found is None and any(each.index > stage >= 0 for each in shown.stages):
+                what += " any more: only its latest stages are kept"
             raise ControlError(
                 "unknown-task", f"the job has {what}", "list its stages with: grid show JOB"
             )

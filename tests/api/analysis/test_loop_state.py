@@ -372,6 +372,8 @@ WRONG = [
     ),
     ("best", loop("l = 5.0", "l -= 1; best = min(best, l)", "l", "best = float('inf')")),
     # These look like a timer, a memo, a lazy variable and a reset, but they carry results.
+    ("cache_hits", loop("cache_hits = 0", "cache_hits += 1")),
+    ("cached_scores", loop("cached_scores = [0] * 9", "cached_scores[i] += 1")),
     ("busy", loop("busy = 0", "t0 = time.time(); busy += time.time() - t0 + 1")),
     ("ids", loop("ids = {}\ndef f(k):\n if k not in ids: ids[k] = k, i\n return ids[k]", "f(i)")),
     (
