@@ -43,7 +43,8 @@ class Story(test_links.Story):
         archive, told = self.folder / f"{name}.tar", {}
         world._pack(archive, json.dumps(["endless", tasks, 0.0]).encode())
         submission = {"name": name, "script": "job.py", "argv": [], "code": str(archive)}
-        submission |= {"python": python_minor(), "options": options}
+        # A strict job stays on its submitter, even if there are only two machines.
+        submission |= {"python": python_minor(), "options": {"strict": True, **options}}
         params = {"submission": submission, "detach": True}
         await host.ask("submit", params, lambda event, data, body: told.update(data))
         await trio.sleep(5)
@@ -212,9 +213,13 @@ def test_progress_lines_ask_little_and_not_at_all_while_tasks_run(play):
             with trio.move_on_after(20):
                 await laptop.ask("wait", {"job": job}, lambda _, data, body: told.append(data))
 
-        await follow(await story.submit(others[0], "sweep", 20))
+        # Detaching asks whether another machine runs tasks. Only the following is counted.
+        job = await story.submit(others[0], "sweep", 20)
+        story.described.clear()
+        await follow(job)
         assert not story.described
         job = await story.submit(laptop, "mine", 1)
+        story.described.clear()
         async with trio.open_nursery() as nursery:
             for _ in range(10):
                 nursery.start_soon(follow, job)

@@ -180,7 +180,7 @@ def test_explain_names_the_machine_that_the_leader_cannot_reach(play):
         story.homes(desk, laptop)
         await story.start(vm, desk, laptop)
         name = (await row(desk, laptop))["name"]
-        await story.detach()
+        await story.detach(strict=True)  # The job would otherwise move to the VM.
         for asker in (desk, vm):
             reasons = (await story.ask(asker, "explain"))["reasons"]
             [text] = [each["text"] for each in reasons if each["code"] == "unreachable"]
