@@ -120,6 +120,7 @@ class JobData:
     ) -> None:
         self.job = job
         self.owner = job.hex()
+        self.is_closed = False
         self.store = store
         self.inputs: InputTree | None = None
         self.manifest: Path | None = None
@@ -463,6 +464,7 @@ class JobData:
         The blobs normally stay in the store until they are evicted. If the job has exceeded its
         quota, they are deleted as soon as their last pin is dropped.
         """
+        self.is_closed = True
         if self._exceeded_quota:
             self.store.pins.doom(self.owner)
         self.store.unpin(self.owner)

@@ -21,6 +21,7 @@ from tests import PATIENCE_S
 LONG_ONES = ("leaders", "partitions", "suspend", "dht", "nats")
 """The scenarios that are replayed although their worlds take several seconds."""
 SEEDS = {
+    "history": (1, 54),  # With 54, a volume is being stored when the job ends.
     # These worlds have revealed faults of the product.
     "points": (20238, 20564),
     "suspend": (20189,),

@@ -87,6 +87,10 @@ class ActorKeeping(Extension):
 async def _put(data: JobData, volume: bytes) -> bytes:
     """Store a volume on this machine, and return its hash. Raises OSError or StoreFull."""
     blob = await data.store.put(volume, owner=data.owner)
+    if data.is_closed:
+        # The run has released its blobs already, and is about to cancel this call.
+        data.store.unpin(data.owner, blob)
+        await trio.sleep_forever()
     # No table names the blob yet, so a checkpoint may have released it in the meantime.
     if not data.store.has(blob):
         raise FileNotFoundError(errno.ENOENT, "a checkpoint has deleted the new volume")
