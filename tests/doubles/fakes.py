@@ -273,6 +273,9 @@ class FakeQueue:
     def post(self, peer: PeerId, item: Any) -> None:
         self.sent.append((peer, item))
 
+    def length(self, peer: PeerId) -> int:
+        return sum(to == peer for to, _ in self.sent)
+
     def take(self, kind: type[Any]) -> list[Any]:
         """Remove and return the messages of this kind."""
         found = [item for _, item in self.sent if isinstance(item, kind)]
