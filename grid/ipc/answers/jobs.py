@@ -115,7 +115,9 @@ class Description(Struct):
     recovered: bool = False
     """True if the job continued on a branch, after most of its replicas were lost."""
     needs: list[Name] = []
-    """The features that a machine must have to work on the job."""
+    """The features that a machine must have to work on the job. A long job needs `history`, but
+    only of its replicas.
+    """
     stages: list[Stage] = []
     """The job's stages. In a long job, the first entry sums up the old finished stages. Its name
     is `(checkpointed)` if the script has saved a checkpoint, and `(earlier stages)` otherwise.

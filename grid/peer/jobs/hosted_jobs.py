@@ -24,7 +24,9 @@ These rules hold:
 
 from __future__ import annotations
 
+import errno
 import logging
+import os
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from dataclasses import InitVar, dataclass, field
@@ -68,8 +70,10 @@ from grid.replication.state.events import (
     SegmentsCut,
     Told,
 )
+from grid.replication.state.job_state import OUTPUT_KEPT_BYTES
 from grid.scheduler.summary import unpack_outcome, unpack_shown
 from grid.storage.copies import owner_of
+from grid.storage.disk_health import has_room
 from grid.storage.needed import Needed
 
 if TYPE_CHECKING:
@@ -245,7 +249,7 @@ class HostedJobs:
             case Output(at=at, data=data) | Told(at=at, data=data):
                 fd = event.fd if isinstance(event, Output) else 2
                 try:
-                    held.output.write_at(fd, at, data)
+                    self._write_output(held.output, fd, at, data)
                 except OSError as error:
                     log.warning(
                         "the output of %s can't be written to disk: %s", replica.spec.name, error
@@ -264,6 +268,15 @@ class HostedJobs:
             case Ended(outcome, shown):
                 held.shown = unpack_shown(shown)
                 self._ended(held, replica, unpack_outcome(outcome), replica.branch.name)
+
+    def _write_output(self, output: JobOutput, fd: int, at: int, data: bytes) -> None:
+        """Write this replica's copy of some output. Raises OSError.
+
+        Large output must not use up the disk's reserve, or this machine could take no further job.
+        """
+        if at + len(data) > OUTPUT_KEPT_BYTES and not has_room(self.store):
+            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+        output.write_at(fd, at, data)
 
     def _pin_if_stored(self, job: JobId, blob: bytes) -> None:
         """Pin a blob that the job's log refers to, if this peer stores it."""
@@ -377,7 +390,7 @@ class HostedJobs:
                 if output.filling != history:
                     return False
                 if body and (answer.history or "") == history.hex():
-                    output.write_at(fd, at, body)
+                    self._write_output(output, fd, at, body)
                     return True
         return False
 
