@@ -1,4 +1,4 @@
-"""What a job's state remembers about the finished work that has moved to disk.
+"""Lists a job's volumes in its state, with the few facts about them that stay in memory.
 
 `grid.scheduler.history` explains volumes and how they are written and read. A stage's *root* is the
 script's own stage from which it descends, which is the stage itself if the script opened it. A

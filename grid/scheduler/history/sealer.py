@@ -26,7 +26,7 @@ SEAL_EVENTS: Final = 8_000
 """Finished work is sealed after this many events. A short job never gets that far."""
 URGENT_EVENTS: Final = 200_000
 """After this many events without a volume, replicas of a release that can't read volumes are
-dropped. A state of that size takes about 100 MB, and a second for each snapshot.
+dropped. They would otherwise make every replica's memory and snapshots grow without limit.
 """
 MERGED_BYTES_MAX: Final = 16 << 20
 """Volumes are merged only if they take at most this much together."""

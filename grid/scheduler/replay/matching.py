@@ -64,7 +64,9 @@ The limit keeps the search from taking memory and time in proportion to the job'
 POOLS_MAX: Final = 256
 """The number of functions and parents whose unused calls stay indexed."""
 USED_TURN_RANGES_MAX: Final = 4096
-"""When the used turns have this many gaps, those before the next expected turn are closed."""
+"""The limit on the number of ranges in the set of used turns. Beyond it, all turns before the next
+expected one are marked as used, which joins their ranges. Those turns can't be delivered any more.
+"""
 
 
 class Reuse(NamedTuple):

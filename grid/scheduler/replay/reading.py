@@ -19,7 +19,9 @@ if TYPE_CHECKING:
 
 FETCH_RETRIES_MAX: Final = 10
 FETCH_AGAIN_S: Final = 1.0
-"""Volumes that no machine offers are asked for again this often in all, at this interval."""
+"""A volume that no machine offers is requested again after `FETCH_AGAIN_S`. All volumes together
+get `FETCH_RETRIES_MAX` such retries, so that many lost volumes don't delay the replay for long.
+"""
 log = logging.getLogger(__name__)
 
 
