@@ -57,6 +57,7 @@ from grid.protocol.job import (
     Stored,
     job_id,
 )
+from grid.protocol.limits import FREE_BYTES_MIN
 from grid.protocol.messages import Discard, Keep, Release
 from grid.replication.aside import BROKEN, FAILED
 from grid.replication.state.events import (
@@ -73,7 +74,6 @@ from grid.replication.state.events import (
 from grid.replication.state.job_state import OUTPUT_KEPT_BYTES
 from grid.scheduler.summary import unpack_outcome, unpack_shown
 from grid.storage.copies import owner_of
-from grid.storage.disk_health import has_room
 from grid.storage.needed import Needed
 
 if TYPE_CHECKING:
@@ -272,9 +272,12 @@ class HostedJobs:
     def _write_output(self, output: JobOutput, fd: int, at: int, data: bytes) -> None:
         """Write this replica's copy of some output. Raises OSError.
 
-        Large output must not use up the disk's reserve, or this machine could take no further job.
+        Large output must not fill the disk, or this machine could take no further job. It may use
+        most of the reserve, however. A leader stops its script only when it reaches the reserve,
+        and must still store the output that it has logged by then.
         """
-        if at + len(data) > OUTPUT_KEPT_BYTES and not has_room(self.store):
+        floor = FREE_BYTES_MIN // 4
+        if at + len(data) > OUTPUT_KEPT_BYTES and self.store.leave_free(floor) < floor:
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
         output.write_at(fd, at, data)
 
