@@ -1,0 +1,46 @@
+"""The format of placeholders, which are files whose content has not been fetched yet.
+
+A placeholder is a sparse file with the size, mode and modification time of the real file, so it can
+be listed, renamed and removed like that file, and takes no space. An extended attribute says where
+in which blob its content lies. The attribute follows the file through renames and hard links.
+
+Reading a placeholder would return zeros. One may therefore exist only where every process that can
+open it is watched by `grid.platform.opens`, which pauses the call until the peer has filled the
+file (`grid.storage.filling`).
+"""
+
+from __future__ import annotations
+
+import os
+import struct
+from typing import Final, NamedTuple
+
+ATTRIBUTE: Final = "user.peergrid"
+_VALUE: Final = struct.Struct("=32sQQQ")
+"""The fields of `Content`, and then the file's inode. Programs such as `shutil.copystat` copy
+extended attributes, and the inode keeps them from turning another file into a placeholder.
+"""
+
+
+class Content(NamedTuple):
+    """The place of a file's content: it begins at `offset` in a blob of `blob_size` bytes."""
+
+    blob: bytes
+    blob_size: int
+    offset: int = 0
+
+
+def mark(file: int, content: Content, size: int) -> None:
+    """Turn an empty file, which is open for writing, into a placeholder. Raises OSError."""
+    os.setxattr(file, ATTRIBUTE, _VALUE.pack(*content, os.fstat(file).st_ino))
+    os.ftruncate(file, size)
+
+
+def content_of(file: int | str) -> Content | None:
+    """Return the content for which an open file or a path stands, or None for any other file."""
+    try:
+        *content, inode = _VALUE.unpack(os.getxattr(file, ATTRIBUTE))
+        return Content(*content) if inode == os.stat(file).st_ino else None
+    # Python has no `getxattr` on macOS, where placeholders are never made.
+    except (OSError, AttributeError, struct.error):
+        return None
