@@ -26,7 +26,7 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Final
 
 import trio
@@ -279,13 +279,16 @@ class CopyManager:
         read: Read,
         copies: int,
         result_copies: int = core.RESULT_COPIES,
+        submitter: PeerId | None = None,
+        may_run: Callable[[PeerId], bool] = lambda peer: True,
     ) -> None:
         """Create a manager. No copies are requested until `run` is running.
 
         `peers` are the peers that are connected at present. `replicas` are the peers that store the
         job's event log. `read` reads a range of another peer's blob. `copies` is the number of
         copies of a vital blob, which is one that cannot be computed again. `result_copies` is the
-        number of copies of a result that takes longer to compute than to copy.
+        number of copies of a result that takes longer to compute than to copy. The job's
+        files are spread over the peers that `may_run` it, other than its `submitter`.
         """
         self.job = job
         self.lane = LaneRecorder(time.time)
@@ -297,7 +300,7 @@ class CopyManager:
         self._read = read
         self._copies = copies
         self._result_copies = min(result_copies, core.RESULT_COPIES)
-        self._plan = core.CopyPlan(me)
+        self._plan = core.CopyPlan(me, submitter, may_run)
         self._silent: dict[PeerId, float] = {}
         self._wake = trio.lowlevel.ParkingLot()
         self._changed = trio.lowlevel.ParkingLot()
@@ -318,7 +321,7 @@ class CopyManager:
     ) -> bool:
         """Start tracking a blob, so that it gets `copies` copies.
 
-        A `vital` blob cannot be computed again, like the job's code, inputs and output files, and
+        A `vital` blob cannot be computed again, like the job's code or a checkpoint, and
         is copied before other blobs. If `copies` is 0, a vital blob gets the job's configured
         number and any other blob gets one. `holders` are the peers that already have the blob. By
         default, that is this peer if the blob is in its store.
@@ -331,6 +334,17 @@ class CopyManager:
         added = self._plan.add(blob, size, copies, vital=vital, unconfirmed=holders)
         self._wake.unpark_all()
         return added
+
+    def spread(self, blob: bytes, size: int, holders: Iterable[PeerId] = ()) -> None:
+        """Track a blob of input or output files, so that two peers besides the submitter keep it.
+
+        `holders` are the other peers that already have the blob. They are asked first.
+        """
+        here = [self._me] if self._store.has(BlobId(blob)) else []
+        self._plan.add(
+            blob, size, core.FILE_COPIES, vital=True, spread=True, unconfirmed=[*here, *holders]
+        )
+        self._wake.unpark_all()
 
     def made(self, blob: bytes, size: int, made_s: float, holders: Iterable[PeerId] = ()) -> None:
         """Track a blob of results that this peer has just stored. The results took `made_s` seconds
@@ -495,6 +509,27 @@ class CopyManager:
         confirmed copy come first.
         """
         return self._plan.holders(blob)
+
+    def expected(self, blob: bytes) -> list[PeerId]:
+        """Return the peers that are going to confirm a spread blob's missing copies."""
+        return self._plan.expected(blob, trio.current_time())
+
+    def counted(self, blob: bytes) -> int:
+        """Return how many connected peers besides the submitter have confirmed a spread blob."""
+        return self._plan.counted(blob)
+
+    async def settled(self, blobs: Collection[bytes]) -> int:
+        """Wait until each of these spread blobs has two copies, or no further peer will take one.
+
+        Return the fewest copies that any of them has, which is less than two if the grid is too
+        small or too full. There is no timeout. `run` must be running.
+        """
+        # A holder may be lost during the wait, so the last pass must find nothing to wait for.
+        while waiting := [blob for blob in blobs if self.expected(blob)]:
+            for blob in waiting:
+                while self.expected(blob):
+                    await self._changed.park()
+        return min(map(self.counted, blobs), default=core.FILE_COPIES)
 
     async def durable(
         self, blobs: Mapping[bytes, int], majority_of: Sequence[PeerId], timeout_s: float

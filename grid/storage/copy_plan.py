@@ -5,8 +5,8 @@ therefore asks other peers to keep copies. `CopyPlan` tracks where the copies ar
 next requests, and `copies.py` sends them. This module does no I/O and takes the time as an
 argument, so it is deterministic.
 
-There are two kinds of blob. A *vital* blob, such as the job's code, inputs or output files, cannot
-be computed again. Every other blob is a *result*. Vital blobs are copied first.
+A *vital* blob, such as the job's code or a checkpoint, cannot be computed again. Every other blob
+is a *result*. Vital blobs are copied first.
 
 - A copy counts only if the peer was asked to keep the blob, has confirmed that the blob is on its
   disk, is still connected, and is not about to leave the grid.
@@ -19,6 +19,12 @@ be computed again. Every other blob is a *result*. Vital blobs are copied first.
 - The number and size of unanswered requests are limited. A peer that refuses a request or does not
   answer is not asked again for a while.
 
+The vital blobs that hold input or output files may be larger than any one disk, so they are
+*spread*. Each gets `FILE_COPIES` copies on peers that may run the job. The submitter's copy does
+not count, because that machine may be switched off. The peers are ranked for each blob by
+rendezvous hashing, and a busy peer is waited for. A blob's holders are therefore known before it is
+copied, and a later leader or job chooses the same ones without any record.
+
 For example, a result should have two copies and is on the leader L and on the peer H that computed
 it. The plan asks L and H to keep it, and no data is transferred. If H disconnects, the plan asks a
 replica to download the blob from L.
@@ -26,10 +32,11 @@ replica to download the blob from L.
 
 from __future__ import annotations
 
+import hashlib
 import math
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
-from itertools import islice
+from itertools import chain, islice
 from typing import Final, NamedTuple
 
 from dht.core.backoff import Backoff
@@ -49,6 +56,12 @@ blob may exceed that amount. This limits how long copying delays a task's own do
 RESULT_COPIES: Final = 2
 """The number of copies of a result that took longer to compute than to copy. With two copies, the
 result survives the loss of any one machine.
+"""
+FILE_COPIES: Final = 2
+"""With this many copies, a spread blob survives the loss of the submitter and one more peer."""
+RANKINGS_MAX: Final = 1024
+"""Spread blobs fall into this many groups by name, and each group shares one ranking of the peers.
+That saves hashing every pair of blob and peer, and still evens out the shares to a few percent.
 """
 BLOBS_MAX: Final = 1 << 16
 """The maximum number of result blobs that are tracked per job. Tracking that many takes about 40 MB
@@ -132,8 +145,9 @@ class _Blob:
     size: int
     vital: bool
     copies: int
-    departing: dict[PeerId, None]
-    """The peers that are about to leave the grid. All blobs share this dictionary."""
+    uncounted: dict[PeerId, None]
+    """The peers whose copies do not count. All blobs of one kind share this dictionary."""
+    spread: bool = False
     required: dict[PeerId, None] = field(default_factory=dict)
     """The peers that must each keep the blob, even if it has enough copies without them."""
     holders: dict[PeerId, None] = field(default_factory=dict)
@@ -152,8 +166,13 @@ class _Blob:
     """
 
     @property
+    def rank(self) -> int:
+        """The index of the blob's queue. Files are bulky, so other vital blobs go before them."""
+        return int(self.spread) if self.vital else 2
+
+    @property
     def missing(self) -> int:
-        uncounted = sum(peer in self.holders or peer in self.asked for peer in self.departing)
+        uncounted = sum(peer in self.holders or peer in self.asked for peer in self.uncounted)
         return self.copies - len(self.holders) - len(self.asked) + uncounted
 
     @property
@@ -168,13 +187,23 @@ class CopyPlan:
     """The table of one job's blobs and their copies.
 
     `me` is the leader on which the plan runs. It is asked to keep copies like any other peer.
+    `may_run` says whether a peer may run the job, and so may be given its files.
     """
 
-    def __init__(self, me: PeerId) -> None:
+    def __init__(
+        self,
+        me: PeerId,
+        submitter: PeerId | None = None,
+        may_run: Callable[[PeerId], bool] = lambda peer: True,
+    ) -> None:
         self.me = me
+        self.submitter = submitter
+        self._may_run = may_run
+        self._rankings: dict[int, list[PeerId]] = {}
         self._peers: dict[PeerId, _Peer] = {}
         self.replicas: tuple[PeerId, ...] = ()
         self._departing: dict[PeerId, None] = {}
+        self._departing_or_submitter = dict.fromkeys([submitter] if submitter else [])
         self._blobs: dict[bytes, _Blob] = {}
         self._results = 0
         # For each peer, these are the blobs that it was asked to keep or is reported to have.
@@ -183,8 +212,8 @@ class CopyPlan:
         # This is a moving average of the measured copy speed. It is infinite until the first
         # measurement.
         self._bytes_per_s = math.inf
-        # These two queues hold the blobs that lack copies: first the vital blobs, then the results.
-        self._queues: tuple[dict[bytes, None], dict[bytes, None]] = ({}, {})
+        # These queues hold the blobs that lack copies, by `_Blob.rank`.
+        self._queues: tuple[dict[bytes, None], ...] = ({}, {}, {})
         # These blobs lack copies, but there is no peer that could be asked at present.
         self._blocked: dict[bytes, None] = {}
         # At this time a peer's pause ends, and the blocked blobs are examined again.
@@ -201,6 +230,7 @@ class CopyPlan:
         """
         if peer not in self._peers:
             self._peers[peer] = _Peer()
+            self._rankings.clear()
             for name in self._known_at.get(peer, ()):
                 blob = self._blobs[name]
                 blob.paused.pop(peer, None)
@@ -215,6 +245,7 @@ class CopyPlan:
         confirms them again.
         """
         if peer != self.me and self._peers.pop(peer, None) is not None:
+            self._rankings.clear()
             for name in self._known_at.get(peer, ()):
                 blob = self._blobs[name]
                 blob.overdue.pop(peer, None)
@@ -238,6 +269,10 @@ class CopyPlan:
             return False
         self._departing.clear()
         self._departing.update(departing)
+        self._departing_or_submitter.clear()
+        self._departing_or_submitter.update(departing)
+        if self.submitter:
+            self._departing_or_submitter[self.submitter] = None
         for peer in departing:
             for name in self._known_at.get(peer, ()):
                 self._requeue(name)
@@ -246,6 +281,19 @@ class CopyPlan:
     def others(self, name: bytes) -> Iterator[PeerId]:
         """Return up to `HOLDERS_MAX` connected peers. Ordering by the blob's name spreads load."""
         return islice(_rotated(tuple(self._peers), name), HOLDERS_MAX)
+
+    def ranked(self, name: bytes) -> Iterator[PeerId]:
+        """Return the connected peers whose copy of a spread blob would count, best first."""
+        group = int.from_bytes(name[:4]) % RANKINGS_MAX
+        if group not in self._rankings:
+            self._rankings[group] = sorted(
+                self._peers, key=lambda peer: hashlib.sha256(group.to_bytes(4) + peer).digest()
+            )
+        return (
+            peer
+            for peer in self._rankings[group]
+            if peer not in self._departing_or_submitter and self._may_run(peer)
+        )
 
     # ---- blobs ----
 
@@ -256,6 +304,7 @@ class CopyPlan:
         copies: int,
         *,
         vital: bool = False,
+        spread: bool = False,
         unconfirmed: Iterable[PeerId] = (),
     ) -> bool:
         """Track a blob, or raise the number of copies for a tracked one.
@@ -272,7 +321,8 @@ class CopyPlan:
         elif vital and not blob.vital:
             blob.vital = True
             self._results -= 1
-            self._queues[1].pop(name, None)
+        if spread:
+            blob.spread, blob.uncounted = True, self._departing_or_submitter
         blob.copies = max(blob.copies, copies)
         for peer in unconfirmed:
             self.note_source(peer, name)
@@ -423,11 +473,13 @@ class CopyPlan:
 
     @property
     def uncopied_bytes(self) -> int:
-        """The total size of the blobs that are still waiting for a copy."""
-        lacking = {name for peer, name in self._asked if peer != self.me}.union(
-            *self._queues, self._blocked
-        )
-        return sum(self._blobs[name].size for name in lacking)
+        """The total size of the blobs that are still waiting for a copy.
+
+        In a grid of two, a spread blob never gets a second copy, so it does not wait for one.
+        """
+        blocked = (n for n in self._blocked if not (self._blobs[n].spread and self.counted(n)))
+        lacking = {name for peer, name in self._asked if peer != self.me}
+        return sum(self._blobs[name].size for name in lacking.union(*self._queues, blocked))
 
     def __contains__(self, name: bytes) -> bool:
         return name in self._blobs
@@ -460,6 +512,31 @@ class CopyPlan:
         blob = self._blobs.get(name)
         return self._sources(blob) if blob is not None else []
 
+    def counted(self, name: bytes) -> int:
+        """Return the number of a blob's confirmed copies that count."""
+        blob = self._blobs.get(name)
+        return sum(peer not in blob.uncounted for peer in blob.holders) if blob else 0
+
+    def expected(self, name: bytes, now_s: float) -> list[PeerId]:
+        """Return the peers that are going to confirm a spread blob's missing copies.
+
+        The list is empty if the blob has enough copies, or if no further peer is willing.
+        """
+        blob = self._blobs.get(name)
+        if blob is None or not blob.spread:
+            return []
+        found: list[PeerId] = []
+        missing = blob.copies - self.counted(name)
+        for peer in chain(blob.asked, blob.unconfirmed, self.ranked(name)):
+            if len(found) >= missing:
+                break
+            if peer in found or peer in blob.holders or peer in blob.uncounted:
+                continue
+            is_copying = peer in blob.asked or peer in blob.overdue
+            if is_copying or (peer in self._peers and not self.has_refused(peer, name, now_s)):
+                found.append(peer)
+        return found
+
     # ---- choosing ----
 
     def _request_copies(self, name: bytes, asks: dict[PeerId, list[bytes]], now_s: float) -> None:
@@ -468,13 +545,15 @@ class CopyPlan:
         sourced = bool(self._sources(blob))
         missing = blob.missing
         no_room = False
+        seen: set[PeerId] = set()
         for peer in self._candidates(name, blob, sourced):
-            if sourced and missing <= 0 and peer not in blob.required:
+            if (sourced or blob.spread) and missing <= 0 and peer not in blob.required:
                 break
             known = self._peers.get(peer)
-            if known is None or peer in blob.holders or peer in blob.asked:
+            if known is None or peer in blob.holders or peer in blob.asked or peer in seen:
                 continue
-            counts = peer not in self._departing
+            seen.add(peer)
+            counts = peer not in blob.uncounted
             if sourced and not (counts or peer in blob.unconfirmed or peer in blob.required):
                 continue
             free_s = max(known.paused_until_s, blob.paused.get(peer, 0.0))
@@ -498,11 +577,12 @@ class CopyPlan:
             else:
                 no_room = True
                 # If this busy peer already has the bytes, waiting for it is cheaper than copying
-                # the blob to another peer.
-                missing -= counts and peer in blob.unconfirmed
+                # the blob to another peer. Tasks are sent to a spread blob's chosen peers, so
+                # those are waited for as well.
+                missing -= counts and (blob.spread or peer in blob.unconfirmed)
         self._dequeue(name)
         if not blob.complete:
-            (self._queues[not blob.vital] if no_room else self._blocked)[name] = None
+            (self._queues[blob.rank] if no_room else self._blocked)[name] = None
 
     def _candidates(self, name: bytes, blob: _Blob, sourced: bool) -> Iterator[PeerId]:
         """Yield the peers that could be asked to keep a blob, best first. `sourced` says whether
@@ -510,6 +590,9 @@ class CopyPlan:
         """
         yield from list(blob.required)
         yield from list(blob.unconfirmed)
+        if blob.spread:
+            yield from self.ranked(name)
+            return
         yield from _rotated(self.replicas, name)
         if sourced:
             yield from self.others(name)
@@ -551,7 +634,7 @@ class CopyPlan:
         self._dequeue(name)
         blob = self._blobs[name]
         if not blob.complete:
-            self._queues[not blob.vital][name] = None
+            self._queues[blob.rank][name] = None
 
     def _dequeue(self, name: bytes) -> None:
         for table in (*self._queues, self._blocked):

@@ -91,10 +91,7 @@ class LedJobs:
             self.candidates,
             self.on_elected,
         )
-        wanted = run.spec.options.replicas
-        run.copies = self._copies(
-            run.job, replica.voters, max(1, min(wanted, len(replica.voters))), wanted
-        )
+        run.copies = self._copies(run, replica.voters)
         run.announce = lambda: self.announce(run, replica.info.signed)
         return run
 
@@ -112,19 +109,20 @@ class LedJobs:
                 run.abandon()
                 run.replica.resign(self.access.runners(run.replica.voters, run.spec))
 
-    def _copies(
-        self, job: JobId, replicas: Sequence[PeerId], copies: int, result_copies: int
-    ) -> CopyManager:
+    def _copies(self, run: JobRun, replicas: Sequence[PeerId]) -> CopyManager:
+        wanted = run.spec.options.replicas
         return CopyManager(
-            job,
+            run.job,
             self.identity.id,
             self.copy_holder,
             self.outgoing.post,
             self.mesh.connected(),
             replicas,
             self.mesh.read_blob,
-            copies,
-            result_copies,
+            max(1, min(wanted, len(replicas))),
+            wanted,
+            first_leader(run.spec),
+            lambda peer: self.access.runs(peer, run.spec),
         )
 
     def start_alone(self, run: JobRun, signed: SignedSpec, pins: str) -> None:
@@ -136,7 +134,7 @@ class LedJobs:
         self.jobs.begin(run.job, run, signed)
         # The job has no replicas, but the files that its tasks store on other peers still need
         # copies.
-        run.copies = self._copies(run.job, (), 1, run.spec.options.replicas)
+        run.copies = self._copies(run, ())
         run.announce = lambda: self.announce(run, signed)
         run.announce()
         self.nursery.start_soon(self._run_alone, run, pins)
