@@ -22,6 +22,7 @@ import stat
 import sys
 import tempfile
 import time
+from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -58,6 +59,8 @@ WAKE_S = 0.2
 """The polling interval while waiting for stdin. A Ctrl-C may arrive just before a blocking read.
 Python would not notice it until that read returns, so the wait needs a timeout.
 """
+RATE_SAMPLES_MAX = 30
+"""The rate of copying is averaged over this many reports, which come once a second."""
 READS_STDIN = re.compile(
     r"\bsys\.stdin\b|\bimport\b.*\bstdin\b|(?<![\w.])input\(|\bfileinput\b|/dev/stdin"
 )
@@ -253,9 +256,8 @@ def _detached(job: Job, home: Home, stream: Stream) -> int:
     id is printed to stdout, and all messages go to stderr.
     """
     submitted = warning = ""
-    # This holds the first and the latest progress sample. Each is a pair (time, bytes still to
-    # copy).
-    samples: list[tuple[float, int]] = []
+    # Each sample is a pair of the time and the bytes that were still to be copied then.
+    samples: deque[tuple[float, int]] = deque(maxlen=RATE_SAMPLES_MAX)
     try:
         for name, data, _body in stream:
             if name == "submitted":
@@ -264,7 +266,7 @@ def _detached(job: Job, home: Home, stream: Stream) -> int:
                 home.remember_job(submitted)
                 job.remember(home, submitted)
             elif name == "copying":
-                samples = [*samples[:1], (time.monotonic(), typed(Copying, data).missing)]
+                samples.append((time.monotonic(), typed(Copying, data).missing))
                 console.busy(f"Copying {job.called} to other machines: {_remaining(samples)}")
             elif name == "preparing":
                 console.busy(
@@ -295,15 +297,14 @@ def _detached(job: Job, home: Home, stream: Stream) -> int:
 
 
 def _remaining(samples: Sequence[tuple[float, int]]) -> str:
-    """Describe the bytes that remain to be copied, with a time estimate if there is progress."""
+    """Describe the bytes that remain to be copied, with the recent rate and the time left."""
     (began_s, before), (now_s, missing) = samples[0], samples[-1]
     size = f"{format_size(missing)} to go"
     if missing >= before:
         return size
-    return (
-        f"{size}, about "
-        f"{format_duration(max(1, round(missing * (now_s - began_s) / (before - missing))))}"
-    )
+    rate = (before - missing) / max(now_s - began_s, 1e-3)
+    left = format_duration(max(1, round(missing / rate)))
+    return f"{size} at {format_size(round(rate))}/s, about {left}"
 
 
 def _report_detached(job: Job, accepted: Accepted, warning: str) -> None:

@@ -22,6 +22,8 @@ PACK_BYTES = 1 << 20
 of download. A worker that reads a small input therefore downloads at most this many bytes of other
 inputs with it. An input above this size is stored by itself.
 """
+SMALL_INPUTS_BYTES_MAX = 64 << 20
+"""Inputs up to this total go to every machine. Larger ones go only where they are kept or read."""
 STDLIB = "{stdlib}"
 """A placeholder for the folder of Python's standard library. It begins a pattern."""
 MODELS = "@/.models/"

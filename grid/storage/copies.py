@@ -27,6 +27,7 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from itertools import islice
 from typing import TYPE_CHECKING, Final
 
 import trio
@@ -293,9 +294,13 @@ class CopyManager:
         self.job = job
         self.lane = LaneRecorder(time.time)
         """This machine's part of the job's trace, in which `fetch` records its downloads."""
+        self.inputs: dict[bytes, int] = {}
+        """The sizes of the spread blobs that hold the job's input files."""
+        self.has_all_inputs = trio.Event()
+        """The caller sets this once `inputs` is complete."""
         self._me = me
         self._copy_holder = copy_holder
-        self._store = copy_holder.store
+        self.store = copy_holder.store
         self._post = post
         self._read = read
         self._copies = copies
@@ -330,7 +335,7 @@ class CopyManager:
         """
         copies = copies or (self._copies if vital else 1)
         if holders is None:
-            holders = (self._me,) if self._store.has(BlobId(blob)) else ()
+            holders = (self._me,) if self.store.has(BlobId(blob)) else ()
         added = self._plan.add(blob, size, copies, vital=vital, unconfirmed=holders)
         self._wake.unpark_all()
         return added
@@ -340,11 +345,27 @@ class CopyManager:
 
         `holders` are the other peers that already have the blob. They are asked first.
         """
-        here = [self._me] if self._store.has(BlobId(blob)) else []
+        here = [self._me] if self.store.has(BlobId(blob)) else []
         self._plan.add(
             blob, size, core.FILE_COPIES, vital=True, spread=True, unconfirmed=[*here, *holders]
         )
         self._wake.unpark_all()
+
+    def spread_input(self, blob: bytes, size: int) -> None:
+        """Spread a blob of input files. The submitter has it, unless that machine is gone."""
+        self.inputs[blob] = size
+        self.spread(blob, size, filter(None, [self._plan.submitter]))
+
+    def require(self, blobs: Iterable[bytes], peer: PeerId) -> None:
+        """Have `peer` keep these blobs, even if they have enough copies without it."""
+        for blob in filter(self.__contains__, blobs):
+            self._plan.require(blob, [peer])
+        self._wake.unpark_all()
+
+    def hurry(self, blobs: Iterable[bytes]) -> None:
+        """Note that tasks will read these spread blobs, which are then copied in this order."""
+        for blob in blobs:
+            self._plan.hurry(blob)
 
     def made(self, blob: bytes, size: int, made_s: float, holders: Iterable[PeerId] = ()) -> None:
         """Track a blob of results that this peer has just stored. The results took `made_s` seconds
@@ -362,7 +383,7 @@ class CopyManager:
         """
         # An entry of size 0 stands for data that was discarded, so it needs no copies.
         for stored in (each for each in blobs if each.size):
-            here = [self._me] if self._store.has(BlobId(stored.blob)) else []
+            here = [self._me] if self.store.has(BlobId(stored.blob)) else []
             self.add(
                 stored.blob,
                 stored.blob_size,
@@ -432,7 +453,7 @@ class CopyManager:
     def set_departing(self, peers: Iterable[PeerId]) -> None:
         """Record the peers that are about to leave the grid, so that their copies are replaced."""
         if self._plan.set_departing(peers):
-            self._wake.unpark_all()
+            self._notify()
 
     # ---- events from other peers ----
 
@@ -510,6 +531,17 @@ class CopyManager:
         """
         return self._plan.holders(blob)
 
+    def sources(self, blob: bytes) -> list[PeerId]:
+        """Return the peers to download a blob from, best first.
+
+        A new leader has yet to hear who keeps a spread blob. It then names the peers that its
+        predecessor would have chosen.
+        """
+        found = self.holders(blob)
+        if self._plan.is_spread(blob) and not (self.counted(blob) or self._me in found):
+            found += islice(self._plan.ranked(blob), core.HOLDERS_MAX)
+        return found
+
     def expected(self, blob: bytes) -> list[PeerId]:
         """Return the peers that are going to confirm a spread blob's missing copies."""
         return self._plan.expected(blob, trio.current_time())
@@ -537,8 +569,11 @@ class CopyManager:
         """Wait until more than half of the peers in `majority_of` each keep all of `blobs`.
 
         Return False if that takes longer than `timeout_s`. `blobs` maps names to sizes. A blob that
-        is not tracked yet must be in this peer's store, and becomes vital. `run` must be running.
+        is not tracked yet must be in this peer's store, and becomes vital. A spread blob is
+        not sent to those peers, and only needs to be `settled`. `run` must be running.
         """
+        spread = list(filter(self._plan.is_spread, blobs))
+        blobs = {blob: size for blob, size in blobs.items() if not self._plan.is_spread(blob)}
         for blob, size in blobs.items():
             if blob not in self._plan:
                 self.add(blob, size, vital=True)
@@ -550,13 +585,16 @@ class CopyManager:
                     all(self._plan.keeps(peer, blob) for blob in blobs) for peer in majority_of
                 )
                 if 2 * keeping > len(majority_of):
-                    return True
+                    await self.settled(spread)
+                    if all(map(self.holders, spread)):
+                        return True
                 await self._changed.park()
         return False
 
     def willing(self, peers: Iterable[PeerId], blobs: Iterable[bytes]) -> list[PeerId]:
         """Return `peers` without those that have refused one of `blobs`, as a full disk does."""
         plan, now_s = self._plan, trio.current_time()
+        blobs = [blob for blob in blobs if not plan.is_spread(blob)]
         return [
             peer
             for peer in peers
@@ -589,25 +627,27 @@ class CopyManager:
         """The total size of the blobs that are still waiting for a copy."""
         return self._plan.uncopied_bytes
 
-    async def missing_bytes(self, blobs: Mapping[bytes, int], majority_of: Sequence[PeerId]) -> int:
-        """Estimate how many bytes remain to be copied until more than half of the peers in
-        `majority_of` have all of `blobs`.
-
-        We count the bytes that each peer in `majority_of` lacks, and return the median. More than
-        half of the peers lack at most that many bytes.
+    async def missing_bytes(self, blobs: Mapping[bytes, int], copies: int) -> int:
+        """Return how many bytes remain to be sent until `copies` peers besides the submitter keep
+        each of `blobs`. Peers are asked how far their downloads of large blobs have come.
         """
-        missing = dict.fromkeys(majority_of, 0)
+        lacking = {blob: n for blob in blobs if (n := copies - self.counted(blob)) > 0}
+        arrived: dict[bytes, list[int]] = {}
 
-        async def look(peer: PeerId, blob: bytes, size: int) -> None:
+        async def look(peer: PeerId, blob: bytes) -> None:
             found = await self._copy_holder.fetcher.look(peer, BlobId(blob))
-            missing[peer] += size - min(size, int.from_bytes(found.here).bit_count() * CHUNK_BYTES)
+            size = min(blobs[blob], int.from_bytes(found.here).bit_count() * CHUNK_BYTES)
+            arrived.setdefault(blob, []).append(size)
 
         async with trio.open_nursery() as nursery:
-            for peer in majority_of:
-                for blob, size in blobs.items():
-                    if peer != self._me and not self._plan.keeps(peer, blob):
-                        nursery.start_soon(look, peer, blob, size)
-        return sorted(missing.values())[len(missing) // 2]
+            for blob in (blob for blob in lacking if blobs[blob] > CHUNK_BYTES):
+                for peer in self._plan.asked(blob):
+                    if peer not in (self._me, self._plan.submitter):
+                        nursery.start_soon(look, peer, blob)
+        return sum(
+            count * blobs[blob] - sum(sorted(arrived.get(blob, ()))[-count:])
+            for blob, count in lacking.items()
+        )
 
     # ---- fetching ----
 
@@ -615,9 +655,9 @@ class CopyManager:
         """Return whether the blob that `stored` refers to is on this peer or a reachable one."""
         blob = BlobId(stored.blob)
         for tier in self._tiers(stored):
-            if self._store.has(blob) or await self._who_has(blob, tier):
+            if self.store.has(blob) or await self._who_has(blob, tier):
                 return True
-        return self._store.has(blob)
+        return self.store.has(blob)
 
     async def fetch(self, stored: Stored) -> Payload | None:
         """Return the range of a blob that an entry in the job's log refers to.
@@ -633,7 +673,7 @@ class CopyManager:
             return b""
         blob = BlobId(stored.blob)
         try:
-            if not await self._store.intact(blob):
+            if not await self.store.intact(blob):
                 tiers = self._tiers(stored)
 
                 async def more(blob: BlobId) -> Sequence[PeerId]:
@@ -657,9 +697,9 @@ class CopyManager:
     async def _body(self, stored: Stored) -> Payload:
         blob = BlobId(stored.blob)
         if stored.size <= READ_BYTES_MAX:
-            return await self._store.read(blob, stored.offset, stored.size)
-        path = await self._store.path(blob)
-        if path is None or self._store.size(blob) != stored.blob_size:
+            return await self.store.read(blob, stored.offset, stored.size)
+        path = await self.store.path(blob)
+        if path is None or self.store.size(blob) != stored.blob_size:
             raise BlobMissing(blob.hex())
         return SpoolFile(str(path), owned=False).only_slice(stored.offset, stored.size)
 
@@ -671,7 +711,7 @@ class CopyManager:
         """
         now_s = trio.current_time()
         recorded = [
-            *self._plan.holders(stored.blob),
+            *self.sources(stored.blob),
             *map(PeerId, stored.peers[: core.SOURCES_MAX]),
         ]
         tiers: list[list[PeerId]] = []

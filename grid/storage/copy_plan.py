@@ -148,6 +148,8 @@ class _Blob:
     uncounted: dict[PeerId, None]
     """The peers whose copies do not count. All blobs of one kind share this dictionary."""
     spread: bool = False
+    is_awaited: bool = False
+    """True if a task is known to read this spread blob."""
     required: dict[PeerId, None] = field(default_factory=dict)
     """The peers that must each keep the blob, even if it has enough copies without them."""
     holders: dict[PeerId, None] = field(default_factory=dict)
@@ -168,7 +170,9 @@ class _Blob:
     @property
     def rank(self) -> int:
         """The index of the blob's queue. Files are bulky, so other vital blobs go before them."""
-        return int(self.spread) if self.vital else 2
+        if self.spread:
+            return 1 if self.is_awaited else 2
+        return 0 if self.vital else 3
 
     @property
     def missing(self) -> int:
@@ -213,7 +217,7 @@ class CopyPlan:
         # measurement.
         self._bytes_per_s = math.inf
         # These queues hold the blobs that lack copies, by `_Blob.rank`.
-        self._queues: tuple[dict[bytes, None], ...] = ({}, {}, {})
+        self._queues: tuple[dict[bytes, None], ...] = ({}, {}, {}, {})
         # These blobs lack copies, but there is no peer that could be asked at present.
         self._blocked: dict[bytes, None] = {}
         # At this time a peer's pause ends, and the blocked blobs are examined again.
@@ -322,8 +326,9 @@ class CopyPlan:
             blob.vital = True
             self._results -= 1
         if spread:
-            blob.spread, blob.uncounted = True, self._departing_or_submitter
-        blob.copies = max(blob.copies, copies)
+            blob.spread, blob.uncounted, blob.copies = True, self._departing_or_submitter, copies
+        elif not blob.spread:
+            blob.copies = max(blob.copies, copies)
         for peer in unconfirmed:
             self.note_source(peer, name)
         self._requeue(name)
@@ -340,7 +345,7 @@ class CopyPlan:
 
     def demote(self, name: bytes) -> None:
         """Stop treating a blob as vital, right before it is discarded."""
-        if (blob := self._blobs.get(name)) is not None and blob.vital:
+        if (blob := self._blobs.get(name)) is not None and blob.vital and not blob.spread:
             blob.vital = False
             self._results += 1
 
@@ -358,6 +363,13 @@ class CopyPlan:
         """Require each of these peers to keep a blob. The blob must already be tracked."""
         self._blobs[name].required.update(dict.fromkeys(peers))
         self._requeue(name)
+
+    def hurry(self, name: bytes) -> None:
+        """Copy a spread blob before those that no task is known to read, in the order of calls."""
+        if self.is_spread(name):
+            self._blobs[name].is_awaited = True
+            if name not in self._blocked:
+                self._requeue(name)
 
     def note_source(self, peer: PeerId, name: bytes) -> None:
         """Record that a peer has a blob's bytes without a confirmed copy. Other peers can download
@@ -512,10 +524,19 @@ class CopyPlan:
         blob = self._blobs.get(name)
         return self._sources(blob) if blob is not None else []
 
-    def counted(self, name: bytes) -> int:
-        """Return the number of a blob's confirmed copies that count."""
+    def is_spread(self, name: bytes) -> bool:
+        """Return whether the blob is tracked as a spread one."""
+        return name in self._blobs and self._blobs[name].spread
+
+    def asked(self, name: bytes) -> list[PeerId]:
+        """Return the peers that may be downloading a copy of the blob."""
         blob = self._blobs.get(name)
-        return sum(peer not in blob.uncounted for peer in blob.holders) if blob else 0
+        return list({**blob.asked, **blob.overdue}) if blob else []
+
+    def counted(self, name: bytes) -> int:
+        """Return how many confirmed copies of a blob will outlast the submitter."""
+        blob = self._blobs.get(name)
+        return sum(peer not in self._departing_or_submitter for peer in blob.holders) if blob else 0
 
     def expected(self, name: bytes, now_s: float) -> list[PeerId]:
         """Return the peers that are going to confirm a spread blob's missing copies.
@@ -527,8 +548,8 @@ class CopyPlan:
             return []
         found: list[PeerId] = []
         missing = blob.copies - self.counted(name)
-        for peer in chain(blob.asked, blob.unconfirmed, self.ranked(name)):
-            if len(found) >= missing:
+        for peer in chain(blob.required, blob.asked, blob.unconfirmed, self.ranked(name)):
+            if len(found) >= missing and peer not in blob.required:
                 break
             if peer in found or peer in blob.holders or peer in blob.uncounted:
                 continue
@@ -580,6 +601,10 @@ class CopyPlan:
                 # the blob to another peer. Tasks are sent to a spread blob's chosen peers, so
                 # those are waited for as well.
                 missing -= counts and (blob.spread or peer in blob.unconfirmed)
+        # A spread blob that waits for a busy peer keeps its place, so that the copies are made in
+        # the order in which the tasks need them.
+        if no_room and blob.spread and not blob.complete:
+            return
         self._dequeue(name)
         if not blob.complete:
             (self._queues[blob.rank] if no_room else self._blocked)[name] = None
@@ -631,8 +656,9 @@ class CopyPlan:
 
     def _requeue(self, name: bytes) -> None:
         """Queue a blob for `plan` if it lacks copies. Call this whenever its state changes."""
-        self._dequeue(name)
         blob = self._blobs[name]
+        if blob.complete or not (blob.spread and name in self._queues[blob.rank]):
+            self._dequeue(name)
         if not blob.complete:
             self._queues[blob.rank][name] = None
 

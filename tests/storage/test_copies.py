@@ -102,6 +102,7 @@ class World:
             machine.read,
             copies,
             result_copies,
+            self.ids[0],
         )
         return self.copies
 
@@ -273,13 +274,16 @@ async def test_what_is_missing_is_told_while_files_are_copied(
 ) -> None:
     large = await put(world.leader, 8 * CHUNK_BYTES, owner="submit:1")
     blobs, replicas = {large.blob: large.size}, world.ids[:3]
-    assert await world.copies.missing_bytes(blobs, replicas) == large.size
+    assert await world.copies.missing_bytes(blobs, 2) == 2 * large.size
+    world.stalled.update(replicas[1:])
+    assert not await world.copies.durable(blobs, replicas[1:], 1.0)
     writer = world.machines[1].store.open_writer(BlobId(large.blob), large.size)
     writer.have.add(2, 5)
-    assert await world.copies.missing_bytes(blobs, replicas) == 5 * CHUNK_BYTES
+    assert await world.copies.missing_bytes(blobs, 2) == 13 * CHUNK_BYTES
     writer.discard()
-    assert await world.copies.durable(blobs, replicas, 5.0)
-    assert await world.copies.missing_bytes(blobs, replicas) == 0
+    world.stalled.clear()
+    assert await world.copies.durable(blobs, replicas[1:], 500.0)
+    assert await world.copies.missing_bytes(blobs, 2) == 0
 
 
 async def test_durable_is_false_while_no_majority_can_be_reached(

@@ -18,6 +18,8 @@ from grid.api.commands import plan, process, task
 from grid.api.errors import TaskTimeout, tell
 from grid.api.folders import folder
 from grid.api.session.current import current
+from grid.api.stages import input_reads
+from grid.ipc.patterns import plain_name
 
 FAILED: Final = 1
 """The exit status of a job in which some items have failed."""
@@ -39,6 +41,7 @@ def main() -> int:
     folder.current.copy.arrivals.conflicts = conflicts
     if (judge := current().judge) is not None:
         judge.commands = partial(_item, judge.book.kept), lambda result: result.ended.status != 0
+    input_reads.paths_in = _own_files
     options = calls.options(
         pure=False,
         task_timeout=settings.timeout_s + TIMEOUT_GRACE_S if settings.timeout_s else None,
@@ -72,6 +75,11 @@ def main() -> int:
         tell("\n".join([f"{len(failures):,} of {len(lines):,} commands failed:", *failures]))
         return FAILED
     return status
+
+
+def _own_files(line: str) -> list[str]:
+    """Return the paths under which the manifest lists the files that only this command gets."""
+    return [plain_name(plan.input_name(path)) for path in plan.Call(*json.loads(line)).files]
 
 
 def _item(kept: tuple[str, ...], line: str) -> str | None:

@@ -5,6 +5,7 @@ creates the stages. Start with `stage.py`.
 
 - `stage.py` is the base class, which batches pickled arguments and sends them.
 - `map_stage.py` is the stage of a `map`, and `feed.py` fills it from the map's iterables.
+- `input_reads.py` finds the input files that a task's arguments name.
 - `previews.py` gives the small maps of a restarted script their recorded results.
 - `progress.py` shows the progress of long maps in a notebook.
 - `submit_stage.py` is the stage of submitted calls, with their futures.

@@ -34,7 +34,7 @@ from grid.api.session import task_output
 from grid.api.session.session import Session
 from grid.api.stages.outcomes import Failure, Outcome, open_results
 from grid.api.stages.previews import Preview
-from grid.api.stages.stage import SEGMENT_BYTES, Stage
+from grid.api.stages.stage import PAGE_INPUT_READS_MAX, SEGMENT_BYTES, Stage
 from grid.ipc import segment_format, wire
 
 SEGMENT_TASKS_MAX = 16_384
@@ -161,6 +161,8 @@ class MapStage(Stage):
             except Exception as error:
                 unsendable.note_argument(error, {f"items[{self.sent}]": item})
                 raise
+            if self._inputs is not None:
+                self._input_reads += self._inputs.of(self.sent, item)
             self.sent += 1
             if not cuts:
                 full = writer.size >= SEGMENT_BYTES or writer.count >= SEGMENT_TASKS_MAX
@@ -235,6 +237,7 @@ class MapStage(Stage):
             if (
                 shared
                 or self._segment_bytes >= PAGE_BYTES
+                or len(self._input_reads) >= PAGE_INPUT_READS_MAX - SEGMENT_TASKS_MAX
                 or time.monotonic() - self._flushed_at > FLUSH_S
             ):
                 self._send_page(cut=False)

@@ -44,6 +44,8 @@ PAGE_READS_MAX = 2048
 A read hint says which stored data a task reads, so that the task can run near that data. A task
 without a hint can be placed on any machine.
 """
+PAGE_INPUT_READS_MAX = 24_576
+"""The maximum number of further hints for input files. They name no holders, so they take 2 MB."""
 SEGMENT_BYTES = 64 << 10
 """The size at which a segment is cut. It is small because another machine must fetch a whole
 segment to run any of its tasks.
@@ -101,6 +103,13 @@ class Stage(open_stages.Stage):
         self._segments: list[tuple[list[wire.Buffer], int, int, tuple[str, ...]]] = []
         self._segment_bytes = 0
         self._reads: list[wire.Read] = []
+        self._input_reads: list[wire.Read] = []
+        self._inputs = None
+        if session.setup.inputs and not session.worker:
+            # Imported here because most jobs have no input files.
+            from grid.api.stages.input_reads import InputReads
+
+            self._inputs = InputReads(session)
         self._flushed = 0
         self._flushed_at = 0.0
         self._settled = 0
@@ -161,7 +170,8 @@ class Stage(open_stages.Stage):
         refs: tuple[tuple[str, ...], ...] = ()
         if self._function_refs or any(named):
             refs = tuple((*self._function_refs, *each) for each in named)
-        reads, self._reads = tuple(self._reads), []
+        reads = (*self._reads, *self._input_reads[:PAGE_INPUT_READS_MAX])
+        self._reads, self._input_reads = [], []
         first = self._flushed
         if self._pairing:
             verdict = self._pairing.verdict(first, zip(buffers, counts, strict=True))

@@ -112,6 +112,8 @@ class SubmitStage(Stage):
             large = item.size > wire.INLINE_BYTES_MAX
             if not large:
                 item.freeze()
+        # This may wait for the peer, so it runs without the lock, before the task has its number.
+        reads = self._inputs.of(0, (args, kwargs)) if self._inputs is not None else ()
         if self.held and self._segment_bytes > PENDING_BYTES_MAX:
             self.session.wait(self.changed, lambda: not self.held or self.over)
         with self._lock:
@@ -125,6 +127,8 @@ class SubmitStage(Stage):
             future.stage, future.call = self, next(folder.calls)
             self.sent = index + 1
             self._futures[index] = future
+            if reads:
+                self._input_reads += [(index, *read[1:]) for read in reads]
             writer = self._writer
             writer.add_pickled(item)
             if large and self.held:

@@ -29,7 +29,7 @@ class Accepted(Struct):
 
 
 class Copying(Struct):
-    """The event "copying", with the number of bytes that no other machine has yet."""
+    """The event "copying", with the number of bytes that remain to be sent to other machines."""
 
     missing: int
 

@@ -60,7 +60,9 @@ class Leadership:
             membership, mesh, net.node, self.quarantine, jobs.names, local.directory.roster.origin
         )
         self.manners = Manners(local.home, local.profile, machine, mesh, net.outgoing, overseer)
-        self.readiness = Readiness(work.services, jobs, overseer, lambda: local.profile.leaving)
+        self.readiness = Readiness(
+            work.services, jobs, overseer, lambda: local.profile.leaving, net.mesh.connected
+        )
         self.led = LedJobs(
             membership.identity,
             local.profile,

@@ -52,7 +52,7 @@ async def until_copied(
     async def keep_reporting() -> None:
         while True:
             await trio.sleep(REPORT_EVERY_S)
-            await report_missing(await copies.missing_bytes(blobs, replica.voters))
+            await report_missing(await copies.missing_bytes(blobs, len(replica.voters) // 2))
 
     async with trio.open_nursery() as nursery:
         nursery.start_soon(until_over)

@@ -21,7 +21,7 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import Final, cast
 
@@ -94,6 +94,7 @@ class Readiness:
     jobs: JobRegistry
     nursery: Nursery
     is_leaving: Callable[[], bool]
+    connected: Callable[[], Iterable[PeerId]]
 
     def __post_init__(self) -> None:
         self._records = BoundedTable[JobId, _Record](limits.JOBS_KNOWN_MAX, _cancel_trial)
@@ -190,7 +191,10 @@ class Readiness:
             known: Sequence[PeerId] = (
                 entry.holders[: limits.HOLDERS_MAX] if entry is not None else ()
             )
-            return [peer for peer in known if peer != services.me]
+            # Large inputs are spread over all machines, and not only over the replicas.
+            is_pack = data.inputs is not None and blob in data.inputs.manifest.packs
+            others = self.connected() if is_pack else ()
+            return [peer for peer in dict.fromkeys([*known, *others]) if peer != services.me]
 
         data = JobData(job, services.store, services.fetcher, holders)
         # This peer might be running tasks of the job in another workspace. Files are pinned

@@ -9,6 +9,8 @@ another peer has the data.
 - A peer gets any other task in only two cases. In the first, moving the data is faster than waiting
   for a peer that has it. In the second, the peer has already been idle for as long as the move
   would take. The second case ensures that no task waits forever.
+- A task that reads a small input file prefers the holders of the file's pack, because another peer
+  would fetch the whole pack. It never makes a peer wait.
 - This module places a task (chooses a peer for it) only once. If the task returns to the queue
   because it was lost or late, any peer may run it.
 
@@ -17,9 +19,10 @@ This module does no I/O, and takes the time as an argument.
 
 from __future__ import annotations
 
+import functools
 import math
 from collections import Counter
-from collections.abc import Callable, Container, Iterable, Sequence
+from collections.abc import Callable, Container, Sequence
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
@@ -35,10 +38,13 @@ DELAY_S_MAX: Final = 10.0
 needed because the network may be faster than it was measured to be, or the peer with the data may
 be stuck.
 """
+SHARERS_MAX: Final = 64
+"""If more tasks read the whole of one blob of input files, every peer may as well fetch it."""
 READS_MAX: Final = 1 << 18
 """The maximum number of `Read` records that are remembered for one job. They take about 50 MB.
 Further tasks run on any free peer, wherever their data is.
 """
+Holders = Callable[[bytes], Sequence[PeerId]]
 
 
 class Read(NamedTuple):
@@ -49,6 +55,8 @@ class Read(NamedTuple):
     size: int
     whole: bool
     """True if the peer fetches the whole blob, and keeps it for its later tasks."""
+    is_input: bool = False
+    """True if the blob is a pack of input files that only a few peers have."""
 
 
 class Choice(NamedTuple):
@@ -81,12 +89,10 @@ class Locality:
     """Tracks those tasks of one job that run faster on some peers than on others.
 
     `stage in locality` is True if the stage has such tasks. `holders` returns the peers that have a
-    blob, and `bytes_per_s` returns the speed at which blobs move between peers.
+    blob or are going to keep it, and `bytes_per_s` returns the speed at which blobs move.
     """
 
-    def __init__(
-        self, holders: Callable[[bytes], Iterable[PeerId]], bytes_per_s: Callable[[], float]
-    ) -> None:
+    def __init__(self, holders: Holders, bytes_per_s: Callable[[], float]) -> None:
         self.retry_s = math.inf
         """A peer that was refused a task gets it after waiting long enough. This is the earliest
         time at which such a wait ends. The caller resets this to infinity after it has offered the
@@ -112,16 +118,21 @@ class Locality:
         """
         readers = Counter(read.blob for read in reads if read.whole)
         by_task: dict[int, list[tuple[bytes, int]]] = {}
-        for task, blob, size, whole in reads:
+        for task, blob, size, whole, _ in reads:
             by_task.setdefault(task, []).append((blob, size // readers[blob] if whole else size))
+        of_inputs = {
+            read.task for read in reads if read.is_input and readers[read.blob] <= SHARERS_MAX
+        }
+        holders = functools.cache(self._holders)
         for task, own in by_task.items():
-            if sum(size for _, size in own) < MOVE_BYTES_MIN or self._reads + len(own) > READS_MAX:
+            is_small = sum(size for _, size in own) < MOVE_BYTES_MIN and task not in of_inputs
+            if is_small or self._reads + len(own) > READS_MAX:
                 continue
             self._reads += len(own)
             stage = self._stages.setdefault(index, _Stage())
             stage.tasks[task] = _Task(own, now_s)
             stage.bound.add(task, task + 1)
-            held = self._held(stage.tasks[task])
+            held = self._held(stage.tasks[task], holders)
             most = max(held.values(), default=0)
             for peer, size in held.items():
                 if most - size < MOVE_BYTES_MIN:
@@ -207,11 +218,11 @@ class Locality:
         if not stage.tasks:
             del self._stages[index]
 
-    def _held(self, task: _Task) -> Counter[PeerId]:
+    def _held(self, task: _Task, holders: Holders | None = None) -> Counter[PeerId]:
         """Return how many bytes of a task's input each peer has."""
         held: Counter[PeerId] = Counter()
         for blob, size in task.reads:
-            for peer in self._holders(blob):
+            for peer in (holders or self._holders)(blob):
                 held[peer] += size
         return held
 

@@ -30,6 +30,7 @@ if TYPE_CHECKING:
     from grid.protocol.messages import Steal
     from grid.scheduler.tasks.dispatcher import Dispatcher
     from grid.scheduler.tasks.speculation import Speculator
+    from grid.storage.copies import CopyManager
     from grid.storage.job_blobs import JobData
 
 BLOBS_WATCHED_MAX = 1 << 16
@@ -44,7 +45,12 @@ class Placement:
     """The locations of one job's blobs. `poke` tells the waiting peers to ask for tasks again."""
 
     def __init__(
-        self, scheduler: Dispatcher, speculator: Speculator, data: JobData, poke: Callable[[], None]
+        self,
+        scheduler: Dispatcher,
+        speculator: Speculator,
+        data: JobData,
+        poke: Callable[[], None],
+        copies: CopyManager | None = None,
     ) -> None:
         self.locality = Locality(self._all_holders, lambda: data.bytes_per_s or COPY_BYTES_PER_S)
         self.asked: dict[PeerId, Steal] = {}
@@ -54,6 +60,7 @@ class Placement:
         self._speculator = speculator
         self._data = data
         self._poke = poke
+        self._copies = copies
         self._holders = BoundedTable[bytes, list[PeerId]](BLOBS_WATCHED_MAX)
         self._lost = BoundedTable[PeerId, None](LOST_MAX)
         self._timer = trio.CancelScope()
@@ -92,9 +99,16 @@ class Placement:
         return self._holders.pop(blob, [])
 
     def _all_holders(self, blob: bytes) -> list[PeerId]:
+        """Return the peers on which a task would cause no additional copy of the blob.
+
+        Tasks begin while the inputs are being copied, so their future holders count too.
+        """
         me = self._scheduler.me
-        others = [peer for peer in self.holders(blob) if peer != me]
-        return [me, *others] if self._data.store.has(BlobId(blob)) else others
+        found = [me] if self._data.store.has(BlobId(blob)) else []
+        found += (peer for peer in self.holders(blob) if peer != me)
+        if self._copies is not None and blob in self._copies.inputs:
+            found += (*self._copies.holders(blob), *self._copies.expected(blob))
+        return list(dict.fromkeys(found))
 
     # ---- tasks ----
 
@@ -104,17 +118,21 @@ class Placement:
         Raises RefusedError if `reads` is malformed.
         """
         found: list[Read] = []
+        inputs = self._copies.inputs if self._copies is not None else {}
         try:
             for task, blob, size, whole, holders in reads:
                 if not 0 <= task < limits.TASKS_MAX:
                     raise ValueError(f"there is no task {task}")
-                found.append(Read(task, bytes.fromhex(blob), size, whole))
+                name = bytes.fromhex(blob)
+                found.append(Read(task, name, size, whole, name in inputs))
                 for peer in filter(None, holders):
-                    self.holds(PeerId(bytes.fromhex(peer)), found[-1].blob)
+                    self.holds(PeerId(bytes.fromhex(peer)), name)
         except ValueError as error:
             raise RefusedError(
                 f"the list of blobs that the tasks read is invalid: {error}"
             ) from None
+        if self._copies is not None:
+            self._copies.hurry(dict.fromkeys(read.blob for read in found if read.is_input))
         self.locality.declare(stage, found, trio.current_time())
         if stage in self.locality:
             self._runner.queue.placed[stage] = self._choose_here
