@@ -266,6 +266,10 @@ class Setup(ToChild, tag=1, frozen=True):
     """True if the peer writes `Stage.key` to the job's log, so that later jobs can reuse it."""
     reuse: str = ""
     """The path of the book of a job with `--reuse` (see `grid.ipc.reuse.book`), or ""."""
+    fills_placeholders: bool = False
+    """True if the child may create placeholders (see `grid.ipc.placeholders`)."""
+    defers_inputs: bool = False
+    """True if the job's input files begin as placeholders."""
 
 
 class Function(ToChild, tag=2, frozen=True):

@@ -17,8 +17,16 @@ import math
 import re
 import shutil
 import time
-from collections.abc import Awaitable, Callable, Container, Iterable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import (
+    AsyncIterator,
+    Awaitable,
+    Callable,
+    Container,
+    Iterable,
+    Iterator,
+    Sequence,
+)
+from contextlib import asynccontextmanager, contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -208,15 +216,20 @@ class JobData:
         return await trio.Path(await self.path(ref.id, ref.size, holders)).read_bytes()
 
     async def copy(self, ref: BlobRef, target: Path) -> None:
-        """Copy a blob to `target`, and download it first if necessary. Raises what `path` raises.
+        """Copy a blob to `target`, after downloading it if necessary. Raises what `path` raises."""
+        async with self.briefly(ref) as source:
+            await trio.to_thread.run_sync(shutil.copyfile, source, target)
 
-        The blob is pinned only during the call, which may therefore outlast the job.
+    @asynccontextmanager
+    async def briefly(self, ref: BlobRef) -> AsyncIterator[Path]:
+        """Yield what `path` returns, but pin the blob only for the `with` block.
+
+        The block may therefore outlast the job.
         """
         brief = JobData(self.job, self.store, self._fetcher, self._find)
         brief.owner, brief.lane = f"copy-{id(brief)}", self.lane
         try:
-            source = await brief.path(ref.id, ref.size)
-            await trio.to_thread.run_sync(shutil.copyfile, source, target)
+            yield await brief.path(ref.id, ref.size)
         finally:
             brief.close()
 

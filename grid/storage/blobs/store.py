@@ -280,6 +280,22 @@ class BlobStore:
         except OSError:
             return 0
 
+    def restamp(self, blob: BlobId, mode: int, mtime_ns: int) -> bool:
+        """Give a verified blob's file a read-only mode and a time, so that a link can show them.
+
+        Return False if that would change what another hard link shows. Raises OSError.
+        """
+        name, entry = self._layout.name(blob), self._entries.get(blob)
+        if entry is None or not self._unchanged(blob, entry):
+            return False
+        status = os.stat(name)
+        if status.st_nlink > 1:
+            return (stat.S_IMODE(status.st_mode), status.st_mtime_ns) == (mode, mtime_ns)
+        os.chmod(name, mode)
+        os.utime(name, ns=(mtime_ns, mtime_ns))
+        entry.stamp = os.stat(name).st_mtime_ns
+        return True
+
     async def intact(self, blob: BlobId, again: bool = False) -> bool:
         """Return whether the blob is in the store and undamaged. A damaged blob is deleted.
 
