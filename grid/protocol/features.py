@@ -95,6 +95,9 @@ ACTORS: Final = "actors"
 FUTURES: Final = "futures"
 """The peer runs calls that have futures as arguments. See `grid.api.stages.dependents`."""
 
+PACKS: Final = "packs"
+"""The peer understands files in `grid://` that are parts of a blob. See `grid.filesystem.table`."""
+
 REUSE: Final = "reuse"
 """The peer can lead a job that takes an earlier job's results (see `JobSpec.reuse`)."""
 
@@ -130,6 +133,7 @@ ABILITIES: Final[dict[str, str]] = {
     TRACE: "show its load, or record what it does for a job",
     TASK_CHECKPOINTS: "run tasks that call `grid.checkpoint`",
     ACTORS: "take part in jobs that have actors",
+    PACKS: "store or list folders of many small files in grid://",
     REUSE: "take part in jobs that were submitted with --reuse",
     FUTURES: "take part in jobs that pass futures as arguments",
     HISTORY: "keep the log of a job that has made very many calls",
