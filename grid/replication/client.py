@@ -12,13 +12,12 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Mapping, Sequence
-from typing import Final, Protocol
+from typing import Final
 
 import trio
 from msgspec.structs import replace
 
 from dht.core.identity import BadSignature, Identity, PeerId
-from dht.network import Address
 from grid.protocol.branches import Endorsement, LeaderProof, check_endorsement, endorse
 from grid.protocol.codec import CodecError
 from grid.protocol.job import JobSpec, job_id
@@ -40,7 +39,7 @@ from grid.replication import placement
 from grid.replication.raft.messages import NodeId
 from grid.replication.replica import Replica
 from grid.transport.errors import TransportError
-from grid.transport.hello import Hello
+from grid.transport.mesh import Mesh
 
 ENLIST_S: Final = 1.0
 """The time that the chosen peers are given to join a new group. Slower ones can be added later."""
@@ -63,31 +62,13 @@ not have heard of the election yet.
 log = logging.getLogger(__name__)
 
 
-class Links(Protocol):
-    """The methods that replicas use from `grid.transport.mesh.Mesh`, the peer's connections."""
-
-    def connected(self) -> list[PeerId]: ...
-
-    def hello(self, peer: PeerId) -> Hello | None: ...
-
-    def post(self, peer: PeerId, message: bytes, urgent: bool = False) -> bool: ...
-
-    def tolerate(self, peer: PeerId, silence_s: float) -> None: ...
-
-    async def request(self, peer: PeerId, message: bytes, timeout_s: float) -> bytes: ...
-
-    def keep(self, peer: PeerId, addresses: Sequence[Address] = ()) -> None: ...
-
-    def unkeep(self, peer: PeerId) -> None: ...
-
-
 class ReplicaClient:
     """The connection between this peer's replicas and other peers."""
 
     def __init__(
         self,
         identity: Identity,
-        links: Links,
+        links: Mesh,
         clock: Callable[[], float],
         wall: Callable[[], float],
         has_left: Callable[[PeerId], bool],

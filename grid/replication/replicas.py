@@ -52,7 +52,7 @@ from grid.protocol.messages import (
 )
 from grid.replication import aside, membership, placement
 from grid.replication.branch_choice import BranchChoice, surveyed
-from grid.replication.client import Links, ReplicaClient, collect_endorsements
+from grid.replication.client import ReplicaClient, collect_endorsements
 from grid.replication.journal.journal import (
     FaultHook,
     Journal,
@@ -69,6 +69,7 @@ from grid.replication.replica import Founding, Hooks, Replica, boot_time_s
 from grid.replication.state import events
 from grid.replication.store import ReplicaStore
 from grid.storage.blobs.disk import Disk
+from grid.transport.mesh import Mesh
 
 FOUND_S: Final = 6.0
 """The time limit for a majority to store the first records of a new group. After two failed
@@ -139,7 +140,7 @@ class ReplicaManager:
         self,
         folder: Path,
         identity: Identity,
-        links: Links,
+        links: Mesh,
         hooks: Hooks,
         knowledge: Knowledge,
         environment: Environment,
