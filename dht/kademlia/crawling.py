@@ -250,40 +250,29 @@ class Census:
         self._waiting: deque[Contact] = deque()
         self._named: dict[bytes, None] = {protocol.source_node.id: None}
         self._members: list[Contact] = []
+        self._visits = 0
 
     async def count(self) -> list[Contact]:
         """Return the members that answered, excluding this peer."""
-        self._take(self._protocol.router)
-        limiter = trio.CapacityLimiter(CENSUS_ALPHA)
         async with trio.open_nursery() as nursery:
-            going = 0
-            done = trio.Event()
-
-            async def visit(contact: Contact) -> None:
-                nonlocal going, done
-                async with limiter:
-                    await self._visit(contact)
-                going -= 1
-                done.set()
-
-            while self._waiting or going:
-                while self._waiting and going < 2 * CENSUS_ALPHA:
-                    going += 1
-                    nursery.start_soon(visit, self._waiting.popleft())
-                await done.wait()
-                done = trio.Event()
+            self._take(self._protocol.router, nursery)
         return sorted(self._members, key=lambda contact: contact.id)
 
-    def _take(self, contacts: Iterable[Contact]) -> None:
+    def _take(self, contacts: Iterable[Contact], nursery: trio.Nursery) -> None:
+        """Queue the new ones among `contacts`, and start as many visits as may run at once."""
         for contact in contacts:
             if contact.id not in self._named and len(self._named) < MEMBERS_MAX:
                 self._named[contact.id] = None
                 self._waiting.append(contact)
+        while self._waiting and self._visits < CENSUS_ALPHA:
+            self._visits += 1
+            nursery.start_soon(self._visit, self._waiting.popleft(), nursery)
 
-    async def _visit(self, contact: Contact) -> None:
+    async def _visit(self, contact: Contact, nursery: trio.Nursery) -> None:
         try:
             found = await self._protocol.call_find_node(contact, contact)
+            self._members.append(contact)
         except Unanswered:
-            return
-        self._members.append(contact)
-        self._take(found)
+            found = []
+        self._visits -= 1
+        self._take(found, nursery)
