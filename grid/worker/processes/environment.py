@@ -24,7 +24,7 @@ import secrets
 import stat
 import sys
 import sysconfig
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import IO, TYPE_CHECKING, Final, TypeAlias
@@ -375,17 +375,10 @@ async def _interpreter(folder: Path, python: str) -> str:
 
 def _freeze(folder: Path) -> None:
     """Remove all write permissions from a folder and its contents."""
-    for path in _walk_up(folder):
+    for path in (folder, *folder.rglob("*")):
         mode = path.lstat().st_mode
         if not stat.S_ISLNK(mode):
             path.chmod(stat.S_IMODE(mode) & ~0o222)
-
-
-def _walk_up(folder: Path) -> Iterator[Path]:
-    for parent, folders, files in os.walk(folder, topdown=False):
-        for name in (*files, *folders):
-            yield Path(parent, name)
-    yield folder
 
 
 def _remove_stale(cache_dir: Path) -> None:
