@@ -22,6 +22,7 @@ from grid.peer.home import Home, JoinOptions, parse_advertised
 from grid.peer.members.invite_addresses import useful
 from grid.peer.members.membership import enrol, identity_of
 from grid.peer.network.listening import open_port
+from grid.protocol.errors import cause_of
 from grid.transport.errors import JoinError
 from grid.transport.join.applicant import Applicant, Joined
 from grid.transport.join.waiting import wait
@@ -42,10 +43,7 @@ def join_or_wait(home: Home, options: JoinOptions) -> JoinOptions:
             trio.run(enrol_waiting, home, home.settle(options, save=False), RealNetwork())
         # Ctrl-C or a closed stdout arrives inside the groups of trio's nurseries.
         except BaseExceptionGroup as group:
-            error: BaseException = group
-            while isinstance(error, BaseExceptionGroup):
-                error = error.exceptions[0]
-            raise error from None
+            raise cause_of(group) from None
     return replace(options, invite=None, wait=True)
 
 
