@@ -16,7 +16,7 @@ from msgspec import UNSET
 
 from dht.address import format_address
 from dht.core.identity import PeerId
-from dht.node import Contact, Unanswered
+from dht.node import Contact, Node, Unanswered
 from grid.ipc.answers.following import Note
 from grid.ipc.answers.jobs import JobRow
 from grid.ipc.answers.machines import Check, Checks, Machine, Quarantined, Trust
@@ -25,7 +25,7 @@ from grid.ipc.control_client import ControlError
 from grid.peer.archive.archive import REMOVED
 from grid.peer.control import Call
 from grid.peer.members.inventory import Inventory, add_resources
-from grid.peer.members.profile import read_info
+from grid.peer.members.profile import Profile, read_info
 from grid.peer.members.releases import Releases, read_any_info
 from grid.peer.metrics_option import metrics_checks
 from grid.peer.policy import refusals
@@ -35,12 +35,10 @@ from grid.protocol.job import FINAL
 from grid.worker import gpu_devices
 
 if TYPE_CHECKING:
-    from dht.node import Node
     from grid.peer.job_registry import JobRegistry
     from grid.peer.jobs.job_list import JobList
     from grid.peer.members.members import Members
     from grid.peer.members.presence import Presence
-    from grid.peer.members.profile import Profile
     from grid.peer.network.checkup import Checkup
     from grid.peer.network.links import Links
     from grid.peer.network.solitude import Solitude

@@ -21,7 +21,7 @@ import trio
 from msgspec.structs import replace
 
 from dht.core.identity import PeerId
-from dht.node import Contact, Unanswered
+from dht.node import Contact, Node, Unanswered
 from grid.ipc.answers.machines import Gpu, Machine
 from grid.ipc.phrases import series
 from grid.peer.members.polling import ANSWER_S, Poll
@@ -44,7 +44,6 @@ from grid.transport.errors import TransportError
 from grid.worker.gpu_devices import card_of
 
 if TYPE_CHECKING:
-    from dht.node import Node
     from dht.supervision import Nursery
     from grid.peer.members.profile import Profile
     from grid.peer.wiring import Wiring

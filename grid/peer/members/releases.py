@@ -28,21 +28,19 @@ import trio
 import grid
 from dht.core.identity import PeerId
 from dht.core.messages import Count
-from dht.node import Contact, Unanswered
+from dht.node import Contact, Node, Unanswered
 from grid.ipc import release
 from grid.ipc.answers.machines import Machine, SlotUse, Update
 from grid.peer.asking import for_each
-from grid.peer.members.profile import read_info
+from grid.peer.members.profile import Profile, read_info
 from grid.protocol import codec, features
 from grid.protocol.codec import CodecError
 from grid.protocol.updates import FEATURES_MAX, HINT, WORD_CHARS_MAX, Release, updates
 from grid.transport.limits import PROTOCOL_VERSION
 
 if TYPE_CHECKING:
-    from dht.node import Node
     from dht.supervision import Overseer
     from grid.peer.members.presence import Presence
-    from grid.peer.members.profile import Profile
     from grid.peer.wiring import Wiring
     from grid.transport.mesh import Mesh
 

@@ -20,7 +20,7 @@ import trio
 
 from dht.address import format_address, parse_address
 from dht.core.identity import PeerId
-from dht.node import Unanswered
+from dht.node import Contact, Node, Unanswered
 from grid.ipc.answers.machines import Check
 from grid.ipc.phrases import format_limit
 from grid.platform import firewall
@@ -29,7 +29,6 @@ from grid.transport.limits import CONNECT_S
 
 if TYPE_CHECKING:
     from dht.network import Network
-    from dht.node import Contact, Node
     from grid.peer.members.profile import Profile
     from grid.peer.network.links import Links
     from grid.peer.network.relays import Relays

@@ -24,7 +24,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 import trio
 
 from dht.core.identity import PeerId
-from dht.node import Contact, Unanswered
+from dht.node import Contact, Node, Unanswered
 from grid.ipc.answers.jobs import Reason
 from grid.ipc.phrases import series
 from grid.peer.asking import for_each
@@ -33,7 +33,6 @@ from grid.transport.errors import PeerUnreachable
 from grid.transport.limits import CONNECT_S
 
 if TYPE_CHECKING:
-    from dht.node import Node
     from grid.peer.wiring import Wiring
     from grid.transport.mesh import Mesh
 

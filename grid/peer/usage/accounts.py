@@ -24,7 +24,7 @@ from dht.network import Address
 from grid.ipc.answers.usage import Hours, OwnerUsage, Uncounted, Usage
 from grid.peer.asking import for_each, try_request
 from grid.peer.home import Home
-from grid.peer.members.profile import user
+from grid.peer.members.profile import Profile, user
 from grid.peer.usage.books import Books
 from grid.protocol import features, messages
 from grid.protocol.errors import RefusedError
@@ -39,7 +39,6 @@ if TYPE_CHECKING:
     from dht.node import Node
     from grid.peer.control import Call
     from grid.peer.members.members import Members
-    from grid.peer.members.profile import Profile
     from grid.peer.wiring import Wiring
     from grid.transport.mesh import Mesh
 

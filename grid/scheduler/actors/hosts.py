@@ -26,12 +26,11 @@ from grid.replication.state.events import (
     ActorEvent,
     ActorSaved,
 )
-from grid.scheduler.actors.callers import ACTOR_PATH
+from grid.scheduler.actors.callers import ACTOR_PATH, Link, Waits
 from grid.scheduler.actors.record import DROPPED, Record, check_size
 from grid.scheduler.tasks.dispatcher import Dispatcher, Function, Item, StageOwner
 
 if TYPE_CHECKING:
-    from grid.scheduler.actors.callers import Link, Waits
     from grid.scheduler.ledger import StageState
     from grid.scheduler.replay.replayer import Replayer
 

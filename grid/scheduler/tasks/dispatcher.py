@@ -32,7 +32,7 @@ from grid.ipc.ranges import TaskRange
 from grid.ipc.watching import task_notes
 from grid.protocol import limits
 from grid.protocol.errors import RefusedError
-from grid.protocol.job import JobId
+from grid.protocol.job import JobId, Stored
 from grid.protocol.resources import GPUS_MAX
 from grid.protocol.signed import StageOptions, segment_name
 from grid.scheduler.ledger import Ledger, StageState
@@ -48,7 +48,6 @@ from grid.worker.segments import Segment
 from grid.worker.task_queue import by_stage
 
 if TYPE_CHECKING:
-    from grid.protocol.job import Stored
     from grid.scheduler.tasks.speculation import Speculator
 
 Declare = Callable[[StageState, int, list[tuple[int, int, bytes]], bytes | None], list[TaskRange]]

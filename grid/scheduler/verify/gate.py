@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING
 
 from grid.ipc.ranges import TaskRange
 from grid.ipc.verification import LEFT_BEHIND, Mode, parse_mode
-from grid.protocol.job import FAILED
+from grid.protocol.job import FAILED, Stored
 from grid.scheduler.extension import Extension, Run
 from grid.scheduler.recorder import EventRecorder
 from grid.scheduler.tasks.result_gate import GateContext, Granting, ResultGate
@@ -31,7 +31,6 @@ if TYPE_CHECKING:
     from dht.core.membership import Chain
     from grid.ipc import wire
     from grid.ipc.answers.jobs import Description, Verification
-    from grid.protocol.job import Stored
     from grid.protocol.messages import Steal
     from grid.protocol.signed import ResultRange
     from grid.storage.payload import Payload
