@@ -75,12 +75,6 @@ class FileList:
         self.names += [file.name for file in files]
         self.size += sum(file.size for file in files)
         self._name_chars += sum(len(file.name.lstrip("./")) for file in files)
-        if self.size > limits.OUTPUT_FILE_BYTES_MAX:
-            raise Failure(
-                "output",
-                "not written: the job's files are larger than the limit for one job",
-                status=GRID_FAILED,
-            )
         if (
             len(self.names) > limits.OUTPUT_FILES_MAX
             or self._name_chars > limits.OUTPUT_NAME_CHARS_MAX

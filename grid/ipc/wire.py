@@ -701,6 +701,8 @@ class Put(FromChild, tag=31, frozen=True):
     path: str = ""
     is_result: bool = False
     """True if `path` is the file of a `Result`, which stays in place."""
+    file_of: int = -1
+    """If `path` is a file that a task has written into the job's folder, the index of that task."""
 
 
 class Fetch(FromChild, tag=32, frozen=True):

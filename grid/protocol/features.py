@@ -111,6 +111,11 @@ DETACH: Final = "detach"
 falls silent. See `grid.replication.absence`.
 """
 
+OUTPUTS: Final = "outputs"
+"""The peer reads results whose large files are blobs on other machines, and keeps such output files
+even if it is not a replica of the job. See `grid.scheduler.output.output_files`.
+"""
+
 ABILITIES: Final[dict[str, str]] = {
     PREPARE: "prepare a job's packages ahead of a takeover",
     FORGET: "remove a job when its owner types `grid forget`",
@@ -138,6 +143,7 @@ ABILITIES: Final[dict[str, str]] = {
     FUTURES: "take part in jobs that pass futures as arguments",
     HISTORY: "keep the log of a job that has made very many calls",
     DETACH: "continue a job without delay when the only other machine is switched off",
+    OUTPUTS: "take part in jobs whose large output files stay where they were written",
 }
 """Each feature of this release, with a phrase that completes "this machine can't ..." in messages.
 In a takeover, another machine starts to run a job's script, for example after a crash.

@@ -72,6 +72,8 @@ class Stored(msgspec.Struct, array_like=True, frozen=True):
     offset: int
     size: int
     peers: tuple[bytes, ...] = ()
+    is_file: bool = False
+    """True if the blob is a file that a task has written into the job's folder."""
 
 
 class JobOptions(msgspec.Struct, array_like=True, frozen=True):

@@ -150,8 +150,6 @@ the process that creates the tasks must pause.
 """
 FUNCTION_BYTES_MAX: Final = 64 << 20
 """The largest size of a pickled function, including the values that it refers to."""
-OUTPUT_FILE_BYTES_MAX: Final = 2 << 30
-"""The largest total size of a job's output files. Exceeding it is reported as an error."""
 OUTPUT_FILES_MAX: Final = 1_000_000
 """The maximum number of output files of a job."""
 OUTPUT_NAME_CHARS_MAX: Final = 256_000_000

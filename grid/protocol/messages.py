@@ -374,6 +374,8 @@ class Have(Message, tag=24, frozen=True):
     """The size in bytes of each blob. It is empty in a reply to `Keep`."""
     tasks: tuple[tuple[int, int], ...] = ()
     """The (stage, task number) that stored each blob. It is empty in a reply to `Keep`."""
+    files: tuple[bytes, ...] = ()
+    """Those of `blobs` that are files which the tasks have written into the job's folder."""
 
 
 class Evidence(Message, tag=91, frozen=True):

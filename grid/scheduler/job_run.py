@@ -24,7 +24,7 @@ import signal
 import time
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
@@ -34,7 +34,7 @@ import trio
 
 from dht.core.identity import BadSignature, PeerId
 from grid.ipc.answers.jobs import Description
-from grid.protocol import codec
+from grid.protocol import codec, features
 from grid.protocol.codec import CodecError
 from grid.protocol.errors import NotLeadingError, PeerError, cause_of, in_one_line
 from grid.protocol.job import (
@@ -55,14 +55,17 @@ from grid.scheduler.extension_list import around_run, start_extensions
 from grid.scheduler.local_gpus import offer_local_gpus
 from grid.scheduler.lost_blobs import LostBlobs
 from grid.scheduler.output.driver_output import DriverOutput
-from grid.scheduler.output.output_files import keep_output
+from grid.scheduler.output.output_files import KeptOutput, keep_output
 from grid.scheduler.output.output_search import warn_of_limits
 from grid.scheduler.recorder import EventRecorder
 from grid.scheduler.replay.reading import Recorded, read_record
 from grid.scheduler.replay.replayer import Replayer
 from grid.scheduler.scheduler import Scheduler
 from grid.scheduler.summary import describe, pack_outcome, pack_shown, progress_of
+from grid.scheduler.waiting import report_pauses
 from grid.storage import payload as payloads
+from grid.storage.blobs.blob import BlobId
+from grid.storage.copy_plan import FILE_COPIES
 from grid.storage.disk import write_file
 from grid.storage.disk_health import has_room
 from grid.storage.job_blobs import JobData
@@ -78,6 +81,10 @@ if TYPE_CHECKING:
 
 OUTCOME_COPIES_S = 120.0
 """The time that the replicas get to copy the script's files before the outcome is written."""
+REPLICATED_BYTES_MAX = 64 << 20
+"""If the files that the script's own machine stores at the end total at most this much, they go to
+all replicas. Otherwise they are spread like the tasks' large files.
+"""
 RECOUNT_S = 1.0
 """The interval at which that wait checks which replicas can still get a copy."""
 RESULT_COPIES_S = 2.0
@@ -117,12 +124,11 @@ def reason_for(job: JobId, error: Exception) -> str:
     return in_one_line(error)
 
 
-async def _copy_files(files: Sequence[OutputFile], copies: CopyManager, replica: Replica) -> None:
+async def _copy_files(blobs: Mapping[bytes, int], copies: CopyManager, replica: Replica) -> None:
     """Wait until the script's files are on most of the voters that have room for them.
 
     The voters are looked up again and again, because one may leave or refuse during the wait.
     """
-    blobs = {bytes(file.blob.id): file.blob.size for file in files}
     with trio.move_on_after(OUTCOME_COPIES_S):
         while not await copies.durable(blobs, copies.willing(replica.voters, blobs), RECOUNT_S):
             pass
@@ -152,6 +158,9 @@ class Execution:
     lost_blobs: LostBlobs | None = None
     helpers: Helpers | None = None
     driver: Child | None = None
+    kept: KeptOutput | None = None
+    spread: dict[bytes, None] = field(default_factory=dict)
+    """The blobs of `kept` that go to two machines, and not to all replicas."""
 
 
 class JobRun:
@@ -245,6 +254,10 @@ class JobRun:
         return self._services.jobs / self.job.hex()
 
     @property
+    def _output_owner(self) -> str:
+        return f"outcome:{self.job.hex()}"
+
+    @property
     def _recorder(self) -> EventRecorder | None:
         recorder = self.scheduler.recorder if self.scheduler is not None else None
         return recorder if isinstance(recorder, EventRecorder) else None
@@ -319,7 +332,7 @@ class JobRun:
             with trio.CancelScope(
                 deadline=trio.current_time() + LEFT_S, shield=True
             ) as self._final_scope:
-                files, lost = await self._keep_files(place)
+                files, lost, _ = await self._keep_files(place)
             if lost and self._recorder is not None:
                 self._recorder.tell("output-lost", lost)
             outcome = Outcome(FAILED, None, files=files)
@@ -361,7 +374,7 @@ class JobRun:
                     )
                 outcome = self._final(outcome, recorder.length)
                 if self.copies is not None and outcome.files:
-                    await _copy_files(outcome.files, self.copies, self.replica)
+                    await self._secure_files(outcome.files, self.copies, self.replica)
                 if self.copies is not None and outcome.state != FINISHED:
                     # The last results may still be queued, and then no copy is pending yet.
                     await recorder.drain()
@@ -371,6 +384,20 @@ class JobRun:
                 with contextlib.suppress(NotLeadingError):
                     await recorder.end(pack_outcome(outcome), pack_shown(self.describe()))
                     await self.ended.wait()
+
+    async def _secure_files(
+        self, files: Sequence[OutputFile], copies: CopyManager, replica: Replica
+    ) -> None:
+        """Wait until the outcome's files are on the disks of enough machines."""
+        kept, spread = self._execution.kept or KeptOutput(), self._execution.spread
+        refs = (*(file.blob for file in files), *kept.contents)
+        blobs = {ref.id: ref.size for ref in refs if ref.id not in spread}
+        await _copy_files(blobs, copies, replica)
+        if await copies.settled(spread) < FILE_COPIES:
+            # The submitter's own copy never counts, but it may be the only one.
+            for blob in map(BlobId, spread):
+                if self._services.store.has(blob):
+                    await self._services.store.secure(blob, self._output_owner)
 
     def _finish(self, outcome: Outcome) -> None:
         """Write and announce the outcome of a job without a log. Later calls do nothing."""
@@ -402,7 +429,7 @@ class JobRun:
         self.end(FAILED, None, f"the job's output can't be kept: {error.strerror or error}", "disk")
 
     def _discard_files(self, files: Sequence[OutputFile]) -> None:
-        self._services.store.unpin(f"outcome:{self.job.hex()}")
+        self._services.store.unpin(self._output_owner)
         for file in files:
             self._services.store.discard(file.blob.id)  # type: ignore[arg-type]
 
@@ -489,6 +516,7 @@ class JobRun:
         execution = self._execution
         execution.place, scheduler.runner, scheduler.spool = place, place.runner, place.spool
         place.processes.on_exceeded = self._exceeded
+        place.runner.room.data = place.data
         if self.replica is not None:
             self._record(self.replica, recorded, scheduler, place, nursery)
         execution.extensions = start_extensions(scheduler, place, nursery, self, execution.written)
@@ -533,6 +561,8 @@ class JobRun:
             copies.made if copies is not None else None,
         )
         place.data.stored = partial(recorder.stored, self._services.me)
+        if copies is not None:
+            recorder.spread = copies.spread
         nursery.start_soon(recorder.run)
         leaders = recorder.succeed(first_leader(self.spec), self.epoch)
         recorder.exposure.begin(self.epoch, replica.job_state.notes)
@@ -599,6 +629,17 @@ class JobRun:
             found = [*found, *self.replica.voters]
         return [peer for peer in dict.fromkeys(found) if peer != self._services.me]
 
+    def finished_files(self, first: int, count: int) -> list[tuple[bytes, int, list[PeerId]]]:
+        """Return a part of the list of the finished tasks' large files, as (blob, size, holders).
+
+        The list only grows during one run, and begins with the files of earlier leaders. A file may
+        be listed twice, and may since have been removed or overwritten.
+        """
+        if self._recorder is None or self.copies is None:
+            return []
+        files = self._recorder.files[first : first + count]
+        return [(file.blob, file.size, self.copies.holders(file.blob)) for file in files]
+
     def runs_again(self, task: tuple[int, int], blob: bytes) -> bool:
         """Return True if `task` should be retried, and False if it should fail.
 
@@ -655,6 +696,7 @@ class JobRun:
             driver.exited,
             recorder.tell,
         )
+        nursery.start_soon(report_pauses, self, recorder)
         async with trio.open_nursery() as output:
             for fd in (1, 2):
                 output.start_soon(written.copy, fd)
@@ -670,7 +712,8 @@ class JobRun:
         objections = [why for extension in self.extensions if (why := extension.conclude())]
         status = driver.status if driver.status is not None else 1
         exit_code = status if status >= 0 else 128 - status
-        files, error = await self._keep_files(place)
+        files, error, _ = await self._keep_files(place)
+        error = await self._find_files() or error
         if broken:
             return Outcome(FAILED, exit_code, broken, files=files)
         if error := error or ("" if exit_code else "; ".join(objections)):
@@ -695,18 +738,51 @@ class JobRun:
             code="killed",
         )
 
-    async def _keep_files(self, place: Workspace) -> tuple[tuple[OutputFile, ...], str]:
-        """Stop the script and store the files that it has left.
+    async def _keep_files(self, place: Workspace) -> KeptOutput:
+        """Stop the script, store the files that it has left, and begin to spread the large ones."""
+        execution, recorder, store = self._execution, self._recorder, self._services.store
+        if execution.driver is None or recorder is None:
+            return KeptOutput()
+        execution.driver.kill("ended")
+        await execution.driver.exited.wait()
+        root = Path(execution.driver.root or place.setup.code)
+        # Storing moves the files, so it can't be repeated if the job is cancelled afterwards.
+        kept = execution.kept or await keep_output(place, root, self._services, self._output_owner)
+        execution.kept = kept
+        written = {file.blob for file in recorder.files}
+        own = {
+            ref.id: ref.size
+            for ref in kept.contents
+            if ref.id not in written and store.has(BlobId(ref.id))
+        }
+        if sum(own.values()) <= REPLICATED_BYTES_MAX:
+            refs = [ref for ref in kept.contents if ref.id not in own]
+        else:
+            refs = list(kept.contents)
+        # Peers of earlier releases keep output files only if they are replicas.
+        if refs and self.copies is not None and await recorder.allows(features.OUTPUTS):
+            for ref in refs:
+                execution.spread[ref.id] = None
+                self.copies.spread(ref.id, ref.size)
+        return kept
 
-        Return the files and an error message, which is "" if there was no error.
+    async def _find_files(self) -> str:
+        """Wait for the copies of the spread files, and return an error if some are lost for good.
+
+        If a task can write a lost file again, the script restarts and this call doesn't return.
         """
-        driver = self._execution.driver
-        if driver is None:
-            return (), ""
-        driver.kill("ended")
-        await driver.exited.wait()
-        root = Path(driver.root or place.setup.code)
-        return await keep_output(place, root, self._services, f"outcome:{self.job.hex()}")
+        execution = self._execution
+        if self.copies is None or execution.lost_blobs is None or execution.kept is None:
+            return ""
+        await self.copies.settled(execution.spread)
+        refs = (ref for ref in execution.kept.contents if ref.id in execution.spread)
+        lost = await execution.lost_blobs.find_output(refs)
+        if not lost:
+            return ""
+        return (
+            f"{lost:,} of the job's output files are lost, because no machine that has them can be "
+            "reached: start those machines, or submit the job again"
+        )
 
     def report_blocked(self, peer: PeerId, reason: str) -> None:
         """Notify the user that a peer can't run the job's tasks. Each reason is reported once."""

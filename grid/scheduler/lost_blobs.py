@@ -4,7 +4,7 @@ If all peers that had a blob are gone, the only way to get the blob back is to r
 stored it. The leader has dropped that task's arguments by then, so it restarts the script. The
 restarted script gets its results from the job's log, and a finished task runs again only if its
 blobs are lost (`grid.scheduler.replay`). A task that needed the lost blob as input does not fail.
-It is retried after the restart.
+It is retried after the restart. An output file that nobody reads is missed when the script ends.
 
 A restart normally does not recompute blobs that the script has discarded with `grid.discard`.
 However, a discarded blob may be needed to recompute a lost result. The script is then restarted
@@ -14,18 +14,18 @@ once more, and from then on every restart recomputes the discarded blobs too.
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable
 from typing import TYPE_CHECKING
 
 import msgspec
 import trio
 
 from grid.protocol.errors import NotLeadingError
+from grid.protocol.job import BlobRef, Stored
 from grid.storage import payload as payloads
 from grid.storage.blobs.blob import StoreFull
 
 if TYPE_CHECKING:
-    from grid.protocol.job import Stored
     from grid.replication.state.job_state import JobState
     from grid.scheduler.ledger import Ledger
     from grid.storage.copies import CopyManager
@@ -100,6 +100,23 @@ class LostBlobs:
             elif blob not in self._counts.freed and not self._gave_up:
                 await self._restart(LOST if stored.size else DISCARDED_NEEDED)
                 self._gave_up = True
+
+    async def find_output(self, blobs: Iterable[BlobRef]) -> int:
+        """Restart the script if an output file is lost and a task can write it again.
+
+        Otherwise return the number of these blobs that no peer has. Nothing is downloaded.
+        """
+        lost = [
+            ref.id
+            for ref in blobs
+            if not self._copies.holders(ref.id)
+            and not await self._copies.has(Stored(ref.id, ref.size, 0, ref.size))
+        ]
+        for blob in lost:
+            if (stored := self._stored(blob)) or self._counts.from_task(blob):
+                await self._restart(DISCARDED_NEEDED if stored and not stored.size else LOST)
+                break
+        return len(lost)
 
     def runs_again(self, task: Task, blob: bytes) -> bool:
         """Return True if `task` should be retried. The task ran on another peer and could not find

@@ -36,7 +36,7 @@ import trio
 from dht.core.identity import PeerId
 from grid.ipc import wire
 from grid.ipc.segment_format import MAGIC, MANY, ONE
-from grid.protocol import codec, limits
+from grid.protocol import codec, features, limits
 from grid.protocol.errors import NotLeadingError
 from grid.protocol.grant_chain import LEADERS_MAX, Leadership
 from grid.protocol.job import Stored
@@ -123,6 +123,11 @@ blobs are recorded in that way.
 The count restarts with each leader and each checkpoint. If an unrecorded blob is lost, it can't be
 recomputed, because the log doesn't say which task stored it.
 """
+FILES_NAMED_MAX: Final = 1 << 17
+FILES_PER_EVENT_MAX: Final = 2_000
+"""The log records this many of the tasks' large files in all, and with one result, which must fit
+into an entry. A result with further files is not kept, so a replay runs its tasks again.
+"""
 PATIENT: Final = (
     StageOpened,
     SegmentsCut,
@@ -148,16 +153,20 @@ class Recorder:
     keeps = False
     """True if events are really recorded, in which case the caller must hash the segments."""
 
-    history_gate: Callable[[bool], Awaitable[bool]] | None = None
-    """The peer's implementation of `allows_history`. It is None if no other peer takes part."""
+    gate: Callable[[str, bool], Awaitable[bool]] | None = None
+    """The peer's implementation of `allows`. It is None if no other peer takes part."""
+
+    async def allows(self, feature: str, is_urgent: bool = False) -> bool:
+        """Return True if the job may use a feature that it could also do without.
+
+        That requires the job's peers to have the feature. If `is_urgent` is set, replicas that lack
+        it are replaced or dropped first.
+        """
+        return self.gate is None or await self.gate(feature, is_urgent)
 
     async def allows_history(self, is_urgent: bool) -> bool:
-        """Return True if the log may contain the events that belong to `features.HISTORY`.
-
-        That requires all replicas to have the feature. If `is_urgent` is set, replicas that lack it
-        are replaced or dropped first.
-        """
-        return self.history_gate is None or await self.history_gate(is_urgent)
+        """Return True if the log may contain the events that belong to `features.HISTORY`."""
+        return await self.allows(features.HISTORY, is_urgent)
 
     async def flushed(self) -> None:
         """Wait until all events so far are on the disks of a majority of the replicas.
@@ -208,8 +217,13 @@ class Recorder:
         if there is one.
         """
 
-    def stored(self, peer: PeerId, task: tuple[int, int], blob: bytes, size: int) -> None:
-        """Note a blob that a running task has stored on `peer`, to record it with the result."""
+    def stored(
+        self, peer: PeerId, task: tuple[int, int], blob: bytes, size: int, is_file: bool = False
+    ) -> None:
+        """Note a blob that a running task has stored on `peer`, to record it with the result.
+
+        `is_file` is as in `Stored`.
+        """
 
     def note(self, key: str, data: bytes, is_urgent: bool = False) -> None:
         """Record `data` for later leaders, in place of any earlier data under `key`."""
@@ -265,6 +279,10 @@ class EventRecorder(Recorder):
         """True once this peer has lost the leadership."""
         self.keep: Callable[[dict[bytes, int]], Awaitable[None]] | None = None
         """A function that gets the blobs of actors onto the replicas."""
+        self.files = [each for each in replica.job_state.blobs() if each.is_file]
+        """The large files of the finished tasks, in the order in which they were recorded."""
+        self.spread: Callable[[bytes, int, list[PeerId]], None] = lambda blob, size, holders: None
+        """A function that gets copies made of a task's file (see `CopyManager.spread`)."""
         self._me = me
         self._replica = replica
         self._store = store
@@ -275,6 +293,7 @@ class EventRecorder(Recorder):
         self._blobs: dict[int, dict[int, list[Stored]]] = {}
         """The blobs that unfinished tasks have stored, by stage and task."""
         self._blob_count = 0
+        self._file_count = len(self.files)
         self._inline_bytes = replica.job_state.inline_bytes
         self._argument_bytes = 0
         self._unstored_bytes = 0
@@ -413,6 +432,9 @@ class EventRecorder(Recorder):
         )
         if stored_by:
             self._blobs[index] = stored_by
+        if blobs and not self._has_room_for([one for _, some in blobs for one in some]):
+            self._append(RangeDone(index, lo, hi, first, None, peer, elapsed_us))
+            return
 
         def event(where: Where) -> RangeDone:
             return RangeDone(index, lo, hi, first, where, peer, elapsed_us, blobs=blobs)
@@ -441,13 +463,30 @@ class EventRecorder(Recorder):
                 body.file.owners += 1
             self._append(_Unstored(body, size, made_s, event))
 
-    def stored(self, peer: PeerId, task: tuple[int, int], blob: bytes, size: int) -> None:
-        if peer == self._me:
+    def _has_room_for(self, blobs: list[Stored]) -> bool:
+        """List the files among a finished task's blobs. Return True if the log can name them."""
+        files = [each for each in blobs if each.is_file]
+        self.files += files[: max(0, FILES_NAMED_MAX - len(self.files))]
+        return not files or (
+            len(files) <= FILES_PER_EVENT_MAX and self._file_count <= FILES_NAMED_MAX
+        )
+
+    def stored(
+        self, peer: PeerId, task: tuple[int, int], blob: bytes, size: int, is_file: bool = False
+    ) -> None:
+        if not 0 <= size <= BLOB_BYTES_MAX or (
+            is_file and self._file_count >= limits.OUTPUT_FILES_MAX
+        ):
+            return
+        if is_file:
+            self.spread(blob, size, [peer] * (peer != self._me))
+        elif peer == self._me:
             self._kept(blob, size, math.inf, [])
-        if self._blob_count < BLOBS_NAMED_MAX and 0 <= size <= BLOB_BYTES_MAX:
-            self._blob_count += 1
+        if is_file or self._blob_count < BLOBS_NAMED_MAX:
+            self._file_count += is_file
+            self._blob_count += not is_file
             self._blobs.setdefault(task[0], {}).setdefault(task[1], []).append(
-                Stored(blob, size, 0, size, (peer,))
+                Stored(blob, size, 0, size, (peer,), is_file)
             )
 
     def handed_over(self, task: tuple[int, int], blobs: Container[bytes]) -> None:
@@ -474,6 +513,7 @@ class EventRecorder(Recorder):
             failure.traceback[-limits.TEXT_MAX :],
         )
         exception = exception if len(exception) <= limits.EXCEPTION_BYTES_MAX else b""
+        files = [each for each in self._blobs.get(stage, {}).pop(failure.index, ()) if each.is_file]
         self._append(
             TaskFailed(
                 stage,
@@ -484,6 +524,7 @@ class EventRecorder(Recorder):
                 traceback,
                 exception,
                 peer,
+                files=tuple(files) if self._has_room_for(files) else (),
             )
         )
 
@@ -530,6 +571,7 @@ class EventRecorder(Recorder):
         """
         self.retirements += 1
         self._blobs, self._blob_count, self._argument_bytes = {}, 0, 0
+        self._file_count = 0
         await self.shorten(event)
 
     async def shorten(self, event: Checkpointed | Sealed) -> None:

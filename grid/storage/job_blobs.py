@@ -26,12 +26,13 @@ from collections.abc import (
     Iterator,
     Sequence,
 )
-from contextlib import asynccontextmanager, contextmanager
+from contextlib import asynccontextmanager, contextmanager, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import trio
 
+from dht.core.bounded import BoundedTable
 from dht.core.identity import PeerId
 from grid import msgpack
 from grid.ipc import frames, wire
@@ -69,6 +70,8 @@ job with thousands of threads reaches the limit.
 """
 UNREPORTED_MAX = 1 << 14
 """The limit on the length of `JobData.fetched`, which nobody reads on the job's leader."""
+STAGES_MEASURED_MAX = 256
+"""The size of the tasks' output files is remembered for this many of the latest stages."""
 _NAMES = re.compile(f"([0-9a-f]{{64}}){re.escape(wire.NAMES_SUFFIX)}")
 FindHolders = Callable[[bytes], Awaitable[Sequence[PeerId]]]
 
@@ -135,8 +138,12 @@ class JobData:
         self.exchange: Exchange | None = None
         self.fetched: list[bytes] = []
         """The blobs that have been downloaded and not yet reported to the job's leader."""
-        self.stored: Callable[[Task, bytes, int], None] = lambda task, blob, size: None
-        """A callback for when a task stores a blob. It runs before the task learns the name."""
+        self.stored: Callable[[Task, bytes, int, bool], None] = lambda *stored: None
+        """A callback for when a task stores a blob. It runs before the task learns the name, and
+        gets the task, the blob, its size, and whether it is one of the task's output files.
+        """
+        self.files_waiting = 0
+        """The number of finished output files that wait for room on this disk."""
         self.recover: Callable[[Task | None, bytes], Awaitable[None]] = _give_up
         """A callback that tries to restore a blob that no peer could provide. It receives the
         requesting task, or None for the driver. The download is then tried once more.
@@ -168,6 +175,9 @@ class JobData:
         self._sizes: dict[bytes, int] = {}
         self._stored_bytes = self._coming_bytes = 0
         self._exceeded_quota = False
+        # For each stage, this has the most bytes of output files that one task has stored here.
+        self._task_bytes = BoundedTable[int, int](STAGES_MEASURED_MAX)
+        self._written = BoundedTable[Task, int](REQUESTS_MAX)
 
     @property
     def bytes_per_s(self) -> float | None:
@@ -260,6 +270,55 @@ class JobData:
         with self.exchange.taking(path) as taken, self._room_for(taken.lstat().st_size):
             return await self.put(str(taken), b"")
 
+    async def _take_file(self, path: str, task: Task) -> bytes:
+        """Store an output file of a task, once the disk has room. Raises PeerError or OSError.
+
+        Only the limit of `--scratch` applies. Beyond it, the task sends the file with its result.
+        """
+        assert self.exchange is not None
+        with self.exchange.taking(path) as taken:
+            size = taken.lstat().st_size
+            if self.quota and self._stored_bytes + size > (self.quota.size or math.inf):
+                raise RefusedError("the job has stored as much as --scratch allows")
+            self._written[task] = total = self._written.get(task, 0) + size
+            self._task_bytes[task[0]] = max(total, self._task_bytes.get(task[0], 0))
+            while True:
+                # The store copies the file, and other programs may take the space meanwhile.
+                with suppress(StoreFull):
+                    if self.store.can_spare(size, reserves=0.25):
+                        guard = self.exchange.hostile
+                        return bytes(await self.store.adopt_file(taken, False, self.owner, guard))
+                self.files_waiting += 1
+                await trio.sleep(limits.HEARTBEAT_S)
+                self.files_waiting -= 1
+
+    def has_room(self, stage: int, tasks: int) -> bool:
+        """Return True if the disk can be expected to hold the files of this many tasks of a stage.
+
+        A file takes twice its size while it is being stored. Copies for other machines leave the
+        whole reserve free, so that a machine which is full of them can still run other tasks.
+        """
+        size = 2 * tasks * self._task_bytes.get(stage, 0)
+        return not self._task_bytes or self.store.can_spare(size, reserves=0.5)
+
+    async def _put(self, message: wire.Put, data: bytes, task: Task | None) -> bytes:
+        """Store the data or the file of a request, and return the blob's name."""
+        is_file = task is not None and message.file_of >= 0
+        if task is not None and is_file:
+            task = task[0], message.file_of
+            blob = await self._take_file(message.path, task)
+        else:
+            with self._room_for(len(data)):
+                take = self._take_result if message.is_result else self.take
+                blob = await (take(message.path) if message.path else self.put("", data))
+        size = self.store.size(BlobId(blob)) or 0
+        self._stored_bytes += size - self._sizes.get(blob, 0)
+        self._sizes[blob] = size
+        self.counts.add(blob, task)
+        if task is not None:
+            self.stored(task, blob, size, is_file)
+        return blob
+
     async def _take_result(self, path: str) -> bytes:
         """Store the file in which a process got a task's result, and return the blob's name. The
         process keeps the file. Raises PeerError, StoreFull or OSError.
@@ -324,17 +383,8 @@ class JobData:
                     "use fewer threads"
                 )
             match message:
-                case wire.Put(id_, path):
-                    with self._room_for(len(data)):
-                        take = self._take_result if message.is_result else self.take
-                        blob = await (take(path) if path else self.put("", data))
-                    size = self.store.size(BlobId(blob)) or 0
-                    self._stored_bytes += size - self._sizes.get(blob, 0)
-                    self._sizes[blob] = size
-                    self.counts.add(blob, task)
-                    if task is not None:
-                        self.stored(task, blob, size)
-                    reply = wire.Reply(id_, text=blob.hex())
+                case wire.Put(id_):
+                    reply = wire.Reply(id_, text=(await self._put(message, data, task)).hex())
                 case wire.Fetch(id_, ref, name=name) if name and self.loans is not None:
                     reply = wire.Reply(id_, path=str(self.loans.name(bytes.fromhex(ref), name)))
                 case wire.Fetch(id_):

@@ -10,6 +10,7 @@ the submitted calls of one function. A *blob* is a file that is named by the has
 - `workspace.py` prepares a job's folder, packages and processes. `archive.py` unpacks its code.
 - `model_cache.py` presents the job's models as a Hugging Face cache.
 - `runner.py` gives one job's queued tasks to its worker processes.
+- `room.py` holds tasks back while the disk has no room for their output files.
 - `supervisor.py` starts those workers and handles their results and deaths. `worker_handle.py`
   holds the state of one worker.
 - `slots.py` shares the machine's capacity between owners and jobs, by the rules in `sharing/`.

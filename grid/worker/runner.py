@@ -36,6 +36,7 @@ from grid.storage.payload import Spool
 from grid.worker.checkpoints import CheckpointCourier
 from grid.worker.fetches import Fetches
 from grid.worker.processes.fork_server import WorkerStartError
+from grid.worker.room import OutputRoom
 from grid.worker.sandbox.visible import asks_for_gpu
 from grid.worker.scheduler_link import SchedulerLink
 from grid.worker.segment_store import HeldSegment, HeldStage, SegmentStore
@@ -85,6 +86,7 @@ class TaskRunner:
         self.stores_results: Callable[[], bool] = bool
         """A function that returns the current value for `wire.Run.stores_results`."""
         self.checkpoints = CheckpointCourier(spool, nursery)
+        self.room = OutputRoom(slots.fill)
         self.spool = spool
         self.fetches = Fetches(nursery, fetch, lambda works: self.push(works, head=True))
         self.tracer = WorkerTracer(self.store, slots.totals)
@@ -142,7 +144,7 @@ class TaskRunner:
         """Remove and return the waiting tasks that this machine will not run.
 
         These are all of them while it rests or has no slots. Otherwise they are those that it would
-        not finish, and those that need something that it has stopped offering.
+        not finish or has no room for, and those that need something that it has stopped offering.
         """
         offer = self.slots.offer
         works = [
@@ -150,6 +152,7 @@ class TaskRunner:
             for work in (*self.queue.ranges(), *self.fetches)
             if not self.slots.working
             or self.would_outlast(work.stage)
+            or not self.room.fits(work.stage)
             or not offer.covers(self.store.stages[work.stage].needs)
         ]
         for work in works:
@@ -412,6 +415,8 @@ class TaskRunner:
             if known.function.body is None or known.needs != needs:
                 return 0
             if (ahead and self._runs_long(stage)) or self.would_outlast(stage):
+                return 0
+            if not self.room.admits(stage, sum(bool(each.bundles) for each in self.workers)):
                 return 0
             return known.pace.grain(self.queue.count(stage), self.slots.total)
 

@@ -245,6 +245,8 @@ class WorkerSupervisor:
                 )
             case _:
                 # Every other message is about calls that the task has made itself.
+                is_first = worker.has_only_asked or not worker.has_nested_calls
+                worker.has_only_asked = isinstance(message, wire.Need) and is_first
                 worker.has_nested_calls = True
                 body = (
                     worker.adopt(self._runner.spool, message.path)
@@ -337,6 +339,11 @@ class WorkerSupervisor:
             stage.forget_attempts(bundle.at, at)
         self._start_failures = 0
         bundle.at = at
+        # A worker with nested calls is killed when the leader changes. One that has merely asked
+        # for a feature has its answer by now, and doesn't depend on the leader any more.
+        if worker.has_only_asked and report.final:
+            worker.has_only_asked = worker.has_nested_calls = False
+            self._runner.scheduler.relay_closed(worker)
         if report.final:
             worker.close(bundle)
         if worker.lease is not None:

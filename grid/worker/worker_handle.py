@@ -99,6 +99,8 @@ class WorkerHandle:
         then not counted as the failure of a task.
         """
         self.has_nested_calls = False
+        self.has_only_asked = False
+        """True if the only reason for `has_nested_calls` is a `wire.Need` of the current task."""
         """True once one of the worker's tasks has made grid calls of its own."""
         self.cpus = 1
         self.memory_bytes = 0

@@ -35,7 +35,7 @@ async def keep(
     """
     store: Any = BlobStore(tmp_path / "blobs", 1 << 30)
     services: Any = SimpleNamespace(store=store, name="this peer")
-    entries, error = await keep_output(
+    entries, error, _ = await keep_output(
         workspace(tmp_path, **env), tmp_path / "work/driver", services, "outcome"
     )
     files = [listing.entry_of(entry) for entry in entries if entry.name != listing.STAND_IN]
@@ -146,16 +146,6 @@ async def test_too_many_files_are_taken_from_the_fullest_folder(
     assert error.startswith(
         "253 of 303 files that the script left on this peer are lost: a job can return at most 50 files"
     )
-
-
-async def test_too_many_bytes_cost_only_the_largest_files(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(limits, "OUTPUT_FILE_BYTES_MAX", 100)
-    write(tmp_path, {"a": 500, "b": 40, "c": 40, "d": 40, "e": 10})
-    _, files, error = await keep(tmp_path)
-    assert [file["name"] for file in files] == ["b", "c", "e"]
-    assert error.startswith("2 of 5 files")
 
 
 async def test_job_is_told_while_it_runs_that_it_has_passed_the_limit(

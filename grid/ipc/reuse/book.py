@@ -53,6 +53,8 @@ class Part(_Row, frozen=True):
     blob_size: int
     offset: int
     size: int
+    is_file: bool = False
+    """True if the blob is a task's large file, which stays on the machines that have it."""
 
 
 Data: TypeAlias = bytes | Part | None

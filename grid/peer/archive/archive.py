@@ -226,11 +226,12 @@ class Archive(Mapping[JobId, ArchivedJob]):
         row = summary(describe(job, spec, outcome.state, outcome, shown))
         blobs = {file.blob.id: max(0, file.blob.size) for file in outcome.files}
         reusable = folders.reusable_blobs(path)
-        blobs |= reusable or {}
+        held = folders.sizes_in(f"{path}/{folders.HELD}")
+        blobs |= (reusable or {}) | (held or {})
         entry = Entry(
             job, spec.owner, name_hash(row.name), spec.created_s, since_s, folders.stamp(path)
         )
-        entry.is_reusable = reusable is not None
+        entry.is_reusable, entry.is_spread = reusable is not None, held is not None
         entry.folder_bytes = folders.disk_bytes(path)
         entry.fetched = os.access(f"{path}/{folders.FETCHED}", os.F_OK)
         entry.blobs, entry.blob_bytes = tuple(blobs), min(sum(blobs.values()), 1 << 62)

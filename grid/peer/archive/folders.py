@@ -49,6 +49,10 @@ REUSABLE: Final = "reusable"
 """The file with what a later job needs for `--reuse`. See `keeping.py`."""
 REUSABLE_BLOBS: Final = "reusable-blobs"
 """The file with the size of each blob that `REUSABLE` needs. It stays if `REUSABLE` is dropped."""
+HELD: Final = "held"
+"""The file with the size of each blob of output files that this machine has. It exists only if
+those files are spread over the grid. See `grid.peer.jobs.held_files`.
+"""
 SIGNS_OF_AN_END: Final = ("outcome", "shown.json", KEPT)
 """The files that exist only in the folder of an ended job."""
 MAY_BE_LARGE: Final = ("stdout", "stderr", "outcome", "shown.json", TRACE, REUSABLE, REUSABLE_BLOBS)
@@ -159,10 +163,15 @@ def reusable_blobs(folder: str) -> dict[bytes, int] | None:
     """Return the size of each blob that is kept for `--reuse`, or None if nothing is kept."""
     if not os.access(f"{folder}/{REUSABLE}", os.F_OK):
         return None
+    return sizes_in(f"{folder}/{REUSABLE_BLOBS}") or {}
+
+
+def sizes_in(path: str) -> dict[bytes, int] | None:
+    """Return the sizes of the blobs that a file lists, or None if it can't be read."""
     try:
-        return dict(codec.decode(read(f"{folder}/{REUSABLE_BLOBS}"), list[tuple[bytes, int]]))
+        return dict(codec.decode(read(path), list[tuple[bytes, int]]))
     except (OSError, codec.CodecError):
-        return {}
+        return None
 
 
 def has_ended(folder: Path) -> bool:

@@ -51,6 +51,8 @@ class Entry(msgspec.Struct, array_like=True, gc=False):
     blobs: tuple[bytes, ...] = ()
     is_reusable: bool = False
     """True if the job's results are kept for `--reuse`. `blobs` and `blob_bytes` include them."""
+    is_spread: bool = False
+    """True if the job's output files are spread over the grid, and this machine has a share."""
 
 
 def name_hash(name: str) -> int:

@@ -10,6 +10,9 @@ A job's output files are blobs. They are pinned (protected from the store's own 
 job is kept, so only this module can free their space. The store may use half of the available disk
 space, and ended jobs normally get only a quarter (`DISK_SHARE`). This leaves room in the store for
 running jobs.
+
+Large output files are bounded only by the disks, so they may exceed any share. A job whose files
+are spread over the grid therefore doesn't count, and is never evicted, until it has been fetched.
 """
 
 from __future__ import annotations
@@ -75,11 +78,15 @@ class Retention:
         """
         self._archive, self._is_open, self._store = archive, is_open, store
         entries = self._archive.entries.values()
+        spread = {blob: None for entry in entries if entry.is_spread for blob in entry.blobs}
+        for blob in map(BlobId, spread):
+            store.exempt(blob, store.size(blob) or 0)
         self.blob_bytes = stored_bytes(
-            store, {blob: None for entry in entries for blob in entry.blobs}
+            store, {blob: None for entry in entries for blob in entry.blobs if blob not in spread}
         )
-        """The total size of the archived jobs' files on this machine, measured at startup."""
+        """The total size at startup of the archived files that count against the store's quota."""
         room = free_bytes + self.blob_bytes + sum(entry.folder_bytes for entry in entries)
+        room += stored_bytes(store, spread)
         self.share_bytes = int(
             max(DISK_SHARE * room, min(SHARE_BYTES_MIN, DISK_SHARE_MIN * disk_bytes))
         )
@@ -93,7 +100,7 @@ class Retention:
         if due := list(islice((job for job in expired if not self._is_open(job)), REMOVALS_MAX)):
             archive.remove(due, EXPIRED)
         # Results that can never fit go at once, even if their job is safe from eviction.
-        for entry in [each for each in archive.entries.values() if each.blob_bytes > share]:
+        for entry in [each for each in self._counted() if each.blob_bytes > share]:
             if entry.is_reusable and stored_bytes(self._store, entry.blobs) > share:
                 archive.drop_reusable(JobId(entry.job), self._store.trim)
         if len(due) < REMOVALS_MAX and (victims := self._victims(now_s)):
@@ -102,6 +109,12 @@ class Retention:
                     archive.drop_reusable(job, self._store.trim)
             else:
                 archive.remove(victims, NO_ROOM)
+
+    def _counted(self) -> list[Entry]:
+        """Return the jobs that count against the share."""
+        return [
+            each for each in self._archive.entries.values() if each.fetched or not each.is_spread
+        ]
 
     def _reusable(self, victims: list[JobId]) -> list[JobId]:
         """Return the oldest jobs of the victims' owners that keep results for `--reuse`.
@@ -116,7 +129,7 @@ class Retention:
 
     def _victims(self, now_s: float) -> list[JobId]:
         """Return the jobs to evict, in order."""
-        entries, least = self._archive.entries.values(), self.share_bytes // KEPT_JOBS_MAX
+        entries, least = self._counted(), self.share_bytes // KEPT_JOBS_MAX
         if (
             sum(max(entry.folder_bytes, least) + entry.blob_bytes for entry in entries)
             <= self.share_bytes

@@ -13,6 +13,7 @@ The life of a job:
   peers lack.
 - `gossip.py` spreads announcements of jobs through the grid, and `leader_check.py` checks a peer's
   claim to be a job's leader.
+- `held_files.py` keeps this machine's share of a job's output files after the job has ended.
 - `job_messages.py` passes other peers' messages to the runs, the helper and the replicas.
 
 Questions about jobs:

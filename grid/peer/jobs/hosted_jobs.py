@@ -40,6 +40,7 @@ from dht.supervision import Nursery, contained
 from grid.ipc.control_client import ControlError
 from grid.peer.archive import keeping
 from grid.peer.archive.archive import pins_of
+from grid.peer.jobs.held_files import HeldFiles
 from grid.peer.jobs.queries import HOLDERS_ASKED
 from grid.peer.takeover.detach_wait import until_copied
 from grid.platform.memory import release_freed_memory
@@ -73,6 +74,7 @@ from grid.replication.state.events import (
 )
 from grid.replication.state.job_state import OUTPUT_KEPT_BYTES
 from grid.scheduler.summary import unpack_outcome, unpack_shown
+from grid.storage.blobs.blob import BlobId
 from grid.storage.copies import owner_of
 from grid.storage.needed import Needed
 
@@ -125,6 +127,7 @@ class HostedJobs:
     """
 
     def __post_init__(self, new_manager: Callable[[HostedJobs], ReplicaManager]) -> None:
+        self._held_files = HeldFiles(self.jobs, self.queries, self.copy_holder, self.nursery)
         self.replicas = new_manager(self)
 
     def declare(self, wiring: Wiring) -> None:
@@ -243,7 +246,7 @@ class HostedJobs:
                 self._pin_if_stored(replica.job, where.blob)
             for _, blobs in event.blobs if isinstance(event, RangeDone) else ():
                 for stored in blobs:
-                    self._pin_if_stored(replica.job, stored.blob)
+                    self._pin_if_stored(replica.job, stored.blob, stored.is_file)
             return
         match event:
             case Output(at=at, data=data) | Told(at=at, data=data):
@@ -281,10 +284,12 @@ class HostedJobs:
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
         output.write_at(fd, at, data)
 
-    def _pin_if_stored(self, job: JobId, blob: bytes) -> None:
+    def _pin_if_stored(self, job: JobId, blob: bytes, is_file: bool = False) -> None:
         """Pin a blob that the job's log refers to, if this peer stores it."""
-        if self.store.has(blob):  # type: ignore[arg-type]
-            self.store.pin(owner_of(job), blob)  # type: ignore[arg-type]
+        if (size := self.store.size(BlobId(blob))) is not None:
+            self.store.pin(owner_of(job), BlobId(blob))
+            if is_file:
+                self.store.exempt(BlobId(blob), size)
 
     def compacting(self, replica: Replica) -> None:
         """Sync the output files, because a snapshot is about to replace the log's output events."""
@@ -322,7 +327,7 @@ class HostedJobs:
         self._restore_output(replica, output)
         self._begin_filling(held.job, held.output, held.history)
         for stored in replica.job_state.blobs():
-            self._pin_if_stored(replica.job, stored.blob)
+            self._pin_if_stored(replica.job, stored.blob, stored.is_file)
         if replica.job_state.outcome is not None:
             self._ended(
                 held, replica, unpack_outcome(replica.job_state.outcome), replica.branch.name
@@ -419,6 +424,7 @@ class HostedJobs:
             log.warning("the outcome of %s can't be written to disk: %s", replica.spec.name, error)
         for file in outcome.files:
             self.store.pin(pins_of(replica.job), file.blob.id)  # type: ignore[arg-type]
+        self._held_files.ended(replica.job, outcome, replica.needs.of(replica.spec))
         output.finish(outcome)
         self.jobs.board.close(replica.job)
         self.helper.over(replica.job)
@@ -534,6 +540,7 @@ class HostedJobs:
                 self._replacing.add(job)
                 self.nursery.start_soon(self._compare_outcome, job)
         if not entry.live and job not in self.jobs.hosted:
+            self._held_files.heard_end(job, entry)
             self.copy_holder.release(job)
         self.replicas.heard(
             job, (announcement.branch, announcement.epoch, announcement.version, not entry.live)
@@ -652,6 +659,8 @@ class HostedJobs:
                 for blob, size in replica.info.blobs:
                     run.copies.add(blob, size, vital=True)
                 run.copies.recorded(replica.job_state.blobs())
+                for file in (each for each in replica.job_state.blobs() if each.is_file):
+                    run.copies.spread(file.blob, file.size, map(PeerId, file.peers))
                 await run.run()
                 nursery.cancel_scope.cancel()
         finally:

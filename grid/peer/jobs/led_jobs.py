@@ -157,7 +157,7 @@ class LedJobs:
         assert run.scheduler is not None
 
         needs = NeedGate(run, self.access, self.outgoing, nursery)
-        run.scheduler.recorder.history_gate = needs.allows_history
+        run.scheduler.recorder.gate = needs.allows
         members = self.verification.members(run.spec)
         policy = HelperPolicy(
             may_lead=run.replica.leads if run.replica is not None else (lambda: True),

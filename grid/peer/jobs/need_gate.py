@@ -24,6 +24,7 @@ feature, it resigns in favour of a peer with the feature.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 
@@ -93,16 +94,24 @@ class NeedGate:
         self._waiting += 1
         self.nursery.start_soon(self._answer, request, post, nested)
 
-    async def allows_history(self, is_urgent: bool) -> bool:
-        """Implement `Recorder.allows_history`.
+    async def allows(self, feature: str, is_urgent: bool = False) -> bool:
+        """Implement `Recorder.allows`.
 
         A replica of an earlier release protects the job against the loss of a machine, so it stays
-        in the group until the history has become too large to keep in memory.
+        in the group until the history has become too large to keep in memory. No running machine
+        is excluded for the sake of `OUTPUTS`, because files can also travel inside results.
         """
-        replica, feature = self.run.replica, features.HISTORY
-        if replica is None or feature in replica.job_state.needs:
+        replica = self.run.replica
+        if replica is None:
+            # Only a job with a log can compute a lost file again.
+            return feature == features.HISTORY
+        if feature in replica.job_state.needs:
             return True
-        is_known = all(feature in (self.access.features_of(peer) or ()) for peer in replica.members)
+        peers: Sequence[PeerId] = replica.members
+        if feature == features.OUTPUTS:
+            # A replica that is switched off must not send all files through the leader.
+            peers = self.access.runners(self.access.mesh.connected(), self.run.spec)
+        is_known = all(feature in (self.access.features_of(peer) or ()) for peer in peers)
         if feature not in self._table.own or not (is_known or is_urgent):
             return False
         async with self._lock:
@@ -112,8 +121,11 @@ class NeedGate:
     async def _answer(self, request: wire.Need, post: Post, nested: bool) -> None:
         error = ""
         try:
-            async with self._lock:
-                await self._need(request.feature, nested)
+            if request.feature != features.OUTPUTS:
+                async with self._lock:
+                    await self._need(request.feature, nested)
+            elif not await self.allows(request.feature):
+                error = f"some of the job's machines lack {in_words([request.feature])}"
         except RefusedError as refusal:
             error = str(refusal)
         finally:

@@ -74,6 +74,9 @@ class ReuseRequests:
         source, held = self.jobs.get(job), self.jobs.hosted.get(job)
         if source is None or self._owner_of(asker) != source.spec.owner:
             raise _foreign(job)
+        hello = self.queries.mesh.hello(asker)
+        if hello and features.OUTPUTS in set(source.describe().needs) - set(hello.features):
+            raise ControlError("refused", "reusing this job needs a later release of peergrid")
         folder = self.jobs.folder / job.hex()
         if held is not None and held.replica is not None:
             keeping.keep(held.replica, folder, self.membership.identity, self.store)
@@ -122,7 +125,10 @@ class ReuseRequests:
             known = replace(known, changed=changed or book.NOT_KEPT)
         data = codec.encode(known)
         ref = BlobRef(bytes(await self.store.put(data, owner=pins, durable=True)), len(data))
-        return replace(spec, reuse=ref, needs=tuple(sorted({*spec.needs, features.REUSE}))), ref
+        needs = {*spec.needs, features.REUSE}
+        if any(part.is_file for stage in earlier.stages for _, part in stage.blobs):
+            needs.add(features.OUTPUTS)
+        return replace(spec, reuse=ref, needs=tuple(sorted(needs))), ref
 
     async def _holders(self, job: JobId, spec: JobSpec) -> list[PeerId]:
         """Return the machines that may keep the job, if it is an ended job of the same owner."""

@@ -80,6 +80,9 @@ class StageClosed(Event, tag=3, frozen=True):
     total: int
 
 
+TaskBlobs: TypeAlias = tuple[tuple[int, tuple[Stored, ...]], ...]
+
+
 class RangeDone(Event, tag=4, frozen=True):
     """The tasks [lo, hi) were completed by `peer`.
 
@@ -100,7 +103,7 @@ class RangeDone(Event, tag=4, frozen=True):
     of the range take the following positions. A replay sets this field in order to reuse a position
     from the earlier run. The default, -1, means the next free position.
     """
-    blobs: tuple[tuple[int, tuple[Stored, ...]], ...] = ()
+    blobs: TaskBlobs = ()
     """The blobs that these tasks stored. The tasks' results may refer to them. Each entry pairs a
     task's offset from `lo` with that task's blobs.
     """
@@ -118,6 +121,8 @@ class TaskFailed(Event, tag=5, frozen=True):
     exception: bytes
     peer: bytes = b""
     turn: int = -1
+    files: tuple[Stored, ...] = ()
+    """The large files that the task has written, to which `exception` refers."""
 
 
 class RangeCancelled(Event, tag=6, frozen=True):

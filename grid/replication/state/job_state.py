@@ -401,6 +401,8 @@ class JobState:
             return
         ((_, _, turn),) = self._turns(stage, event.index, event.index, event.index + 1, event.turn)
         stage.failed.add(event.index, event.index + 1)
+        if event.files:
+            stage.blobs[event.index] = event.files
         stage.failures[event.index] = (
             event if event.turn == turn else msgspec.structs.replace(event, turn=turn)
         )
@@ -430,6 +432,8 @@ class JobState:
         self._forget(rows, stage)
         for task in among(stage.blobs, event.lo, event.hi):
             del stage.blobs[task]
+            if stage.failures.pop(task, None):
+                stage.failed.remove(task, task + 1)
         if stage.left_results is not None:
             stage.left_results.cut(event.lo, event.hi)
         if stage.queues and rows:

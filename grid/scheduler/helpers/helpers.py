@@ -359,7 +359,9 @@ class Helpers:
                 for blob, size, task in zip(blobs[: limits.HAVE_MAX], sizes, tasks, strict=False):
                     self._data.counts.add(blob, task)
                     if granted.allows(peer, *task, task[1] + 1):
-                        self.scheduler.recorder.stored(peer, task, blob, size)
+                        self.scheduler.recorder.stored(
+                            peer, task, blob, size, blob in message.files
+                        )
                 self._holds(peer, blobs[: limits.HAVE_MAX])
             case Relay() if peer not in granted or self._policy.lacks_feature(peer):
                 self._calls.end(peer, message.token, "given back")

@@ -7,6 +7,10 @@ synchronous disk writes. The job's outcome, which is the record of how the job e
 files. If that list is long, it is stored in blobs too (`grid.protocol.listing`). If some files
 can't be stored, the job's error says how many and why.
 
+A task's large file never comes here unless the script opens it. It is a blob on the task's machine
+and on one more, and the script's folder has only a placeholder (`grid.ipc.placeholders`). The list
+names that blob, and the placeholder is not read.
+
 Other processes of the job may still be running, and could replace a folder with a symbolic link.
 The folders are therefore read only through `grid.storage.trees`, which follows no links.
 """
@@ -16,14 +20,14 @@ from __future__ import annotations
 import os
 import posixpath
 import stat
-from collections.abc import Iterator
-from itertools import groupby
+from collections.abc import Container, Iterator
+from itertools import groupby, islice
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 import trio
 
-from grid.ipc import frames
+from grid.ipc import frames, placeholders
 from grid.protocol import codec, listing
 from grid.protocol.errors import PeerError, in_one_line
 from grid.protocol.job import BlobRef, OutputFile
@@ -37,7 +41,7 @@ from grid.scheduler.output.output_search import (
     within_limits,
 )
 from grid.storage import trees
-from grid.storage.blobs.blob import StoreFull
+from grid.storage.blobs.blob import BLOB_BYTES_MAX, StoreFull
 
 if TYPE_CHECKING:
     from grid.storage.blobs.store import BlobStore
@@ -58,56 +62,48 @@ outcome must fit into one entry of the job's log, and into one answer to a comma
 _TROUBLES: Final = (OSError, ValueError, PeerError, StoreFull)
 
 
-async def keep_output(
-    place: Workspace, root: Path, services: Services, owner: str
-) -> tuple[tuple[OutputFile, ...], str]:
-    """Store the new and changed files below `root` as blobs.
+class KeptOutput(NamedTuple):
+    """The result of `keep_output`."""
 
-    The blobs are pinned (protected from eviction) under the name `owner`. Returns the value for
-    `Outcome.files`, and an error message that is empty if all files were stored.
-    """
+    files: tuple[OutputFile, ...] = ()
+    """The value for `Outcome.files`."""
+    error: str = ""
+    """A message that is empty if all files were stored."""
+    contents: tuple[BlobRef, ...] = ()
+    """The blobs with the files' contents, which may be too many for `files` to name."""
+
+
+async def keep_output(place: Workspace, root: Path, services: Services, owner: str) -> KeptOutput:
+    """Store the new and changed files below `root` as blobs, and pin those for `owner`."""
     # The script may have removed its own folder.
     if not os.path.lexists(root):  # noqa: ASYNC240
-        return (), ""
+        return KeptOutput()
     try:
         with trees.opened(place.folder, str(root.relative_to(place.folder))) as top:
             return await _keep(place, top, root, services, owner)
     except (OSError, PeerError, trees.TooDeepError) as error:
-        return (), f"the script's output files can't be stored: {in_one_line(error)}"
+        return KeptOutput((), f"the script's output files can't be stored: {in_one_line(error)}")
 
 
 async def _keep(
     place: Workspace, top: int, root: Path, services: Services, owner: str
-) -> tuple[tuple[OutputFile, ...], str]:
+) -> KeptOutput:
     """Do the work of `keep_output`. `top` is an open file descriptor of `root`."""
-    exchange = place.spool.exchange
     home = place.setup.workdir.removeprefix(place.setup.code).strip("/") or "."
     tally, kept, why = Tally(), _FileList(services.store, owner), ""
     found = await trio.to_thread.run_sync(
         left_in, top, root, place.setup.code, umask_of(place), tally
     )
     if passed := tally.passed():
-        why = (
-            f"a job can return at most {passed}. Write fewer or smaller files, or write to grid://"
-        )
+        why = f"a job can return at most {passed}. Write fewer files, or write to grid://"
         found = await trio.to_thread.run_sync(within_limits, found)
     try:
-        for batch in _batches(found):
-            if alone := _alone(batch[0]):
-                folder, name = os.path.split(batch[0][0])
-                with trees.opened(top, folder, stat.S_IRWXU) as inner:
-                    trees.make_readable(inner, name)
-                    path = exchange.take_from(inner, name)
+        elsewhere = await trio.to_thread.run_sync(_placeholders, top, found)
+        for batch in _batches(found, elsewhere):
+            if content := elsewhere.get(batch[0][0]):
+                blob, start = BlobRef(content.blob, content.blob_size), content.offset
             else:
-                path = exchange.private_path()
-                await trio.to_thread.run_sync(_pack, top, root, batch, path)
-            stored = await services.store.adopt(
-                path, durable=True, owner=owner, guard=alone and exchange.hostile
-            )
-            blob = BlobRef(bytes(stored), sum(file[2] for file in batch))
-            if services.store.size(stored) != blob.size:
-                raise PeerError(f"{batch[0][0]} was still being written after the script had ended")
-            start = 0
+                blob, start = await _store(batch, place, top, root, services.store, owner), 0
             for name, mode, length, time_ns in batch:
                 relative = (
                     name[len(home) + 1 :]
@@ -124,19 +120,56 @@ async def _keep(
         why = str(error)
     files = kept.entries()
     missing = tally.files - listing.count(files)
-    return (
-        files,
-        why
-        and f"{missing:,} of {tally.files:,} files that the script left on {services.name} "
-        f"are lost: {why}",
-    )
+    lost = f"{missing:,} of {tally.files:,} files that the script left on {services.name} are lost"
+    return KeptOutput(files, why and f"{lost}: {why}", tuple(kept.contents))
+
+
+def _placeholders(top: int, found: list[Found]) -> dict[str, placeholders.Content]:
+    """Return the content for which each placeholder among the files stands, by name."""
+    contents = {}
+    for parent, files in groupby(found, lambda file: file[0].rpartition("/")[0]):
+        with trees.opened(top, parent) as folder:
+            for name, mode, size, _ in files:
+                if not (stat.S_ISREG(mode) and size):
+                    continue
+                if not mode & stat.S_IRUSR:
+                    trees.make_readable(folder, os.path.basename(name))
+                with trees.open_file(folder, os.path.basename(name)) as file:
+                    content = placeholders.content_of(file.fileno())
+                if content is None:
+                    continue
+                # The job can write any attribute, and can lengthen a file without opening it.
+                if not content.offset + size <= content.blob_size <= BLOB_BYTES_MAX:
+                    raise PeerError(f"{name} was resized before its content had arrived")
+                contents[name] = content
+    return contents
+
+
+async def _store(
+    batch: list[Found], place: Workspace, top: int, root: Path, store: BlobStore, owner: str
+) -> BlobRef:
+    """Store the files of a batch in one durable blob. Raises one of `_TROUBLES`."""
+    exchange = place.spool.exchange
+    if alone := _alone(batch[0]):
+        folder, name = os.path.split(batch[0][0])
+        with trees.opened(top, folder, stat.S_IRWXU) as inner:
+            path = exchange.take_from(inner, name)
+    else:
+        path = exchange.private_path()
+        await trio.to_thread.run_sync(_pack, top, root, batch, path)
+    stored = await store.adopt_file(path, True, owner, guard=alone and exchange.hostile)
+    blob = BlobRef(bytes(stored), sum(file[2] for file in batch))
+    if store.size(stored) != blob.size:
+        raise PeerError(f"{batch[0][0]} was still being written after the script had ended")
+    return blob
 
 
 class _FileList:
     """Builds `Outcome.files`.
 
     A short list names the files directly. A long list is stored in blobs, called pages, and the
-    outcome gets placeholder entries for the pages and for the blobs that hold the files.
+    outcome gets stand-ins for the pages. It also gets one for each blob that holds files, unless
+    there are too many. Peers then read the pages (see `grid.peer.jobs.held_files`).
     """
 
     def __init__(self, store: BlobStore, owner: str) -> None:
@@ -146,11 +179,12 @@ class _FileList:
         """The files that have not been written to a page yet."""
         self._pending_bytes = 0
         self._pages: list[OutputFile] = []
-        self._contents: dict[BlobRef, None] = {}
-        """The blobs that hold the files on the stored pages."""
+        self.contents: dict[BlobRef, None] = {}
+        """The blobs that hold the files."""
 
     async def add(self, file: OutputFile) -> None:
         self._pending.append(file)
+        self.contents[file.blob] = None
         self._pending_bytes += listing.ROW_BYTES + len(file.name)
         if self._pending_bytes >= listing.PAGE_BYTES:
             await self._store_page()
@@ -163,7 +197,9 @@ class _FileList:
     def entries(self) -> tuple[OutputFile, ...]:
         """Return the outcome's entries. Files whose page could not be stored may be left out."""
         if self._pages:
-            return (*self._pages, *(OutputFile(listing.STAND_IN, blob) for blob in self._contents))
+            named = islice(self.contents, NAMED_FILES_MAX)
+            whole = [*self._pages, *(OutputFile(listing.STAND_IN, blob) for blob in named)]
+            return tuple(whole if _fit_outcome(whole) else self._pages)
         files = self._pending
         while not _fit_outcome(files):
             files = files[: len(files) // 2]
@@ -175,7 +211,6 @@ class _FileList:
             bytes(await self._store.put(data, durable=True, owner=self._owner)), len(data)
         )
         self._pages.append(OutputFile(listing.STAND_IN, page, start=len(self._pending)))
-        self._contents |= dict.fromkeys(file.blob for file in self._pending)
         self._pending, self._pending_bytes = [], 0
 
 
@@ -194,19 +229,19 @@ def _alone(file: Found) -> bool:
     return stat.S_ISREG(file[1]) and file[2] > PACKED_BYTES_MAX
 
 
-def _batches(found: list[Found]) -> Iterator[list[Found]]:
-    """Yield the files in groups, one for each blob. A folder always comes before its contents."""
+def _batches(found: list[Found], elsewhere: Container[str]) -> Iterator[list[Found]]:
+    """Yield the files in groups, one for each blob. A folder always comes before its contents.
+
+    Each file that is in a blob already (`elsewhere`) forms a group of its own.
+    """
     batch: list[Found] = []
     size, has_folder = 0, False
     for file in found:
-        if (
-            has_folder
-            if _alone(file)
-            else len(batch) == PACKED_FILES_MAX or size + file[2] > PACK_BYTES
-        ):
+        alone = _alone(file) or file[0] in elsewhere
+        if has_folder if alone else len(batch) == PACKED_FILES_MAX or size + file[2] > PACK_BYTES:
             yield batch
             batch, size, has_folder = [], 0, False
-        if _alone(file):
+        if alone:
             yield [file]
         else:
             batch.append(file)

@@ -1,4 +1,4 @@
-"""Finds the files that a job has created or changed, and applies the limits on a job's output.
+"""Finds the files that a job has created or changed, and applies the limits on their number.
 
 The script runs in a private copy of the job's folders. The leader compares that copy with the
 original, the *base snapshot*.
@@ -31,7 +31,6 @@ import trio
 
 from grid.api.folders import changes
 from grid.ipc import umask
-from grid.ipc.phrases import format_limit
 from grid.protocol import limits
 from grid.storage import trees
 
@@ -39,7 +38,7 @@ if TYPE_CHECKING:
     from grid.worker.workspace import Workspace
 
 LOOK_S: Final = 1.0
-"""The interval between checks of the free disk space. The files are counted at most this often."""
+"""The interval between checks of the free inodes. The files are counted at most this often."""
 PAUSE_PER_COUNT: Final = 100
 PAUSE_PER_COUNT_NEAR: Final = 2
 """The pause after counting the files is a multiple of the time that the count took. The factor is
@@ -48,7 +47,7 @@ near a limit.
 """
 NEAR_SHARE: Final = 0.9
 """A job is near a limit when its estimated output exceeds this share of the limit. The estimate
-comes from the drop in the disk's free space, so it is too low if other programs delete files. The
+comes from the drop in the disk's free inodes, so it is too low if other programs delete files. The
 margin allows for that.
 """
 SORTED_AT_ONCE: Final = 20_000
@@ -63,20 +62,16 @@ class Tally:
     """The totals to which the limits on a job's output apply."""
 
     files: int = 0
-    size: int = 0
     name_chars: int = 0
 
     def add(self, file: Found) -> None:
         self.files += 1
-        self.size += file[2]
         self.name_chars += len(file[0])
 
     def passed(self) -> str:
         """Return the limit that is exceeded, such as "1,000,000 files", or "" if none is."""
         if self.files > limits.OUTPUT_FILES_MAX:
             return f"{limits.OUTPUT_FILES_MAX:,} files"
-        if self.size > limits.OUTPUT_FILE_BYTES_MAX:
-            return f"{format_limit(limits.OUTPUT_FILE_BYTES_MAX)} of files"
         if self.name_chars > limits.OUTPUT_NAME_CHARS_MAX:
             return f"{limits.OUTPUT_NAME_CHARS_MAX:,} characters of file names"
         return ""
@@ -113,14 +108,10 @@ def left_in(top: int, root: Path, base_snapshot: str, mask: int, tally: Tally) -
 def within_limits(found: list[Found]) -> list[Found]:
     """Return as many of the files as the limits allow, in the same order.
 
-    If there are too many bytes, the largest files are dropped first. If there are too many files,
-    those in the fullest folder are dropped first. A small report thus survives next to a mass of
-    data files.
+    If there are too many files, those in the fullest folder are dropped first. A small report thus
+    survives next to a mass of data files.
     """
     in_folder = Counter(file[0].rpartition("/")[0] for file in found)
-    found = _cut(
-        found, limits.OUTPUT_FILE_BYTES_MAX, cost=lambda file: file[2], rank=lambda file: file[2]
-    )
     found = _cut(
         found,
         limits.OUTPUT_FILES_MAX,
@@ -221,25 +212,17 @@ async def warn_of_limits(
 
     The warning is passed to `tell`, as a key and a text. Counting a million files takes seconds, so
     counts are rare until the job is near a limit. Between counts, we estimate the output from the
-    disk's loss of free inodes and bytes.
+    disk's loss of free inodes.
     """
-    estimate, free = Tally(), (0, 0)
+    estimate, free = Tally(), 0
     counted_s = spent_s = 0.0
     while not exited.is_set():
         await trio.sleep(LOOK_S)
         # These errors are expected, because the script is changing the folder during the count.
         with suppress(OSError, trees.TooDeepError):
-            disk = os.statvfs(place.folder)
-            before, free = free, (disk.f_ffree, disk.f_bfree * disk.f_frsize)
-            estimate.files += max(0, before[0] - free[0])
-            estimate.size += max(0, before[1] - free[1])
-            is_near = (
-                max(
-                    estimate.files / limits.OUTPUT_FILES_MAX,
-                    estimate.size / limits.OUTPUT_FILE_BYTES_MAX,
-                )
-                > NEAR_SHARE
-            )
+            before, free = free, os.statvfs(place.folder).f_ffree
+            estimate.files += max(0, before - free)
+            is_near = estimate.files > NEAR_SHARE * limits.OUTPUT_FILES_MAX
             began_s = trio.current_time()
             if spent_s and began_s < counted_s + spent_s * (
                 PAUSE_PER_COUNT_NEAR if is_near else PAUSE_PER_COUNT
@@ -254,7 +237,7 @@ async def warn_of_limits(
                     f"the job has written more than {passed}, which is the limit on its output. "
                     "Unless the job deletes some files before it ends, the files over the limit "
                     "are lost and the job fails. "
-                    "Write fewer or smaller files, or write to grid://",
+                    "Write fewer files, or write to grid://",
                 )
                 return
 

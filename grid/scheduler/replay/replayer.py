@@ -35,7 +35,13 @@ from grid.ipc.ranges import RangeSet, TaskRange
 from grid.protocol import limits
 from grid.protocol.errors import RefusedError
 from grid.protocol.job import Stored
-from grid.replication.state.events import DIGEST_BYTES, RangeDone, Redo, TaskFailed, Where
+from grid.replication.state.events import (
+    DIGEST_BYTES,
+    Redo,
+    TaskBlobs,
+    TaskFailed,
+    Where,
+)
 from grid.scheduler.replay.matching import Reuse
 from grid.scheduler.replay.unsealer import Unsealer
 from grid.scheduler.tasks.dispatcher import Dispatcher, Item
@@ -295,35 +301,36 @@ class Replayer:
         """Settle tasks with their recorded result or failure, or start to fetch the result."""
         result = reuse.result
         if isinstance(result, TaskFailed):
-            failure = wire.Failed(
-                0,
-                reuse.lo,
-                result.kind,
-                result.type_name,
-                result.message,
-                result.traceback,
-                0,
-                False,
-            )
-            self._scheduler.recorded_failure(stage, failure, result.exception, result.peer)
-            return
-        skip = reuse.source_first - result.first
-        if isinstance(result.result, bytes) and not (result.blobs and self._copies):
-            self._scheduler.recorded(stage, reuse.lo, reuse.hi, skip, result.result, result.peer)
+            where: Where = result.exception
+            blobs: TaskBlobs = ((0, result.files),) if result.files else ()
+        else:
+            where, blobs = result.result, result.blobs
+        if isinstance(where, bytes) and not (blobs and self._copies):
+            self._settle(stage, reuse, where)
         elif self._copies is not None:
             self._recall_count += 1
             self._recalling[self._recall_count] = TaskRange(stage.index, reuse.lo, reuse.hi)
             self._nursery.start_soon(
-                self._recall, self._recall_count, stage, reuse, skip, result, self._copies
+                self._recall, self._recall_count, stage, reuse, (where, blobs), self._copies
             )
+
+    def _settle(self, stage: StageState, reuse: Reuse, body: Payload) -> None:
+        """Settle tasks with their recorded outcome. `body` is the result, if there is one."""
+        result = reuse.result
+        if isinstance(result, TaskFailed):
+            texts = result.kind, result.type_name, result.message, result.traceback
+            failure = wire.Failed(0, reuse.lo, *texts, 0, False)
+            self._scheduler.recorded_failure(stage, failure, result.exception, result.peer)
+        else:
+            skip = reuse.source_first - result.first
+            self._scheduler.recorded(stage, reuse.lo, reuse.hi, skip, body, result.peer)
 
     async def _recall(
         self,
         number: int,
         stage: StageState,
         reuse: Reuse,
-        skip: int,
-        result: RangeDone,
+        recorded: tuple[Where, TaskBlobs],
         copies: CopyManager,
     ) -> None:
         """Fetch a recorded result and settle its tasks.
@@ -332,7 +339,7 @@ class Replayer:
         lost, the tasks run again.
         """
         body: Payload | None = None
-        stored = [(at, blob) for at, blobs in result.blobs for blob in blobs]
+        where, stored = recorded[0], [(at, blob) for at, blobs in recorded[1] for blob in blobs]
         needed = [
             blob for _, blob in stored if blob.size or (blob.blob_size and self._needs_discarded)
         ]
@@ -343,17 +350,13 @@ class Replayer:
         try:
             async with self._recalls:
                 if all([await copies.has(blob) for blob in needed]):
-                    body = (
-                        await copies.fetch(result.result)
-                        if isinstance(result.result, Stored)
-                        else result.result
-                    )
+                    body = await copies.fetch(where) if isinstance(where, Stored) else where
         # The disk may be full, for example. The tasks then run again, as for a lost result.
         except Exception as error:
             log.warning("a recorded result could not be fetched: %s", error)
         work = self._recalling.pop(number)
         if body is not None:
-            self._scheduler.recorded(stage, work.lo, work.hi, skip, body, result.peer)
+            self._settle(stage, reuse, body)
             return
         for _, blob in stored:
             self._counts.withdraw(blob.blob)

@@ -124,7 +124,7 @@ def parts_of(earlier: book.Earlier) -> Iterator[book.Part]:
 
 
 def _part(stored: Stored) -> book.Part:
-    return book.Part(stored.blob, stored.blob_size, stored.offset, stored.size)
+    return book.Part(stored.blob, stored.blob_size, stored.offset, stored.size, stored.is_file)
 
 
 def _data(where: Where) -> book.Data:

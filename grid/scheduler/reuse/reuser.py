@@ -255,6 +255,8 @@ class Reuser:
 
     async def _has(self, part: book.Part) -> bool:
         """Fetch a blob that a task has stored. Return False if it is lost or was discarded."""
+        if part.is_file:
+            return await self._copies.has(self._stored(part))
         body = (
             await self._copies.fetch(self._stored(part))
             if part.size or not part.blob_size
@@ -280,7 +282,8 @@ class Reuser:
             self._record(StageClosed(index, 0))
         for task, part in match.among(earlier.blobs):
             self._counts.add(part.blob, (stage.index, task))
-            scheduler.recorder.stored(scheduler.me, (stage.index, task), part.blob, part.size)
+            stored_by = scheduler.me, (stage.index, task)
+            scheduler.recorder.stored(*stored_by, part.blob, part.size, part.is_file)
         stored = None
         if isinstance(data := row.data, book.Part):
             stored = Stored(data.blob, data.blob_size, data.offset, data.size, (scheduler.me,))

@@ -57,6 +57,12 @@ UNWANTED_MAX = 1024
 """If `trim` fails to delete a blob, it tries again in its next call. It remembers at most this many
 such blobs. A deletion can fail because a blob is pinned briefly while it is flushed to the disk.
 """
+RESERVE_SHARE = 0.1
+RESERVE_BYTES_MIN = 64 << 20
+RESERVE_BYTES_MAX = 4 << 30
+"""A job's files leave this share of the available space free, within these bounds. The reserve is
+for logs, for the tasks that are still running, and for the machine's other programs.
+"""
 READ_BYTES_MAX = 16 << 20
 """The largest range that `read` returns. Other peers request at most 1 MiB at a time."""
 
@@ -102,6 +108,7 @@ class BlobStore:
         self.pins = Pins()
         self.writing: dict[BlobId, Writer] = {}
         """The writers of the blobs that are being downloaded."""
+        self._exempt: dict[BlobId, int] = {}
         self._syncs = 0
         self._unwanted: list[BlobId] = []
         self._layout = Layout(root)
@@ -368,6 +375,7 @@ class BlobStore:
     def unpin(self, owner: str, blob: BlobId | None = None) -> None:
         """Drop the owner's pin on `blob`, or else all its pins. Unpinned blobs may be evicted."""
         for freed in self.pins.drop(owner, blob):
+            self.extend_quota(-self._exempt.pop(freed, 0))
             if freed in self.pins.doomed:
                 self.pins.doomed.remove(freed)
                 self._forget(freed)
@@ -410,6 +418,34 @@ class BlobStore:
         while free < wanted and self._room.free(wanted - free):
             free = self.disk.available_bytes(self.root)
         return free
+
+    def can_spare(self, size: int, reserves: float = 1.0) -> bool:
+        """Return True if the disk has `size` bytes for a job's files, besides this multiple of its
+        reserve. Unpinned blobs are evicted to make that room.
+        """
+        share = RESERVE_SHARE * (self.disk.available_bytes(self.root) + self.used_bytes)
+        wanted = size + int(reserves * min(max(share, RESERVE_BYTES_MIN), RESERVE_BYTES_MAX))
+        return self.leave_free(wanted) >= wanted
+
+    def exempt(self, blob: BlobId, size: int) -> None:
+        """Raise the quota by the size of a pinned blob, until the blob loses its last pin.
+
+        A job's files are bounded only by the disk. Ask `can_spare` before adding one.
+        """
+        if blob in self.pins and blob not in self._exempt:
+            self._exempt[blob] = size
+            self.extend_quota(size)
+
+    async def adopt_file(self, path: Path, durable: bool, owner: str, guard: bool) -> BlobId:
+        """Do what `adopt` does, for a job's file, which is `exempt` from the quota."""
+        size = os.lstat(path).st_size
+        self.extend_quota(size)
+        try:
+            blob = await self.adopt(path, durable, owner, guard)
+        finally:
+            self.extend_quota(-size)
+        self.exempt(blob, size)
+        return blob
 
     def extend_quota(self, more_bytes: int) -> None:
         """Raise the quota by `more_bytes`, or lower it if the number is negative.

@@ -105,6 +105,8 @@ TOO_LONG_PAUSE_S = 30.0
 """A borrowed machine asks for no tasks of a job for this long after it has returned some that it
 would not finish. The job's later tasks may be shorter.
 """
+NO_ROOM_PAUSE_S = 5.0
+"""This is the same pause after returning tasks for whose output files the disk has no room."""
 INSTALLING_REPORT_S = limits.LEASE_S - GRANT_AGE_S_MAX
 """The interval at which a leader is notified that its job's packages are still being installed."""
 log = logging.getLogger(__name__)
@@ -326,10 +328,14 @@ class Helper:
     def _slots_free(self) -> None:
         slots = self._services.slots
         is_borrowed = slots.closes_s < math.inf
-        if slots.rests_because or is_borrowed or slots.was_resized:
-            for helped in self.jobs.values():
-                if helped.remote and helped.remote.surrender() and is_borrowed and slots.working:
-                    helped.shunned_until_s = trio.current_time() + TOO_LONG_PAUSE_S
+        may_refuse = slots.rests_because or is_borrowed or slots.was_resized
+        for helped in self.jobs.values():
+            if (remote := helped.remote) is None:
+                continue
+            if remote.runner.room.is_short and remote.surrender():
+                helped.shunned_until_s = trio.current_time() + NO_ROOM_PAUSE_S
+            elif may_refuse and remote.surrender() and is_borrowed and slots.working:
+                helped.shunned_until_s = trio.current_time() + TOO_LONG_PAUSE_S
         if self._policy.jobs():
             self._wake.unpark_all()
 

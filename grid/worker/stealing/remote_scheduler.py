@@ -23,6 +23,7 @@ from __future__ import annotations
 import math
 from collections import deque
 from collections.abc import Callable, Sequence
+from itertools import compress
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
@@ -62,6 +63,7 @@ from grid.storage.job_blobs import JobData, Task, relayed
 from grid.storage.needed import Needed
 from grid.storage.nested_calls import Relays
 from grid.storage.payload import Payload
+from grid.worker.room import NO_ROOM
 from grid.worker.runner import TaskRunner
 from grid.worker.stealing.completions import CompletionQueue
 from grid.worker.stealing.grants import Granter
@@ -115,7 +117,7 @@ class RemoteScheduler:
         self._identity = identity
         self._me = me
         self._outgoing = outgoing
-        self._stored_blobs: deque[tuple[bytes, int, Task]] = deque(maxlen=STORED_BLOBS_MAX)
+        self._stored_blobs: deque[tuple[bytes, int, Task, bool]] = deque(maxlen=STORED_BLOBS_MAX)
         self._prints: list[tuple[int, int, int, bytes]] = []
         self._print_bytes = 0
         self._print_dropped = 0
@@ -136,6 +138,7 @@ class RemoteScheduler:
             runner, self._data, self._identity, self.epoch, intake.declaration, declared
         )
         self.granter.chain = intake.chains.behind
+        runner.room.data = self._data
         runner.checkpoints.connect(self._data, self._about_checkpoint)
 
     def _post(self, message: Message) -> None:
@@ -188,13 +191,13 @@ class RemoteScheduler:
             for at in range(0, len(blobs), limits.HAVE_MAX)
         ]
 
-    def _stored(self, task: Task, blob: bytes, size: int) -> None:
-        self._stored_blobs.append((blob, size, task))
+    def _stored(self, task: Task, blob: bytes, size: int, is_file: bool) -> None:
+        self._stored_blobs.append((blob, size, task, is_file))
         self._post(self._have(self._stored_blobs[-1]))
 
-    def _have(self, *stored: tuple[bytes, int, Task]) -> Have:
-        blobs, sizes, tasks = zip(*stored, strict=True)
-        return Have(self.job, blobs, (), sizes, tasks)
+    def _have(self, *stored: tuple[bytes, int, Task, bool]) -> Have:
+        blobs, sizes, tasks, are_files = zip(*stored, strict=True)
+        return Have(self.job, blobs, (), sizes, tasks, tuple(compress(blobs, are_files)))
 
     def reconnected(self) -> None:
         """Resend all unacknowledged messages. Call this after reconnecting to the leader."""
@@ -483,6 +486,7 @@ class RemoteScheduler:
         """Take back expired grants, resend overdue results, and renew the allowance for output."""
         now_s = trio.current_time()
         self.granter.expire(now_s)
+        self.runner.room.look()
         unacknowledged = self.completions.unacknowledged()
         if unacknowledged and now_s - self.completions.last_exchange_s > limits.RESEND_S:
             self.completions.last_exchange_s = now_s
@@ -513,6 +517,7 @@ class RemoteScheduler:
                 held,
                 *load,
                 tuple(have),
+                NO_ROOM if runner.room.is_short else "",
                 returned=tuple(returned),
                 running=tuple(runner.running()),
             )

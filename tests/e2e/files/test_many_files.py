@@ -63,27 +63,6 @@ def test_files_get_the_umask_of_who_fetches_them_not_the_peers(grid: Grid) -> No
             assert modes == {name: mode & ~mask for name, mode in REQUESTED.items()}
 
 
-def test_job_with_too_many_bytes_is_told_while_it_runs_and_keeps_its_other_files(
-    one: Peer, tmp_path: Path
-) -> None:
-    gate = Gate(tmp_path / "gate")
-    text = (
-        GATE
-        + "open('huge', 'w').truncate(3 << 30)\ngate()\nopen('written later', 'w').write('kept')\n"
-    )
-    command = one.begin(
-        "submit", "--output", str(tmp_path / "out"), *gate.options, one.script(text)
-    )
-    command.lines_until("stderr", "the job has written more than 2 GiB")
-    gate.open()
-    done = command.finish()
-    assert done.status != 0
-    assert "1 of 2 files" in done.error
-    assert {path.name: path.read_text() for path in (tmp_path / "out").iterdir()} == {
-        "written later": "kept"
-    }
-
-
 MANY = (
     GATE
     + """

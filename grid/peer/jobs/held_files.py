@@ -1,0 +1,134 @@
+"""Keeps this machine's share of an ended job's output files, if those are spread over the grid.
+
+Each large file is on two machines, which need not be replicas of the job. While the job runs, they
+keep it as one of the job's copies. When the job ends, each such machine reads the outcome, and
+writes the blobs that it has into the job's folder. It also archives the job as a replica would,
+only without the script's printed output. Restarts, retention and `grid forget` thus treat all
+holders alike. Copies that the outcome doesn't name, such as overwritten files, are released.
+"""
+
+from __future__ import annotations
+
+import logging
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Final
+
+import trio
+
+from dht.core.backoff import Backoff
+from grid.ipc.control_client import ControlError
+from grid.peer.archive import folders
+from grid.peer.archive.archive import REMOVED, pins_of
+from grid.peer.jobs.queries import HOLDERS_ASKED
+from grid.protocol import codec, features, listing
+from grid.protocol.job import JobId, Outcome
+from grid.storage.blobs.blob import BLOB_ERRORS, BlobId
+from grid.storage.copies import owner_of
+from grid.storage.disk import write_file
+
+if TYPE_CHECKING:
+    from dht.supervision import Nursery
+    from grid.ipc.answers.jobs import Description
+    from grid.peer.job_registry import JobRegistry
+    from grid.peer.jobs.queries import JobQueries
+    from grid.protocol.gossip.job_board import Entry
+    from grid.storage.copies import CopyHolder
+
+ATTEMPTS_MAX: Final = 100
+PAUSE_S: Final = 0.5
+PAUSE_S_MAX: Final = 900.0
+"""The outcome is asked for this often, with pauses that double between these limits. That takes
+almost a day, during which the copies stay.
+"""
+log = logging.getLogger(__name__)
+
+
+@dataclass
+class HeldFiles:
+    """Turns the copies of a job that has ended into archived files."""
+
+    jobs: JobRegistry
+    queries: JobQueries
+    copy_holder: CopyHolder
+    nursery: Nursery
+
+    def ended(self, job: JobId, outcome: Outcome, needs: tuple[str, ...]) -> None:
+        """Take the outcome of a job of which this peer has a replica."""
+        # An outcome that has only pages leaves it to them to name the blobs with the contents.
+        has_only_pages = all(file.name == listing.STAND_IN and file.start for file in outcome.files)
+        if outcome.files and (features.OUTPUTS in needs or has_only_pages):
+            self._begin(job, outcome)
+
+    def heard_end(self, job: JobId, entry: Entry) -> None:
+        """Take the announcement that a job without a replica here has ended."""
+        if job in self.copy_holder.jobs() and job not in self.jobs.archived:
+            self._begin(job, entry)
+
+    def _begin(self, job: JobId, end: Outcome | Entry) -> None:
+        """Pin all of the job's copies, which are about to be released, until they are sorted."""
+        store, owner = self.copy_holder.store, f"ending:{job.hex()}:{id(end)}"
+        for blob in (*store.pinned_by(owner_of(job)), *store.pinned_by(job.hex())):
+            store.pin(owner, blob)
+        self.nursery.start_soon(self._sort, job, end, owner)
+
+    async def _sort(self, job: JobId, end: Outcome | Entry, owner: str) -> None:
+        backoff = Backoff(PAUSE_S, PAUSE_S_MAX)
+        try:
+            for _ in range(ATTEMPTS_MAX):
+                try:
+                    if isinstance(end, Outcome):
+                        self._record(job, await self._held(job, end, owner))
+                    else:
+                        await self._archive(job, end, owner)
+                    return
+                except (ControlError, ValueError, OSError, *BLOB_ERRORS) as error:
+                    log.debug("job %s: its output files are not sorted: %s", job.hex()[:8], error)
+                    if self.jobs.archived.was_removed(job) or getattr(error, "code", "") == REMOVED:
+                        return
+                await trio.sleep(backoff.take())
+        finally:
+            self.copy_holder.store.unpin(owner)
+
+    async def _archive(self, job: JobId, entry: Entry, owner: str) -> None:
+        """Archive a job without a replica here, if this machine has some of its spread files."""
+        shown, outcome = await self._outcome(job)
+        if features.OUTPUTS in shown.needs and (held := await self._held(job, outcome, owner)):
+            if job not in self.jobs.hosted and job not in self.jobs.archived:
+                self.jobs.host(job, entry.announcement.spec, entry.spec)
+                self.jobs.archive(job, entry.spec, outcome, shown)
+                self.jobs.release(job)
+            self._record(job, held)
+
+    async def _outcome(self, job: JobId) -> tuple[Description, Outcome]:
+        """Ask the job's replicas for its description and outcome. Raises ControlError."""
+        *others, last = self.queries.holders(job)[:HOLDERS_ASKED] or [self.jobs.me]
+        for peer in others:
+            with suppress(ControlError):
+                shown, data = await self.queries.request(peer, job, "outcome", {})
+                break
+        else:
+            shown, data = await self.queries.request(last, job, "outcome", {})
+        return shown, codec.decode(data, Outcome)
+
+    async def _held(self, job: JobId, outcome: Outcome, owner: str) -> dict[bytes, int]:
+        """Return the size of each blob here that holds output files. Missing pages are fetched."""
+        store, blobs = self.copy_holder.store, [BlobId(file.blob.id) for file in outcome.files]
+        for file in outcome.files:
+            if file.name == listing.STAND_IN and file.start:
+                if file.blob.size > listing.PAGE_BYTES_MAX:
+                    raise ValueError(f"a page of the list of files has {file.blob.size} bytes")
+                path = await self.copy_holder.fetcher.fetch(
+                    BlobId(file.blob.id), file.blob.size, self.queries.holders(job), owner=owner
+                )
+                page = await store.disk.run(listing.unpack_page, await trio.Path(path).read_bytes())
+                blobs += [BlobId(bytes.fromhex(each.blob)) for each in page]
+        return {blob: size for blob in blobs if (size := store.size(blob)) is not None}
+
+    def _record(self, job: JobId, held: dict[bytes, int]) -> None:
+        """Keep these blobs for as long as the job is archived. Raises OSError."""
+        write_file(self.jobs.folder / job.hex() / folders.HELD, codec.encode(list(held.items())))
+        for blob, size in held.items():
+            self.copy_holder.store.pin(pins_of(job), BlobId(blob))
+            self.copy_holder.store.exempt(BlobId(blob), size)
+        self.jobs.archived.refresh(job)
