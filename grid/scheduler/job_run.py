@@ -624,7 +624,7 @@ class JobRun:
         """Return the other peers that may have a blob of the job, the most likely ones first."""
         found = self.helpers.holders(blob) if self.helpers is not None else []
         if self.copies is not None:
-            found = [*found, *self.copies.holders(blob)]
+            found = [*found, *self.copies.sources(blob)]
         if self.replica is not None:
             found = [*found, *self.replica.voters]
         return [peer for peer in dict.fromkeys(found) if peer != self._services.me]

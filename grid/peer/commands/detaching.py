@@ -3,7 +3,7 @@
 The user detaches with `grid submit -d`, or by ending a `grid submit` that shows the job. The
 machine may be switched off once these steps have succeeded:
 
-1. Most replicas have the job's files (`grid.peer.takeover.detach_wait`).
+1. Other machines keep the job's files (`grid.peer.takeover.detach_wait`).
 2. Another voter has shown that it can start the job (`grid.peer.takeover.standby`).
 3. Some other machine runs tasks.
 4. If the job has only two voters, the other one leads it, and the log names this machine as
@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, Final
 import trio
 
 from dht.core.identity import PeerId
+from grid.peer.takeover.detach_wait import until_durable
 from grid.peer.takeover.replicated_run import ReplicatedRun
 from grid.peer.takeover.standby import until_standby
 from grid.peer.takeover.successors import PAUSE_S_MIN, REASONS_MAX, Candidates
@@ -70,7 +71,7 @@ class Detaching:
         """
         pair = self._pair(job)
         with pair[0].delayed_start() if pair else nullcontext():
-            if warning := await self.hosted.durable(job, report):
+            if warning := await until_durable(self.candidates.jobs, job, report):
                 return warning, []
             await report(None)
             warning, remarks = await until_standby(self.candidates, job)

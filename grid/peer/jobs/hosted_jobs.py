@@ -27,7 +27,8 @@ from __future__ import annotations
 import errno
 import logging
 import os
-from collections.abc import Awaitable, Callable, Sequence
+from collections import deque
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import InitVar, dataclass, field
 from typing import TYPE_CHECKING, Final
@@ -42,9 +43,9 @@ from grid.peer.archive import keeping
 from grid.peer.archive.archive import pins_of
 from grid.peer.jobs.held_files import HeldFiles
 from grid.peer.jobs.queries import HOLDERS_ASKED
-from grid.peer.takeover.detach_wait import until_copied
+from grid.peer.takeover import input_copies
 from grid.platform.memory import release_freed_memory
-from grid.protocol import codec, limits
+from grid.protocol import codec, features, limits
 from grid.protocol.codec import CodecError
 from grid.protocol.errors import RefusedError
 from grid.protocol.job import (
@@ -59,7 +60,7 @@ from grid.protocol.job import (
     job_id,
 )
 from grid.protocol.limits import FREE_BYTES_MIN
-from grid.protocol.messages import Discard, Keep, Release
+from grid.protocol.messages import Discard, Have, Keep, Release
 from grid.replication.aside import BROKEN, FAILED
 from grid.replication.state.events import (
     NEW_VOLUME,
@@ -75,7 +76,7 @@ from grid.replication.state.events import (
 from grid.replication.state.job_state import OUTPUT_KEPT_BYTES
 from grid.scheduler.summary import unpack_outcome, unpack_shown
 from grid.storage.blobs.blob import BlobId
-from grid.storage.copies import owner_of
+from grid.storage.copies import KEEP_BLOBS_MAX, owner_of
 from grid.storage.needed import Needed
 
 if TYPE_CHECKING:
@@ -97,6 +98,8 @@ FILLS_MAX: Final = 10_000
 """The maximum number of requests for a job's missing output. One request returns at most 256 KiB,
 so a gigabyte takes about 4,000 requests.
 """
+EARLY_KEEPS_MAX: Final = 64
+"""The number of requests for copies that may wait until their sender is known as the leader."""
 log = logging.getLogger(__name__)
 
 
@@ -117,6 +120,9 @@ class HostedJobs:
         default_factory=trio.lowlevel.ParkingLot, init=False
     )
     """Coroutines wait here for any run to begin or end."""
+    _early_keeps: deque[tuple[PeerId, Keep]] = field(
+        default_factory=lambda: deque(maxlen=EARLY_KEEPS_MAX), init=False
+    )
     _replacing: set[JobId] = field(default_factory=set, init=False)
     _leading: WeakValueDictionary[JobId, trio.Lock] = field(
         default_factory=WeakValueDictionary, init=False
@@ -161,7 +167,7 @@ class HostedJobs:
                 self.store.pin(owner_of(job), ref.id)  # type: ignore[arg-type]
             held = self.jobs.host(job, signed, spec)
             replica = await self.replicas.found(
-                spec, signed, candidates, blobs=[(ref.id, ref.size) for ref in blobs], key=key
+                spec, signed, candidates, blobs=input_copies.listed(spec, blobs), key=key
             )
         except BaseException:
             self.jobs.release(job)
@@ -174,41 +180,6 @@ class HostedJobs:
             with trio.move_on_after(limits.HEARTBEAT_S):
                 await self.run_changed.park()
         return job
-
-    async def durable(self, job: JobId, report_missing: Callable[[int], Awaitable[None]]) -> str:
-        """Wait until a majority of the job's replicas has all its files, or the job has ended.
-
-        Return "" if the job no longer depends on this machine's copies, and a warning for the user
-        otherwise. `report_missing` is called periodically with the number of bytes that remain to
-        be copied.
-        """
-        held, run = self.jobs.hosted.get(job), self.jobs.led.get(job)
-        if held is None or held.output.outcome is not None:
-            return ""
-        if run is None or run.replica is None:
-            return (
-                "another machine already runs the job: leave this machine on for a few seconds, "
-                "until the job's files have been copied"
-            )
-        replica = run.replica
-        if len(replica.voters) == 1:
-            return "leave this machine on: no other machine has a copy of the job"
-        copied = run.copies is None or await until_copied(
-            replica, run.copies, held.output, report_missing
-        )
-        if held.output.outcome is not None:
-            return ""
-        if not copied:
-            return (
-                "leave this machine on: "
-                "the job's files have not been copied to enough other machines yet"
-            )
-        if len(replica.voters) == 2 and replica.spec.options.strict:
-            return (
-                "only two machines have the job, so with --strict it pauses "
-                "while either of them is off"
-            )
-        return ""
 
     def copies(self, job: JobId) -> list[PeerId]:
         """Return the other peers that store a replica of a running job's log."""
@@ -499,6 +470,9 @@ class HostedJobs:
             replica.leader if replica is not None else None,
             entry.leader if entry is not None else None,
         ):
+            # The request may have overtaken the announcement, which travels from peer to peer.
+            if isinstance(message, Keep) and len(message.blobs) <= KEEP_BLOBS_MAX:
+                self._early_keeps.append((peer, message))
             raise RefusedError("only a job's leader may ask a peer to keep or discard its blobs")
         if isinstance(message, Discard):
             self.copy_holder.discard(JobId(message.job), message.blobs)
@@ -542,9 +516,24 @@ class HostedJobs:
         if not entry.live and job not in self.jobs.hosted:
             self._held_files.heard_end(job, entry)
             self.copy_holder.release(job)
+        if entry.live and entry.leader != self.jobs.me:
+            self._greet_leader(job, entry.leader)
         self.replicas.heard(
             job, (announcement.branch, announcement.epoch, announcement.version, not entry.live)
         )
+
+    def _greet_leader(self, job: JobId, leader: PeerId) -> None:
+        """Answer the leader's early requests, and stay connected to it while keeping copies.
+
+        A leader finds and counts only the copies of connected peers. In a large grid, nothing else
+        may connect it to a holder that is not a replica.
+        """
+        for peer, message in list(self._early_keeps):
+            if (peer, message.job) == (leader, job):
+                self._early_keeps.remove((peer, message))
+                self.keep(peer, message)
+        if job not in self.jobs.hosted and job in self.copy_holder.jobs():
+            self.led.outgoing.post(leader, Have(job, ()))
 
     async def _compare_outcome(self, job: JobId) -> None:
         """Replace the archived outcome if the announced outcome belongs to another branch.
@@ -639,6 +628,11 @@ class HostedJobs:
                 else:
                     self.led.announce_state(replica.info.signed, term, held.output.state, replica)
 
+    def _is_earlier(self, peer: PeerId) -> bool:
+        """Return True for a connected peer whose release keeps a job's files only on replicas."""
+        known = self.led.access.features_of(peer)
+        return known is not None and features.OUTPUTS not in known
+
     async def _lead_now(self, held: HostedJob, replica: Replica, term: int) -> None:
         job = replica.job
         # This peer may have been running tasks for the previous leader. Pass their results to the
@@ -656,8 +650,7 @@ class HostedJobs:
             async with trio.open_nursery() as nursery:
                 assert run.copies is not None
                 nursery.start_soon(run.copies.run)
-                for blob, size in replica.info.blobs:
-                    run.copies.add(blob, size, vital=True)
+                await nursery.start(input_copies.keep_inputs, replica, run.copies, self._is_earlier)
                 run.copies.recorded(replica.job_state.blobs())
                 for file in (each for each in replica.job_state.blobs() if each.is_file):
                     run.copies.spread(file.blob, file.size, map(PeerId, file.peers))

@@ -177,6 +177,7 @@ class LedJobs:
             nursery,
             partial(request, self.mesh),
             policy,
+            run.copies,
         )
 
     # ---- announcements ----

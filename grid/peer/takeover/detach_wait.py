@@ -1,42 +1,55 @@
 """Makes `grid submit -d` wait until a job's files have been copied to other machines.
 
 A user who submits a job with `-d` may switch the machine off as soon as the command returns. At
-first, only that machine has the job's code and input files. The command therefore waits until a
-majority of the job's replicas (the peers that store its log) has them too.
+first, only that machine has the job's code and input files. The command therefore waits until two
+other machines keep each of them (see `input_copies.py`), so that one of those may be lost as well.
+If the job has only one other replica, one copy is enough.
 """
 
 from __future__ import annotations
 
+import math
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Final
 
 import trio
 
+from grid.storage.copy_plan import FILE_COPIES
+
 if TYPE_CHECKING:
+    from dht.core.identity import PeerId
+    from grid.peer.job_registry import JobRegistry
+    from grid.protocol.job import JobId
     from grid.replication.replica import Replica
     from grid.storage.copies import CopyManager
-    from grid.storage.job_output import JobOutput
 
 DURABLE_S: Final = 600.0
-"""The time allowed for copying the files to a majority of the replicas. After that time, `grid
-submit -d` prints a warning.
-"""
+"""`grid submit -d` gives up with a warning if the copies make no progress for this long."""
 REPORT_EVERY_S: Final = 1.0
 """The interval between two progress reports."""
+LEAVE_ON: Final = "leave this machine on: "
+Report = Callable[[int], Awaitable[None]]
 
 
-async def until_copied(
-    replica: Replica,
-    copies: CopyManager,
-    output: JobOutput,
-    report_missing: Callable[[int], Awaitable[None]],
-) -> bool:
-    """Wait until a majority of the job's replicas has all its files, and return True.
+async def until_durable(jobs: JobRegistry, job: JobId, report_missing: Report) -> str:
+    """Wait until other machines keep the job's files, or until that is out of reach.
 
-    Return False if the job ends, this peer stops leading it, or `DURABLE_S` passes first.
-    `report_missing` is called periodically with the number of bytes that remain to be copied.
+    Return "" if the job has ended or no longer depends on this machine's copies, and a warning for
+    the user otherwise. `report_missing` is called periodically with the number of bytes that remain
+    to be sent.
     """
-    blobs, copied = dict(replica.info.blobs), False
+    held, run = jobs.hosted.get(job), jobs.led.get(job)
+    if held is None or held.output.outcome is not None:
+        return ""
+    if run is None or run.replica is None or run.copies is None:
+        return (
+            "another machine already runs the job: leave this machine on "
+            "until the job's files have been copied"
+        )
+    replica, copies, output = run.replica, run.copies, held.output
+    wanted = min(FILE_COPIES, len(replica.voters) - 1)
+    if not wanted:
+        return LEAVE_ON + "no other machine has a copy of the job"
 
     async def until_over() -> None:
         while output.outcome is None:
@@ -50,14 +63,42 @@ async def until_copied(
         nursery.cancel_scope.cancel()
 
     async def keep_reporting() -> None:
+        before = math.inf
         while True:
             await trio.sleep(REPORT_EVERY_S)
-            await report_missing(await copies.missing_bytes(blobs, len(replica.voters) // 2))
+            missing = await copies.missing_bytes(dict(replica.info.blobs) | copies.inputs, wanted)
+            if missing < before:
+                nursery.cancel_scope.deadline = trio.current_time() + DURABLE_S
+            before = missing
+            await report_missing(missing)
 
+    fewest = None
     async with trio.open_nursery() as nursery:
         nursery.start_soon(until_over)
         nursery.start_soon(until_deposed)
         nursery.start_soon(keep_reporting)
-        copied = await copies.durable(blobs, replica.voters, DURABLE_S)
+        fewest = await _copy(replica, copies, jobs.me)
         nursery.cancel_scope.cancel()
-    return copied
+    if output.outcome is not None:
+        return ""
+    if fewest is None:
+        return LEAVE_ON + "the job's files have not been copied to enough other machines yet"
+    if fewest < wanted:
+        copy = "a second copy" if fewest else "a copy"
+        return LEAVE_ON + f"the other machines have no room for {copy} of all the job's files"
+    if len(replica.voters) == 2 and replica.spec.options.strict:
+        return (
+            "only two machines have the job, so with --strict it pauses while either of them is off"
+        )
+    return ""
+
+
+async def _copy(replica: Replica, copies: CopyManager, me: PeerId) -> int:
+    """Wait for the copies of the job's files, and return the fewest that any of them has."""
+    await copies.has_all_inputs.wait()
+    blobs = {blob: size for blob, size in replica.info.blobs if blob not in copies.inputs}
+    # The replicas are looked up again and again, because one may leave or refuse during the wait.
+    while others := copies.willing([peer for peer in replica.voters if peer != me], blobs):
+        if await copies.durable(blobs, others, REPORT_EVERY_S):
+            break
+    return min(await copies.settled(copies.inputs), *map(copies.counted, blobs))

@@ -65,6 +65,7 @@ from grid.scheduler.tasks.dispatcher import HelperHooks, NeedHandler, allow_feat
 from grid.scheduler.tasks.reruns import NOTED_MAX
 from grid.scheduler.tasks.result_gate import GateContext, ResultGate
 from grid.scheduler.tasks.speculation import Speculator
+from grid.storage.copies import CopyManager
 from grid.storage.job_blobs import JobData
 from grid.worker.stealing.grants import Granter, declaration_of
 from grid.worker.task_queue import by_stage
@@ -122,6 +123,7 @@ class Helpers:
         nursery: trio.Nursery,
         request: Request | None = None,
         policy: HelperPolicy = ALLOW_ALL,
+        copies: CopyManager | None = None,
     ) -> None:
         """Set up the handling of helpers for `scheduler`, which must not have any tasks yet.
 
@@ -151,7 +153,7 @@ class Helpers:
         self._speculator = Speculator(
             scheduler.me, scheduler.ledger, scheduler.claims, scheduler.runner, self._slots_of
         )
-        self._placement = Placement(scheduler, self._speculator, data, self.poke)
+        self._placement = Placement(scheduler, self._speculator, data, self.poke, copies)
         self.granter = Granter(
             scheduler.runner,
             data,
