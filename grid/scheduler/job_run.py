@@ -57,12 +57,12 @@ from grid.scheduler.lost_blobs import LostBlobs
 from grid.scheduler.output.driver_output import DriverOutput
 from grid.scheduler.output.output_files import KeptOutput, keep_output
 from grid.scheduler.output.output_search import warn_of_limits
+from grid.scheduler.output.pauses import report_pauses
 from grid.scheduler.recorder import EventRecorder
 from grid.scheduler.replay.reading import Recorded, read_record
 from grid.scheduler.replay.replayer import Replayer
 from grid.scheduler.scheduler import Scheduler
 from grid.scheduler.summary import describe, pack_outcome, pack_shown, progress_of
-from grid.scheduler.waiting import report_pauses
 from grid.storage import payload as payloads
 from grid.storage.blobs.blob import BlobId
 from grid.storage.copy_plan import FILE_COPIES
@@ -529,6 +529,7 @@ class JobRun:
             for task in extension.tasks:
                 nursery.start_soon(task)
         nursery.start_soon(helpers.run)
+        nursery.start_soon(report_pauses, helpers)
         nursery.start_soon(self._take_early, helpers)
         nursery.start_soon(self._report_progress)
 
@@ -696,7 +697,6 @@ class JobRun:
             driver.exited,
             recorder.tell,
         )
-        nursery.start_soon(report_pauses, self, recorder)
         async with trio.open_nursery() as output:
             for fd in (1, 2):
                 output.start_soon(written.copy, fd)

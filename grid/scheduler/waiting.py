@@ -10,12 +10,10 @@ from __future__ import annotations
 from collections import Counter
 from typing import TYPE_CHECKING, Final
 
-import trio
-
 from dht.core.identity import PeerId
 from grid.ipc.answers.jobs import Reason
 from grid.scheduler.obstacles import Machines, in_words
-from grid.worker.room import NO_ROOM
+from grid.scheduler.output import pauses
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
@@ -24,7 +22,6 @@ if TYPE_CHECKING:
     from grid.replication.state.job_state import JobState
     from grid.scheduler.helpers.helpers import Helpers
     from grid.scheduler.job_run import JobRun
-    from grid.scheduler.recorder import Recorder
     from grid.scheduler.scheduler import Scheduler
     from grid.worker.runner import TaskRunner
     from grid.worker.slots import Slots
@@ -37,15 +34,6 @@ RUNNING: Final = frozenset({"running", "elsewhere"})
 """These codes mean that tasks are running. The job as a whole is not waiting in that case."""
 LACKS: Final[dict[Lack, str]] = {"tags": "no-tag", "gpus": "no-gpu", "memory": "no-memory"}
 """The codes for tasks that need something which the leader doesn't have."""
-PAUSED: Final = (
-    "the job is paused, because its machines have no room for more output files. Its finished work "
-    "is kept, and it continues when there is room: free some disk space, remove old jobs with "
-    "`grid forget JOB`, or add a machine"
-)
-PAUSE_LOOK_S: Final = 1.0
-"""The interval between checks for a pause."""
-PAUSE_NOTICE_S: Final = 60.0
-"""A job that pauses again and again says so at most once in this time."""
 
 
 def leaderless(why: str, job_state: JobState | None) -> list[Reason]:
@@ -94,32 +82,6 @@ def why_held(
     )
 
 
-def is_paused(lead: JobRun) -> bool:
-    """Return True if tasks are waiting, and all machines that could run them lack disk space."""
-    if lead.place is None or lead.helpers is None or lead.helpers.scheduler.is_idle:
-        return False
-    runner = lead.place.runner
-    reasons = [lead.helpers.reasons.get(peer) for peer in lead.helpers.machines]
-    return all(reasons) and (runner.room.is_short if runner.slots.working else NO_ROOM in reasons)
-
-
-async def report_pauses(lead: JobRun, recorder: Recorder) -> None:
-    """Say on the job's stderr when it pauses for lack of disk space, until cancelled.
-
-    This also lets the leader's own tasks continue once there is room.
-    """
-    assert lead.place is not None
-    was_paused, quiet_until_s = False, 0.0
-    while True:
-        await trio.sleep(PAUSE_LOOK_S)
-        lead.place.runner.room.look()
-        if not is_paused(lead):
-            was_paused = False
-        elif not was_paused and (now_s := trio.current_time()) >= quiet_until_s:
-            was_paused, quiet_until_s = True, now_s + PAUSE_NOTICE_S
-            recorder.tell(f"paused {lead.epoch} {now_s:.0f}", PAUSED)
-
-
 def some(peers: list[PeerId], names: Callable[[Iterable[PeerId]], str]) -> str:
     """Return the names of the machines, or only their number if there are many."""
     return names(peers) if len(peers) <= NAMED_MAX else f"{len(peers)} other machines"
@@ -148,12 +110,12 @@ def explain(
         return [Reason("starting", f"the job is being set up on {here}")]
     held = why_held(lead, names)
     reasons = [Reason("held", held)] if held else []
-    if is_paused(lead):
-        reasons.append(Reason("no-room", PAUSED, lead.scheduler.unsettled))
     if lead.scheduler.is_idle:
         text = f"the script itself is running on {here}; no task is waiting"
         return [*reasons, Reason("driver", text)]
     helpers, runner = lead.helpers, lead.place.runner
+    if helpers is not None and pauses.is_paused(helpers):
+        reasons.append(Reason("no-room", pauses.PAUSED, lead.scheduler.unsettled))
     if helpers is not None and helpers.installing:
         reasons.append(_installing(some(list(helpers.installing), names)))
     reasons += _under_way(lead.scheduler, runner, helpers, here, names)

@@ -46,7 +46,7 @@ class FakeReplica:
 
     def __init__(self) -> None:
         self.job_state = SimpleNamespace(
-            output_length={1: 0, 2: 0}, inline_bytes=0, provisional=None
+            output_length={1: 0, 2: 0}, inline_bytes=0, provisional=None, blobs=tuple
         )
         self.events: list[Any] = []
         self.told = trio.lowlevel.ParkingLot()
