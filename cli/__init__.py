@@ -18,6 +18,7 @@ daemon that `grid join` runs on each machine, and they print the answer.
 - `follow.py` shows a submitted job until it ends.
 - `download.py` fetches a job's output files, and `destination.py` writes them safely.
   `project_files.py` recognizes those that would choose a later submission's packages.
+  `staging.py` keeps large files hidden while they arrive, so that a download can resume.
 """
 
 import sys

@@ -30,6 +30,7 @@ from pathlib import Path
 from typing import BinaryIO, Final
 
 from grid.ipc import umask
+from grid.platform.files import drop_acl
 
 STARTUP_NAMES = re.compile(
     r"\.(git|hg|svn|jj|github|husky|ssh|gnupg|config|local|venv|tox|vscode|idea|ipython|jupyter"
@@ -44,6 +45,10 @@ count too, if they lie directly in the user's home folder.
 STARTUP_MARKS = "pyvenv.cfg", "conda-meta", "control.sock"
 """Entries that identify a folder as a Python environment or as a peer's data folder. Everything in
 such a folder counts as a startup file.
+"""
+STAGING_PREFIX: Final = ".grid-download-"
+"""The start of the name of a staging folder (see `cli.staging`). A job must not write into one,
+because its files are trusted to be what their names say.
 """
 LINK_BYTES_MAX = 4096
 FOLDERS_CACHED: Final = 1024
@@ -120,7 +125,7 @@ class Destination:
     def path_of(self, name: str, mode: int) -> str | None:
         """Return the absolute path for the file `name`, or None if the file is refused.
 
-        A file is refused if it would leave its bounds or replace a folder.
+        A file is refused if it would leave its bounds, replace a folder or lie in a staging folder.
         """
         if not name or name.startswith("/") or "\0" in name:
             return None
@@ -128,6 +133,8 @@ class Destination:
         if path in (self._into, bounds) or not lies_within(path, bounds):
             return None
         if not lies_within(self._real(os.path.dirname(path)), self._real(bounds)):
+            return None
+        if STAGING_PREFIX in self.real_path(path).lower():
             return None
         return (
             None
@@ -150,11 +157,14 @@ class Destination:
         ways = {(path, base), (self.real_path(path), self._real(base))}
         return any(self._is_startup(*way) for way in ways)
 
-    def place(self, path: str, mode: int, time_ns: int, bodies: Iterable[bytes]) -> bool:
+    def place(
+        self, path: str, mode: int, time_ns: int, bodies: Iterable[bytes], staged: str | None = None
+    ) -> bool:
         """Create a file, symbolic link or folder at `path`, depending on the type in `mode`.
 
-        `bodies` yields the file's content or the link's target. Return False for a link whose
-        target is outside the bounds or is a startup file. Raises OSError.
+        `bodies` yields the file's content or the link's target. `staged` is a file with the same
+        content, which is moved to `path` if possible. Return False for a link whose target is
+        outside the bounds or is a startup file. Raises OSError.
         """
         if not os.path.isdir(folder := os.path.dirname(path)):
             os.makedirs(folder, exist_ok=True)
@@ -173,7 +183,7 @@ class Destination:
             if not self._link(path, bodies):
                 return False
         else:
-            self._write(path, mode & 0o777, time_ns, bodies)
+            self._write(path, mode & 0o777, time_ns, bodies, staged)
         if outdates_cache:
             self._real.cache_clear()
             self._is_startup_folder.cache_clear()
@@ -221,7 +231,9 @@ class Destination:
         os.symlink(link_text, path)
         return True
 
-    def _write(self, path: str, mode: int, time_ns: int, bodies: Iterable[bytes]) -> None:
+    def _write(
+        self, path: str, mode: int, time_ns: int, bodies: Iterable[bytes], staged: str | None
+    ) -> None:
         replaces = os.path.isfile(path) and not os.path.islink(path)
         temporary = os.path.join(os.path.dirname(path), self._temporary)
         descriptor = os.open(
@@ -229,9 +241,12 @@ class Destination:
         )
         try:
             with open(descriptor, "wb") as file:
+                if replaces:
+                    self._inherit(path, temporary, mode)
+                if staged and _move(staged, path, temporary, time_ns):
+                    os.unlink(temporary)
+                    return
                 file.writelines(bodies)
-            if replaces:
-                self._inherit(path, temporary, mode)
             if time_ns:
                 os.utime(temporary, ns=(time_ns, time_ns))
             os.replace(temporary, path)
@@ -258,3 +273,24 @@ class Destination:
         os.chmod(
             temporary, old.st_mode & 0o777 if mode == 0o666 else mode & (~self._umask | old.st_mode)
         )
+
+
+def _move(staged: str, path: str, model: str, time_ns: int) -> bool:
+    """Rename `staged` to `path`, with the group, mode and ACL of the file `model`.
+
+    `model` was created beside `path`, so the kernel has applied that folder's rules to it. Return
+    False if the file has to be copied instead, for example to another file system.
+    """
+    try:
+        os.chown(staged, -1, os.stat(model).st_gid)
+        drop_acl(staged)
+        shutil.copystat(model, staged)
+        if time_ns:
+            os.utime(staged, ns=(time_ns, time_ns))
+        os.replace(staged, path)
+    except OSError:
+        # The new mode may not allow reading.
+        with contextlib.suppress(OSError):
+            os.chmod(staged, 0o600)
+        return False
+    return True

@@ -3,6 +3,9 @@
 `fetch_in_place` puts each file where `python job.py` would have written it, replacing files from
 earlier runs. `fetch` puts all files into one folder. Both get the data from this machine's peer.
 
+Large blobs arrive in a staging folder first (`cli.staging`), and small ones through the control
+socket. A download that is repeated fetches no large blob that is staged or already in its place.
+
 Other machines choose the file names, so `cli.destination` checks each one before it writes the
 file. If it refuses some files, the others are still downloaded, and the command then fails.
 Project files, such as `pyproject.toml`, are not refused, but go into a new folder.
@@ -13,19 +16,24 @@ from __future__ import annotations
 import contextlib
 import os
 import posixpath
+import stat
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from itertools import groupby
 from pathlib import Path
 from typing import Any
 
+from blake3 import blake3
 from msgspec.structs import replace
 
 from cli.destination import Destination, has_content, home_folder, lies_within, new_folder
 from cli.display.console import console
 from cli.display.text import clean, files_line, listed
-from cli.errors import GRID_FAILED, Failure
+from cli.errors import DETACHED, GRID_FAILED, Failure
 from cli.project_files import ProjectFiles
+from cli.staging import Staging
 from grid.ipc.answers.following import File
-from grid.ipc.control_client import Client
+from grid.ipc.control_client import Client, ControlError
 from grid.ipc.phrases import bar, plural
 from grid.protocol import limits, listing
 
@@ -34,6 +42,9 @@ PACK_BYTES_MAX = 16 << 20
 """A pack is a bundle of small files. Packs up to this size are kept in memory. A correct peer makes
 packs of at most half this size.
 """
+STAGED_BYTES_MIN = 1 << 20
+"""A blob of at least this size goes through the staging folder."""
+READ_BYTES = 1 << 20
 FILES_BETWEEN_UPDATES = 5_000
 """The number of files between redraws of the progress line, or about half a second's work."""
 
@@ -46,7 +57,7 @@ class FileList:
     compressed and are unpacked on each iteration, because a million entries would take half a
     gigabyte.
 
-    The constructor raises Failure if the list is damaged, or is larger than a job may produce.
+    The constructor raises Failure if the list is damaged, or is longer than a job may produce.
     """
 
     def __init__(self, client: Client, job: str, entries: Sequence[File]) -> None:
@@ -184,50 +195,35 @@ def _fetch(
     and files that other programs would run or read as settings are refused. If files are refused,
     Failure is raised after the others have been written.
     """
-    packs, destination = Packs(client, job), Destination(into, bounds)
-    fresh = not os.path.exists(into)
-    written: list[str] = []
-    refused: list[str] = []
-    startup: list[str] = []
-    aside: dict[str, File] = {}
-    size = 0
+    here = into == os.getcwd()
+    staging = Staging(job, Path(os.curdir if here else into))
+    download = _Download(client, job, staging)
     try:
-        projects = ProjectFiles(into, () if fresh else names, starts)
-        for done, (name, file) in enumerate(zip(names, files, strict=True), 1):
-            path = destination.path_of(name, _mode(file))
-            if path is None:
-                refused.append(clean(name))
-            elif not fresh and any(map(projects.includes, {path, destination.real_path(path)})):
-                if not has_content(path, packs.bodies(file)):
-                    aside[os.path.relpath(path, into)] = file
-            elif not fresh and destination.is_run_automatically(path):
-                startup.append(clean(name))
-            elif _place(destination, path, file, packs):
-                written.append(name)
-                size += file.size
-            else:
-                refused.append(clean(name))
-            if done % FILES_BETWEEN_UPDATES == 0:
-                count = f"{done:,} of {plural(len(names), 'file')}"
-                console.live([[(f"{bar(done, len(names), 20)} {count} fetched", "")]])
-        if aside:
-            refused += _set_aside(aside, new_folder(os.path.join(into, f"grid-{job[:8]}")), packs)
+        download.run(files, names, into, bounds, starts)
+    except KeyboardInterrupt:
+        message, hint = "the download was interrupted", f"to continue it: {staging.resume}"
+        raise Failure("interrupted", message, hint, status=DETACHED) from None
     except OSError as error:
         message = f"can't write {clean(str(error.filename or into))}: {error.strerror}"
-        raise Failure(
-            "output",
-            message,
-            f"fetch the files with: grid result {job[:8]} -o DIR",
-            status=GRID_FAILED,
-        ) from None
+        hint = f"fetch the files with: grid result {job[:8]} -o DIR, or continue: {staging.resume}"
+        raise Failure("output", message, hint, status=GRID_FAILED) from None
+    except ControlError as error:
+        first = error.hint or ("make room or choose another folder" * (error.code == "disk"))
+        hint = f"{first}. " * bool(first) + f"To continue the download: {staging.resume}"
+        raise ControlError(error.code, error.message, hint) from None
     except (ValueError, OverflowError, RecursionError) as error:
         raise _damaged(error) from None
     finally:
         console.live([])
-    if written:
-        console.say_line(
-            files_line(written, size, " in this folder" if into == os.getcwd() else f" in {into}")
-        )
+    startup, refused = download.startup, download.refused
+    if download.written:
+        where = " in this folder" if here else f" in {into}"
+        console.say_line(files_line(download.written, download.size, where))
+    if download.lost:
+        message = f"no machine that can be reached has an intact copy of {listed(download.lost)}"
+        hint = f"start the grid's other machines, and continue the download: {staging.resume}"
+        raise Failure("file-unavailable", message, hint, status=GRID_FAILED)
+    staging.remove()
     if startup and not refused:
         message = (
             f"not written: {listed(startup)}, which other programs would run or read as settings"
@@ -248,6 +244,134 @@ def _fetch(
         )
 
 
+class _Download:
+    """Writes the files of one job, and lists the names by what became of them."""
+
+    def __init__(self, client: Client, job: str, staging: Staging) -> None:
+        self.written: list[str] = []
+        self.refused: list[str] = []
+        self.startup: list[str] = []
+        self.lost: list[str] = []
+        self.size = 0
+        self._client = client
+        self._job = job
+        self._staging = staging
+        self._packs = Packs(client, job, staging)
+        self._uses = Counter[str]()
+        """The number of files that still need each large blob."""
+        self._present: set[str] = set()
+        """The files in large blobs that an earlier download has put in their places."""
+
+    def run(
+        self,
+        files: FileList,
+        names: list[str],
+        into: str,
+        bounds: Callable[[str], str],
+        starts: Sequence[str],
+    ) -> None:
+        """Write all files that are allowed and available. The arguments are those of `_fetch`."""
+        destination, fresh = Destination(into, bounds), not os.path.exists(into)
+        projects = ProjectFiles(into, () if fresh else names, starts)
+        unavailable = self._stage(zip(names, files, strict=True), into, files.size)
+        aside: dict[str, File] = {}
+        for done, (name, file) in enumerate(zip(names, files, strict=True), 1):
+            path = destination.path_of(name, _mode(file))
+            if path is None:
+                self.refused.append(clean(name))
+            elif name in self._present:
+                self.written.append(name)
+                self.size += file.size
+            elif file.size and file.blob in unavailable:
+                self.lost.append(clean(name))
+            elif not fresh and any(map(projects.includes, {path, destination.real_path(path)})):
+                if not has_content(path, self._packs.bodies(file)):
+                    aside[os.path.relpath(path, into)] = file
+            elif not fresh and destination.is_run_automatically(path):
+                self.startup.append(clean(name))
+            elif self._place(destination, path, file):
+                self.written.append(name)
+                self.size += file.size
+            else:
+                self.refused.append(clean(name))
+            if done % FILES_BETWEEN_UPDATES == 0:
+                count = f"{done:,} of {plural(len(names), 'file')}"
+                console.live([[(f"{bar(done, len(names), 20)} {count} fetched", "")]])
+        if aside:
+            folder = new_folder(os.path.join(into, f"grid-{self._job[:8]}"))
+            self.refused += _set_aside(aside, folder, self._packs)
+        if (self._uses or self._present) and not (self.lost or self.refused or self.startup):
+            # A peer of an earlier release lacks this method, and has sent the blobs itself.
+            with contextlib.suppress(ControlError):
+                self._client.call("downloaded", job=self._job)
+
+    def _stage(self, files: Iterable[tuple[str, File]], into: str, size: int) -> set[str]:
+        """Get the large blobs that are needed, and return those that no machine could provide."""
+        blobs: dict[str, int] = {}
+        large = (each for each in files if _is_staged(each[1]))
+        # A group is the files of one pack, or one file that has a blob of its own.
+        for _, grouped in groupby(
+            large, lambda each: each[0] if each[1].size == each[1].whole else each[1].blob
+        ):
+            group = dict(grouped)
+            file = next(iter(group.values()))
+            if _are_in_place(group, into, file.blob):
+                self._present.update(group)
+                size -= sum(each.size for each in group.values())
+            else:
+                blobs[file.blob] = file.whole
+                self._uses[file.blob] += len(group)
+        return self._staging.complete(self._client, blobs, size)
+
+    def _place(self, destination: Destination, path: str, file: File) -> bool:
+        """Write one file. The last file that needs a staged blob takes it over or deletes it."""
+        is_last = False
+        if _is_staged(file):
+            self._uses[file.blob] -= 1
+            is_last = not self._uses[file.blob]
+        staged = self._staging.path(file.blob) if is_last and file.size == file.whole else None
+        is_placed = _place(destination, path, file, self._packs, staged)
+        if is_last:
+            self._staging.drop(file.blob)
+        return is_placed
+
+
+def _is_staged(file: File) -> bool:
+    return bool(file.blob and file.size) and file.whole >= STAGED_BYTES_MIN
+
+
+def _are_in_place(files: Mapping[str, File], into: str, blob: str) -> bool:
+    """Return whether these files exist in `into`, with the job's times and the content of `blob`.
+
+    The size and the time spare us from reading an earlier job's files. They can't replace the hash,
+    because a script may give its files any time.
+    """
+    hasher = blake3()
+    try:
+        for name, file in files.items():
+            status = os.lstat(path := os.path.join(into, name))
+            # Some file systems round times, to two seconds at worst.
+            is_as_old = not file.time_ns or abs(status.st_mtime_ns - file.time_ns) < 2e9
+            if not (stat.S_ISREG(status.st_mode) and status.st_size == file.size and is_as_old):
+                return False
+            for data in _read(path, 0, file.size):
+                hasher.update(data)
+    except (OSError, ValueError):
+        return False
+    return hasher.hexdigest() == blob
+
+
+def _read(path: str, start: int, size: int) -> Iterator[bytes]:
+    """Yield a range of a file in chunks. Raises OSError, and ValueError if the file is short."""
+    with open(path, "rb") as file:
+        file.seek(start)
+        while size:
+            if not (data := file.read(min(size, READ_BYTES))):
+                raise ValueError(f"a file reaches {size} bytes beyond the end of its blob")
+            size -= len(data)
+            yield data
+
+
 def _set_aside(files: Mapping[str, File], folder: str, packs: Packs) -> list[str]:
     """Write project files into a new folder, say so, and return the names that were refused."""
     destination = Destination(folder, lambda name: folder)
@@ -266,8 +390,10 @@ def _set_aside(files: Mapping[str, File], folder: str, packs: Packs) -> list[str
     return refused
 
 
-def _place(destination: Destination, path: str, file: File, packs: Packs) -> bool:
-    return destination.place(path, _mode(file), file.time_ns or 0, packs.bodies(file))
+def _place(
+    destination: Destination, path: str, file: File, packs: Packs, staged: str | None = None
+) -> bool:
+    return destination.place(path, _mode(file), file.time_ns or 0, packs.bodies(file), staged)
 
 
 def _mode(file: File) -> int:
@@ -278,10 +404,11 @@ class Packs:
     """Downloads the contents of a job's files.
 
     Small files are stored together in packs. The most recent pack is cached, so that consecutive
-    files need only one download.
+    files need only one download. A blob that is in `staging` is read from there.
     """
 
-    def __init__(self, client: Client, job: str) -> None:
+    def __init__(self, client: Client, job: str, staging: Staging | None = None) -> None:
+        self._staging = staging
         self._client = client
         self._job = job
         self._blob = ""
@@ -295,6 +422,8 @@ class Packs:
         blob, start, size, whole = file.blob, file.start, file.size, file.whole
         if not size:
             return []
+        if self._staging and _is_staged(file) and (path := self._staging.path(blob)):
+            return _read(path, start, size)
         place = {"name": file.name, "blob": blob, "start": 0, "whole": whole}
         if size == whole or whole > PACK_BYTES_MAX:
             return self._fetch(**place | {"start": start}, size=size)

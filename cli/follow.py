@@ -16,6 +16,7 @@ import sys
 import time
 from collections.abc import Callable
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from cli.display.console import StdoutClosed, console
 from cli.display.progress import Prints, Progress
@@ -34,6 +35,9 @@ from grid.ipc.control_client import (
 )
 from grid.protocol.transcript import Transcript
 
+if TYPE_CHECKING:
+    from cli.staging import Staging
+
 RECONNECT_S = 15.0
 """The time to keep trying to reconnect. A peer needs a few seconds after a restart or a wake-up."""
 RETRY_INTERVAL_S = 0.25
@@ -47,6 +51,8 @@ class Follower:
     """Shows one job until it ends. The attribute `client` is replaced after each reconnect."""
 
     def __init__(self, home: Path, client: Client, *, throwaway: bool = False) -> None:
+        self.staging: Staging | None = None
+        """The folder into which the peer downloads finished files while the job runs."""
         self._home = home
         self._throwaway = throwaway
         self.client = client
@@ -129,6 +135,8 @@ class Follower:
         while True:
             try:
                 self.client = Client.open(self._home)
+                if self.staging:
+                    self.staging.begin(self.client)
                 offsets = {f"from_{name}": each.at for name, each in self._shown.items()}
                 shown = [span for each in self._shown.values() for span in each.spans()]
                 return self.client.stream(
@@ -138,6 +146,8 @@ class Follower:
                 raise
             except (NoPeer, ConnectionLost):
                 if time.monotonic() > deadline:
+                    if self.staging:
+                        self.staging.mention()
                     raise self._lost() from None
             time.sleep(RETRY_INTERVAL_S)
 
@@ -163,4 +173,6 @@ class Follower:
                 f"The job keeps running. Follow: grid logs -f {id_}. To cancel it: "
                 f"grid cancel {id_}"
             )
+        if self.staging:
+            self.staging.mention()
         raise Detached

@@ -137,8 +137,11 @@ def result(
 ) -> None:
     """Print a job's output, and download its files if -o is given."""
     from cli.download import FileList, fetch
+    from cli.staging import Staging
 
     with open_job(job) as (home, client, full):
+        if output is not None:
+            Staging(full, output).begin(client)
         text = bytearray() if json else None
         answer = _watch(client.stream("result", job=full, stdout=True), full, text)
         outcome = typed(Result, answer)

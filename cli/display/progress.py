@@ -5,13 +5,14 @@ terminal, the bars stay at the bottom and are redrawn. If stderr is not a termin
 printed every ten seconds instead.
 
 `Prints` shows the text that tasks print. It limits the rate of lines, because a million tasks
-would otherwise flood the terminal.
+would otherwise flood the terminal. `Transfer` shows how far a transfer of files has come.
 """
 
 from __future__ import annotations
 
 import sys
 import time
+from collections import deque
 from collections.abc import Callable
 
 from cli.display.console import Console, is_terminal
@@ -19,7 +20,7 @@ from cli.display.text import Line, one_line
 from grid.ipc.answers import following
 from grid.ipc.answers.jobs import Stage
 from grid.ipc.control_client import typed
-from grid.ipc.phrases import bar, format_duration, plural, progress_words
+from grid.ipc.phrases import bar, format_duration, format_size, plural, progress_words
 from grid.ipc.wire import ACTOR_PREFIX
 
 REDRAW_INTERVAL_S = 0.1
@@ -37,6 +38,8 @@ logs JOB --task STAGE:INDEX` shows a task's full output.
 PRINT_LINES_BURST = 200
 PRINT_LINE_CHARS_MAX = 2000
 BAR_CHARS = 24
+RATE_SAMPLES_MAX = 20
+"""A transfer's rate is measured over this many of its latest reports."""
 USUAL = ("driver", "installing", "starting")
 """The codes for ordinary causes of waiting, which need no action from the user. These causes are
 shown dimmed, and all others in yellow.
@@ -184,6 +187,42 @@ class Prints:
                 "dim",
             )
             self._left_out = 0
+
+
+class Transfer:
+    """Turns reports of the bytes that a transfer still lacks into a rate and the time left."""
+
+    def __init__(
+        self, console: Console, total: int = 0, now: Callable[[], float] = time.monotonic
+    ) -> None:
+        self._console = console
+        self._total = total
+        self._now = now
+        self._samples: deque[tuple[float, int]] = deque(maxlen=RATE_SAMPLES_MAX)
+        self._next_line_s = now() + LINE_INTERVAL_S
+
+    def remaining(self, missing: int) -> str:
+        """Record a report, and return a phrase such as "3.0 GiB to go at 1.0 GiB/s, about 3s"."""
+        self._samples.append((now_s := self._now(), missing))
+        began_s, before = self._samples[0]
+        size = f"{format_size(missing)} to go"
+        if missing >= before:
+            return size
+        rate = (before - missing) / max(now_s - began_s, 1e-3)
+        left = format_duration(max(1, round(missing / rate)))
+        return f"{size} at {format_size(round(rate))}/s, about {left}"
+
+    def show(self, missing: int) -> None:
+        """Record a report of a download, and show it as `Progress` shows a stage."""
+        line = [
+            (f"Downloading {format_size(self._total)}  ", ""),
+            (bar(self._total - missing, self._total, BAR_CHARS), "cyan"),
+            (f"  {self.remaining(missing)}", ""),
+        ]
+        self._console.live([line] if missing else [])
+        if not is_terminal(sys.stderr) and self._now() >= self._next_line_s:
+            self._next_line_s = self._now() + LINE_INTERVAL_S
+            self._console.say_line(line)
 
 
 def _complete(stage: Stage) -> bool:

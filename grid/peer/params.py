@@ -42,7 +42,8 @@ TYPES: Final[dict[str, Any]] = {
     **dict.fromkeys(("path", "keep"), list[str]),
     **dict.fromkeys(("key", "terms"), Hex),
     "peers": list[str],
-    "request": bytes,
+    **dict.fromkeys(("request", "folder"), bytes),
+    "blobs": list[tuple[Hash, Annotated[int, msgspec.Meta(gt=0)]]],
     "submission": dict,
 }
 """The type of each parameter. Handlers convert any unlisted parameter to a string or a bool."""

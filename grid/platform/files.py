@@ -72,6 +72,13 @@ def copy_some(source: int, target: int, offset: int, length: int) -> int:
     return os.write(target, os.pread(source, min(length, COPY_BYTES), offset))
 
 
+def drop_acl(path: str) -> None:
+    """Remove the access control list that a file has inherited from its folder, if it has one."""
+    if remove := optional(os, "removexattr"):
+        with suppress(OSError):
+            remove(path, "system.posix_acl_access")
+
+
 def grant_rights(folder: int, name: str, kind: int, rights: int) -> None:
     """Add the permission bits `rights` to the entry `name` in the open folder `folder`.
 

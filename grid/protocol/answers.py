@@ -76,6 +76,15 @@ class TaskLog(Struct):
     """The reason why there is no text."""
 
 
+class FinishedFiles(Struct):
+    """A part of the leader's growing list of the large files that a job's tasks have finished."""
+
+    by: Leadership
+    """The leader and its epoch. Positions in the list are valid only for these."""
+    files: list[tuple[Hash, Annotated[int, msgspec.Meta(gt=0)], list[Hex]]]
+    """The blob, the size and the holders of each file."""
+
+
 class _PlacedFile(File, kw_only=True):
     """An output file from another peer, which must say where the file's content is."""
 
@@ -90,6 +99,7 @@ _SHAPES: Final[dict[str, Any]] = {
     "outcome": Description,
     "poll": Poll,
     "files": list[_PlacedFile],
+    "finished_files": FinishedFiles,
     "credentials": None,
     "reusable": None,
     "forget": dict[str, Any],

@@ -98,6 +98,7 @@ class Asker:
             presence=PRESENCE,
             job_list=job_list(self.odd.get("jobs")),
         )
+        commands._early = {}
         commands.releases = SimpleNamespace(outdated=none_outdated)
         commands.owner_requests = SimpleNamespace(result_sent=lambda job, files: None)
         events.result = trio.run(

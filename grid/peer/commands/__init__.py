@@ -2,6 +2,7 @@
 
 - `job_commands.py` submits, follows, lists and cancels jobs. It uses `follower.py` to stream a
   job's output and progress, and `attached.py` to serve `grid.connect()`.
+- `downloads.py` fetches a job's large output files straight to the user's disk.
 - `detaching.py` prepares a job for the loss of the machine whose user detaches from it.
 - `grid_commands.py` has `grid status`, `trust`, `leave` and `doctor`.
 - `settings.py` has `grid set`.

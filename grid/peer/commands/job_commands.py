@@ -7,8 +7,10 @@ question to the job's leader, or to a peer that stores the job.
 
 from __future__ import annotations
 
+import os
 import secrets
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
@@ -36,13 +38,14 @@ from grid.ipc.answers.jobs import (
 )
 from grid.ipc.control_client import ControlError
 from grid.peer.commands.detaching import Detaching
+from grid.peer.commands.downloads import Download, Holders
 from grid.peer.commands.follower import Follower
 from grid.peer.control import Call
 from grid.peer.params import bad_request
 from grid.protocol.errors import PeerError
 from grid.protocol.job import FAILED, JobId
 from grid.scheduler.summary import machines_in
-from grid.storage.blobs.blob import BlobMissing, BlobUnavailable
+from grid.storage.blobs.blob import BlobId, BlobMissing, BlobUnavailable, StoreFull
 
 if TYPE_CHECKING:
     from dht.node import Node
@@ -63,8 +66,6 @@ FILE_PARTS_MAX: Final = 64
 is sent as JSON, and takes up to 24 MiB in that form (4 MiB when stored). A part holds about 512 KiB
 of JSON, so 48 parts would be enough.
 """
-HOLDERS_ASKED_MAX: Final = 16
-"""The largest number of peers that are asked for one of a job's output files."""
 
 
 @dataclass
@@ -82,12 +83,15 @@ class Commands:
     owner_requests: OwnerRequests
     releases: Releases
     detaching: Detaching
+    _early: dict[Download, JobId] = field(default_factory=dict, init=False)
+    """The open requests "download_early", and their jobs."""
 
     def declare(self, wiring: Wiring) -> None:
         """Handle the commands that start, follow and manage jobs."""
         wiring.methods(self.index, self.submit, self.attach)
         wiring.methods(self.follow, self.logs, self.wait)
         wiring.methods(self.result, self.result_file, self.output_files)
+        wiring.methods(self.download_early, self.download, self.downloaded)
         wiring.methods(self.jobs, self.show, self.resolve, self.explain, self.cancel, self.forget)
 
     # ---- submitting ----
@@ -222,6 +226,10 @@ class Commands:
         ).to_end()
         files = await self._files(job)
         self.owner_requests.result_sent(job, files)
+        # The command is about to empty its staging folder, so nothing more may be put there.
+        for download, of in self._early.items():
+            if of == job:
+                download.listing.cancel()
         return Result(**msgspec.structs.asdict(ending), files=files)
 
     async def output_files(self, call: Call) -> list[File]:
@@ -260,16 +268,18 @@ class Commands:
         found = next((file for file in files if file.name == name), None)
         if found is None:
             raise ControlError("unknown-file", f"the job has no output file {name!r}")
-        holders = self.queries.holders(job)[:HOLDERS_ASKED_MAX]
+        holders = Holders(self.queries, self.node, job)
         store, fetcher = self.services.store, self.services.fetcher
-        blob, start, size = bytes.fromhex(found.blob), found.start, found.size
+        blob, start, size = BlobId(bytes.fromhex(found.blob)), found.start, found.size
         owner = f"file:{secrets.token_hex(8)}"
         try:
             assert fetcher is not None
             # If the local copy is damaged, `ensure` replaces it with another machine's copy.
-            await fetcher.ensure(blob, found.whole, holders, owner=owner)  # type: ignore[arg-type]
+            await fetcher.ensure(
+                blob, found.whole, holders.connected(), more_holders=holders.search, owner=owner
+            )
             for at in range(0, size, FILE_BYTES):
-                data = await store.read(blob, start + at, min(FILE_BYTES, size - at))  # type: ignore[arg-type]
+                data = await store.read(blob, start + at, min(FILE_BYTES, size - at))
                 await call.event("data", Piece(at), data)
         except (BlobMissing, BlobUnavailable):
             text = f"no machine that can be reached has an intact copy of the file {name!r}"
@@ -278,10 +288,36 @@ class Commands:
                 "submit the job again"
             )
             raise ControlError("file-unavailable", text, hint) from None
+        except StoreFull as error:
+            text = f"the file {name!r} can't pass through this machine's peer: {error}"
+            hint = f"download it directly: grid result {job.hex()[:8]} -o DIR"
+            raise ControlError("disk", text, hint) from None
         finally:
             store.unpin(owner)
         if start + size == found.whole:
             self.owner_requests.blob_sent(job, blob.hex())
+
+    async def download_early(self, call: Call) -> None:
+        """Download a running job's large files into "folder" as its tasks finish them."""
+        download = self._download(call.params)
+        self._early[download] = _job(call.params)
+        try:
+            await download.early()
+        finally:
+            del self._early[download]
+
+    async def download(self, call: Call) -> list[str]:
+        """Download "blobs" into "folder", and return those that no machine could provide."""
+        return await self._download(call.params).rest(call, call.params["blobs"])
+
+    async def downloaded(self, call: Call) -> None:
+        """Record that the user has all of a job's files, so that the job counts as fetched."""
+        self.owner_requests.result_sent(_job(call.params), ())
+
+    def _download(self, params: dict[str, Any]) -> Download:
+        assert self.services.fetcher is not None
+        holders = Holders(self.queries, self.node, _job(params))
+        return Download(self.services.fetcher, holders, Path(os.fsdecode(params["folder"])))
 
     # ---- about jobs ----
 

@@ -20,6 +20,7 @@ Transfers between peers:
 - `transfer.py` downloads one blob and verifies it.
 - `swarm.py` decides which chunk of a large blob to request from which peer.
 - `writer.py` writes the chunks to disk as they arrive.
+- `export.py` writes them to a file outside the store instead, for a job's user.
 - `partials.py` tracks interrupted downloads, so that they can be resumed.
 - `serving.py` answers other peers' read requests.
 - `checked.py` verifies reads on behalf of peers that download only part of a blob.

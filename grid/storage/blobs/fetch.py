@@ -12,17 +12,20 @@ coordinates the callers, and `transfer.py` performs each download.
 from __future__ import annotations
 
 import os
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from contextlib import asynccontextmanager, closing, suppress
 from functools import partial
 from pathlib import Path
 from typing import TypeAlias
 
 import trio
 
+from dht.core.bounded import BoundedTable
 from dht.core.identity import PeerId
 from grid.protocol.messages import Chunks, Fetching, decode, encode
 from grid.storage.blobs.blob import BLOB_BYTES_MAX, BlobId, BlobUnavailable
 from grid.storage.blobs.disk import opened, unlink_quietly, write_all
+from grid.storage.blobs.export import Export
 from grid.storage.blobs.store import BlobStore
 from grid.storage.blobs.transfer import Read, Transfer
 from grid.transport.meter import Meter
@@ -31,6 +34,8 @@ CHUNKS_IN_FLIGHT_MAX = 32
 """A peer may request this many chunks (pieces of a blob) at once, across all of its downloads. That
 many chunks take 32 MiB of memory.
 """
+EXPORTS_MAX = 1 << 14
+"""The number of exported blobs whose paths are remembered. They take about 5 MB of memory."""
 
 LOOK_S = 2.0
 """The timeout for asking a peer which chunks it has. A download can go on without the answer."""
@@ -85,6 +90,7 @@ class Fetcher:
         self._read_unmeasured = read
         self._chunk_slots = trio.Semaphore(chunks_in_flight_max)
         self._shared: dict[BlobId, _Shared] = {}
+        self._exported = BoundedTable[BlobId, str](EXPORTS_MAX)
         self._request = request
         self._is_connected = is_connected
         self._first = int.from_bytes(me[:4])
@@ -151,6 +157,46 @@ class Fetcher:
         Unlike `fetch`, this method does not copy such a blob to a separate file, so read the blob
         with `store.read`.
         """
+        async with self._turn(blob, size) as shared:
+            if path := self._exported.pop(blob, None):
+                # The blob has reached this machine already, but the user may have changed the file.
+                try:
+                    with suppress(OSError, ValueError):
+                        await self.store.copy_in(Path(path), blob, "exported")
+                finally:
+                    self.store.unpin("exported", blob)
+            if not await self.store.intact(blob):
+                await self._transfer(shared, blob, size, holders, more_holders, owner)
+            if owner:
+                self.store.pin(owner, blob)
+
+    async def export(
+        self,
+        blob: BlobId,
+        size: int,
+        holders: Sequence[PeerId],
+        path: Path,
+        more_holders: MoreHolders | None = None,
+    ) -> None:
+        """Make `path` a file with the blob, unless it exists. Nothing is added to the store.
+
+        The blob is copied from the store if it is there. Otherwise it is downloaded, and an earlier
+        attempt with the same `path` is resumed. The errors are those of `fetch`.
+        """
+        disk = self.store.disk
+        async with self._turn(blob, size):
+            if await disk.run(path.exists):
+                return
+            with closing(await disk.run(Export, disk, path, blob, size)) as export:
+                if source := await self.store.path(blob):
+                    await export.copy(source)
+                else:
+                    await self._new_transfer(blob, size, holders, more_holders, "").fill(export)
+                    self._exported[blob] = str(path)
+
+    @asynccontextmanager
+    async def _turn(self, blob: BlobId, size: int) -> AsyncIterator[_Shared]:
+        """Wait until no other caller is downloading the blob, and make later callers wait."""
         if not 0 <= size <= BLOB_BYTES_MAX:
             raise ValueError(
                 f"a blob's size must be between 0 and {BLOB_BYTES_MAX} bytes, not {size}"
@@ -159,10 +205,7 @@ class Fetcher:
         shared.users += 1
         try:
             async with shared.lock:
-                if not await self.store.intact(blob):
-                    await self._transfer(shared, blob, size, holders, more_holders, owner)
-                if owner:
-                    self.store.pin(owner, blob)
+                yield shared
         finally:
             shared.users -= 1
             if not shared.users:

@@ -128,7 +128,10 @@ class Transfer:
         if self.size <= CHUNK_BYTES:
             await self._run_single()
             return
-        writer = self._store.open_writer(self.blob, self.size)
+        await self.fill(self._store.open_writer(self.blob, self.size))
+
+    async def fill(self, writer: Writer) -> None:
+        """Download the whole blob into `writer`, and close it. Raises as `run` does."""
         try:
             while not await self._attempt(writer):
                 pass
