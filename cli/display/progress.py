@@ -38,7 +38,7 @@ logs JOB --task STAGE:INDEX` shows a task's full output.
 PRINT_LINES_BURST = 200
 PRINT_LINE_CHARS_MAX = 2000
 BAR_CHARS = 24
-RATE_SAMPLES_MAX = 20
+RATE_SAMPLES_MAX = 30
 """A transfer's rate is measured over this many of its latest reports."""
 USUAL = ("driver", "installing", "starting")
 """The codes for ordinary causes of waiting, which need no action from the user. These causes are

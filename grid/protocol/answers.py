@@ -81,7 +81,7 @@ class FinishedFiles(Struct):
 
     by: Leadership
     """The leader and its epoch. Positions in the list are valid only for these."""
-    files: list[tuple[Hash, Annotated[int, msgspec.Meta(gt=0)], list[Hex]]]
+    files: list[tuple[Hash, Count, list[Hex]]]
     """The blob, the size and the holders of each file."""
 
 

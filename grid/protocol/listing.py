@@ -13,7 +13,8 @@ as an absolute path. Its error message includes that name, so the name is worded
 upgrade.
 
 A stand-in has `size` 0. If its blob is a page, its `start` is the number of files on that page.
-Otherwise `start` is 0. Peers never read pages; only the command that fetches the files does.
+Otherwise `start` is 0. Pages are read by the command that fetches the files, and by peers that look
+for the files that they hold. If the stand-ins for all contents don't fit, some are left out.
 """
 
 from __future__ import annotations

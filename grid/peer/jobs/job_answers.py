@@ -33,7 +33,7 @@ from grid.peer.job_registry import HostedJob, JobRegistry, KnownJob
 from grid.peer.takeover.replicated_run import ReplicatedRun
 from grid.peer.wiring import Wiring
 from grid.protocol import answers, codec, limits, listing
-from grid.protocol.answers import Poll, TaskLog
+from grid.protocol.answers import FinishedFiles, Poll, TaskLog
 from grid.protocol.errors import RefusedError
 from grid.protocol.job import CANCELLED, FINAL, JobId, JobSpec, Outcome
 from grid.protocol.messages import Answer, Ask, Question
@@ -50,6 +50,8 @@ asking peer's timeout, so that the asker still gets an answer.
 """
 FILES_BYTES_MAX: Final = 512 << 10
 """A long list of output files is sent in parts of about this size, which is half a message."""
+FINISHED_FILES_MAX: Final = 256
+"""The number of a running job's finished files that one answer lists."""
 LIST_BYTES_MAX: Final = 1 << 20
 """The size limit of a list of jobs for another peer, which must fit into one message."""
 LISTED_MAX: Final = 2_000
@@ -138,6 +140,8 @@ class JobAnswers:
                 return self._show(job), b""
             case "files":
                 return _files(output.outcome, int(params.get("index", -1)))
+            case "finished_files":
+                return _finished_files(run, int(params["index"])), b""
             case "task_log":
                 return self._task_log(source, int(params["stage"]), int(params["index"]))
             case "cancel":
@@ -379,6 +383,20 @@ def _check_here(output: JobOutput, params: dict[str, Any]) -> None:
     logs = ((output.stdout, params.get("stdout", -1)), (output.stderr, params.get("stderr", -1)))
     if any(0 <= at < each.length and not each.readable(at) for each, at in logs):
         raise ControlError("not-here", "no reachable peer has that part of the job's output")
+
+
+def _finished_files(run: JobRun | None, first: int) -> FinishedFiles:
+    """Return the large files that a job's tasks have finished, from index `first` on.
+
+    Once the job has ended, there are none, because its outcome says which files are output.
+    """
+    if run is None or run.output.outcome is not None:
+        return FinishedFiles("", [])
+    shown, files = run.describe(0), run.finished_files(max(first, 0), FINISHED_FILES_MAX)
+    return FinishedFiles(
+        f"{shown.leader}:{shown.epoch}",
+        [(blob.hex(), size, [peer.hex() for peer in holders]) for blob, size, holders in files],
+    )
 
 
 def _files(outcome: Outcome | None, first: int) -> Reply:

@@ -142,7 +142,9 @@ class OwnerRequests:
         missing.discard(blob)
         if not missing:
             del self._missing[job]
-            for peer in (self.jobs.me, *filter(self._understands, self.queries.replicas(job))):
+            # Large output files are also kept by machines that are not replicas.
+            keepers = self.queries.holders(job)[:MACHINES_ASKED_MAX]
+            for peer in (self.jobs.me, *filter(self._understands, keepers)):
                 self.nursery.start_soon(self._send_fetched, peer, job)
 
     async def _send_fetched(self, peer: PeerId, job: JobId) -> None:

@@ -178,14 +178,15 @@ class Fetcher:
         path: Path,
         more_holders: MoreHolders | None = None,
     ) -> None:
-        """Make `path` a file with the blob, unless it exists. Nothing is added to the store.
+        """Make `path` a file with the blob, unless the file exists or the blob is empty.
 
-        The blob is copied from the store if it is there. Otherwise it is downloaded, and an earlier
-        attempt with the same `path` is resumed. The errors are those of `fetch`.
+        The blob is copied from the store if it is there. Otherwise it is downloaded, without being
+        added to the store, and an earlier attempt with the same `path` is resumed. The errors are
+        those of `fetch`.
         """
         disk = self.store.disk
         async with self._turn(blob, size):
-            if await disk.run(path.exists):
+            if not size or await disk.run(path.exists):
                 return
             with closing(await disk.run(Export, disk, path, blob, size)) as export:
                 if source := await self.store.path(blob):
