@@ -5,8 +5,8 @@ be listed, renamed and removed like that file, and takes no space. An extended a
 in which blob its content lies. The attribute follows the file through renames and hard links.
 
 Reading a placeholder would return zeros. One may therefore exist only where every process that can
-open it is watched by `grid.platform.opens`, which pauses the call until the peer has filled the
-file (`grid.storage.filling`).
+open it is watched by `grid.platform.open_filter`, which pauses the call until the peer has filled
+the file (`grid.storage.filling`).
 """
 
 from __future__ import annotations
@@ -34,6 +34,25 @@ def mark(file: int, content: Content, size: int) -> None:
     """Turn an empty file, which is open for writing, into a placeholder. Raises OSError."""
     os.setxattr(file, ATTRIBUTE, _VALUE.pack(*content, os.fstat(file).st_ino))
     os.ftruncate(file, size)
+
+
+def create(path: str, content: Content, size: int, mode: int) -> None:
+    """Create a placeholder with these permissions at an unused path. Raises OSError."""
+    file = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
+    try:
+        mark(file, content, size)
+        os.fchmod(file, mode)
+    finally:
+        os.close(file)
+
+
+def can_exist_in(folder: os.PathLike[str]) -> bool:
+    """Return True if a folder's file system has extended attributes."""
+    try:
+        os.setxattr(folder, ATTRIBUTE, bytes(_VALUE.size))
+    except (OSError, AttributeError):
+        return False
+    return True
 
 
 def content_of(file: int | str) -> Content | None:

@@ -9,7 +9,6 @@ daemon.
 
 - `features.py` detects the facilities, and has the switch that forces every fallback. Start here.
 - `activity.py` finds out whether a person is using the machine, and whether it is on battery.
-- `appends.py` reports files that C code and subprocesses open for appending.
 - `capacity.py` finds the cores and memory that this process may use.
 - `executables.py` tells which machines can execute a compiled program.
 - `files.py` has operations on files and descriptors.
@@ -19,6 +18,7 @@ daemon.
 - `memory.py` creates and shares in-memory files.
 - `notifications.py` watches folders for changes.
 - `nvidia.py` asks NVIDIA's driver about the GPUs.
+- `open_filter.py` pauses the calls by which C code and other programs open files.
 - `priority.py` lowers a process's CPU and disk priority.
 - `processes.py` inspects this process and controls its children.
 - `proxies.py` reads the variables that name this machine's proxies and certificates.

@@ -29,11 +29,11 @@ import trio
 
 from dht.core.identity import PeerId
 from dht.supervision import Nursery
-from grid.ipc import patterns, secrets, wire
+from grid.ipc import patterns, placeholders, secrets, wire
 from grid.ipc.reuse import book
-from grid.platform import executables
+from grid.platform import executables, open_filter
 from grid.protocol import features
-from grid.protocol.errors import RefusedError
+from grid.protocol.errors import PeerError, RefusedError, in_one_line
 from grid.protocol.job import JobId, JobSpec, first_leader
 from grid.protocol.limits import HEARTBEAT_S
 from grid.protocol.policy import Refusal
@@ -44,10 +44,12 @@ from grid.storage import payload as payloads
 from grid.storage import trees
 from grid.storage.blobs.blob import StoreFull
 from grid.storage.exchange import Exchange
+from grid.storage.filling import Filler
 from grid.storage.job_blobs import JobData, Quota
 from grid.storage.loans import Loans
 from grid.worker import gpu_devices, model_cache
 from grid.worker.archive import below, unpack
+from grid.worker.processes.fork_server import WorkerStartError
 from grid.worker.processes.sandbox_spec import SandboxSpec
 from grid.worker.processes.watch import Limits
 from grid.worker.runner import TaskRunner
@@ -235,7 +237,8 @@ async def open_workspace(
     """Set up a job on this machine. On exit, kill its processes and delete its folder.
 
     `leads` is True if the job's script runs here too. The script may open any input file, so all
-    inputs are then downloaded to their paths first. `key` decrypts the job's secret variables.
+    inputs are then downloaded first, unless they can be fetched on demand. `key` decrypts the job's
+    secret variables.
 
     Raises:
 
@@ -318,14 +321,17 @@ class _Builder:
         from grid.storage.blobs.inputs import InputTree
 
         data.manifest = await data.path(spec.inputs.id, spec.inputs.size)
-        data.inputs = await InputTree.open(
+        inputs = data.inputs = await InputTree.open(
             services.store, data, data.manifest, self.folder / "inputs"
         )
-        data.inputs.room_bytes = min(
+        inputs.room_bytes = min(
             services.limits.scratch_bytes or math.inf, services.store.quota_bytes
         )
+        inputs.links = self._sandbox_spec is not None
+        if self._fills_placeholders and await trio.to_thread.run_sync(lambda: inputs.is_large):
+            await inputs.defer()
         place = partial(_place, self._code, os.path.dirname(spec.script))
-        await data.inputs.lay_out(place, fetch=leads or spec.lay_out)
+        await inputs.lay_out(place, fetch=(leads or spec.lay_out) and not inputs.is_deferred)
 
     async def variables(self, environment: Environment, sealed: dict[str, str]) -> dict[str, str]:
         """Return the environment variables of the job's processes, and fill the model cache."""
@@ -376,6 +382,8 @@ class _Builder:
             models=str(self._models or ""),
             counts_ended=True,
             resumes_tasks=True,
+            fills_placeholders=self._fills_placeholders,
+            defers_inputs=data.inputs is not None and data.inputs.is_deferred,
         )
 
     async def start_processes(self, setup: wire.Setup, environment: Environment) -> JobProcesses:
@@ -430,8 +438,18 @@ class _Builder:
         )
         processes.free_idle = partial(idle.free, runner.workers)
         processes.on_exceeded = lambda error: nursery.start_soon(_give_up, error)
+        processes.fill = partial(_fill, Filler(data, self.folder, runner.running), nursery)
         services.slots.runners.append(runner)
         return runner
+
+    @cached_property
+    def _fills_placeholders(self) -> bool:
+        """True if this machine can fetch the job's files at the moment when they are opened."""
+        return (
+            self._sandbox_spec is not None
+            and open_filter.is_supported()
+            and placeholders.can_exist_in(self.folder)
+        )
 
     @cached_property
     def _all_see_gpus(self) -> bool:
@@ -490,6 +508,16 @@ async def _give_up(error: Exception) -> None:
     """
     await trio.sleep(HEARTBEAT_S)
     raise error
+
+
+async def _fill(filler: Filler, nursery: trio.Nursery, path: Path, keeps_inode: bool) -> None:
+    """Fill a placeholder. If that fails, close the workspace, so that another machine goes on."""
+    try:
+        await filler.fill(path, keeps_inode)
+    except (PeerError, StoreFull, OSError) as error:
+        why = f"the job's file {path.name!r} can't be fetched: {in_one_line(error)}"
+        nursery.start_soon(_give_up, WorkerStartError(why))
+        await trio.sleep_forever()
 
 
 async def fetch_segment(data: JobData, held: HeldSegment) -> None:

@@ -33,8 +33,12 @@ from collections.abc import Callable, Iterable, Sequence
 from io import BufferedReader
 from typing import Any, Final, NamedTuple, TypeAlias
 
+from grid.api.channel import requests
 from grid.api.errors import GridError
 from grid.api.folders import sqlite_wal
+from grid.ipc import placeholders
+from grid.platform import open_filter
+from grid.platform.files import open_files
 
 WHOLE, APPENDED, EDIT, FOLDER, LINK, REMOVED, DEFERRED = range(7)
 """The kinds of change within the job's folder. Their numbers are pickled, so keep the order.
@@ -45,7 +49,8 @@ WHOLE, APPENDED, EDIT, FOLDER, LINK, REMOVED, DEFERRED = range(7)
 - `FOLDER`: a folder was created, or its mode was changed.
 - `LINK`: a symbolic link was created.
 - `REMOVED`: a file, link or folder was removed.
-- `DEFERRED`: a file's contents are in a blob. The blob is downloaded only if a task needs the file.
+- `DEFERRED`: like `WHOLE`, but the contents are in a blob. Where the system allows it, the file
+  becomes a placeholder, and the blob is downloaded only if the file is opened.
 """
 PRINTED: Final = -1
 """The kind of a nameless change that carries a task's standard output.
@@ -68,6 +73,8 @@ holds the file's last bytes, starting at the offset `Version.size - len(data)`. 
 normally 0. It can be higher if the earlier bytes were already sent, or if the file is too large to
 send.
 """
+NEW: Final = b"new"
+"""The value of `before` in a `DEFERRED` change that stands for an `EDIT` of an absent file."""
 MAP_BYTES: Final = 64 << 10
 """Contents of at least this size are memory-mapped instead of read."""
 MAPS_MAX: Final = 256
@@ -75,8 +82,8 @@ MAPS_MAX: Final = 256
 files are read instead.
 """
 INPUT_BYTES_COPIED: Final = 64 << 20
-"""Each process copies the job's input files up to this total size. Any further input files remain
-symbolic links.
+"""Each process copies the job's smallest input files up to this total size, and then as much again
+in the order of their names. Any further input files remain read-only symbolic links.
 """
 STEP_NS: Final = 1_000
 """If two files are written in sequence, their modification times differ by at least this much.
@@ -275,23 +282,28 @@ def digest(path: str) -> bytes:
 def copy_all(base_snapshot: str, root: str) -> None:
     """Copy the base snapshot, which holds the job's submitted files, into `root`.
 
-    Links to the job's input files are replaced with writable copies, until the copies would exceed
-    `INPUT_BYTES_COPIED`. Raises OSError.
+    Links to the job's input files are replaced with writable copies, as far as
+    `INPUT_BYTES_COPIED` allows. The copy of a placeholder is a placeholder. Raises OSError.
     """
     # Import shutil late, because it loads all compression modules, and a script that runs in the
     # user's own folder never calls this function.
     import shutil
 
     shutil.copytree(base_snapshot, root, symlinks=True, dirs_exist_ok=True)
-    room = INPUT_BYTES_COPIED
-    for name, state in sorted(scan(root).items()):
-        path = os.path.join(root, name)
-        # The link may dangle, because other machines download input files later.
-        if state.is_link and os.path.isabs(os.readlink(path)) and os.path.exists(path):
-            room -= os.stat(path).st_size
-            if room < 0:
+    links = {name: os.path.join(root, name) for name, state in scan(root).items() if state.is_link}
+    # A link may dangle, because other machines download input files later.
+    sizes = {
+        name: os.stat(path).st_size
+        for name, path in sorted(links.items())
+        if os.path.isabs(os.readlink(path)) and os.path.exists(path)
+    }
+    for names in sorted(sizes, key=sizes.__getitem__), list(sizes):
+        room = INPUT_BYTES_COPIED
+        for name in filter(sizes.__contains__, names):
+            if (room := room - sizes[name]) < 0:
                 break
-            copy(os.path.join(base_snapshot, name), path, linked=False)
+            del sizes[name]
+            copy(os.path.join(base_snapshot, name), links[name], linked=False)
 
 
 def copy(source: str, path: str, linked: bool) -> None:
@@ -303,7 +315,12 @@ def copy(source: str, path: str, linked: bool) -> None:
     import shutil
 
     remove(path)
-    shutil.copy2(source, path, follow_symlinks=not linked)
+    if not linked and (content := placeholders.content_of(source)) is not None:
+        status = os.stat(source)
+        placeholders.create(path, content, status.st_size, stat.S_IMODE(status.st_mode))
+        os.utime(path, ns=(status.st_atime_ns, status.st_mtime_ns))
+    else:
+        shutil.copy2(source, path, follow_symlinks=not linked)
     if not linked and os.path.islink(source):
         os.chmod(path, os.stat(path).st_mode | stat.S_IWUSR)
 
@@ -363,9 +380,17 @@ def make(root: str, change: Change) -> None:
         # scanned again.
         if stat.S_IMODE(os.stat(path).st_mode) != stat.S_IMODE(change.mode):
             os.chmod(path, stat.S_IMODE(change.mode))
-    elif change.kind in (LINK, DEFERRED):
+    elif change.kind == LINK:
         remove(path)
-        os.symlink(change.data if change.kind == LINK else f"/not here yet/{change.data[0]}", path)
+        os.symlink(change.data, path)
+    elif change.kind == DEFERRED and _may_defer(path):
+        remove(path)
+        blob, size = change.data
+        content = placeholders.Content(bytes.fromhex(blob), size)
+        placeholders.create(path, content, size, stat.S_IMODE(change.mode))
+        _keep_order(path, change.time_ns)
+    elif change.kind == DEFERRED:
+        make(root, change._replace(kind=WHOLE, data=read(requests.current().fetch(*change.data))))
     else:
         if os.path.islink(path) or (os.path.exists(path) and not os.access(path, os.W_OK)):
             remove(path)
@@ -378,6 +403,26 @@ def make(root: str, change: Change) -> None:
                 os.fchmod(file.fileno(), stat.S_IMODE(change.mode))
         _keep_order(path, change.time_ns)
         sqlite_wal.arrived(path)
+
+
+def _may_defer(path: str) -> bool:
+    """Return True if the file at `path` may be replaced by a placeholder.
+
+    A file that is open or has another name must instead be overwritten, as the task did.
+    """
+    if (old := state_of(path)) and stat.S_ISREG(old.mode):
+        is_open = any(inode == old.inode for _, inode, _ in open_files(path))
+        if is_open or os.stat(path).st_nlink > 1:
+            return False
+    return open_filter.widen()
+
+
+def stored_as(path: str) -> tuple[str, int] | None:
+    """Return the data of a `DEFERRED` change if `path` is the placeholder of a whole blob."""
+    content = placeholders.content_of(path)
+    if content is None or content.blob_size != os.stat(path).st_size:
+        return None
+    return content.blob.hex(), content.blob_size
 
 
 _made_ns = 0
@@ -480,11 +525,16 @@ class Arrivals:
             self.made.clear()
 
     def _make(self, change: Change, key: Key) -> None:
+        # Another task has created the same file, so the contents are needed to judge the conflict.
+        if change.before == NEW and os.path.lexists(path_of(self._root, change.name)):
+            data = read(requests.current().fetch(*change.data))
+            change = change._replace(kind=EDIT, data=data, before=b"")
         pieces = self._pieces.setdefault(change.name, [])
         at = bisect(pieces, key, key=lambda piece: piece[0])
         later = pieces[at:]
-        if change.kind == WHOLE and any(
-            of[0] == key[0] and of != key and kind == WHOLE for of, kind, _ in pieces
+        kind = change.kind if change.kind != DEFERRED else EDIT if change.before else WHOLE
+        if kind == WHOLE and any(
+            of[0] == key[0] and of != key and was == WHOLE for of, was, _ in pieces
         ):
             self._warn_overwritten(change.name)
         is_final_edit = change.kind == EDIT and all(kind != WHOLE for _, kind, _ in later)
@@ -497,7 +547,7 @@ class Arrivals:
         tail = sum(piece[2] for piece in later)
         path = os.path.join(self._root, change.name)
         # If later tasks have appended bytes, cut those off, apply this change, and put them back.
-        if tail and change.kind <= EDIT and os.path.isfile(path):
+        if tail and kind <= EDIT and os.path.isfile(path):
             size = os.path.getsize(path)
             with open(path_of(self._root, change.name), "r+b") as file:
                 file.seek(max(0, size - tail))
@@ -516,7 +566,7 @@ class Arrivals:
             # bytes can belong between the two, so they are merged into one piece.
             pieces[at - 1] = key, APPENDED, pieces[at - 1][2] + length
             return
-        pieces.insert(at, (key, change.kind, length))
+        pieces.insert(at, (key, kind, length))
 
     def _warn_overwritten(self, name: str) -> None:
         """Warn, only once, that several tasks wrote a file without seeing each other's version."""

@@ -41,7 +41,7 @@ import itertools
 import os
 import pickle
 import stat
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any, Final
 
 from grid.api import patches
@@ -59,21 +59,18 @@ from grid.api.folders.changes import (
     Change,
     State,
 )
-from grid.api.folders.layers import LayerBuilder, Layers, written
+from grid.api.folders.layers import EAGER_BYTES_MAX, LayerBuilder, Layers, written
 from grid.api.folders.local_copy import LocalCopy, open_inodes, removals, replaces_folder
 from grid.api.pickling import serialize
 from grid.api.refs import Ref
 from grid.ipc.phrases import first_few
+from grid.platform import open_filter
 
 REMOVED_SHOWN_MAX: Final = 5
 """The number of files that the warning about removed files lists by name."""
-_DATABASES: Final = (
-    b"SQLite format 3\0",
-    b"\x89HDF\r\n\x1a\n",
-    b"\xce\x9a\x57\x13",
-    b"\xcf\x9a\x57\x13",
-    *sqlite_wal.LOG_STARTS,
-)
+_NOT_HERE: Final = "/not here yet/"
+_SQLITE: Final = b"SQLite format 3\0", *sqlite_wal.LOG_STARTS
+_DATABASES: Final = *_SQLITE, b"\x89HDF\r\n\x1a\n", b"\xce\x9a\x57\x13", b"\xcf\x9a\x57\x13"
 """The first bytes of files that change in place: SQLite, its write-ahead log, HDF5 and GDBM."""
 
 
@@ -101,7 +98,9 @@ class Folder:
         self._left_open: set[str] = set()
         """The names of the files that tasks have left open, and of their parent folders."""
         self._deferred: dict[str, tuple[str, int]] = {}
-        """Maps each large file that isn't downloaded yet to its blob's hash and size."""
+        """Maps each file that is a dangling link for now to its blob's hash and size."""
+        self._filled: dict[str, int] = {}
+        """The sizes of the layers' placeholders that tasks have read, least recently read first."""
         self._digests: dict[str, bytes] = {}
         """The latest known digest of each file that is updated in place and may stay open."""
         self._stored: dict[str, State | None] = {}
@@ -111,6 +110,8 @@ class Folder:
         self._logs: dict[str, None] = {}
         """The paths of the SQLite write-ahead logs in the caller's layers."""
         self._locks = contextlib.ExitStack()
+        self.store_file: Callable[[str, int], tuple[str, int] | None] = lambda path, size: None
+        """A function that may store a task's whole file as a blob, and return its hash and size."""
 
     # ---- tasks ----
 
@@ -163,6 +164,8 @@ class Folder:
         changed = self.copy.changed(events, self._base)
         stored, self._stored = self._stored, {}
         if not changed:
+            if self._empty_placeholders(events):
+                self._settle()
             return []
         changed, closing = self._open_denied_folders(events, changed)
         opens.complete()
@@ -194,10 +197,7 @@ class Folder:
                 kind, start = _classify(path, state, old, name in read)
                 if _is_dumb_database(name, changed) or (old is None and path in opens.missing):
                     kind, start = EDIT, 0
-                time_ns = changes.explicit_mtime_ns(path, self.copy.since_ns)
-                found.append(
-                    Change(name, kind, state.mode, changes.read(path, start), time_ns=time_ns)
-                )
+                found.append(self._file_change(name, state, kind, start, is_new=old is None))
                 times[name] = state.changed_ns
         found.sort(key=lambda change: times.get(change.name, 0))
         edited = [
@@ -213,8 +213,40 @@ class Folder:
         # The old contents are back on disk, so files that seem edited can be compared with them.
         for at in edited:
             found[at] = self._compared(found[at], found[at].name in known)
+        self._empty_placeholders(events)
         self._settle()
         return [*gone, *found, *reversed(closing)]
+
+    def _file_change(self, name: str, state: State, kind: int, start: int, is_new: bool) -> Change:
+        """Return a change with a closed file's bytes from `start` on, or with their blob."""
+        path = self.copy.path(name)
+        time_ns = changes.explicit_mtime_ns(path, self.copy.since_ns)
+        # A database's files are merged together with their log, so they stay inside the result.
+        is_whole = kind == WHOLE or (kind == EDIT and is_new and not _is_sqlite(path))
+        if is_whole and (blob := self.store_file(path, state.size)):
+            return Change(name, DEFERRED, state.mode, blob, changes.NEW * (kind == EDIT), time_ns)
+        return Change(name, kind, state.mode, changes.read(path, start), time_ns=time_ns)
+
+    def _empty_placeholders(self, events: dict[str, int]) -> bool:
+        """Limit the room for the caller's files that tasks have read, and return True if any went.
+
+        The files in `events` stay, because the next task may well read the same ones.
+        """
+        for name in filter(self._is_in_blob, events):
+            self._filled.pop(name, None)
+            self._filled[name] = self._layered[name][-1].data[1]
+        excess, emptied = sum(self._filled.values()) - EAGER_BYTES_MAX, []
+        for name in list(self._filled) if excess > 0 and open_filter.widen() else ():
+            if excess > 0 and name not in events:
+                excess -= self._filled.pop(name)
+                emptied.append(name)
+        self._restore(
+            name for name in emptied if self._is_in_blob(name) and name not in self._left_open
+        )
+        return bool(emptied)
+
+    def _is_in_blob(self, name: str) -> bool:
+        return name in self._layered and self._layered[name][-1].kind == DEFERRED
 
     def _open_denied_folders(
         self, events: dict[str, int], changed: dict[str, State | None]
@@ -392,6 +424,8 @@ class Folder:
 
     def _apply_layer(self, layer: list[Change]) -> None:
         layer = [self._as_whole(each) if each.kind == APPENDED else each for each in layer]
+        if any(each.kind == DEFERRED for each in layer) and not open_filter.widen():
+            layer = [*self._without_placeholders(layer)]
         self._layer_names.append([change.name for change in layer])
         for change in layer:
             self._layered.setdefault(change.name, []).append(change)
@@ -422,8 +456,9 @@ class Folder:
         self._logs.pop(path, None)
         if change.kind == REMOVED:
             self._digests.pop(name, None)
-        elif change.kind == DEFERRED:
-            self._deferred[name] = change.data
+        elif change.kind == LINK and change.data.startswith(_NOT_HERE):
+            blob, size = change.data.removeprefix(_NOT_HERE).split("/")
+            self._deferred[name] = blob, int(size)
         elif change.kind == WHOLE and _is_database(change.data):
             self._digests[name] = changes.digest(path)
         if change.kind != REMOVED and name.endswith(sqlite_wal.LOG) and name in self._base:
@@ -436,7 +471,18 @@ class Folder:
         self.copy.settle()
         self.layer_builder.begin(self._base, self._layers)
 
-    # ---- deferred files: large files of the caller that are downloaded on demand ----
+    # ---- deferred files on a system without placeholders ----
+
+    def _without_placeholders(self, layer: list[Change]) -> Iterator[Change]:
+        """Yield a layer's changes, with dangling links for files that are too many to fetch now."""
+        held = filter(self._is_in_blob, self._layered.keys() - {each.name for each in layer})
+        room = EAGER_BYTES_MAX - sum(self._layered[name][-1].data[1] for name in held)
+        for change in layer:
+            if change.kind == DEFERRED and change.data[1] > room:
+                yield change._replace(kind=LINK, data="{}{}/{}".format(_NOT_HERE, *change.data))
+            else:
+                room -= change.data[1] if change.kind == DEFERRED else 0
+                yield change
 
     def fetching(self, call: Callable[[Any], Any]) -> Callable[[Any], Any]:
         """Return a wrapper that downloads any deferred file that `call` needs, and retries.
@@ -479,9 +525,8 @@ class Folder:
 
     def _fetch(self, names: Iterable[str]) -> None:
         for name in names:
-            blob, size = self._deferred.pop(name)
-            data = changes.read(requests.current().fetch(blob, size))
-            self._layered[name][-1] = Change(name, WHOLE, self._layered[name][-1].mode, data)
+            history = self._layered[name]
+            history[-1] = history[-1]._replace(kind=DEFERRED, data=self._deferred.pop(name))
         self._restore(names)
         self._settle()
 
@@ -517,6 +562,10 @@ def _classify(path: str, state: State, old: State | None, read: bool) -> tuple[i
 
 def _is_database(data: Any) -> bool:
     return bytes(memoryview(data)[:16]).startswith(_DATABASES)
+
+
+def _is_sqlite(path: str) -> bool:
+    return bytes(memoryview(changes.read(path))[:16]).startswith(_SQLITE)
 
 
 def _is_dumb_database(name: str, changed: Iterable[str]) -> bool:

@@ -207,7 +207,7 @@ class LayerBuilder:
         layer = removals(changed, before)
         there = [(name, state) for name, state in changed.items() if state is not None]
         layer += [
-            self._describe(name, state)
+            self._describe(name, state, name in own)
             for name, state in sorted(there, key=lambda each: each[1].changed_ns)
         ]
         by_name = {change.name: change for change in layer}
@@ -254,33 +254,35 @@ class LayerBuilder:
             self._bytes -= record.eager_bytes
         return earlier
 
-    def _describe(self, name: str, state: State) -> Change:
-        """Return a change that recreates the file, link or folder `name` in its current state."""
+    def _describe(self, name: str, state: State, is_own: bool) -> Change:
+        """Return a change that recreates the file, link or folder `name` in its current state.
+
+        A placeholder that this process has changed itself, such as by renaming it, is read. Its
+        fingerprint must equal that of a run in which the file arrived with its contents.
+        """
         path = self._copy.path(name)
         if state.is_folder:
             # A worker needs full access to the folder in order to create the files in it.
             return Change(name, FOLDER, state.mode | stat.S_IRWXU)
         if state.is_link:
             return Change(name, LINK, state.mode, changes.target_of(path, self._copy.root))
+        time_ns = changes.explicit_mtime_ns(path, self._copy.since_ns)
+        if not is_own and (stored := changes.stored_as(path)):
+            return Change(name, DEFERRED, state.mode, stored, time_ns=time_ns)
         if self._bytes + state.size > EAGER_BYTES_MAX:
-            return Change(name, DEFERRED, state.mode, changes.read(path))
+            return Change(name, DEFERRED, state.mode, changes.read(path), time_ns=time_ns)
         self._bytes += state.size
         self._next.eager_bytes += state.size
         # Copy the contents, because a memory-mapped file may be overwritten before it is stored.
         data = bytes(memoryview(changes.read(path)))
-        return Change(
-            name,
-            WHOLE,
-            state.mode,
-            data,
-            time_ns=changes.explicit_mtime_ns(path, self._copy.since_ns),
-        )
+        return Change(name, WHOLE, state.mode, data, time_ns=time_ns)
 
     def _store_deferred(self, change: Change) -> Change:
-        size = memoryview(change.data).nbytes
-        blob = requests.current().put([change.data], size)
-        self._next.deferred.append(blob)
-        return change._replace(data=(blob, size))
+        if not isinstance(change.data, tuple):
+            size = memoryview(change.data).nbytes
+            change = change._replace(data=(requests.current().put([change.data], size), size))
+        self._next.deferred.append(change.data[0])
+        return change
 
     def changed(self, layers: Layers) -> bool:
         """Return True if `capture` would return something other than `layers`."""
@@ -315,6 +317,7 @@ def _fingerprint(change: Change, is_own: bool = True) -> int:
     of its functions' identities, which all releases must compute alike.
     """
     data, head = change.data, repr((change.name, stat.S_IMODE(change.mode))).encode()
+    data = data[0] if isinstance(data, tuple) else data
     digest = hashlib.blake2b(head, digest_size=16) if is_own else hashlib.sha256(head)
     digest.update(data.encode(errors="surrogatepass") if isinstance(data, str) else data)
     return int.from_bytes(digest.digest()[:16], "big")

@@ -7,7 +7,7 @@ overwrote the file, it must end up with only the later line. inotify reports the
 cases. Only the flags of the `open` call differ, so this module records them for `folder.py`.
 
 Patches of `open` and `os.open` record the flags of Python's calls on every system. Where possible,
-the kernel also reports appends by C code and by other processes (`grid.platform.appends`).
+the kernel also reports appends by C code and by other processes (`grid.platform.open_filter`).
 """
 
 from __future__ import annotations
@@ -17,7 +17,8 @@ import time
 from typing import Final
 
 from grid.api import patches
-from grid.platform import appends
+from grid.ipc import wire
+from grid.platform import open_filter
 
 PATHS_MAX: Final = 1_000_000
 """The maximum number of paths that are recorded for one task. A job can't return more files than
@@ -54,20 +55,29 @@ so the set is used only if inotify is unavailable.
 _log = ""
 
 
-def note_modes(root: str, spool: str) -> None:
-    """Start to record how files below `root` are opened, including attempts that fail.
+def watch(setup: wire.Setup) -> None:
+    """Have the kernel report the opens that this process needs to know of. Raises OSError.
 
-    The kernel's reports are logged in a file in the folder `spool`.
+    Call this before the process opens any of the job's files.
     """
     global _log
-    _log = os.path.join(spool, f"appends-{os.getpid()}-{time.monotonic_ns()}")
-    appends.start(root, _log)
+    if setup.base_snapshot and setup.role == "worker":
+        _log = os.path.join(setup.spool, f"appends-{os.getpid()}-{time.monotonic_ns()}")
+    open_filter.start(setup.code, _log, setup.inputs and os.path.realpath(setup.inputs))
+    if not setup.fills_placeholders:
+        open_filter.disconnect()
+    if setup.defers_inputs and not open_filter.widen(open_filter.AT_START):
+        raise OSError("the kernel refuses the seccomp filter that fetches the job's input files")
+
+
+def note_modes(root: str) -> None:
+    """Start to record how files below `root` are opened, including attempts that fail."""
 
     def note(path: str, flags: int) -> None:
         if flags & os.O_APPEND and path and path not in opened:
             # Resolve links, because changes are detected under the file's real name.
             path = os.path.realpath(path)
-            flags |= WAS_EMPTY * appends.is_absent_or_empty(path)
+            flags |= WAS_EMPTY * open_filter.is_absent_or_empty(path)
         if path.startswith(root) and (len(opened) < PATHS_MAX or path in opened):
             first, together = opened.get(path, (flags, 0))
             opened[path] = first, together | flags
@@ -100,7 +110,7 @@ def complete() -> None:
     Entries that were recorded from Python's own calls are more precise, so they are not
     overwritten.
     """
-    for path in appends.take(_log) if _log else ():
+    for path in open_filter.take(_log) if _log else ():
         opened.setdefault(path, (_MODE_FLAGS["a"] | WAS_EMPTY, _MODE_FLAGS["a"]))
 
 

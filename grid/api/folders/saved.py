@@ -28,7 +28,7 @@ from typing import Any, Final, NamedTuple, TypeAlias
 
 from grid.api.channel import requests
 from grid.api.folders import changes, outside_writes
-from grid.api.folders.changes import APPENDED, FOLDER, LINK, WHOLE, Change, State
+from grid.api.folders.changes import APPENDED, DEFERRED, FOLDER, LINK, WHOLE, Change, State
 from grid.api.folders.folder import Folder
 from grid.api.folders.leftovers import BYTES_MAX, listed
 from grid.api.folders.local_copy import open_inodes, removals
@@ -123,7 +123,8 @@ class SavedFiles:
         def stored(path: str) -> Change:
             # If the file has disappeared, `_store` raises the error.
             state = changes.state_of(path) or State(0)
-            chunks = known.get(state) or _store(path)
+            whole = changes.stored_as(path)
+            chunks = known.get(state) or ([whole] if whole else _store(path))
             # A file that was modified in the current clock tick could change again without getting
             # a new timestamp, so its chunks must not be reused.
             if state.changed_ns < now_ns:
@@ -218,6 +219,10 @@ def _restore_outside(snapshot: Snapshot) -> None:
 def _write(path: str, change: Change) -> None:
     """Write a file from the chunks in `change.data`. A writable file keeps its inode."""
     folder, name = os.path.split(path)
+    # Only a file that was a placeholder has a chunk of more than the usual size.
+    if change.data and isinstance(whole := change.data[0], tuple) and whole[1] > CHUNK_BYTES:
+        changes.make(folder, change._replace(name=name, kind=DEFERRED, data=whole))
+        return
     for number, chunk in enumerate(change.data or [b""]):
         data = chunk if isinstance(chunk, bytes) else changes.read(requests.current().fetch(*chunk))
         changes.make(

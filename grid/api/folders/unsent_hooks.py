@@ -25,7 +25,6 @@ from typing import Any, Final
 from grid.api import patches
 from grid.api.folders import opens, sandbox_messages, unsent_messages
 from grid.ipc import patterns, wire
-from grid.platform import appends
 
 _TASKS: Final = "grid.worker.child.tasks"
 """The module that calls a task's function. It counts as the job's own code, because the function
@@ -46,9 +45,8 @@ lookup by one of them counts as the caller's lookup. None stands for all functio
 def guard(setup: wire.Setup) -> None:
     """Install all file-related patches that this process needs according to `setup`."""
     if setup.base_snapshot and setup.role == "worker":
-        opens.note_modes(setup.code, setup.spool)
+        opens.note_modes(setup.code)
         patches.observe("os.stat", after=functools.partial(_note_missing, setup))
-    appends.disconnect()
     if setup.unsent:
         _Unsent(setup).guard()
     if setup.unsent_folders:

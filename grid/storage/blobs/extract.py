@@ -1,24 +1,25 @@
-"""Copies a job's input files out of a pack into the job's input folder.
+"""Puts a job's input files into its input folder, as copies, links or placeholders.
 
 A pack is a stored file that holds the contents of one or more input files, one after the other.
-`inputs.py` calls this module from a thread, because every function here blocks.
+Every function here blocks.
 
 - The job may be able to write to the folder. No symbolic link is followed on the way to a file, so
   the job cannot redirect a write to another place.
 - A file gets its final name only once it is complete and read-only.
-- A task that runs as root can write even to a read-only file. If an input file were a hard link to
-  the pack, such a task could corrupt the pack. Each file is therefore a copy. On file systems that
-  support it, the copy shares disk blocks with the pack until the copy is changed.
+- On file systems that support it, a copy shares disk blocks with the pack until it is changed.
 """
 
 from __future__ import annotations
 
 import errno
 import os
-from contextlib import suppress
+import stat
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
 from itertools import count
 from pathlib import Path
 
+from grid.ipc import placeholders
 from grid.platform.files import copy_some
 from grid.storage.blobs.disk import FILE_MODE
 from grid.storage.blobs.manifest import InputFile
@@ -42,20 +43,47 @@ class Extractor:
         os.close(self._parent)
         os.close(self._root)
 
-    def extract(self, source: int, file: InputFile) -> None:
-        """Copy one input file out of a pack. `source` is the pack's open file descriptor.
+    def extract(self, source: Path, file: InputFile) -> None:
+        """Copy one input file out of the pack at `source`. Raises OSError."""
+        with self._creating(file) as target, source.open("rb", buffering=0) as pack:
+            _copy(pack.fileno(), target, file.offset, file.size)
 
-        Raises OSError.
-        """
+    def defer(self, file: InputFile, pack_size: int) -> None:
+        """Make an input file a placeholder. Raises OSError."""
+        with self._creating(file) as target:
+            content = placeholders.Content(file.pack, pack_size, file.offset)
+            placeholders.mark(target, content, file.size)
+
+    def link(self, source: Path, file: InputFile) -> None:
+        """Make an input file a hard link to the pack at `source`. Raises OSError."""
+        with self._replacing(file) as temp:
+            os.link(source, temp, dst_dir_fd=self._root)
+
+    @contextmanager
+    def _replacing(self, file: InputFile) -> Iterator[str]:
+        """Yield a temporary name in the root folder, which then gets the file's name."""
         name = self._enter(file.name)
         temp = f".grid-{next(_numbers)}.tmp"
         try:
-            self._copy(source, file, temp)
+            yield temp
             os.replace(temp, name, src_dir_fd=self._root, dst_dir_fd=self._parent)
         except BaseException:
             with suppress(OSError):
                 os.unlink(temp, dir_fd=self._root)
             raise
+
+    @contextmanager
+    def _creating(self, file: InputFile) -> Iterator[int]:
+        """Yield the descriptor of a new file, which then gets the file's mode, time and name."""
+        flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC | os.O_NOFOLLOW
+        with self._replacing(file) as temp:
+            target = os.open(temp, flags, 0o600, dir_fd=self._root)
+            try:
+                yield target
+                os.fchmod(target, mode_of(file))
+                os.utime(target, ns=(time_of(file),) * 2)
+            finally:
+                os.close(target)
 
     def _enter(self, name: str) -> str:
         """Create and open the parent folder of the file `name`, and return the file's base name."""
@@ -72,20 +100,46 @@ class Extractor:
             self._parent, self._parent_name = opened, folder
         return last
 
-    def _copy(self, source: int, file: InputFile, temp: str) -> None:
-        flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC | os.O_NOFOLLOW
-        target = os.open(temp, flags, FILE_MODE | file.mode & 0o111, dir_fd=self._root)
-        try:
-            at, end = file.offset, file.offset + file.size
-            while at < end:
-                copied = copy_some(source, target, at, end - at)
-                if not copied:
-                    raise OSError(errno.EIO, f"the pack ends before input file {file.name}")
-                at += copied
-            if file.changed_s:
-                os.utime(target, (file.changed_s, file.changed_s))
-        finally:
-            os.close(target)
+
+def mode_of(file: InputFile) -> int:
+    """Return the permissions of an extracted file."""
+    return FILE_MODE | file.mode & 0o111
+
+
+def time_of(file: InputFile) -> int:
+    """Return the modification time of an extracted file in nanoseconds."""
+    seconds, part = divmod(file.changed_s, 1)
+    return int(seconds) * 10**9 + int(part * 1e9)
+
+
+def fill(path: Path, source: Path) -> None:
+    """Give a placeholder its content from the blob at `source`, and keep its inode, mode and time.
+
+    Do nothing if the file is not a placeholder. No job may be able to replace `path`. Raises
+    OSError.
+    """
+    status = path.stat()
+    with ExitStack() as undo:
+        if not status.st_mode & stat.S_IWUSR:
+            path.chmod(status.st_mode | stat.S_IWUSR)
+            undo.callback(path.chmod, status.st_mode)
+        undo.callback(os.close, target := os.open(path, os.O_WRONLY | os.O_CLOEXEC))
+        if (content := placeholders.content_of(target)) is not None:
+            try:
+                with source.open("rb", buffering=0) as blob:
+                    _copy(blob.fileno(), target, content.offset, status.st_size)
+            finally:
+                os.utime(target, ns=(status.st_atime_ns, status.st_mtime_ns))
+            os.removexattr(target, placeholders.ATTRIBUTE)
+
+
+def _copy(source: int, target: int, offset: int, size: int) -> None:
+    end = offset + size
+    while offset < end:
+        copied = copy_some(source, target, offset, end - offset)
+        if not copied:
+            raise OSError(errno.EIO, "the pack ends before the file that it should hold")
+        offset += copied
 
 
 def _step(folder: int, part: str) -> int:

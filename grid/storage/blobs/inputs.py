@@ -6,6 +6,10 @@ first opens an input file, `InputTree` fetches the pack and extracts it into the
 
 - A file appears in the folder complete and read-only, and only after its pack has been verified. A
   later request for the file costs one `stat` call.
+- In a sandbox, a large file is a hard link to its pack, so the disk holds it once.
+- If the inputs are large and the system allows it, every file begins as a placeholder (see
+  `grid.ipc.placeholders`). When room runs short, the oldest files become placeholders again, so a
+  machine can work through more data than its disk holds.
 - A pack is always extracted whole, because its other files are likely to be needed next. Only one
   caller at a time extracts a given pack.
 - A job cannot cause writes outside the folder: `manifest.py` validates the file names, and
@@ -17,22 +21,34 @@ from __future__ import annotations
 import math
 import os
 import stat
-from collections.abc import Awaitable, Callable, Sequence
-from contextlib import closing
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
+from contextlib import closing, suppress
 from pathlib import Path
-from typing import Protocol
+from typing import Final, Protocol
 
 import trio
 
+from grid.ipc import patterns
+from grid.protocol import limits
 from grid.storage.blobs.blob import BlobId, StoreFull
 from grid.storage.blobs.disk import is_full
-from grid.storage.blobs.extract import Extractor
+from grid.storage.blobs.extract import Extractor, fill, mode_of, time_of
 from grid.storage.blobs.manifest import InputFile, Manifest, Pack
 from grid.storage.blobs.store import BlobStore
+
+DEFERRED_BYTES_MIN: Final = 64 << 20
+"""Input files are fetched on demand if they total more than this."""
+RESIDENT_SHARE: Final = 0.25
+"""The share of a job's room that extracted files may take if they can be fetched again. The rest is
+for the copies that this machine keeps for others, and for the job's output.
+"""
 
 
 class BlobPaths(Protocol):
     """A source of packs. In a running job, this is the job's `JobData`."""
+
+    owner: str
+    """The name under which `path` pins a blob."""
 
     def path(self, blob: bytes, size: int, /) -> Awaitable[Path]:
         """Return the path of a verified file with the blob, and fetch the blob if necessary. The
@@ -49,15 +65,22 @@ class InputTree:
         self.manifest = manifest
         self.folder = folder
         self.room_bytes = math.inf
-        """The number of bytes that may still be extracted. In a manifest, any number of files can
+        """The number of bytes that may be extracted. In a manifest, any number of files can
         refer to the same bytes of a pack. Without a limit, a small pack could therefore fill the
         disk.
         """
+        self.links = False
+        """True if a file may be a hard link to its blob. That needs a sandbox, which mounts the
+        folder read-only. Without one, a task could damage the store through the link.
+        """
+        self.is_deferred = False
+        """True if the files that are not extracted are placeholders."""
+        self._used_bytes = 0
         self._store = store
         self._blobs = blobs
-        # These are the packs that this process has extracted. Any other pack is extracted even if
-        # its files already exist in the folder, because this process has not verified those files.
-        self._done: set[BlobId] = set()
+        # These are the packs that this process has extracted, with their sizes, oldest first. Any
+        # other pack is extracted even if its files exist, because those have not been verified.
+        self._done: dict[BlobId, int] = {}
         self._locks: dict[BlobId, trio.Lock] = {}
 
     @classmethod
@@ -73,9 +96,10 @@ class InputTree:
         await store.disk.run(lambda: folder.mkdir(parents=True, exist_ok=True))
         return cls(store, blobs, checked, folder)
 
-    async def materialize(self, name: str) -> Path:
+    async def materialize(self, name: str, keeps_inode: bool = False) -> Path:
         """Return the path of the input file `name`, and extract the file first if necessary.
 
+        With `keeps_inode`, a placeholder is filled in place and not replaced by a link.
         Raises FileNotFoundError if the manifest does not list the name. Also raises StoreFull,
         OSError, and any error from fetching the pack.
         """
@@ -84,7 +108,7 @@ class InputTree:
             raise FileNotFoundError(
                 f"{name!r} is not among the job's input files: add it with --file"
             )
-        await self._ensure_extracted(self.manifest.packs[file.pack], file)
+        await self._ensure_extracted(self.manifest.packs[file.pack], file, not keeps_inode)
         return self.folder / name
 
     async def lay_out(self, place: Callable[[str], Path | None], *, fetch: bool) -> None:
@@ -121,29 +145,97 @@ class InputTree:
         if pack is not None:
             await self._ensure_extracted(pack, pack.files[0])
 
-    async def _ensure_extracted(self, pack: Pack, file: InputFile) -> None:
+    async def defer(self) -> None:
+        """Create a placeholder for each input file. Raises OSError."""
+        self.is_deferred = True
+        await self._store.disk.run(self._defer, self._own_files())
+
+    def _own_files(self) -> Iterator[InputFile]:
+        """Yield the input files except those of models, which are lent and not extracted."""
+        files = self.manifest.files.values()
+        return (file for file in files if not file.name.startswith(patterns.MODELS))
+
+    @property
+    def is_large(self) -> bool:
+        """True if the files are worth fetching on demand, although that slows down every `open`."""
+        return sum(file.size for file in self._own_files()) > DEFERRED_BYTES_MIN
+
+    async def _ensure_extracted(self, pack: Pack, file: InputFile, may_link: bool = True) -> None:
         """Extract a pack, unless it was already extracted and its file `file` is still in place."""
         async with self._locks.setdefault(pack.blob, trio.Lock()):
             if pack.blob in self._done and self._present(file):
                 return
-            size = 0 if pack.blob in self._done else sum(each.size for each in pack.files)
-            if size > self.room_bytes:
+            self._used_bytes -= self._done.pop(pack.blob, 0)
+            size = sum(each.size for each in pack.files)
+            while self.is_deferred and size <= self.room_bytes and self._done and self._lacks(size):
+                await self._evict(next(iter(self._done)))
+            # With placeholders, the room is exceeded only by the packs that are on their way.
+            if size + (0 if self.is_deferred else self._used_bytes) > self.room_bytes:
                 raise StoreFull(
                     self.folder,
                     size,
                     "the job's input files exceed its disk limit: see grid join --scratch",
                 )
-            path = await self._blobs.path(pack.blob, pack.size)
-            self.room_bytes -= size
+            self._used_bytes += size
             try:
-                await self._store.disk.run(_extract, self.folder, path, pack.files)
-            except OSError as error:
-                if is_full(error):
+                path = await self._blobs.path(pack.blob, pack.size)
+                files = self._link(path, pack) if self.links and may_link else pack.files
+                if files:
+                    await self._store.disk.run(self._extract, path, files)
+            except BaseException as error:
+                self._used_bytes -= size
+                if isinstance(error, OSError) and is_full(error):
                     raise StoreFull(
                         self.folder, pack.size, "the disk is full; free some space"
                     ) from None
                 raise
-            self._done.add(pack.blob)
+            self._done[pack.blob] = size
+
+    def _lacks(self, size: int) -> bool:
+        """Return True if files should be evicted before this many more bytes are extracted."""
+        store, wanted = self._store, 2 * size + limits.FREE_BYTES_MIN
+        return (
+            self._used_bytes + size > RESIDENT_SHARE * self.room_bytes
+            or store.pins.room_bytes(self._blobs.owner, store.quota_bytes) < size
+            or store.leave_free(wanted) < wanted
+        )
+
+    async def _evict(self, blob: BlobId) -> None:
+        """Turn a pack's files back into placeholders. A process that has one open keeps it."""
+        size = self._done.pop(blob)
+        # A caller that gets the lock first finds the pack missing, and extracts it again.
+        async with self._locks[blob]:
+            self._used_bytes -= size
+            if blob not in self._done:
+                await self._store.disk.run(self._defer, self.manifest.packs[blob].files)
+                self._store.unpin(self._blobs.owner, blob)
+
+    def _defer(self, files: Iterable[InputFile]) -> None:
+        with closing(Extractor(self.folder)) as extractor:
+            for file in files:
+                extractor.defer(file, self.manifest.packs[file.pack].size)
+
+    def _link(self, path: Path, pack: Pack) -> list[InputFile]:
+        """Link the first file if it is the whole pack, and return the files that need a copy.
+
+        This runs on the event loop, so that no other job changes the blob's time before the link
+        exists.
+        """
+        file = pack.files[0]
+        with suppress(OSError), closing(Extractor(self.folder)) as extractor:
+            is_whole = file.size == pack.size >= patterns.PACK_BYTES
+            if is_whole and self._store.restamp(pack.blob, mode_of(file), time_of(file)):
+                extractor.link(path, file)
+                return pack.files[1:]
+        return pack.files
+
+    def _extract(self, path: Path, files: Sequence[InputFile]) -> None:
+        with closing(Extractor(self.folder)) as extractor:
+            for file in files:
+                if self.is_deferred:
+                    fill(self.folder / file.name, path)
+                else:
+                    extractor.extract(path, file)
 
     def _present(self, file: InputFile) -> bool:
         """Return whether an extracted file is still in place, read-only and of the right size.
@@ -160,9 +252,3 @@ class InputTree:
             and status.st_size == file.size
             and not status.st_mode & 0o222
         )
-
-
-def _extract(folder: Path, path: Path, wanted: Sequence[InputFile]) -> None:
-    with closing(Extractor(folder)) as extractor, path.open("rb", buffering=0) as source:
-        for file in wanted:
-            extractor.extract(source.fileno(), file)

@@ -50,6 +50,12 @@ class Find(wire.Message, tag=3, frozen=True):
     path: str
 
 
+class Filled(wire.Message, tag=4, frozen=True):
+    """The answer to `Fill`, after which the paused call is looked at again."""
+
+    number: int
+
+
 class Hello(wire.Message, tag=20, frozen=True):
     """A report that the zygote is ready for orders."""
 
@@ -75,8 +81,16 @@ class Found(wire.Message, tag=23, frozen=True):
     present: tuple[bool, ...]
 
 
-Order: TypeAlias = Fork | Kill | Find
-Report: TypeAlias = Hello | Forked | Exited | Found
+class Fill(wire.Message, tag=24, frozen=True):
+    """A report that a process waits to open a placeholder. See `grid.storage.filling`."""
+
+    number: int
+    path: bytes
+    keeps_inode: bool
+
+
+Order: TypeAlias = Fork | Kill | Find | Filled
+Report: TypeAlias = Hello | Forked | Exited | Found | Fill
 order_decoder: msgpack.Decoder[Order] = msgpack.Decoder(Order)
 report_decoder: msgpack.Decoder[Report] = msgpack.Decoder(Report)
 

@@ -15,7 +15,7 @@ import sys
 import time
 import types
 
-from grid.api.folders import folder, outside_writes, unsent_hooks
+from grid.api.folders import folder, opens, outside_writes, unsent_hooks
 from grid.api.folders.private import Journal, Private
 from grid.api.pickling import exceptions, paths
 from grid.api.settings import process, standard
@@ -45,6 +45,7 @@ def start_child(channel: Channel) -> wire.Setup:
     # job.
     with contextlib.suppress(_locale.Error):  # type: ignore[attr-defined]
         _locale.setlocale(_locale.LC_CTYPE, "")
+    opens.watch(setup)
     if setup.base_snapshot:
         folder.begin(setup.code, setup.base_snapshot, setup.role == "worker")
         paths.set_code(setup.code)

@@ -14,9 +14,8 @@ in the time of a fork and shares the zygote's memory. The daemon's side is
 - When the daemon closes the control socket, all children are killed. On Linux, that includes
   orphans that have left their group. If the zygote itself is killed, the kernel or the daemon kills
   the children.
-- The zygote also records which files its workers open for appending (see `grid.platform.appends`).
-  A worker that opens such a file is paused until the zygote has recorded the file. The zygote must
-  therefore never block for long.
+- The zygote also watches which files its children open (see `open_monitor.py`). A child is paused
+  until the zygote has answered, so the zygote must never block for long.
 """
 
 from __future__ import annotations
@@ -34,9 +33,10 @@ from typing import NoReturn
 
 from grid.ipc import frames
 from grid.ipc.wire import RESERVED_BYTES
-from grid.platform import appends, files, processes
+from grid.platform import files, open_filter, processes
 from grid.worker.child import orders as control
 from grid.worker.child import stacks
+from grid.worker.child.open_monitor import OpenMonitor
 
 API_MODULES = ("calls", "context", "errors", "files", "refs")
 """The modules of `grid.api` that scripts and tasks are likely to import."""
@@ -96,7 +96,7 @@ class Zygote:
         self._unreported: dict[int, control.Exited] = {}
         """The exits of such children, by pid, while their descendants are being killed."""
         self._poll = select.poll()
-        self._appends = appends.AppendMonitor(self._poll)
+        self._opens = OpenMonitor(self._poll, self._children, self._report)
 
     def run(self) -> Callable[[], int] | None:
         """Execute orders until the daemon disconnects, and then return None.
@@ -114,7 +114,7 @@ class Zygote:
         self._report(control.Hello())
         while True:
             for fd, events in poll.poll():
-                if self._appends.handle(fd, events):
+                if self._opens.handle(fd, events):
                     continue
                 if fd == wake_read.fileno():
                     with contextlib.suppress(BlockingIOError):
@@ -130,7 +130,7 @@ class Zygote:
                     # their numbers for other files. Detach the socket objects, so that their
                     # finalizers don't close those files.
                     if child_main is not None:
-                        for own in (self._control, wake_read, wake_write, self._appends.socket):
+                        for own in (self._control, wake_read, wake_write, self._opens.socket):
                             own.detach()
                         return child_main
 
@@ -162,6 +162,9 @@ class Zygote:
             found = (shutil.which(name, path=order.path) for name in order.programs)
             self._report(control.Found(tuple(map(bool, found))))
             return None
+        if isinstance(order, control.Filled):
+            self._opens.filled(order.number)
+            return None
         if isinstance(order, control.Kill):
             pid = self._pids.get(order.child)
             # The child has not been reaped yet, so its process id can't have been reused.
@@ -176,7 +179,7 @@ class Zygote:
             self._report(control.Forked(order.child, 0, f"can't fork: {error.strerror}"))
             pid = -1
         if pid == 0:
-            own = {"appends": self._appends.connection} if order.role == "worker" else {}
+            own = {"opens": self._opens.connection}
             return enter_child(order, dict(zip(order.fds, fds, strict=True)) | own, self.pid)
         for fd in fds:
             os.close(fd)
@@ -266,6 +269,7 @@ def enter_child(order: control.Fork, fds: dict[str, int], parent: int) -> Callab
         processes.set_mark(os.getpid())
     if order.memory_bytes_max:
         processes.limit_allocations(order.memory_bytes_max + RESERVED_BYTES)
+    open_filter.connect(kept["opens"])
     gc.enable()
     if order.role == "driver":
         from grid.worker.child import driver
@@ -273,7 +277,6 @@ def enter_child(order: control.Fork, fds: dict[str, int], parent: int) -> Callab
         return lambda: driver.main(socket.socket(fileno=kept["channel"]))
     from grid.worker.child import worker as child
 
-    appends.connect(kept["appends"])
     return lambda: child.main(socket.socket(fileno=kept["channel"]), kept["progress"])
 
 
@@ -285,7 +288,7 @@ def _arrange_descriptors(fds: dict[str, int]) -> dict[str, int]:
     null = os.open(os.devnull, os.O_RDWR)
     # Copy them to high numbers first, so that none is overwritten before it has been moved.
     floor = 16 + max([null, *fds.values()])
-    kept = [name for name in ("channel", "progress", "appends", "stack") if name in fds]
+    kept = [name for name in ("channel", "progress", "opens", "stack") if name in fds]
     places = [
         fds.get("stdin", null),
         fds.get("stdout", null),

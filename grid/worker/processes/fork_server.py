@@ -113,6 +113,8 @@ class ForkServer:
         """
         self.sandbox_spec: SandboxSpec | None = None
         self.sandbox_info: wire.SandboxInfo | None = None
+        self.on_fill: Callable[[orders.Fill], None] = lambda report: None
+        """Called when a child waits for a placeholder's content. Answer with `send`."""
 
     @classmethod
     def start(cls, environment: Environment, sandbox_spec: SandboxSpec | None = None) -> ForkServer:
@@ -267,8 +269,12 @@ class ForkServer:
         if self.sandbox_spec is not None and number in self._on_exit:
             self._kills_due_s.setdefault(number, trio.current_time() + KILL_S_MAX)
             self._waiting.cancel()
+        self.send(orders.Kill(number))
+
+    def send(self, order: orders.Kill | orders.Filled) -> None:
+        """Send an order that has no answer."""
         try:
-            orders.send_order(self._socket, orders.Kill(number), [])
+            orders.send_order(self._socket, order, [])
         except BlockingIOError:
             # The zygote has stopped reading orders. Killing it kills its children too.
             self._kill_zygote()
@@ -327,6 +333,8 @@ class ForkServer:
     def _handle(self, report: orders.Report) -> None:
         if isinstance(report, orders.Hello):
             self.ready.set()
+        elif isinstance(report, orders.Fill):
+            self.on_fill(report)
         elif isinstance(report, orders.Found):
             self._present = report.present
             self._found.set()

@@ -19,7 +19,7 @@ import shlex
 import shutil
 import signal
 import socket
-from collections.abc import AsyncIterator, Callable, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from dataclasses import replace
 from pathlib import Path
 from typing import Final
@@ -31,6 +31,7 @@ from dht.supervision import Overseer, contained
 from grid.ipc import wire
 from grid.platform import capacity, executables, nvidia, resources
 from grid.storage import trees
+from grid.worker.child import orders
 from grid.worker.processes import bytecode
 from grid.worker.processes.channel import ChildGone, shared_cell
 from grid.worker.processes.environment import Environment
@@ -59,6 +60,8 @@ kills the largest child, because the kernel might otherwise kill the daemon.
 """
 RELIEF_S: Final = 1.0
 """The pause between two kills for lack of memory, which lets the first one take effect."""
+FILLS_MAX: Final = 1 << 14
+"""The limit on a job's threads that wait for placeholders. Beyond it, its processes are killed."""
 
 
 class WorkerPool:
@@ -259,6 +262,9 @@ class JobProcesses:
         """A callback that ends the job's idle workers to free this many bytes. It returns True if
         they held enough.
         """
+        self.fill: Callable[[Path, bool], Awaitable[None]] | None = None
+        """A callback that fills a placeholder, or closes the workspace (see `Filler.fill`)."""
+        self._fills = 0
         self._exceeded = ""
         self._watch = (
             Watch(sandbox_spec.limits, self, sandbox_spec.folder, lambda size: self.free_idle(size))
@@ -304,6 +310,7 @@ class JobProcesses:
             # data in memory.
             self.free_idle = lambda size: False
             self.on_exceeded = lambda error: None
+            self.fill = None
             self._watching.cancel()
             self._pool.forget(self)
             self._closed.set()
@@ -408,9 +415,22 @@ class JobProcesses:
     async def _confined(self, server: ForkServer) -> ForkServer:
         """Wait until the server is ready, and apply the kernel's resource limits to it."""
         await server.wait_ready()
+        server.on_fill = functools.partial(self._on_fill, server)
         if self._watch is not None:
             await self._watch.confine()
         return server
+
+    def _on_fill(self, server: ForkServer, report: orders.Fill) -> None:
+        async def answer(fill: Callable[[Path, bool], Awaitable[None]]) -> None:
+            await fill(Path(os.fsdecode(report.path)), report.keeps_inode)
+            self._fills -= 1
+            server.send(orders.Filled(report.number))
+
+        self._fills += 1
+        if self._nursery and self.fill and self._fills <= FILLS_MAX and not self._closing.is_set():
+            self._nursery.start_soon(answer, self.fill)
+        else:
+            server.close()
 
     async def _start(
         self,

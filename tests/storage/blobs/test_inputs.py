@@ -28,6 +28,8 @@ HEX = blob_id(b"").hex()
 class Packs:
     """Serves packs (blobs that hold input files) from the store, and records each request."""
 
+    owner = "job"
+
     def __init__(self, store: BlobStore) -> None:
         self.store = store
         self.asked: list[bytes] = []

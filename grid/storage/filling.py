@@ -1,0 +1,101 @@
+"""Fills the placeholders that a job's processes on this machine want to open.
+
+The fork server names each such file (see `grid.worker.child.open_monitor`). It is one of two kinds:
+
+- A shared input file, which `InputTree` provides.
+- A file in one process's own copy of the job's folder. That folder belongs to the job, which may
+  replace any part of the path at any moment. The file is therefore linked into the peer's private
+  folder first. Writing through that link also keeps inotify from reporting a change to the process.
+
+A failure is never passed to the waiting call. A task could catch the error and go on without the
+file, although it would have read the file on the user's machine.
+"""
+
+from __future__ import annotations
+
+import os
+import stat
+import weakref
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+import trio
+
+from grid.ipc import placeholders
+from grid.protocol.errors import BlobLostError, RefusedError
+from grid.protocol.job import BlobRef
+from grid.storage import trees
+from grid.storage.blobs import extract
+from grid.storage.blobs.blob import StoreFull
+from grid.storage.job_blobs import JobData
+
+PAUSES_S: Final = (0.0, 2.0, 8.0, 30.0)
+"""The pauses between attempts to fetch a blob. While a job moves to another machine, its blobs may
+be hard to find, and a lost one has to be computed again.
+"""
+FILLS_MAX: Final = 16
+"""The number of files that are fetched and filled at once for one job."""
+
+
+class Filler:
+    """Fills the placeholders below a workspace's `folder`. `running` lists the job's tasks here."""
+
+    def __init__(
+        self, data: JobData, folder: Path, running: Callable[[], Sequence[tuple[int, ...]]]
+    ) -> None:
+        self._data, self._folder, self._running = data, folder.resolve(), running
+        self._turns = trio.CapacityLimiter(FILLS_MAX)
+        self._locks = weakref.WeakValueDictionary[int, trio.Lock]()
+
+    async def fill(self, path: Path, keeps_inode: bool) -> None:
+        """Give the file at `path` its content. Raises PeerError, StoreFull or OSError.
+
+        With `keeps_inode`, a shared file is not replaced by a link. Programs such as `cp` refuse a
+        file whose inode has changed between their `stat` and their `open`.
+        """
+        if not path.is_relative_to(self._folder) or ".." in path.parts:
+            raise RefusedError(f"{str(path)[:200]!a} is not one of the job's files")
+        for pause_s in PAUSES_S:
+            try:
+                return await self._fill(path.relative_to(self._folder), keeps_inode)
+            except BlobLostError as error:
+                if isinstance(error.__cause__, StoreFull):
+                    raise
+            await trio.sleep(pause_s)
+        return await self._fill(path.relative_to(self._folder), keeps_inode)
+
+    async def _fill(self, path: Path, keeps_inode: bool) -> None:
+        inputs, exchange = self._data.inputs, self._data.exchange
+        assert exchange is not None
+        async with self._turns:
+            if inputs is not None and path.parts[0] == inputs.folder.name:
+                # A placeholder that has just been replaced has no name in the manifest.
+                if (name := "/".join(path.parts[1:])) in inputs.manifest.files:
+                    await inputs.materialize(name, keeps_inode)
+                return
+            link = exchange.private_path()
+            try:
+                # If the file has been renamed, the fork server looks at the call's path again.
+                with suppress(FileNotFoundError):
+                    with trees.opened(self._folder, "/".join(path.parts[:-1])) as parent:
+                        os.link(path.name, link, src_dir_fd=parent, follow_symlinks=False)
+                    if stat.S_ISREG((status := link.lstat()).st_mode):
+                        async with self._locks.setdefault(status.st_ino, trio.Lock()):
+                            await self._copy_into(link)
+            finally:
+                link.unlink(missing_ok=True)
+
+    async def _copy_into(self, link: Path) -> None:
+        data = self._data
+        if (content := placeholders.content_of(str(link))) is None:
+            return
+        try:
+            async with data.briefly(BlobRef(content.blob, content.blob_size)) as source:
+                await data.store.disk.run(extract.fill, link, source)
+        except BlobLostError:
+            # Any task here can tell the leader that a task's file may have to be made again.
+            task = next(((run[0], run[1]) for run in self._running()), None)
+            await data.recover(task, content.blob)
+            raise
