@@ -44,7 +44,16 @@ def advice_after_a_kill(peers: list[Peer], code: str, task: str, script: str) ->
     until(lambda: all(len(peer.status()["peers"]) == 3 for peer in peers), "the peers meet")
     gate = Gate(leader.home.parent / "gate")
     job = leader.detached(GATE + JOB.format(task=task, script=script), *gate.options)
+
+    def has_a_traced_task() -> bool:
+        with Client.open(second.home) as client:
+            lanes = TraceReader(job).read(client).lanes
+        return any(function.tasks for each in lanes for function in each.lane.functions)
+
     until(lambda: any(stage["done"] for stage in second.show(job)["stages"]), "a task ends")
+    # The part of the trace that the leader has not passed on dies with it. A slow task is named
+    # only if the trace has another task with which to compare it.
+    until(has_a_traced_task, "a finished task is in the second peer's trace")
     leader.kill()
 
     def named() -> Any:
