@@ -13,6 +13,8 @@ import trio
 from hypothesis import given
 from hypothesis import strategies as st
 
+from grid.ipc import placeholders
+from grid.ipc.patterns import PACK_BYTES
 from grid.storage.blobs import extract
 from grid.storage.blobs.blob import BlobId, BlobUnavailable, StoreFull, blob_id
 from grid.storage.blobs.inputs import InputTree
@@ -362,3 +364,56 @@ async def test_manifest_that_makes_much_of_few_bytes_meets_the_jobs_limit(job: J
     with pytest.raises(StoreFull, match="--scratch"):
         await tree.materialize("second")
     assert list(job.extracted()) == ["first"]
+
+
+async def large_tree(job: Job, count: int) -> InputTree:
+    """Return a tree of placeholders for files that are each a whole pack."""
+    for number in range(count):
+        await job.pack(**{f"scans/{number}": bytes_of(PACK_BYTES, number)})
+    tree = await job.open()
+    if not placeholders.can_exist_in(tree.folder):
+        pytest.skip("the file system has no extended attributes")
+    tree.links = True
+    await tree.defer()
+    return tree
+
+
+async def test_a_large_file_is_on_the_disk_once_and_is_not_hashed_again(
+    job: Job, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    tree = await large_tree(job, 2)
+    blob = tree.manifest.files["scans/0"].pack
+    path = await tree.materialize("scans/0")
+    monkeypatch.delattr("grid.storage.blobs.disk.hash_file")
+    assert path.samefile(await job.store.path(blob))
+    assert job.packs.asked == [blob]
+    assert placeholders.content_of(str(tree.folder / "scans/1")) is not None
+
+
+async def test_equal_files_keep_their_own_times(job: Job, tmp_path: Path) -> None:
+    await job.pack(scan=bytes_of(PACK_BYTES, 0))
+    paths = []
+    for seconds in 1000, 2000:
+        job.rows[0][4:], job.folder = [[0o644, seconds]], tmp_path / str(seconds)
+        tree = await job.open()
+        tree.links = True
+        paths.append(await tree.materialize("scan"))
+    assert [path.stat().st_mtime for path in paths] == [1000, 2000]
+
+
+async def test_a_placeholder_can_be_filled_in_place(job: Job) -> None:
+    tree = await large_tree(job, 1)
+    before = (tree.folder / "scans/0").stat()
+    path = await tree.materialize("scans/0", keeps_inode=True)
+    after = path.stat()
+    assert (after.st_ino, after.st_mode, after.st_mtime) == (before[1], before[0], before.st_mtime)
+    assert (path.read_bytes(), placeholders.content_of(str(path))) == (job.files["scans/0"], None)
+
+
+async def test_more_files_are_read_than_there_is_room_for(job: Job) -> None:
+    tree = await large_tree(job, 12)
+    tree.room_bytes = 8 * PACK_BYTES
+    for name in [*job.files, "scans/0"]:
+        assert (await tree.materialize(name)).read_bytes() == job.files[name]
+    here = [name for name in job.files if not placeholders.content_of(str(tree.folder / name))]
+    assert here == ["scans/0", "scans/11"]
