@@ -37,7 +37,7 @@ from grid.api.remote_files import fs
 from grid.api.remote_files.extents import IN_CATALOGUE, Extent, ExtentReader, cut, materialize
 from grid.api.session.current import attached, current
 from grid.api.session.session import Session
-from grid.ipc import placeholders, wire
+from grid.ipc import wire
 from grid.ipc.patterns import (
     PACK_BYTES,
     STDLIB,
@@ -173,7 +173,7 @@ class File(pathlib.PosixPath):
             self._blob
             and self.size >= PACK_BYTES
             and _only_reads(mode)
-            and (not os.path.exists(str(self)) or placeholders.content_of(str(self)))
+            and not os.path.exists(str(self))
         ):
             return self.part().open(mode, *args, **kwargs)
         return super().open(mode, *args, **kwargs)

@@ -22,7 +22,6 @@ Formats:
 - `segment_hints.py` records how an earlier run of a script divided its tasks into such batches.
 - `ranges.py` stores sets of task numbers as ranges.
 - `patterns.py` names and finds a job's input files.
-- `placeholders.py` marks files whose content is still in a blob.
 - `script_header.py` reads a script's `# /// script` comment. `units.py` parses sizes and durations.
 - `reuse/book.py` describes an earlier job to one that reuses its results.
 - `watching/task_notes.py` makes the note that names a task in its error.

@@ -267,7 +267,7 @@ class Setup(ToChild, tag=1, frozen=True):
     reuse: str = ""
     """The path of the book of a job with `--reuse` (see `grid.ipc.reuse.book`), or ""."""
     fills_placeholders: bool = False
-    """True if the child may create placeholders (see `grid.ipc.placeholders`)."""
+    """True if the child may create placeholders (see `grid.platform.placeholders`)."""
     defers_inputs: bool = False
     """True if the job's input files begin as placeholders."""
 

@@ -18,7 +18,9 @@ daemon.
 - `memory.py` creates and shares in-memory files.
 - `notifications.py` watches folders for changes.
 - `nvidia.py` asks NVIDIA's driver about the GPUs.
-- `open_filter.py` pauses the calls by which C code and other programs open files.
+- `open_filter.py` pauses the calls by which C code and other programs open files, and
+  `open_monitor.py` answers them.
+- `placeholders.py` marks files whose content has not been fetched yet.
 - `priority.py` lowers a process's CPU and disk priority.
 - `processes.py` inspects this process and controls its children.
 - `proxies.py` reads the variables that name this machine's proxies and certificates.

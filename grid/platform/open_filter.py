@@ -7,12 +7,13 @@ such calls through seccomp user notification (see seccomp_unotify(2)). The grid 
   After `echo done > log.txt`, it must replace them. Both commands leave the same file and cause the
   same inotify events, and only the flags of the call differ. The *narrow* filter, which every
   worker has, therefore matches `open` with O_APPEND and O_CREAT.
-- A placeholder must be filled before anything reads it (see `grid.ipc.placeholders`). The *wide*
-  filter matches every call that reaches a file's content by its path. Each then takes a round trip
-  to another process, so a process gets this filter only when it gets its first placeholder.
+- A placeholder must be filled before anything reads it (see `grid.platform.placeholders`). The
+  *wide* filter matches every call that reaches a file's content by its path. Each then takes a
+  round trip to another process, so a process gets this filter only when it gets its first
+  placeholder.
 
 A process installs a filter, which its threads and all programs that it starts inherit. It passes
-the filter's listener, a file descriptor, to the fork server (`grid.worker.child.open_monitor`). The
+the filter's listener, a file descriptor, to the fork server (`grid.platform.open_monitor`). The
 process can't listen itself, because C code may hold the GIL while it opens a file, and no Python
 thread could then answer. The listening process must also be an ancestor of the caller, because it
 reads the path from the caller's memory, which many systems allow only to ancestors.

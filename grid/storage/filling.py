@@ -1,6 +1,6 @@
 """Fills the placeholders that a job's processes on this machine want to open.
 
-The fork server names each such file (see `grid.worker.child.open_monitor`). It is one of two kinds:
+The fork server names each such file (see `grid.platform.open_monitor`). It is one of two kinds:
 
 - A shared input file, which `InputTree` provides.
 - A file in one process's own copy of the job's folder. That folder belongs to the job, which may
@@ -23,7 +23,7 @@ from typing import Final
 
 import trio
 
-from grid.ipc import placeholders
+from grid.platform import placeholders
 from grid.protocol.errors import BlobLostError, RefusedError
 from grid.protocol.job import BlobRef
 from grid.storage import trees

@@ -29,9 +29,9 @@ import trio
 
 from dht.core.identity import PeerId
 from dht.supervision import Nursery
-from grid.ipc import patterns, placeholders, secrets, wire
+from grid.ipc import patterns, secrets, wire
 from grid.ipc.reuse import book
-from grid.platform import executables, open_filter
+from grid.platform import executables, open_filter, placeholders
 from grid.protocol import features
 from grid.protocol.errors import PeerError, RefusedError, in_one_line
 from grid.protocol.job import JobId, JobSpec, first_leader
@@ -530,7 +530,8 @@ async def fetch_segment(data: JobData, held: HeldSegment) -> None:
         if held.body is None:
             path = await data.path(held.blob, held.segment.size, held.holders)
             held.body = payloads.whole_file(str(await data.lend(path)), owned=False)
-        if data.inputs is not None:
+        # A segment may name hundreds of files, of which this peer's tasks open only a few.
+        if data.inputs is not None and not data.inputs.is_deferred:
             for ref in held.segment.refs:
                 await data.inputs.prefetch(ref)
     # Logging the error is enough. This peer drops tasks whose arguments are missing, and the leader

@@ -36,8 +36,7 @@ from typing import Any, Final, NamedTuple, TypeAlias
 from grid.api.channel import requests
 from grid.api.errors import GridError
 from grid.api.folders import sqlite_wal
-from grid.ipc import placeholders
-from grid.platform import open_filter
+from grid.platform import open_filter, placeholders
 from grid.platform.files import open_files
 
 WHOLE, APPENDED, EDIT, FOLDER, LINK, REMOVED, DEFERRED = range(7)

@@ -8,8 +8,8 @@ files. If that list is long, it is stored in blobs too (`grid.protocol.listing`)
 can't be stored, the job's error says how many and why.
 
 A task's large file never comes here unless the script opens it. It is a blob on the task's machine
-and on one more, and the script's folder has only a placeholder (`grid.ipc.placeholders`). The list
-names that blob, and the placeholder is not read.
+and on one more, and the script's folder has only a placeholder (`grid.platform.placeholders`). The
+list names that blob, and the placeholder is not read.
 
 Other processes of the job may still be running, and could replace a folder with a symbolic link.
 The folders are therefore read only through `grid.storage.trees`, which follows no links.
@@ -27,7 +27,8 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 import trio
 
-from grid.ipc import frames, placeholders
+from grid.ipc import frames
+from grid.platform import placeholders
 from grid.protocol import codec, listing
 from grid.protocol.errors import PeerError, in_one_line
 from grid.protocol.job import BlobRef, OutputFile

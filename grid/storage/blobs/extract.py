@@ -19,7 +19,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from itertools import count
 from pathlib import Path
 
-from grid.ipc import placeholders
+from grid.platform import placeholders
 from grid.platform.files import copy_some
 from grid.storage.blobs.disk import FILE_MODE
 from grid.storage.blobs.manifest import InputFile
@@ -130,7 +130,7 @@ def fill(path: Path, source: Path) -> None:
                     _copy(blob.fileno(), target, content.offset, status.st_size)
             finally:
                 os.utime(target, ns=(status.st_atime_ns, status.st_mtime_ns))
-            os.removexattr(target, placeholders.ATTRIBUTE)
+            placeholders.unmark(target)
 
 
 def _copy(source: int, target: int, offset: int, size: int) -> None:

@@ -8,8 +8,8 @@ first opens an input file, `InputTree` fetches the pack and extracts it into the
   later request for the file costs one `stat` call.
 - In a sandbox, a large file is a hard link to its pack, so the disk holds it once.
 - If the inputs are large and the system allows it, every file begins as a placeholder (see
-  `grid.ipc.placeholders`). When room runs short, the oldest files become placeholders again, so a
-  machine can work through more data than its disk holds.
+  `grid.platform.placeholders`). When room runs short, the oldest files become placeholders again,
+  so a machine can work through more data than its disk holds.
 - A pack is always extracted whole, because its other files are likely to be needed next. Only one
   caller at a time extracts a given pack.
 - A job cannot cause writes outside the folder: `manifest.py` validates the file names, and
@@ -36,8 +36,6 @@ from grid.storage.blobs.extract import Extractor, fill, mode_of, time_of
 from grid.storage.blobs.manifest import InputFile, Manifest, Pack
 from grid.storage.blobs.store import BlobStore
 
-DEFERRED_BYTES_MIN: Final = 64 << 20
-"""Input files are fetched on demand if they total more than this."""
 RESIDENT_SHARE: Final = 0.25
 """The share of a job's room that extracted files may take if they can be fetched again. The rest is
 for the copies that this machine keeps for others, and for the job's output.
@@ -158,7 +156,7 @@ class InputTree:
     @property
     def is_large(self) -> bool:
         """True if the files are worth fetching on demand, although that slows down every `open`."""
-        return sum(file.size for file in self._own_files()) > DEFERRED_BYTES_MIN
+        return sum(file.size for file in self._own_files()) > patterns.SMALL_INPUTS_BYTES_MAX
 
     async def _ensure_extracted(self, pack: Pack, file: InputFile, may_link: bool = True) -> None:
         """Extract a pack, unless it was already extracted and its file `file` is still in place."""

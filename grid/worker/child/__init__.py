@@ -9,7 +9,6 @@ Starting a process:
 
 - `bootstrap.py` is the zygote's entry point, and sets up imports.
 - `zygote.py` forks and kills processes, following the messages in `orders.py`.
-- `open_monitor.py` lets the zygote see appends, and hold back the opening of placeholders.
 - `start.py` sets up each new process, which then runs `driver.py` or `worker.py`.
 - `import_path.py` puts the folders of the user's own code on `sys.path`.
 - `stacks.py` lets the daemon ask where the process's threads are.

@@ -14,8 +14,8 @@ in the time of a fork and shares the zygote's memory. The daemon's side is
 - When the daemon closes the control socket, all children are killed. On Linux, that includes
   orphans that have left their group. If the zygote itself is killed, the kernel or the daemon kills
   the children.
-- The zygote also watches which files its children open (see `open_monitor.py`). A child is paused
-  until the zygote has answered, so the zygote must never block for long.
+- The zygote also watches which files its children open (see `grid.platform.open_monitor`). A child
+  is paused until the zygote has answered, so the zygote must never block for long.
 """
 
 from __future__ import annotations
@@ -34,9 +34,9 @@ from typing import NoReturn
 from grid.ipc import frames
 from grid.ipc.wire import RESERVED_BYTES
 from grid.platform import files, open_filter, processes
+from grid.platform.open_monitor import OpenMonitor
 from grid.worker.child import orders as control
 from grid.worker.child import stacks
-from grid.worker.child.open_monitor import OpenMonitor
 
 API_MODULES = ("calls", "context", "errors", "files", "refs")
 """The modules of `grid.api` that scripts and tasks are likely to import."""
@@ -96,7 +96,9 @@ class Zygote:
         self._unreported: dict[int, control.Exited] = {}
         """The exits of such children, by pid, while their descendants are being killed."""
         self._poll = select.poll()
-        self._opens = OpenMonitor(self._poll, self._children, self._report)
+        self._opens = OpenMonitor(
+            self._poll, self._children, lambda *fill: self._report(control.Fill(*fill))
+        )
 
     def run(self) -> Callable[[], int] | None:
         """Execute orders until the daemon disconnects, and then return None.

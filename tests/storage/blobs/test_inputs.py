@@ -13,8 +13,8 @@ import trio
 from hypothesis import given
 from hypothesis import strategies as st
 
-from grid.ipc import placeholders
 from grid.ipc.patterns import PACK_BYTES
+from grid.platform import placeholders
 from grid.storage.blobs import extract
 from grid.storage.blobs.blob import BlobId, BlobUnavailable, StoreFull, blob_id
 from grid.storage.blobs.inputs import InputTree

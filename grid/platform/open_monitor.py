@@ -20,10 +20,8 @@ import stat
 from collections.abc import Callable, Container
 from typing import Final, NamedTuple
 
-from grid.ipc import placeholders
-from grid.platform import open_filter, processes
+from grid.platform import open_filter, placeholders, processes
 from grid.platform.open_filter import APPENDING, PATH_BYTES_MAX, PausedCall
-from grid.worker.child import orders
 
 FILLS_PER_CALL_MAX: Final = 100
 """A call fails if its file is still a placeholder after this many answers from the daemon. It
@@ -43,12 +41,15 @@ class _Watched(NamedTuple):
 
 
 class OpenMonitor:
-    """Handles the paused calls of the fork server's children, whose ids are in `children`."""
+    """Handles the paused calls of the fork server's children, whose ids are in `children`.
+
+    `ask` sends the daemon a number, a placeholder's path, and True if the file must keep its inode.
+    """
 
     def __init__(
-        self, poll: select.poll, children: Container[int], report: Callable[[orders.Report], None]
+        self, poll: select.poll, children: Container[int], ask: Callable[[int, bytes, bool], None]
     ) -> None:
-        self._poll, self._children, self._report = poll, children, report
+        self._poll, self._children, self._ask = poll, children, ask
         self._listeners: dict[int, _Watched] = {}
         """The listeners, each of which stays open until all users of its filter have ended."""
         self._waiting: dict[int, tuple[PausedCall, _Watched, int]] = {}
@@ -76,7 +77,7 @@ class OpenMonitor:
         return True
 
     def filled(self, number: int) -> None:
-        """Look again at the call for which `orders.Fill` with this number was sent."""
+        """Look again at the call for which the daemon was asked under this number."""
         with contextlib.suppress(OSError):
             self._answer(*self._waiting.pop(number))
 
@@ -126,7 +127,7 @@ class OpenMonitor:
             self._asked += 1
             self._waiting[self._asked] = call, watched, fills + 1
             is_python = os.path.samefile(f"/proc/{call.pid}/exe", "/proc/self/exe")
-            self._report(orders.Fill(self._asked, os.fsencode(missing), not is_python))
+            self._ask(self._asked, os.fsencode(missing), not is_python)
         return None
 
 
@@ -170,7 +171,7 @@ def _open(call: PausedCall, path: str, inputs: str) -> str:
         elif flags & os.O_TRUNC and not flags & os.O_PATH:
             # The old content is not needed.
             os.truncate(file, 0)
-            os.removexattr(file, placeholders.ATTRIBUTE)
+            placeholders.unmark(file)
             call.resume()
         else:
             return real

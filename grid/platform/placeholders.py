@@ -36,6 +36,11 @@ def mark(file: int, content: Content, size: int) -> None:
     os.ftruncate(file, size)
 
 
+def unmark(file: int | str) -> None:
+    """Turn a placeholder into an ordinary file, once it has its content. Raises OSError."""
+    os.removexattr(file, ATTRIBUTE)
+
+
 def create(path: str, content: Content, size: int, mode: int) -> None:
     """Create a placeholder with these permissions at an unused path. Raises OSError."""
     file = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
