@@ -3,7 +3,7 @@
 A worker receives tasks in bundles (`wire.Run` messages). A message per task would be too slow. The
 results of consecutive tasks are therefore pickled together into a segment and sent in one
 `wire.Done`. A failure is sent alone, in a `wire.Failed`. Files that a task wrote and text that it
-printed are attached to its result.
+printed are attached to its result. Large files stay on this machine, and are only named there.
 
 - Each task is reported exactly once, in order. The bundle's last message is marked `final`.
 - Results are sent when `FLUSH_NS` has passed or `FLUSH_BYTES` have accumulated.
@@ -21,6 +21,7 @@ import threading
 import time
 import traceback
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from types import TracebackType
 from typing import Any, Final
@@ -67,6 +68,10 @@ STORED_BYTES_MIN: Final = 4 << 20
 """The size from which a result stays on this machine, if `Reporter.stores` is set. A smaller result
 reaches the leader in a few milliseconds, and the caller then needn't ask for it.
 """
+FILE_BYTES_MIN: Final = 1 << 20
+"""A task's file of at least this size stays on this machine, and the result only names its blob."""
+OUTPUTS: Final = "outputs"
+"""The name of that feature in `grid.protocol.features`."""
 COPY_BYTES_PER_NS: Final = 0.1
 """The assumed speed of copying a result, which is that of a gigabit network."""
 TINY_MAX: Final = 1 << 14
@@ -231,9 +236,38 @@ class Reporter:
         # The lock keeps the clock thread out between taking the changes and attaching them.
         # Otherwise that thread could find no changes, and send the result without its files.
         with self._lock:
-            files = [*self._folder.take(), *self._take_outside(index)]
+            self._folder.store_file = partial(self._store_file, max(index, self._lo))
+            try:
+                files = [*self._folder.take(), *self._take_outside(index)]
+            finally:
+                self._folder.store_file = lambda path, size: None
             self._attach(index, files)
         return bool(files)
+
+    def _store_file(self, index: int, path: str, size: int) -> tuple[str, int] | None:
+        """Store a file of task `index` as a blob on this machine, and return its hash and size.
+
+        Return None if the file must travel inside the result. That is so if it is small, if the
+        leader compares results, or if one of the job's machines could not read such a result.
+        """
+        if size < FILE_BYTES_MIN or self._session.setup.verify:
+            return None
+        requests = self._session.requests
+        spooled = requests.spool_path()
+        try:
+            requests.need(OUTPUTS)
+            # Opening the file fills it if it is a placeholder that the task has only renamed.
+            with open(path, "rb"):
+                try:
+                    os.link(path, spooled)
+                except OSError:
+                    changes.copy(path, spooled, linked=False)
+            size = os.stat(spooled).st_size
+            return requests.ask(partial(wire.Put, path=spooled, file_of=index)).text, size
+        except (GridError, OSError):
+            with contextlib.suppress(OSError):
+                os.unlink(spooled)
+            return None
 
     def _take_outside(self, index: int) -> list[Change]:
         return outside_writes.current.take()
