@@ -11,6 +11,7 @@ import sys
 PROGRAMS = {
     "rivals": "benchmarks.rivals.program",
     "files": "benchmarks.files",
+    "many-files": "benchmarks.many_files",
     "limits": "benchmarks.limits",
     "scale": "benchmarks.scale",
     "shapes": "benchmarks.shapes",

@@ -217,7 +217,7 @@ def run(root: Path, options: argparse.Namespace, stack: contextlib.ExitStack) ->
             require(read() == total, f"the sum by {name}")
     with timed("write and rename 100 times under a reader"):
         rename_under_a_reader(100)
-    damaged = corrupt([home for home, _ in peers.values()], set(hashes.values()))
+    damaged = corrupt([home for home, _ in peers.values()], {info.blob for info in fs.ls("data")})
     corrupted_s = time.monotonic()
     repaired(lambda: whole(damaged), f"{len(damaged)} corrupted chunks found and repaired")
     killed_s = time.monotonic()

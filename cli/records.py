@@ -413,7 +413,9 @@ class Entry(Struct):
     holders: list[str] | Later = UNSET
     """The ids of those machines."""
     blake3: str | Later = UNSET
-    """The BLAKE3 hash of the file's content."""
+    """The BLAKE3 hash of the file's content. It is absent if the file is in a pack that has no
+    reachable copy.
+    """
 
 
 class Entries(Struct):

@@ -13,6 +13,7 @@ from contextlib import suppress
 from typing import Annotated
 
 import typer
+from msgspec import UNSET
 
 from cli.display.console import console
 from cli.display.text import clean, format_age, listed, table
@@ -146,7 +147,13 @@ def _entry(info: fs.Info) -> Entry:
     if info.is_dir:
         return Entry(info.url, "directory", info.size)
     return Entry(
-        info.url, "file", info.size, info.modified_s, info.copies, [*info.holders], info.blob
+        info.url,
+        "file",
+        info.size,
+        info.modified_s,
+        info.copies,
+        [*info.holders],
+        info.digest() or UNSET,
     )
 
 

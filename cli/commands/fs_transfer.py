@@ -11,40 +11,58 @@ import os
 import posixpath
 import shutil
 import sys
+import time
 from collections.abc import Iterator
 from concurrent.futures import CancelledError, ThreadPoolExecutor
+from contextlib import closing, suppress
 from pathlib import Path
 from typing import IO, Annotated
 
 import typer
+from blake3 import blake3
 from msgspec import UNSET, UnsetType
 
 from cli.commands.fs import NoClobber, Urls, is_folder, matches, name_unreachable, remote
 from cli.destination import written_whole
 from cli.display.console import console
+from cli.display.text import clean
 from cli.errors import UsageError
 from cli.options import Debug, Json
 from cli.records import Transferred
 from grid.api.remote_files import fs
 from grid.ipc.phrases import bar, format_size, plural
+from grid.packing.hash_cache import FileState, HashCache
 from grid.peer.home import Home
+from grid.storage.blobs.blob import blob_id
 
 COPIES = 3
 """The number of copies that a file gets if enough machines are within reach."""
 READ_BYTES = 4 << 20
+DRAW_S = 0.1
+"""The shortest time between two updates of the progress bar."""
 GETS_AT_ONCE = 4
 """The number of parallel downloads. Running several at once hides the latency of small files."""
+PACKED_FROM = 1_000
+"""The number of files from which `put` stores the small ones in packs. Fewer files remain blobs of
+their own, which every release can read, and whose space is freed as soon as each is removed.
+"""
+UNPACKED_MAX = 200_000
+"""About this many files fit into grid:// without packs."""
 
 
 class _Progress:
     def __init__(self, files: int, size: int) -> None:
         self._all_files, self._all_bytes = files, size
         self.files = self.bytes = 0
+        self._drawn_s = -DRAW_S
         self.add(0, 0)
 
     def add(self, files: int, size: int) -> None:
         self.files += files
         self.bytes += size
+        if time.monotonic() < self._drawn_s + DRAW_S:
+            return
+        self._drawn_s = time.monotonic()
         text = (
             f"{self.files:,} of {plural(self._all_files, 'file')}, "
             f"{format_size(self.bytes)} of {format_size(self._all_bytes)}"
@@ -80,6 +98,8 @@ def put(
     For example, grid put sales grid://data/ creates grid://data/sales.
 
     Otherwise a single file or folder is stored under the destination's name.
+
+    Putting a folder again sends only the files that have changed.
     """
     *sources, url = paths
     if not sources or not fs.is_url(url):
@@ -120,9 +140,8 @@ def put(
                 "store a file instead: in grid://, a folder exists only while it contains files",
             )
         progress = _Progress(len(files), sum(map(os.path.getsize, files.values())))
-        copies = fs.put(
-            ((local, path) for path, local in files.items()), not no_clobber, progress.add
-        )
+        folders = [top for each, top in zip(sources, tops, strict=True) if os.path.isdir(each)]
+        copies = _store(files, folders, progress, not no_clobber)
         where = tops[0] if len(tops) == 1 else target
     progress.end(f"stored at grid://{where}, on {plural(copies, 'machine')}", copies=copies)
     if copies == 1:
@@ -133,6 +152,67 @@ def put(
         )
     if copies < COPIES:
         name_unreachable()
+
+
+def _store(files: dict[str, str], folders: list[str], progress: _Progress, overwrite: bool) -> int:
+    """Store the files that the grid doesn't have yet, and return the lowest number of copies.
+
+    `files` maps paths in grid:// to local paths. They are compared with the files in `folders`.
+    """
+    pack_with = blob_id if len(files) >= PACKED_FROM and _can_pack(len(files)) else None
+    stored: dict[str, fs.Info] = {}
+    for folder in folders if overwrite else ():
+        with suppress(FileNotFoundError):
+            listing = fs.ls(folder, recursive=True)
+            stored.update((info.path, info) for info in listing if not listing.stale)
+    copies = set()
+
+    def changed(hashes: HashCache) -> Iterator[tuple[str, str]]:
+        for path, local in files.items():
+            # A new file is hashed too, so that the next put needn't read it.
+            digest, info = _digest(local, hashes) if folders else "", stored.get(path)
+            if info is not None and info.copies and _stored_digest(info) == digest:
+                copies.add(info.copies)
+                progress.add(1, info.size)
+            else:
+                yield local, path
+
+    with closing(HashCache()) as hashes:
+        copies.add(fs.put(changed(hashes), overwrite, progress.add, pack_with=pack_with))
+    return min(copies - {0})
+
+
+def _can_pack(count: int) -> bool:
+    """Return whether the grid accepts packs. Raises OSError if `count` files don't fit without."""
+    try:
+        fs.check_packs()
+    except OSError as error:
+        if error.errno == errno.ENOTSUP and count > UNPACKED_MAX:
+            text = f"to store more than {UNPACKED_MAX:,} files, {error.strerror}"
+            raise OSError(error.errno, text) from None
+        if error.errno == errno.ENOTSUP:
+            console.say(clean(f"To store many files faster, {error.strerror}"), "yellow")
+        return False
+    return True
+
+
+def _digest(local: str, hashes: HashCache) -> str:
+    """Return a local file's hash in hex. The file is read only if it may have changed."""
+    began_ns, states = time.time_ns(), [FileState.of(os.stat(local))]
+    if (digest := hashes.get(states)) is None:
+        with open(local, "rb", buffering=0) as file:
+            hasher = blake3()
+            while data := file.read(min(READ_BYTES, states[0].size + 1)):
+                hasher.update(data)
+        hashes.put(states, digest := hasher.digest(), began_ns)
+    return digest.hex()
+
+
+def _stored_digest(info: fs.Info) -> str:
+    """Return a stored file's hash, or "" if its pack can't be read. It is then sent again."""
+    with suppress(OSError):
+        return info.digest()
+    return ""
 
 
 def _name(source: str) -> str:
@@ -200,34 +280,42 @@ def get(
                 f"to write to {real}, give that path as the destination",
             )
     progress = _Progress(len(files), sum(info.size for info in files.values()))
+    by_blob: dict[str, list[tuple[Path, fs.Info]]] = {}
+    for local, info in files.items():
+        by_blob.setdefault(info.blob, []).append((local, info))
     pool = ThreadPoolExecutor(GETS_AT_ONCE)
     stopped: list[bool] = []
     try:
-        for size in pool.map(lambda local: _fetch(files[local], local, stopped), files):
-            progress.add(1, size)
+        for done in pool.map(lambda each: _fetch(each, stopped), by_blob.values()):
+            progress.add(*done)
     finally:
         stopped.append(True)
         pool.shutdown(cancel_futures=True)
     progress.end(f"fetched to {os.path.commonpath(list(files) or [Path(dest)]) or dest}")
 
 
-def _fetch(info: fs.Info, local: Path, stopped: list[bool]) -> int:
-    """Download a file to `local` atomically, and return its size.
+def _fetch(files: list[tuple[Path, fs.Info]], stopped: list[bool]) -> tuple[int, int]:
+    """Download files of one blob, each atomically. Return their number and their total size.
 
     The download is abandoned as soon as the list `stopped` is not empty.
     """
-    local.parent.mkdir(parents=True, exist_ok=True)
-    with info.open() as source, written_whole(local) as file:
-        while not stopped and (data := _read(source, info)):
-            file.write(data)
-        if stopped:
-            raise CancelledError
-    return info.size
+    first = files[0][1]
+    with fs.Info(first.path, first.pack_size or first.size, first.blob).open() as source:
+        for local, info in files:
+            local.parent.mkdir(parents=True, exist_ok=True)
+            source.seek(info.offset)
+            with written_whole(local) as file:
+                while not stopped and (data := _read(source, info, info.offset)):
+                    file.write(data)
+                if stopped:
+                    raise CancelledError
+    return len(files), sum(info.size for _, info in files)
 
 
-def _read(source: IO[bytes], info: fs.Info) -> bytes:
+def _read(source: IO[bytes], info: fs.Info, start: int = 0) -> bytes:
+    """Return the next piece of the file `info`, which begins at `start` in `source`."""
     try:
-        return source.read(min(READ_BYTES, info.size))
+        return source.read(min(READ_BYTES, start + info.size - source.tell()))
     except OSError as error:
         raise OSError(error.errno, error.strerror, info.url) from None
 

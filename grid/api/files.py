@@ -51,7 +51,7 @@ from grid.ipc.patterns import (
 )
 
 HOLDERS_KNOWN_MAX = 200_000
-"""The length above which `_holders` is cleared. `grid://` can hold about this many files."""
+"""The length above which `_holders` is cleared. `grid://` can hold about this many blobs."""
 _holders: dict[str, tuple[str, ...]] = {}
 """The ids of the machines that hold each blob of `grid://`, as of this process's last listing."""
 
@@ -402,9 +402,7 @@ def _in_catalogue(pattern: str) -> list[File]:
     if len(_holders) > HOLDERS_KNOWN_MAX:
         _holders.clear()
     _holders.update((info.blob, tuple(map(sys.intern, info.holders))) for info in found)
-    return [
-        StoredFile(info.url, (info.blob, info.size, 0, info.size, IN_CATALOGUE)) for info in found
-    ]
+    return [StoredFile(info.url, info.extent) for info in found]
 
 
 def _is_copy(session: Session, file: File) -> bool:

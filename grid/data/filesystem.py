@@ -58,7 +58,7 @@ class GridFileSystem(AbstractFileSystem):  # type: ignore[misc]
         propagate.
         """
         with contextlib.suppress(FileNotFoundError):
-            return str(self.info(path)["type"])
+            return "directory" if fs.stat(self._strip_protocol(path)).is_dir else "file"
         return None
 
     def ls(self, path: Any, detail: bool = True, **kwargs: Any) -> list[Any]:
@@ -105,10 +105,10 @@ class GridFileSystem(AbstractFileSystem):  # type: ignore[misc]
         path: str,
         mode: str = "rb",
         autocommit: bool = True,
-        version: tuple[int, str] | None = None,
+        version: tuple[Any, ...] | None = None,
         **kwargs: Any,
     ) -> Any:
-        """Open a file. `version` is the size and hash of the content that a pickled file had."""
+        """Open a file. `version` identifies the content that a pickled file had."""
         # If the file exists, fail now, as the built-in `open` does. Another process may still
         # create the file while we are writing, so its existence is checked again when our file is
         # closed.
@@ -196,5 +196,5 @@ def _details(info: fs.Info) -> dict[str, Any]:
         "size": info.size,
         "type": kind,
         "mtime": info.modified_s,
-        "blake3": info.blob,
+        "blake3": info.digest(),
     }

@@ -17,6 +17,14 @@ from grid.api.remote_files import fs
 from grid.data.shared_reader import SharedReader
 
 
+def _version(info: fs.Info) -> tuple[Any, ...]:
+    """Return the fields of `info` that identify its content, beginning with the size.
+
+    An earlier release fails on the fields of a packed file, instead of reading the wrong bytes.
+    """
+    return info._replace(modified_s=0.0, holders=())[1:] if info.pack_size else info[1:3]
+
+
 class Reader(io.BufferedReader):
     """A file that can be pickled. It reads as fast as a built-in file, which fsspec's can't."""
 
@@ -24,7 +32,7 @@ class Reader(io.BufferedReader):
         file: Any = info.open()
         super().__init__(file.detach())
         self.size = info.size
-        self._reopen = functools.partial(filesystem.open, info.path, version=(info.size, info.blob))
+        self._reopen = functools.partial(filesystem.open, info.path, version=_version(info))
 
     def __reduce_ex__(self, protocol: Any) -> tuple[Any, ...]:
         # The last item is called with the new file and the state, which is the position.
@@ -43,7 +51,7 @@ class CachedReader(AbstractBufferedFile):  # type: ignore[misc]
         self._lock = threading.Lock()
         """Keeps each `seek` with its `read`, because some caches read ahead in a thread."""
         options["size"] = options.get("size") or info.size
-        super().__init__(filesystem, info.path, version=(info.size, info.blob), **options)
+        super().__init__(filesystem, info.path, version=_version(info), **options)
 
     def _fetch_range(self, start: int, end: int) -> bytes:
         with self._lock:

@@ -7,7 +7,8 @@ background task and sends no message until it is first used. Start with `catalog
 
 The catalogue:
 
-- `catalogue.py` has the table and its operations, and merges two tables after a network split.
+- `catalogue.py` has the operations, and merges two catalogues after a network split.
+- `table.py` holds the paths, and compresses those of small files that are stored in packs.
 - `events.py` defines the operations that are stored in the Raft log.
 - `answers.py` computes listings and health reports.
 - `replica.py` runs one Raft replica of the catalogue.

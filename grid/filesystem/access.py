@@ -63,7 +63,7 @@ RULES: Final[dict[type, Who]] = {
     asked.Enlist: Who.REPLICA,
     asked.Release: Who.LEADER,
     # A `Commit` request carries one of the following operations, and that operation's rule applies.
-    **dict.fromkeys((events.Write, events.Remove, events.Rename), Who.JOB),
+    **dict.fromkeys((events.Write, events.WritePacked, events.Remove, events.Rename), Who.JOB),
     events.Confirmed: Who.SUBMITTER,
     # A merge brings a separately started catalogue into this one. Any member may request a merge,
     # because a worker's merge cannot destroy files. If such a merge removes or replaces a file, the

@@ -1,8 +1,8 @@
-"""The catalogue of `grid://`, the shared file system: the table of files, and its operations.
+"""The catalogue of `grid://`, the shared file system: the operations on its files.
 
 The catalogue maps each path to a blob, and each blob to the peers that hold a copy. Several peers
-replicate it with Raft, and each applies the same events (`events.py`) to its own `Catalogue`. This
-module does no I/O.
+replicate it with Raft, and each applies the same events (`events.py`) to its own `Catalogue`. The
+paths are kept in a `Table` (`table.py`). This module does no I/O.
 
 - An operation changes either all the paths that it names or none, and has the same effect on every
   replica.
@@ -33,17 +33,16 @@ replaced goes to `lost+found` too.
 from __future__ import annotations
 
 import errno
-from bisect import bisect_left, insort
-from collections import Counter
 from collections.abc import Iterable, Iterator
+from itertools import islice
 from typing import Final, TypeAlias
 
 import msgspec
 from msgspec.structs import replace
 
+from dht.core import codec
 from dht.core.identity import PeerId
 from grid.filesystem.events import (
-    SIGNATURE_BYTES_MAX,
     Collected,
     Confirmed,
     Content,
@@ -53,23 +52,30 @@ from grid.filesystem.events import (
     Placed,
     Remove,
     Rename,
-    Signature,
     Source,
     Write,
+    WritePacked,
 )
-from grid.filesystem.views import is_view
-from grid.protocol import codec
+from grid.filesystem.table import (
+    FILE_BYTES,
+    PATH_BYTES_MAX,
+    Block,
+    Dot,
+    File,
+    PackedFile,
+    Table,
+    cost,
+    files_of,
+    origins,
+    shared_start,
+)
 from grid.replication.raft.limits import SNAPSHOT_BYTES_MAX
 from grid.storage.blobs.blob import BlobId, blob_id
 
-PATH_BYTES_MAX: Final = 1024
-"""The maximum length of a path in bytes. Amazon S3 has the same limit."""
-FILE_BYTES: Final = 200
-"""The estimated size of one file's records in a snapshot of the catalogue, without its path."""
 BYTES_MAX: Final = SNAPSHOT_BYTES_MAX * 3 // 4
-"""The limit on the estimated size of all files' records, which allows about 200,000 files. The rest
-of the snapshot size limit is reserved for merges, and for the records of blobs that no path refers
-to any more.
+"""The limit on the estimated size of the table, which allows about 200,000 files that are blobs of
+their own, or millions of packed files. The rest of the snapshot size limit is reserved for merges,
+and for the records of blobs that no path refers to any more.
 """
 HOLDERS_MAX: Final = 8
 """The maximum number of holders (peers with a copy) recorded per blob, reachable or not."""
@@ -82,20 +88,14 @@ HISTORY_BYTES: Final = 10
 """The length of a history's id. A dot's first element is this id and the Raft term in decimal."""
 CONFLICTS: Final = "lost+found"
 """The folder that receives the files that a merge would otherwise lose."""
+PACKED: Final = b"\x91"
+"""The first byte of an encoded catalogue that has packs. It is msgpack's header for an array of one
+item. Earlier releases ignore fields that they don't know, so without this wrapper they would read
+such a catalogue without its packed files, and delete the packs as garbage.
+"""
 
-Dot: TypeAlias = tuple[bytes, int]
-"""The identity of a log entry: its history and Raft term as one byte string, and its index."""
 Clock: TypeAlias = dict[bytes, int]
 """A version vector, which maps each history and term to the highest index that has been seen."""
-
-
-class File(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """The catalogue's record for one path. Only an SQL view has a `signature` (see `views.py`)."""
-
-    blob: BlobId
-    modified_s: codec.Time
-    dot: Dot
-    signature: Signature = b""
 
 
 class Catalogue(msgspec.Struct, array_like=True, dict=True):
@@ -106,6 +106,9 @@ class Catalogue(msgspec.Struct, array_like=True, dict=True):
     voters. A `Confirmed` event clears the list once those voters cannot continue a rival history.
 
     `merging` holds the hash and the received bytes of another catalogue that is arriving in pieces.
+
+    `has_packs` is true from the first `WritePacked` on. It stays true when the packed files are
+    removed, because the log may still contain that event.
     """
 
     files: dict[str, File] = {}
@@ -114,47 +117,18 @@ class Catalogue(msgspec.Struct, array_like=True, dict=True):
     awaited: tuple[PeerId, ...] = ()
     outcomes: dict[bytes, Outcome] = {}
     merging: tuple[bytes, bytearray] | None = None
+    blocks: dict[str, Block] = {}
+    has_packs: bool = False
 
     def __post_init__(self) -> None:
-        self.links = Counter(file.blob for file in self.files.values())
-        """The number of paths that refer to each blob."""
-        self._paths = sorted(self.files)
-        self._bytes = sum(map(_cost, self._paths))
+        self.table = Table(self.files, self.blocks)
+        self.links = self.table.links
 
     def encode(self) -> bytes:
         """Return the catalogue's snapshot. The order of the dictionaries is preserved, because it
         shows which entries are oldest.
         """
-        return msgspec.msgpack.encode(self)
-
-    # ---- reading ----
-
-    def below(self, folder: str) -> list[str]:
-        """Return the paths of all files in a folder, at any depth, sorted."""
-        return self._paths[slice(*self._span(folder))]
-
-    def is_folder(self, path: str) -> bool:
-        """Return whether `path` is the root or has files below it."""
-        lo, hi = self._span(path)
-        return not path or lo < hi
-
-    def children(self, folder: str) -> Iterator[str]:
-        """Yield the paths of the files and folders in a folder."""
-        at, end = self._span(folder)
-        while at < end:
-            path = self._paths[at]
-            cut = path.find("/", len(folder) + 1)
-            yield path if cut < 0 else path[:cut]
-            at = at + 1 if cut < 0 else self._span(path[:cut])[1]
-
-    def _span(self, folder: str) -> tuple[int, int]:
-        """Return the range of positions in the sorted `_paths` that lie below `folder`."""
-        if not folder:
-            return 0, len(self._paths)
-        # "0" is the character after "/", so it sorts just after all paths in the folder.
-        return bisect_left(self._paths, folder + "/"), bisect_left(self._paths, folder + "0")
-
-    # ---- changing ----
+        return msgspec.msgpack.encode((self,) if self.has_packs else self)
 
     def apply(self, event: Event, dot: Dot) -> Outcome:
         """Apply the event of the log entry `dot`, and return its outcome.
@@ -181,6 +155,7 @@ class Catalogue(msgspec.Struct, array_like=True, dict=True):
                         self.contents.pop(blob, None)
             case Confirmed():
                 self.awaited = ()
+        self.table.close()
         if outcome.files:
             self.clock[dot[0]] = max(dot[1], self.clock.get(dot[0], 0))
         self.outcomes[event.id] = outcome
@@ -192,46 +167,51 @@ class Catalogue(msgspec.Struct, array_like=True, dict=True):
         for content in write.contents:
             self._add_holders(content)
         files, signatures = dict(write.files), dict(write.signatures)
+        parts = write.parts if isinstance(write, WritePacked) else {}
+        self.has_packs |= isinstance(write, WritePacked)
         for path, blob in files.items():
             if fault := self._obstacle(path, write.overwrite):
                 return Outcome(fault, path)
             if blob not in self.contents or any(parent in files for parent in _parents(path)):
                 return Outcome(errno.EINVAL, path)
-        if self._bytes + sum(_cost(path) for path in files if path not in self.files) > BYTES_MAX:
+        growth = sum(cost(path) for path in files if self.table.get(path) is None)
+        if self.table.bytes + growth > BYTES_MAX:
             return Outcome(errno.ENFILE)
         for path, blob in files.items():
-            self._link(path, File(blob, write.modified_s, dot, signatures.get(path, b"")))
+            self.table.link(
+                path,
+                PackedFile(blob, write.modified_s, dot, part=parts[path])
+                if path in parts
+                else File(blob, write.modified_s, dot, signatures.get(path, b"")),
+            )
         return Outcome(files=len(files))
 
     def _obstacle(self, path: str, overwrite: bool) -> int:
         """Return the errno that prevents writing a file at `path`, or 0 if nothing does."""
-        if self.is_folder(path):
+        if self.table.is_folder(path):
             return errno.EISDIR
         if "\0" in path or any(part in ("", ".", "..") for part in path.split("/")):
             return errno.EINVAL
         if len(path.encode()) > PATH_BYTES_MAX:
             return errno.ENAMETOOLONG
-        if any(parent in self.files for parent in _parents(path)):
+        if any(map(self.table.get, _parents(path))):
             return errno.ENOTDIR
         if overwrite:
             return 0
         # An unconfirmed history cannot guarantee that a path is unused, because a rival history may
         # have a file there. The writer must try again later.
-        return errno.EEXIST if path in self.files else errno.EAGAIN if self.awaited else 0
+        return errno.EEXIST if self.table.get(path) else errno.EAGAIN if self.awaited else 0
 
     def _remove(self, remove: Remove) -> Outcome:
         for path in remove.paths:
-            if path not in self.files and not (remove.recursive and self.is_folder(path)):
-                return Outcome(errno.EISDIR if self.is_folder(path) else errno.ENOENT, path)
-        return Outcome(files=sum(self._unlink(path) for path in remove.paths))
+            is_folder = self.table.is_folder(path)
+            if self.table.get(path) is None and not (remove.recursive and is_folder):
+                return Outcome(errno.EISDIR if is_folder else errno.ENOENT, path)
+        return Outcome(files=sum(map(self.table.unlink, remove.paths)))
 
     def _rename(self, rename: Rename, dot: Dot) -> Outcome:
-        source, target = rename.source, rename.target
-        of_file = source in self.files
-        moved = {
-            target + path[len(source) :]: self.files[path]
-            for path in ([source] if of_file else self.below(source))
-        }
+        source, target, table = rename.source, rename.target, self.table
+        of_file, moved = table.get(source) is not None, table.moved(source, target, dot)
         if not moved:
             return Outcome(errno.ENOENT, source)
         if source == target:
@@ -243,44 +223,26 @@ class Catalogue(msgspec.Struct, array_like=True, dict=True):
             fault = (
                 errno.EEXIST if not rename.overwrite else 0 if rename.replace else errno.ENOTEMPTY
             )
-        elif not of_file and target in self.files:
+        elif not of_file and table.get(target):
             fault = errno.ENOTDIR
-        if fault or any(len(path.encode()) > PATH_BYTES_MAX for path in moved):
+        if fault or any(
+            (entry.longest if isinstance(entry, Block) else len(key.encode())) > PATH_BYTES_MAX
+            for key, entry in moved.items()
+        ):
             return Outcome(fault or errno.ENAMETOOLONG, target)
         growth = (
-            sum(map(_cost, moved)) if rename.copy else len(moved) * (_cost(target) - _cost(source))
+            sum(map(cost, moved, moved.values()))
+            if rename.copy
+            else len(moved) * (cost(target) - cost(source))
         )
-        if self._bytes + growth > BYTES_MAX:
+        if table.bytes + growth > BYTES_MAX:
             return Outcome(errno.ENFILE)
         if not rename.copy:
-            self._unlink(source)
-        self._unlink(target)
-        for path, file in moved.items():
-            self._link(path, replace(file, dot=dot))
-        return Outcome(files=len(moved))
-
-    def _link(self, path: str, file: File) -> None:
-        if path in self.files:
-            self._unlink(path)
-        insort(self._paths, path)
-        self.files[path] = (
-            replace(file, signature=b"") if file.signature and not is_view(path) else file
-        )
-        self.links[file.blob] += 1
-        self._bytes += _cost(path)
-
-    def _unlink(self, path: str) -> int:
-        """Remove a file, or all files below a folder. Return the number of files removed."""
-        at = bisect_left(self._paths, path)
-        lo, hi = (at, at + 1) if path in self.files else self._span(path)
-        for each in self._paths[lo:hi]:
-            blob = self.files.pop(each).blob
-            self._bytes -= _cost(each)
-            self.links[blob] -= 1
-            if not self.links[blob]:
-                del self.links[blob]
-        del self._paths[lo:hi]
-        return hi - lo
+            table.unlink(source)
+        table.unlink(target)
+        for key, entry in moved.items():
+            table.link(key, entry)
+        return Outcome(files=sum(count for each in moved.values() for _, count, _ in origins(each)))
 
     def _add_holders(self, content: Content) -> None:
         known = self.contents.get(content.blob, content)
@@ -316,14 +278,13 @@ class Catalogue(msgspec.Struct, array_like=True, dict=True):
             return Outcome()
         self.merging = None
         try:
-            other = msgspec.msgpack.decode(data, type=Catalogue)
-        except (msgspec.MsgspecError, ValueError, RecursionError):
+            other = decode(data)
+        except codec.CodecError:
             return Outcome(errno.EINVAL)
         # The pieces may have come from several senders, so the whole is checked against its hash.
-        if blob_id(bytes(data)) != digest or any(
-            blob not in other.contents for blob in other.links
-        ):
+        if blob_id(data) != digest or any(blob not in other.contents for blob in other.links):
             return Outcome(errno.EINVAL)
+        self.has_packs |= bool(other.blocks)
         if _claims_future_entries(other.clock, dot):
             return self._quarantine(other, dot)
         return Outcome(files=self._merge(other, dot, keep=piece.source is Source.WORKER))
@@ -335,11 +296,11 @@ class Catalogue(msgspec.Struct, array_like=True, dict=True):
         This is for a catalogue that is implausible, because its clock claims log entries that don't
         exist yet. No existing file is changed. The outcome's `path` is `CONFLICTS`.
         """
-        new = {
-            path: file for path, file in other.files.items() if not covers(self.clock, [file.dot])
-        }
+        files = (each for entry in other.table.entries() for each in files_of(*entry))
+        unseen = (each for each in files if not covers(self.clock, [each[1].dot]))
+        new = dict(islice(unseen, BYTES_MAX // FILE_BYTES))
         # An untrusted catalogue must not use up the space that other writers need.
-        if self._bytes + sum(map(_cost, new)) > BYTES_MAX // 2:
+        if self.table.bytes + sum(map(cost, new)) > BYTES_MAX // 2:
             return Outcome(errno.ENFILE)
         for path, file in new.items():
             self.contents.setdefault(file.blob, other.contents[file.blob])
@@ -349,51 +310,98 @@ class Catalogue(msgspec.Struct, array_like=True, dict=True):
     def _set_aside(self, path: str, file: File, dot: Dot) -> None:
         """Add a file below `CONFLICTS`, under a name made from its path and its hash."""
         aside = f"{CONFLICTS}/{path}.{file.blob.hex()[:12]}"
-        taken = self._obstacle(aside, True) or self.files.get(aside, file).blob != file.blob
-        self._link(f"{CONFLICTS}.{file.blob.hex()}" if taken else aside, replace(file, dot=dot))
+        if self._obstacle(aside, True) or _content(self.table.get(aside) or file) != _content(file):
+            aside = f"{CONFLICTS}.{_content(file)}"
+        self.table.link(aside, replace(file, dot=dot))
 
     def _merge(self, other: Catalogue, dot: Dot, keep: bool) -> int:
         """Apply the changes that `other` has made since the two histories split. Return the number
         of conflicting paths.
 
         If `keep` is true, files that `other` has removed or replaced are moved to `CONFLICTS`.
+
+        The outcome is decided file by file. To save time, a block is passed over if both sides
+        have it, and is handled as a whole if only one side has its folder.
         """
-        conflicts = 0
-        for path, mine in list(self.files.items()):
-            if (
-                covers(other.clock, [mine.dot])
-                and other.files.get(path) != mine
-                and not (keep and path.startswith(CONFLICTS))
-            ):
-                self._unlink(path)
-                if keep:
-                    self._set_aside(path, mine, dot)
-                    conflicts += 1
-        for path, theirs in other.files.items():
-            if covers(self.clock, [theirs.dot]):
-                continue
-            self._add_holders(other.contents[theirs.blob])
-            rival = self.files.get(path)
-            if rival is None and not self._obstacle(path, True):
-                self._link(path, theirs)
-                continue
-            conflicts += 1
-            # Both sides wrote this path, and we keep our file. A third replica may have merged the
-            # same two histories the other way round, and kept the other file. Its clock then covers
-            # our file's old dot, so a later merge with that replica would treat our file as
-            # removed. A new dot prevents this.
-            if rival is not None:
-                self._link(path, replace(rival, dot=dot))
-            if rival is None or rival.blob != theirs.blob:
-                self._set_aside(path, theirs, dot)
+        conflicts = self._merge_removals(other, dot, keep) + self._merge_additions(other, dot, keep)
         for term, index in other.clock.items():
             self.clock[term] = max(index, self.clock.get(term, 0))
         return conflicts
 
+    def _merge_removals(self, other: Catalogue, dot: Dot, keep: bool) -> int:
+        conflicts = 0
+        for key, entry in self.table.entries():
+            seen = [covers(other.clock, [file.dot]) for file, _, _ in origins(entry)]
+            if not any(seen) or other.blocks.get(key) == entry:
+                continue
+            if not keep and all(seen) and other._lacks_folder_of(key, entry):
+                self.table.unlink_block(key)
+                continue
+            alike = dict(other.table.neighbours(key))
+            for path, mine in files_of(key, entry):
+                if (
+                    alike.get(path) != mine
+                    and covers(other.clock, [mine.dot])
+                    and other.table.get(path) != mine
+                    and not (keep and path.startswith(CONFLICTS))
+                ):
+                    self.table.unlink(path)
+                    if keep:
+                        self._set_aside(path, mine, dot)
+                        conflicts += 1
+            self.table.close()
+        return conflicts
 
-def decode(snapshot: bytes) -> Catalogue:
+    def _merge_additions(self, other: Catalogue, dot: Dot, keep: bool) -> int:
+        whole, by_file = [], []
+        for key, entry in other.table.entries():
+            new = [file for file, _, _ in origins(entry) if not covers(self.clock, [file.dot])]
+            for file in new:
+                self._add_holders(other.contents[file.blob])
+            # The paths in a less trusted peer's block must be checked, so it is never taken whole.
+            if not keep and len(new) == len(origins(entry)) and self._lacks_folder_of(key, entry):
+                whole.append((key, entry))
+            elif new:
+                by_file.append((key, entry))
+        for key, entry in whole:
+            self.table.link(key, entry)
+        conflicts = 0
+        for key, entry in by_file:
+            conflicts += sum(self._merge_file(*each, dot) for each in files_of(key, entry))
+            self.table.close()
+        return conflicts
+
+    def _merge_file(self, path: str, theirs: File, dot: Dot) -> bool:
+        """Add another history's file if it is new. Return whether its path was in conflict."""
+        if covers(self.clock, [theirs.dot]):
+            return False
+        rival = self.table.get(path)
+        if rival is None and not self._obstacle(path, True):
+            self.table.link(path, theirs)
+            return False
+        # Both sides wrote this path, and we keep our file. A third replica may have merged the same
+        # two histories the other way round, and kept the other file. Its clock then covers our
+        # file's old dot, so a later merge with that replica would treat our file as removed. A new
+        # dot prevents this.
+        if rival is not None:
+            self.table.link(path, replace(rival, dot=dot))
+        if rival is None or _content(rival) != _content(theirs):
+            self._set_aside(path, theirs, dot)
+        return True
+
+    def _lacks_folder_of(self, key: str, entry: File | Block) -> bool:
+        """Return whether `entry` is a block, and the folder that contains all its files neither
+        exists here nor is obstructed by a file.
+        """
+        if not isinstance(entry, Block):
+            return False
+        folder = shared_start(key, entry.last).rpartition("/")[0]
+        return not (self._obstacle(folder, True) or self.table.get(folder))
+
+
+def decode(snapshot: bytes | bytearray) -> Catalogue:
     """Return the catalogue that `Catalogue.encode` wrote. Raises CodecError."""
-    return codec.decode(snapshot, Catalogue)
+    return codec.decode(memoryview(snapshot)[snapshot.startswith(PACKED) :], Catalogue)
 
 
 def covers(clock: Clock, dots: Iterable[Dot]) -> bool:
@@ -420,6 +428,6 @@ def _parents(path: str) -> Iterator[str]:
         yield path
 
 
-def _cost(path: str) -> int:
-    """Estimate how many bytes the file at `path` adds to the catalogue's snapshot."""
-    return FILE_BYTES + len(path.encode()) + SIGNATURE_BYTES_MAX * is_view(path)
+def _content(file: File) -> str:
+    """Return a name for the bytes that a file refers to."""
+    return file.blob.hex() + ("-{}-{}".format(*file.part) if isinstance(file, PackedFile) else "")

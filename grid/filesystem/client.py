@@ -29,7 +29,7 @@ from msgspec.structs import replace
 
 from dht.core.identity import PeerId
 from grid.filesystem import witnesses
-from grid.filesystem.events import Content, Operation, Outcome
+from grid.filesystem.events import Content, Operation, Outcome, WritePacked
 from grid.filesystem.group import Group
 from grid.filesystem.messages import VOTERS, Commit, Count, Found, List, Locate, Status
 from grid.filesystem.peers import NoAnswer, Peers
@@ -156,6 +156,8 @@ class CatalogueClient:
             async with self._group.lock:
                 replica = self._group.replica
             leader = (replica.standing.leader if replica is not None else None) or self.leader
+            if leader is not None and self._is_too_old(leader, request):
+                return Outcome(errno.ENOTSUP, self._peers.names([leader]))
             try:
                 if leader is not None:
                     return await self._peers.ask(leader, request, kind)
@@ -179,6 +181,15 @@ class CatalogueClient:
             errno.ETIMEDOUT,
             "the machines that store the catalogue of grid:// did not agree in time. "
             + self._peers.explain("See: grid status"),
+        )
+
+    def _is_too_old(self, leader: PeerId, request: object) -> bool:
+        """Return whether `leader` runs a release that can't decode `request`."""
+        return (
+            isinstance(request, Commit)
+            and isinstance(request.event.operation, WritePacked)
+            and self._peers.mesh.hello(leader) is not None
+            and not self._peers.knows_packs(leader)
         )
 
     async def is_leader(self, peer: PeerId) -> bool:

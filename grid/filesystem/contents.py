@@ -15,7 +15,7 @@ from __future__ import annotations
 import errno
 import itertools
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
@@ -24,7 +24,7 @@ from dht.core.bounded import BoundedTable
 from dht.core.identity import PeerId
 from dht.core.membership import Membership
 from grid.filesystem import views
-from grid.filesystem.events import Content, Outcome, Write
+from grid.filesystem.events import Content, Outcome, Part, Write, WritePacked
 from grid.filesystem.holdings import LEASE_S, TRUST_S
 from grid.filesystem.messages import Check
 from grid.filesystem.node import FileNode
@@ -58,24 +58,28 @@ class Contents:
         self._cached = BoundedTable[BlobId, tuple[int, float]](CACHED_MAX)
 
     async def write(
-        self, files: Sequence[tuple[str, Path]], overwrite: bool, job: bytes
+        self,
+        files: Sequence[tuple[str, Path]],
+        parts: Mapping[str, Part] | None,
+        overwrite: bool,
+        job: bytes,
     ) -> tuple[Outcome, int]:
         """Store local files in `grid://`. Either all of them get their paths or none does.
 
-        Each item of `files` is a path in `grid://` and the local file to move there. `job` is the
-        id of the writing job, or b"" for this machine's user. Return the catalogue's outcome and
-        the smallest number of copies that any of the files has. Raises OSError, StoreFull or
-        ValueError.
+        Each item of `files` is a path in `grid://` and the local file to move there. If the path is
+        in `parts`, the local file is a pack, which other items may name too. `job` is the id of the
+        writing job, or b"" for this machine's user. Return the catalogue's outcome and the smallest
+        number of copies that any of the files has. Raises OSError, StoreFull or ValueError.
         """
         node, store, pins = self._node, self._store, f"write:{next(self._numbers)}"
         await node.catalogue.ensure()
         contents: dict[BlobId, Content] = {}
-        named, outcome = [], None
+        blobs, outcome = {}, None
         try:
-            for path, source in files:
-                blob = await store.adopt(source, owner=pins, guard=bool(job))
+            for source in dict.fromkeys(source for _, source in files):
+                blob = blobs[source] = await store.adopt(source, owner=pins, guard=bool(job))
                 contents[blob] = Content(blob, store.size(blob) or 0)
-                named.append((path, blob))
+            named = [(path, blobs[source]) for path, source in files]
             began_s = boot_time_s()
             await self._copy(contents, named)
             signed = [
@@ -83,16 +87,15 @@ class Contents:
                 for path, blob in named
                 if not job and views.is_view(path)
             ]
-            write = Write(
-                tuple(named), tuple(contents.values()), time.time(), overwrite, tuple(signed)
-            )
+            fields = tuple(named), tuple(contents.values()), time.time(), overwrite, tuple(signed)
+            write = Write(*fields) if parts is None else WritePacked(*fields, dict(parts))
             outcome = await node.catalogue.commit(write, job)
             # A holder promises to keep a requested copy for `LEASE_S`. After that, the holder may
             # mistake the copy for the remains of a deleted file with the same content, and delete
             # the copy. A slow write may have outlasted the promise, so we request the copies again.
             if not outcome.errno and boot_time_s() - began_s > LEASE_S / 2:
                 await self._copy(contents, named)
-            return outcome, min(len(content.holders) for content in contents.values())
+            return outcome, min((len(each.holders) for each in contents.values()), default=0)
         finally:
             store.unpin(pins)
             for blob in contents:

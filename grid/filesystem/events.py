@@ -22,6 +22,9 @@ SIGNATURE_BYTES_MAX: Final = 8_192
 signer's chain of membership certificates, and the limit allows for the longest chain.
 """
 Signature: TypeAlias = Annotated[bytes, msgspec.Meta(max_length=SIGNATURE_BYTES_MAX)]
+Offset: TypeAlias = Annotated[int, msgspec.Meta(ge=0, le=BLOB_BYTES_MAX)]
+Part: TypeAlias = tuple[Offset, Offset]
+"""The offset and the size of a file within a pack, which is a blob that contains many files."""
 
 
 class _Value(msgspec.Struct, array_like=True, frozen=True, gc=False):
@@ -34,7 +37,7 @@ class Content(_Value, frozen=True):
     """A blob that is the content of a file, with the peers that hold a copy on disk."""
 
     blob: BlobId
-    size: Annotated[int, msgspec.Meta(ge=0, le=BLOB_BYTES_MAX)]
+    size: Offset
     holders: tuple[PeerId, ...] = ()
 
 
@@ -51,6 +54,16 @@ class Write(_Value, frozen=True, tag=1):
     modified_s: Time
     overwrite: bool = True
     signatures: tuple[tuple[str, Signature], ...] = ()
+
+
+class WritePacked(Write, frozen=True, tag=8):
+    """A `Write` in which the files that are named in `parts` are parts of their blobs.
+
+    Releases without the feature `packs` can't decode this operation. The first one, even if it has
+    no files, therefore closes the catalogue's group to those releases for good.
+    """
+
+    parts: dict[str, Part] = {}
 
 
 class Remove(_Value, frozen=True, tag=2):
@@ -128,7 +141,9 @@ class Confirmed(_Value, frozen=True, tag=7):
     """
 
 
-Operation: TypeAlias = Write | Remove | Rename | Placed | Collected | Merge | Confirmed
+Operation: TypeAlias = (
+    Write | WritePacked | Remove | Rename | Placed | Collected | Merge | Confirmed
+)
 
 
 class Event(_Value, frozen=True):

@@ -438,7 +438,21 @@ class Group:
 
         Raises NoAnswer if the leader stops answering.
         """
-        data = Catalogue(state.files, state.contents, state.clock).encode()
+        if state.blocks and not self._peers.knows_packs(leader):
+            log.warning(
+                "this machine's files in grid:// can't be merged with those of %s: "
+                "upgrade peergrid on that machine",
+                self._peers.members.name(leader),
+            )
+            await trio.sleep(ALONE_S)
+            return False
+        data = Catalogue(
+            state.files,
+            state.contents,
+            state.clock,
+            blocks=state.blocks,
+            has_packs=bool(state.blocks),
+        ).encode()
         digest = blob_id(data)
         for at in range(0, len(data), SNAPSHOT_CHUNK_BYTES):
             piece = Merge(digest, at, len(data), data[at : at + SNAPSHOT_CHUNK_BYTES])
@@ -491,7 +505,9 @@ async def _repair_members(
     ranks = {
         peer: placement.rank(hello.info, float("inf"))
         for peer, status in statuses.items()
-        if not status.leaving and (hello := peers.mesh.hello(peer)) is not None
+        if not status.leaving
+        and (hello := peers.mesh.hello(peer)) is not None
+        and (peers.knows_packs(peer) or not replica.state.has_packs)
     }
     spare = placement.newcomers(ranks, (PeerId(node.peer) for node in config.members))
     lost = _member_to_remove(replica, statuses, bool(spare))

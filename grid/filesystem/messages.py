@@ -18,7 +18,7 @@ from typing import Annotated, Final, TypeAlias
 import msgspec
 
 from dht.core.identity import PeerId
-from grid.filesystem.events import Content, Event
+from grid.filesystem.events import Content, Event, Part
 from grid.protocol.codec import Time
 from grid.protocol.signed import Signed
 from grid.replication.raft.messages import NodeId
@@ -125,12 +125,16 @@ class Row(_Value, frozen=True, gc=False):
 
     `signature` is set only for a file that holds the signed definition of an SQL view. It is left
     out when the file's folder is listed, so the request must name the file itself.
+
+    `part` is set if the file is only a part of `content`. Such a row is sent only to peers that
+    have the feature `packs`.
     """
 
     path: str
     content: Content | None = None
     modified_s: Time = 0.0
     signature: bytes = b""
+    part: Part | None = None
 
 
 class Page(_Value, frozen=True):

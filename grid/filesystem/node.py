@@ -28,13 +28,14 @@ from dht.core.identity import PeerId
 from dht.supervision import Overseer
 from grid.filesystem import access, answers, repair
 from grid.filesystem import messages as asked
-from grid.filesystem.catalogue import CONFLICTS, covers
+from grid.filesystem.catalogue import CONFLICTS, PACKED, covers
 from grid.filesystem.client import CatalogueClient
-from grid.filesystem.events import Event, Merge, Outcome
+from grid.filesystem.events import Event, Merge, Outcome, WritePacked
 from grid.filesystem.group import CHANGING_S, Group
 from grid.filesystem.holdings import Holdings
 from grid.filesystem.keepers import Keepers
 from grid.filesystem.peers import NoAnswer, Peers
+from grid.filesystem.replica import CatalogueReplica
 from grid.filesystem.scrub import Scrubber
 from grid.protocol import codec, messages
 from grid.protocol.signed import Signed
@@ -211,6 +212,11 @@ class FileNode:
         await self._settle(
             lambda: replica.complete and (replica.united or isinstance(operation, Merge))
         )
+        brings_packs = isinstance(operation, WritePacked) or (
+            isinstance(operation, Merge) and not operation.offset and operation.data[:1] == PACKED
+        )
+        if brings_packs and (unfit := self._unfit_for_packs(replica)):
+            return Outcome(errno.ENOTSUP, self.peers.names(unfit))
         if isinstance(operation, Merge):
             event = Event(event.id, replace(operation, source=self._access.source(peer, replica)))
         try:
@@ -224,6 +230,18 @@ class FileNode:
                 CONFLICTS,
             )
         return outcome
+
+    def _unfit_for_packs(self, replica: CatalogueReplica) -> set[PeerId]:
+        """Return the peers that stand in the way of the catalogue's first packed files.
+
+        A peer of an earlier release could not list them. If it has a replica, it could not even
+        read the log, so the replicas that are not connected count too.
+        """
+        replicas = (PeerId(node.peer) for node in replica.raft.log.config.members)
+        peers = {*replicas, *replica.state.awaited, *self.peers.mesh.connected()}
+        return {
+            peer for peer in peers if not (replica.state.has_packs or self.peers.knows_packs(peer))
+        }
 
     async def _settle(self, ready: Callable[[], bool]) -> None:
         """Wait up to `SETTLE_S` until `ready` returns True, or until this peer stops leading."""
@@ -245,7 +263,7 @@ class FileNode:
         stale = bool(state.awaited) or not replica.leads()
         match query:
             case asked.List():
-                return self._listings.page(state, query, stale)
+                return self._listings.page(state, query, stale, self.peers.knows_packs(peer))
             case asked.Locate():
                 return state.contents.get(BlobId(query.blob))
             case asked.Seen():

@@ -19,7 +19,7 @@ import trio
 from dht.core.identity import PeerId
 from grid.filesystem.messages import Request, Standing, Status, Survey
 from grid.ipc.phrases import series
-from grid.protocol import codec, messages
+from grid.protocol import codec, features, messages
 from grid.protocol.errors import PeerError
 from grid.replication.replica import boot_time_s
 from grid.transport.errors import TransportError
@@ -171,6 +171,11 @@ class Peers:
             for peer in self._silent
             if peer in beyond and self.mesh.hello(peer) is None
         } | self.members.cut_off()
+
+    def knows_packs(self, peer: PeerId) -> bool:
+        """Return whether `peer` is connected, and runs a release that can handle packed files."""
+        hello = None if peer == self.me else self.mesh.hello(peer)
+        return peer == self.me or (hello is not None and features.PACKS in hello.features)
 
     def names(self, peers: Iterable[PeerId]) -> str:
         """Return the names of some machines as a phrase, such as "desk, lap and old"."""

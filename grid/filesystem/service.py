@@ -47,8 +47,8 @@ REASONS: Final = {
         "join with an invite made by: grid invite --role member"
     ),
     errno.ENFILE: (
-        "grid:// has as many files as it can keep, about 200,000: "
-        "remove some, or combine small ones"
+        "the list of files in grid:// is full: remove some files, "
+        "or store small ones a whole folder at a time with grid put, which packs them"
     ),
 }
 
@@ -119,9 +119,13 @@ class FileService:
                 return str(staging.give(found, into) if found == part else found)
             case file_requests.Write(files, overwrite):
                 self._check_role(job)
+                parts = request.parts if isinstance(request, file_requests.WritePacked) else None
                 with ExitStack() as stack:
-                    taken = [(path, stack.enter_context(staging.taking(at))) for path, at in files]
-                    outcome, copies = await self._contents.write(taken, overwrite, job)
+                    names = dict.fromkeys(name for _, name in files)
+                    taken = {name: stack.enter_context(staging.taking(name)) for name in names}
+                    outcome, copies = await self._contents.write(
+                        [(path, taken[name]) for path, name in files], parts, overwrite, job
+                    )
                 self._check(outcome)
                 return copies
             case file_requests.Remove(paths, recursive):
@@ -167,6 +171,9 @@ class FileService:
         if outcome.errno == errno.EAGAIN:
             text = "an unreachable machine may have a file of this name. "
             text += self.node.peers.explain(IF_LOST)
+        if outcome.errno == errno.ENOTSUP:
+            text = f"upgrade peergrid on {outcome.path}, or start it there if it is not running"
+            raise OSError(outcome.errno, text)
         raise OSError(outcome.errno, text, outcome.path)
 
     def _check_role(self, job: bytes) -> None:
@@ -287,5 +294,17 @@ def _row(row: Row, there: set[PeerId], asked: str, grid: bytes) -> tuple[Any, ..
     if (content := row.content) is None:
         return (row.path,)
     holders = [peer.hex() for peer in content.holders if peer in there]
+    if row.part is not None:
+        offset, size = row.part
+        return (
+            row.path,
+            size,
+            content.blob.hex(),
+            row.modified_s,
+            holders,
+            False,
+            offset,
+            content.size,
+        )
     signed = bool(row.signature) and views.is_signed(asked, content.blob, row.signature, grid)
     return row.path, content.size, content.blob.hex(), row.modified_s, holders, signed

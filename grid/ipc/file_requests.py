@@ -9,7 +9,7 @@ the process and the peer can access.
 
 from __future__ import annotations
 
-from typing import Final, TypeAlias
+from typing import Annotated, Final, TypeAlias
 
 import msgspec
 
@@ -60,6 +60,17 @@ class Write(_Request, frozen=True, tag=3):
     overwrite: bool
 
 
+class WritePacked(Write, frozen=True, tag=8):
+    """Stores files of which some share a staged file, a *pack*. `parts` has the offset and the size
+    of each such file within its pack.
+
+    The request fails with ENOTSUP if a machine's release is too old for packs. A request without
+    files tests that.
+    """
+
+    parts: dict[str, tuple[Annotated[int, msgspec.Meta(ge=0)], Annotated[int, msgspec.Meta(ge=0)]]]
+
+
 class Remove(_Request, frozen=True, tag=4):
     """Removes files, and also folders if `recursive` is true. The answer is the number of files."""
 
@@ -95,5 +106,5 @@ class Unreachable(_Request, frozen=True, tag=7):
     """Lists the machines that are running but can't be reached, as `grid fsck --json` does."""
 
 
-Request: TypeAlias = List | Read | Write | Remove | Rename | Check | Unreachable
+Request: TypeAlias = List | Read | Write | WritePacked | Remove | Rename | Check | Unreachable
 decoder: Final[msgspec.msgpack.Decoder[Request]] = msgspec.msgpack.Decoder(Request)

@@ -23,6 +23,12 @@ def do(state: Catalogue, operation: Operation, history: bytes = b"a") -> int:
     return state.apply(Event(os.urandom(12), operation), (history, len(state.outcomes) + 1)).errno
 
 
+def listed(state: Catalogue, depth: int) -> list[str]:
+    return [
+        row.path for row in Listings(random.Random(0)).page(state, List(depth=depth), False).rows
+    ]
+
+
 def merge(other: Catalogue) -> Merge:
     return Merge(blob_id(other.encode()), 0, len(other.encode()), other.encode())
 
@@ -47,8 +53,8 @@ def test_what_is_refused_changes_no_name(operation: Operation, error: int) -> No
     state = Catalogue()
     do(state, write("f", "d/x", "d.old/y", "d0"))
     assert do(state, operation) == error
-    assert state.below("") == ["d.old/y", "d/x", "d0", "f"]
-    assert sorted(state.children("")) == ["d", "d.old", "d0", "f"]
+    assert listed(state, -1) == ["d.old/y", "d/x", "d0", "f"]
+    assert listed(state, 1) == ["d", "d.old", "d0", "f"]
 
 
 def test_a_put_if_absent_that_is_sent_again_to_the_next_leader_still_wins() -> None:
@@ -66,7 +72,7 @@ def test_a_folder_is_replaced_between_the_pages_of_its_listing() -> None:
     assert [
         row.path for row in first.rows + listings.page(state, List(cursor=first.cursor), False).rows
     ] == old
-    assert state.below("") == ["live/only"]
+    assert listed(state, -1) == ["live/only"]
 
 
 def test_two_histories_that_merge_each_other_at_once_lose_nothing() -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import random
 from collections.abc import Awaitable, Callable
+from itertools import accumulate
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -14,11 +15,12 @@ import trio
 
 from dht.core.identity import PeerId
 from dht.supervision import Overseer
+from grid.api.remote_files.fs import Info
 from grid.filesystem.node import FileNode
 from grid.filesystem.peers import NoAnswer, Peers
 from grid.filesystem.service import FileService
 from grid.ipc import file_requests
-from grid.protocol import messages
+from grid.protocol import features, messages
 from grid.storage.blobs.disk import RealDisk
 from grid.storage.blobs.fetch import Fetcher
 from grid.storage.blobs.serving import BlobServer
@@ -73,6 +75,7 @@ class Host:
         self.home = world.root / self.id.hex()[:6]
         self.staging = Exchange(self.home, self.home)
         self.side, self.running = 0, False
+        self.features = features.SUPPORTED
 
     async def start(self) -> Host:
         await self.world.nursery.start(self._run)
@@ -112,7 +115,7 @@ class Host:
     def hello(self, peer: bytes) -> Any:
         other = self.world.hosts[peer]
         reached = other is not self and self.running and other.running and other.side == self.side
-        return SimpleNamespace(info=b"") if reached else None
+        return SimpleNamespace(info=b"", features=other.features) if reached else None
 
     def post(self, peer: bytes, data: bytes, urgent: bool = False) -> None:
         self.world.messages += 1
@@ -164,14 +167,25 @@ class Host:
             (self.home / name).write_bytes(files[path])
         return await self.ask(file_requests.Write(tuple(staged.items()), overwrite))
 
+    async def put_packed(self, files: dict[str, bytes]) -> int:
+        name, ends = self.world.rng.randbytes(8).hex(), accumulate(map(len, files.values()))
+        (self.home / name).write_bytes(b"".join(files.values()))
+        parts = {
+            path: (end - len(files[path]), len(files[path]))
+            for path, end in zip(files, ends, strict=True)
+        }
+        return await self.ask(
+            file_requests.WritePacked(tuple((path, name) for path in files), True, parts)
+        )
+
     async def files(self) -> dict[str, bytes]:
         rows, _, _ = await self.ask(file_requests.List("", -1))
-        return {
-            path: (
-                self.home / await self.ask(file_requests.Read(blob, size, 0, size, ""))
-            ).read_bytes()
-            for path, size, blob, *_ in rows
-        }
+        found = {}
+        for info in (Info(*row) for row in rows):
+            blob, size, offset, length, _ = info.extent
+            path = await self.ask(file_requests.Read(blob, size, 0, size, ""))
+            found[info.path] = (self.home / path).read_bytes()[offset : offset + length]
+        return found
 
     def blobs(self) -> list[Path]:
         return sorted(self.home.glob("blobs/??/*"))

@@ -2,7 +2,7 @@
 
 Commands, scripts and tasks use these functions, and `grid.data.filesystem` wraps them for fsspec.
 Each operation is a request to the peer (see `fs_link.py`). A replicated catalogue maps each path to
-the blob with the file's content.
+the blob with the file's content, or to a part of a pack (see `packs.py`).
 
 - Paths may be given with or without "grid://".
 - A folder exists for as long as it contains a file.
@@ -17,6 +17,7 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import functools
 import io
 import os
 import posixpath
@@ -24,12 +25,16 @@ import shutil
 import sys
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
-from typing import IO, Any, Final, NamedTuple
+from typing import IO, TYPE_CHECKING, Any, Final, NamedTuple
 
 from grid.api.remote_files import fs_link as link
+from grid.api.remote_files import packs
 from grid.api.remote_files.fs_link import SCHEME
 from grid.ipc import file_requests
-from grid.ipc.patterns import has_magic, matcher, split
+from grid.ipc.patterns import PACK_BYTES, has_magic, matcher, split
+
+if TYPE_CHECKING:
+    from grid.api.remote_files.extents import Extent
 
 BATCH_FILES: Final = 400
 """The largest number of files in one request. Each request becomes one entry of the catalogue's
@@ -41,6 +46,8 @@ LISTING_TRIES: Final = 8
 """The number of attempts at a listing. A long listing takes several requests, and must start again
 if another machine takes over the catalogue between two of them.
 """
+INDEXES_MAX: Final = 64
+"""The number of packs whose indexes a process keeps, because neighbouring files share a pack."""
 STALE: Final = (
     "Most of the machines that keep the list of files in grid:// are unreachable. "
     "Their recent changes may be missing"
@@ -53,7 +60,7 @@ class Info(NamedTuple):
     path: str
     size: int = 0
     blob: str = ""
-    """The BLAKE3 hash of the content, in hex."""
+    """The BLAKE3 hash of the content, or of the pack that contains it, in hex."""
     modified_s: float = 0.0
     """The time of the last write, in seconds since the Unix epoch."""
     holders: Sequence[str] = ()
@@ -62,6 +69,27 @@ class Info(NamedTuple):
     """True if the file is an SQL view that was stored by a member with the right to submit jobs.
     Only `stat` sets this.
     """
+    offset: int = 0
+    """The position of the content in its pack."""
+    pack_size: int = 0
+    """The size of that pack, or 0 if the file is a blob of its own."""
+
+    @property
+    def extent(self) -> Extent:
+        """The range of a blob that is the file's content."""
+        from grid.api.remote_files.extents import IN_CATALOGUE, Extent
+
+        return Extent(self.blob, self.pack_size or self.size, self.offset, self.size, IN_CATALOGUE)
+
+    def digest(self) -> str:
+        """Return the BLAKE3 hash of the content in hex. Raises OSError.
+
+        A packed file's hash is read from its pack, and is "" if no copy is reachable.
+        """
+        if not self.pack_size:
+            return self.blob
+        hashes = _hashes(self.blob, self.pack_size) if self.holders else {}
+        return hashes.get((self.offset, self.size), "")
 
     @property
     def copies(self) -> int:
@@ -83,13 +111,17 @@ class Info(NamedTuple):
 
         Only the bytes that are read are fetched. Raises IsADirectoryError for a folder.
         """
-        from grid.api.remote_files.extents import IN_CATALOGUE, Extent, ExtentReader
+        from grid.api.remote_files.extents import ExtentReader
 
         if self.is_dir:
             raise error(errno.EISDIR, self.path)
-        return io.BufferedReader(
-            ExtentReader([Extent(self.blob, self.size, 0, self.size, IN_CATALOGUE)])
-        )
+        return io.BufferedReader(ExtentReader([self.extent]))
+
+
+@functools.lru_cache(INDEXES_MAX)
+def _hashes(pack: str, size: int) -> dict[tuple[int, int], str]:
+    with Info("", size, pack).open() as file:
+        return packs.read_hashes(file)
 
 
 class Listing(list[Info]):
@@ -164,14 +196,20 @@ def glob(pattern: str) -> Listing:
 def _list(path: str, depth: int) -> Listing:
     for _ in range(LISTING_TRIES):
         found, cursor = Listing(), ""
+        shared: dict[tuple[Any, ...], list[Any]] = {}
         while cursor or not found:
             rows, cursor, found.stale = link.ask(file_requests.List(path, depth, cursor), path)
             if not rows:
                 break
-            found.extend(Info(*row) for row in rows)
+            # The files of a pack share their blob, time and holders, which saves much memory.
+            found.extend(
+                Info(*row[:2], *shared.setdefault(tuple(row[2:4]), row[2:5]), *row[5:])
+                for row in rows
+            )
         if path and not found:
             raise error(errno.ENOENT, path)
         if rows or not found:
+            found.sort()
             return found
     raise error(errno.EBUSY, path)
 
@@ -268,32 +306,46 @@ def put(
     files: Iterable[tuple[Any, str]],
     overwrite: bool = True,
     done: Callable[[int, int], object] | None = None,
+    *,
+    pack_with: Callable[[bytes], bytes] | None = None,
 ) -> int:
     """Copy local files into `grid://`, and return the lowest number of copies that any file got.
 
     Each item of `files` is a pair of a local path and a path in `grid://`. The files appear in
     batches of up to `BATCH_FILES`. After each batch, `done` is called with the number of files in
     the batch and their total size in bytes.
+
+    If `pack_with` is given, the small files of each batch are stored as one pack. It must compute
+    a BLAKE3 hash. Call `check_packs` first.
     """
     copies = []
     for batch, size in _batches(files):
-        staged = [(path, link.staging_path()) for _, path in batch]
+        small = [each for each in batch if pack_with and os.stat(each[0]).st_size < PACK_BYTES]
+        staged = dict.fromkeys((path for _, path in small), packed := link.staging_path())
         try:
-            for (source, _), (_, copy) in zip(batch, staged, strict=True):
-                shutil.copyfile(source, copy)
+            parts = packs.write(packed, small, pack_with) if pack_with and small else {}
+            for source, path in batch:
+                if path not in parts:
+                    shutil.copyfile(source, staged.setdefault(path, link.staging_path()))
+            names = tuple((path, os.path.basename(copy)) for path, copy in staged.items())
             copies.append(
                 link.ask(
-                    file_requests.Write(
-                        tuple((path, os.path.basename(copy)) for path, copy in staged), overwrite
-                    )
+                    file_requests.WritePacked(names, overwrite, parts)
+                    if parts
+                    else file_requests.Write(names, overwrite)
                 )
             )
         finally:
-            for _, copy in staged:
+            for copy in set(staged.values()):
                 Path(copy).unlink(missing_ok=True)
         if done is not None:
             done(len(batch), size)
     return min(copies, default=0)
+
+
+def check_packs() -> None:
+    """Raise OSError, with advice, unless all the machines concerned can handle packed files."""
+    link.ask(file_requests.WritePacked((), True, {}))
 
 
 def _batches(files: Iterable[tuple[Any, str]]) -> Iterator[tuple[list[tuple[Any, str]], int]]:

@@ -1,0 +1,331 @@
+"""The catalogue's table, which maps the paths in `grid://` to files in little memory.
+
+A file that is a blob of its own costs about a kilobyte of memory on each peer that knows it, and an
+fsync on each of its holders. That is too much for a data set of millions of small files. Such files
+are therefore stored in *packs*, blobs that contain many files. Copies, repairs and garbage
+collection see only the packs.
+
+The table must still know every name, or the replicas could not tell by themselves whether a path
+is taken, and could not merge two histories file by file. It keeps the records of packed files in
+compressed *blocks*, like the leaves of a B-tree. A block holds up to 200 neighbouring paths at
+about ten bytes each. A block is unrelated to a pack: after a folder was put again, a block refers
+to several packs.
+
+- The table's *entries* are blocks and single files. A block is keyed by its first path, and no
+  other entry lies between its first and its last path.
+- To change a path within a block, the table *opens* the block, which turns its files into single
+  entries. After each operation, `close` compresses the packed files into blocks again.
+- Removing or renaming a folder opens at most the two blocks at its ends, so it takes time in
+  proportion to the number of entries, and not of files.
+
+This module does no I/O.
+"""
+
+from __future__ import annotations
+
+import functools
+import zlib
+from bisect import bisect_left, bisect_right, insort
+from collections import Counter
+from collections.abc import Sequence
+from itertools import accumulate, groupby
+from os.path import commonprefix
+from typing import Annotated, Final, TypeAlias
+
+import msgspec
+from msgspec.structs import replace
+
+from grid.filesystem.events import SIGNATURE_BYTES_MAX, Offset, Part, Signature
+from grid.filesystem.views import is_view
+from grid.protocol import codec
+from grid.storage.blobs.blob import BLOB_BYTES_MAX, BlobId
+
+PATH_BYTES_MAX: Final = 1024
+"""The maximum length of a path in bytes. Amazon S3 has the same limit."""
+FILE_BYTES: Final = 200
+"""The estimated size of one file's records in a snapshot of the catalogue, without its path."""
+BLOCK_FILES_MAX: Final = 200
+"""The number of files in a full block. Larger blocks compress better, but one operation may have to
+open and close a block for each of its 400 paths, during which the peer sends no heartbeat.
+"""
+DECODED_MAX: Final = 32
+"""The number of blocks that are kept decoded, because lookups tend to hit the same block."""
+
+Dot: TypeAlias = tuple[bytes, int]
+"""The identity of a log entry: its history and Raft term as one byte string, and its index."""
+_Columns: TypeAlias = tuple[list[str], list[int], list[int], list[Offset]]
+
+
+class File(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """The record for one path. Only an SQL view has a `signature` (see `views.py`)."""
+
+    blob: BlobId
+    modified_s: codec.Time
+    dot: Dot
+    signature: Signature = b""
+
+
+class PackedFile(File, frozen=True):
+    """The record for a file that is a `part` of the pack `blob`. It is encoded only in a block."""
+
+    part: Part = (0, 0)
+
+
+class Block(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """The records of some packed files whose paths are neighbours.
+
+    `origins` has each distinct combination of pack, time and dot, with its number of files and
+    their total size. `longest` is the length of the longest path in bytes.
+
+    `columns` is four compressed lists: each file's path without the beginning that all the paths
+    share, its position in `origins`, the gap between it and the previous file in the pack, and its
+    size. A folder can thus be renamed without decompressing anything.
+    """
+
+    last: str
+    longest: int
+    origins: tuple[tuple[File, Annotated[int, msgspec.Meta(ge=1)], Offset], ...]
+    columns: bytes
+
+
+Entry: TypeAlias = File | Block
+
+
+class Table:
+    """An index over `files` and `blocks`, through which all changes to them are made."""
+
+    def __init__(self, files: dict[str, File], blocks: dict[str, Block]) -> None:
+        self.links: Counter[BlobId] = Counter()
+        """The number of paths that refer to each blob."""
+        self.bytes = 0
+        """The estimated size of the entries in a snapshot."""
+        self._files, self._blocks = files, blocks
+        self._keys = sorted([*files, *blocks])
+        self._opened: set[str] = set()
+        """The paths of the packed files that are single entries until `close` is called. They are
+        left out of `links` and `bytes` meanwhile.
+        """
+        for key in self._keys:
+            self._count(key, self._entry(key), 1)
+
+    # ---- reading ----
+
+    def get(self, path: str) -> File | None:
+        """Return the file at `path`, or None if there is none."""
+        found, file = self._next_in_block(path)
+        return file if found == path else self._files.get(path)
+
+    def is_folder(self, path: str) -> bool:
+        """Return whether `path` is the root or has files below it."""
+        lo, hi = self._span(path)
+        return not path or lo < hi or self._next_in_block(path + "/")[0].startswith(path + "/")
+
+    def entries(self, folder: str = "", *, shallow: bool = False) -> list[tuple[str, Entry]]:
+        """Return the entries that have files below `folder`, with their keys, sorted.
+
+        The first and the last entry may have other files as well. With `shallow`, only the first
+        and the last entry of each subfolder are included, which is enough to name all children.
+        """
+        at, end = self._span(folder)
+        at -= self._block_around(folder + "/") is not None
+        found = []
+        while at < end:
+            found.append((key := self._keys[at], self._entry(key)))
+            cut = key.find("/", len(folder) + 1) if shallow and is_below(key, folder) else -1
+            at = at + 1 if cut < 0 else max(at + 1, self._span(key[:cut])[1] - 1)
+        return found
+
+    def neighbours(self, path: str) -> Sequence[tuple[str, File]]:
+        """Return the files of the block whose range of paths includes `path`, if there is one."""
+        key = self._block_around(path)
+        return () if key is None else files_of(key, self._blocks[key])
+
+    def _entry(self, key: str) -> Entry:
+        return self._files.get(key) or self._blocks[key]
+
+    def _span(self, folder: str) -> tuple[int, int]:
+        """Return the range of positions in the sorted `_keys` that lie below `folder`."""
+        if not folder:
+            return 0, len(self._keys)
+        # "0" is the character after "/", so it sorts just after all paths in the folder.
+        return bisect_left(self._keys, folder + "/"), bisect_left(self._keys, folder + "0")
+
+    def _block_around(self, path: str) -> str | None:
+        """Return the key of the block whose range of paths includes `path`, if there is one."""
+        if at := bisect_right(self._keys, path) if self._blocks else 0:
+            block = self._blocks.get(self._keys[at - 1])
+            if block is not None and path <= block.last:
+                return self._keys[at - 1]
+        return None
+
+    def _next_in_block(self, path: str) -> tuple[str, File | None]:
+        """Return the first file at or after `path` in the block around `path`, or ("", None)."""
+        at = bisect_left(files := self.neighbours(path), (path,))
+        return files[at] if at < len(files) else ("", None)
+
+    # ---- changing ----
+
+    def link(self, key: str, entry: Entry) -> None:
+        """Add a file in place of any other at its path, or add a block whose range is unused."""
+        self._open(key)
+        if key in self._files:
+            self._count(key, self._files[key], -1)
+        else:
+            insort(self._keys, key)
+        if isinstance(entry, Block):
+            self._blocks[key] = entry
+        elif isinstance(entry, PackedFile):
+            self._files[key] = entry
+            self._opened.add(key)
+        else:
+            self._files[key] = entry if is_view(key) else replace(entry, signature=b"")
+            self._opened.discard(key)
+        self._count(key, entry, 1)
+
+    def unlink(self, path: str) -> int:
+        """Remove a file, or all files below a folder. Return the number of files removed."""
+        return self._cut(*self._isolate(path))
+
+    def unlink_block(self, key: str) -> None:
+        """Remove the block whose first path is `key`."""
+        self._cut(at := bisect_left(self._keys, key), at + 1)
+
+    def moved(self, source: str, target: str, dot: Dot) -> dict[str, Entry]:
+        """Return the entries that a file or folder would have under the name `target`."""
+        found: dict[str, Entry] = {}
+        for key in self._keys[slice(*self._isolate(source))]:
+            entry = self._entry(key)
+            found[target + key[len(source) :]] = (
+                replace(entry, dot=dot)
+                if isinstance(entry, File)
+                else Block(
+                    target + entry.last[len(source) :],
+                    entry.longest + len(target.encode()) - len(source.encode()),
+                    tuple((replace(file, dot=dot), *sums) for file, *sums in entry.origins),  # type: ignore[misc]
+                    entry.columns,
+                )
+            )
+        return found
+
+    def close(self) -> None:
+        """Compress the packed files that are single entries into blocks."""
+        paths, self._opened = sorted(self._opened), set()
+        # A path's position exceeds its number by the same amount as long as no other entry is in
+        # between.
+        runs = groupby(enumerate(paths), lambda each: bisect_left(self._keys, each[1]) - each[0])
+        for run in [[path for _, path in run] for _, run in runs]:
+            # Equal shares keep a block that has grown by one file from leaving that file alone.
+            count = -(-len(run) // BLOCK_FILES_MAX)
+            for number in range(count):
+                share = run[len(run) * number // count : len(run) * (number + 1) // count]
+                block = _compress(share, [self._files.pop(path) for path in share])  # type: ignore[misc]
+                del self._keys[(at := bisect_left(self._keys, share[0])) : at + len(share)]
+                self.link(share[0], block)
+
+    def _isolate(self, path: str) -> tuple[int, int]:
+        """Return the positions of the entries of a file or folder, after opening the blocks that
+        it shares with other files.
+        """
+        if self.get(path) is not None:
+            self._open(path)
+            return (at := bisect_left(self._keys, path)), at + 1
+        self._open(path + "/")
+        self._open(path + "0")
+        return self._span(path)
+
+    def _open(self, path: str) -> None:
+        if (key := self._block_around(path)) is not None:
+            files, at = dict(files_of(key, self._blocks[key])), bisect_left(self._keys, key)
+            self._cut(at, at + 1)
+            self._keys[at:at] = files
+            self._files |= files
+            self._opened.update(files)
+
+    def _cut(self, lo: int, hi: int) -> int:
+        """Remove the entries at these positions, and return their number of files."""
+        keys, self._keys[lo:hi] = self._keys[lo:hi], []
+        self._opened.difference_update(keys)
+        return sum(
+            self._count(key, (self._files if key in self._files else self._blocks).pop(key), -1)
+            for key in keys
+        )
+
+    def _count(self, key: str, entry: Entry, sign: int) -> int:
+        """Add an entry to `links` and `bytes`, or subtract it. Return its number of files."""
+        if isinstance(entry, PackedFile):
+            return 1
+        self.bytes += sign * cost(key, entry)
+        files = 0
+        for file, count, _ in origins(entry):
+            files += count
+            self.links[file.blob] += sign * count
+            if not self.links[file.blob]:
+                self.links.pop(file.blob)
+        return files
+
+
+def is_below(path: str, folder: str) -> bool:
+    """Return whether `path` lies in `folder`, at any depth."""
+    return not folder or path.startswith(folder + "/")
+
+
+def shared_start(first: str, last: str) -> str:
+    """Return the characters with which all paths from `first` to `last` begin."""
+    return commonprefix((first, last))  # noqa: RUF071
+
+
+def origins(entry: Entry) -> tuple[tuple[File, int, int | None], ...]:
+    """Return `Block.origins`, or the equivalent for a single file, whose size is left open."""
+    return entry.origins if isinstance(entry, Block) else ((entry, 1, None),)
+
+
+def cost(key: str, entry: Entry | None = None) -> int:
+    """Estimate how many bytes an entry, or else a file at `key`, adds to a snapshot."""
+    if isinstance(entry, Block):
+        return 2 * entry.longest + FILE_BYTES * len(entry.origins) + len(entry.columns)
+    return FILE_BYTES + len(key.encode()) + SIGNATURE_BYTES_MAX * is_view(key)
+
+
+def files_of(key: str, entry: Entry) -> Sequence[tuple[str, File]]:
+    """Return the paths and records of an entry's files, sorted."""
+    return _decompress(key, entry) if isinstance(entry, Block) else [(key, entry)]
+
+
+def _compress(paths: list[str], files: list[PackedFile]) -> Block:
+    shared = len(shared_start(paths[0], paths[-1]))
+    sums: dict[tuple[BlobId, float, Dot], list[int]] = {}
+    numbers, gaps, end = [], [], 0
+    for file in files:
+        offset, size = file.part
+        origin = sums.setdefault((file.blob, file.modified_s, file.dot), [len(sums), 0, 0])
+        origin[1:] = origin[1] + 1, origin[2] + size
+        numbers.append(origin[0])
+        gaps.append(offset - end)
+        end = offset + size
+    columns = [path[shared:] for path in paths], numbers, gaps, [file.part[1] for file in files]
+    return Block(
+        paths[-1],
+        max(len(path.encode()) for path in paths),
+        tuple((File(*origin), count, size) for origin, (_, count, size) in sums.items()),
+        zlib.compress(msgspec.msgpack.encode(columns)),
+    )
+
+
+@functools.lru_cache(DECODED_MAX)
+def _decompress(key: str, block: Block) -> Sequence[tuple[str, File]]:
+    """Return a block's files. A malformed block has none, because a faulty peer can send one to be
+    merged, and an exception would stop every replica.
+    """
+    shared, files = shared_start(key, block.last), [file for file, _, _ in block.origins]
+    try:
+        data = zlib.decompressobj().decompress(block.columns, 2 * BLOCK_FILES_MAX * PATH_BYTES_MAX)
+        names, numbers, gaps, sizes = msgspec.msgpack.decode(data, type=_Columns)
+        ends = accumulate(map(sum, zip(gaps, sizes, strict=True)))
+        rows = zip(names, map(files.__getitem__, numbers), ends, sizes, strict=True)
+        return [
+            (shared + name, PackedFile(of.blob, of.modified_s, of.dot, b"", (end - size, size)))
+            for name, of, end, size in rows
+            if size <= end <= BLOB_BYTES_MAX
+        ][:BLOCK_FILES_MAX]
+    except (zlib.error, ValueError, IndexError):
+        return []
