@@ -33,7 +33,7 @@ from grid.api.remote_files import fs
 from grid.ipc.phrases import bar, format_size, plural
 from grid.packing.hash_cache import FileState, HashCache
 from grid.peer.home import Home
-from grid.storage.blobs.blob import blob_id
+from grid.storage.blobs.blob import BLOB_ID_BYTES, blob_id
 
 COPIES = 3
 """The number of copies that a file gets if enough machines are within reach."""
@@ -205,7 +205,7 @@ def _digest(local: str, hashes: HashCache) -> str:
             while data := file.read(min(READ_BYTES, states[0].size + 1)):
                 hasher.update(data)
         hashes.put(states, digest := hasher.digest(), began_ns)
-    return digest.hex()
+    return digest[:BLOB_ID_BYTES].hex()
 
 
 def _stored_digest(info: fs.Info) -> str:

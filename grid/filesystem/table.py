@@ -88,7 +88,8 @@ class Block(msgspec.Struct, array_like=True, frozen=True, gc=False):
     columns: bytes
 
 
-Entry: TypeAlias = File | Block
+# The quotes keep this from being taken for a union of messages. It is never encoded.
+Entry: TypeAlias = "File | Block"
 
 
 class Table:
