@@ -155,6 +155,26 @@ async def kill(fault: Fault) -> None:
     await fault.rounds(act)
 
 
+async def closing(fault: Fault) -> None:
+    """Kill the first job's submitter `close` seconds after `grid submit -d` has returned, and one
+    other host `first` seconds after that command. Neither comes back.
+    """
+
+    async def lose(host: Host, option: str) -> None:
+        await trio.sleep(fault.draw(option, 0.0))
+        await fault.down(host, -1)
+
+    await fault.accepted()
+    job = fault.scene.jobs[0]
+    if not job.can_close:
+        fault.scene.violation("the submitter was told to leave its machine on")
+    fault.scene.count("closings")
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(lose, job.host, "close")
+        others = [host for host in fault.up if host is not job.host]
+        nursery.start_soon(lose, fault.rng.choice(others), "first")
+
+
 async def churn(fault: Fault) -> None:
     """Stop and restart every host, with uptimes and downtimes drawn from the named `model`.
 
@@ -562,6 +582,7 @@ KINDS: dict[str, Kind] = {
         unable,
         link,
         point,
+        closing,
     )
 }
 

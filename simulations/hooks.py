@@ -13,6 +13,7 @@ from dht.core.identity import PeerId
 from grid.ipc.ranges import TaskRange
 from grid.peer.jobs.hosted_jobs import HostedJobs
 from grid.peer.router import MessageRouter
+from grid.peer.takeover import input_copies
 from grid.protocol.messages import AnyMessage
 from grid.replication.journal.journal import Journal
 from grid.replication.raft import base, log
@@ -135,6 +136,8 @@ def installed(scene: Scene, checks: Checks) -> Iterator[None]:
         (JobOutput, "write_at", checked_write_at),
         (JobOutput, "hold", checked_hold),
         (Scheduler, "sweep", checked_sweep),
+        # Simulated inputs are small, but they stand for inputs that are large enough to be spread.
+        (input_copies, "SMALL_INPUTS_BYTES_MAX", 0),
         *_ledger(scene),
         *_paths(scene, name_of),
         *(SMALL if scene.scenario.small_batches else []),

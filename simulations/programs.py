@@ -103,6 +103,12 @@ def file_of(argument: int) -> bytes:
     return hashlib.shake_128(str(argument).encode()).digest(FILE_BYTES // 400) * 400
 
 
+def input_of(argument: int) -> bytes:
+    """Return the input file that a task of the function "scan" reads. Some have several chunks."""
+    size = FILE_BYTES if argument % 9 == 0 else FILE_BYTES // 20
+    return hashlib.shake_128(f"input {argument}".encode()).digest(size // 400) * 400
+
+
 def value_of(function: Function, argument: int) -> int | None:
     """Return a task's result in a serial run, or None if the task raises."""
     if function.fails(argument):
@@ -274,6 +280,15 @@ async def shuffle(script: Script) -> None:
         before = arguments
 
 
+async def files(script: Script) -> None:
+    """Run a map in which each task reads one input file, and write a file for each result."""
+    at = 0
+    async for value in script.map(Function("scan", script.mean_s), range(script.tasks)):
+        script.leave(f"{at}.txt", f"{value}\n".encode())
+        at += 1
+    script.say(f"{at} scanned")
+
+
 async def refs(script: Script) -> None:
     """Run a map that stores data and then a map that reads it, with a pause after each."""
     for name in ("store", "load"):
@@ -395,6 +410,7 @@ PROGRAMS: dict[str, Callable[[Script], Awaitable[None]]] = {
     "threads": threads,
     "pipeline": pipeline,
     "shuffle": shuffle,
+    "files": files,
     "nested": nested,
     "refs": refs,
     "mixed": mixed,

@@ -26,6 +26,7 @@ class SimJob:
     submitted_s: float = 0.0
     final_s: float = 0.0
     lost: str = ""  # why it was never accepted
+    can_close: bool = False  # what `grid submit -d` said
     outcomes: dict[str, dict[str, Any]] = field(default_factory=dict)  # by host
 
 

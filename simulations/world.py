@@ -27,6 +27,7 @@ from pathlib import Path
 from typing import Any
 
 import trio
+from blake3 import blake3
 
 from grid.ipc.control_client import ControlError
 from grid.worker.processes.environment import python_minor
@@ -35,7 +36,7 @@ from simulations.checks import Checks
 from simulations.doubles import sources
 from simulations.doubles.clock import WorldClock
 from simulations.host import Host, memberships
-from simulations.programs import serial
+from simulations.programs import input_of, serial
 from simulations.scene import Scene, SimJob
 
 RETRY_S = 1.0
@@ -185,10 +186,12 @@ class World(Scene):
                 "priority": spec.priority,
             },
         }
+        if spec.program == "files":
+            submission |= _stage_inputs(self.folder / f"inputs{number}", spec.tasks)
 
         def event(name: str, data: dict[str, Any], body: bytes) -> None:
             if name == "accepted":
-                job.id = str(data["job"])
+                job.id, job.can_close = str(data["job"]), bool(data.get("can_close"))
 
         try:
             await host.ask("submit", {"submission": submission, "detach": True}, event)
@@ -235,6 +238,19 @@ def _pack(path: Path, script: bytes) -> None:
         info = tarfile.TarInfo("job.py")
         info.size = len(script)
         tar.addfile(info, io.BytesIO(script))
+
+
+def _stage_inputs(folder: Path, count: int) -> dict[str, Any]:
+    """Write a pack for each input file, and return the entries of a submission that name them."""
+    folder.mkdir()
+    rows = []
+    for number in range(count):
+        data = input_of(number)
+        (folder / f"{number}.pack").write_bytes(data)
+        rows.append((f"{number}.bin", len(data), blake3(data).hexdigest(), 0))
+    packs = sorted(map(str, folder.iterdir()))
+    (folder / "manifest").write_text(json.dumps(rows))
+    return {"manifest": str(folder / "manifest"), "pack_paths": packs}
 
 
 # ---- running one ----

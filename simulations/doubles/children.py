@@ -33,6 +33,7 @@ from simulations.programs import (
     Function,
     Node,
     file_of,
+    input_of,
     value_of,
 )
 
@@ -174,6 +175,9 @@ class _Worker:
                 lambda number: wire.Fetch(number, blake3(data).hexdigest(), len(data))
             )
             assert _read(path) == data
+        elif function.name == "scan":
+            path = await self.session.ask(lambda number: wire.OpenInput(number, f"{argument}.bin"))
+            assert _read(path) == input_of(argument)
         elif function.name == "pass":
             if argument >= ROUND:
                 await self._read_part(argument - ROUND)
@@ -206,6 +210,16 @@ class _Worker:
 
 def _blob_of(argument: int) -> str:
     return blake3(file_of(argument)).hexdigest()
+
+
+def _hint(function: Function, argument: int) -> tuple[str, int, bool, tuple[()]] | None:
+    """Return a task's `wire.Read` without the task's number, or None if it reads no file."""
+    if function.name == "scan":
+        data = input_of(argument)
+        return blake3(data).hexdigest(), len(data), True, ()
+    if function.name == "pass" and argument >= ROUND:
+        return _blob_of(argument - ROUND), FILE_BYTES - PART_OFFSET, False, ()
+    return None
 
 
 async def worker(
@@ -269,11 +283,11 @@ class _Driver:
         for at in range(0, len(segments), PAGE_SEGMENTS):
             await self._child.work(0.002)
             reads = tuple(
-                (task, _blob_of(argument - ROUND), FILE_BYTES - PART_OFFSET, False, ())
+                (task, *read)
                 for task, argument in enumerate(
                     arguments[stage.sent : stage.sent + PAGE_SEGMENTS * SEGMENT_ITEMS], stage.sent
                 )
-                if function.name == "pass" and argument >= ROUND
+                if (read := _hint(function, argument))
             )
             stage.page(
                 segments[at : at + PAGE_SEGMENTS],
