@@ -781,6 +781,8 @@ class Keep(Message, tag=58, frozen=True):
     job: bytes
     blobs: tuple[tuple[bytes, int], ...]
     holders: tuple[bytes, ...] = ()
+    files: tuple[bytes, ...] = ()
+    """Those of `blobs` that hold input or output files. Only the disk limits such copies."""
 
 
 class Release(Message, tag=70, frozen=True):

@@ -47,6 +47,7 @@ from grid.storage.blobs.blob import (
     BlobId,
     BlobMissing,
     BlobUnavailable,
+    StoreFull,
 )
 from grid.storage.needed import PACKED_BYTES_MAX, Needed
 from grid.storage.payload import Payload, SpoolFile
@@ -78,6 +79,8 @@ MORE_ANSWERS_S: Final = 0.05
 """The time that we wait for further answers after the first peer has said that it has a blob."""
 SILENT_S: Final = 10.0
 """If a peer fails to answer within `ASK_S`, searches for blobs ask it last for this long."""
+RECHECK_S: Final = 5.0
+"""The interval at which a wait for copies looks for changes that cause no event."""
 READ_BYTES_MAX: Final = 1 << 20
 """The size up to which `CopyManager.fetch` returns data in memory. Larger data is returned as a
 slice of the blob's file.
@@ -96,7 +99,8 @@ class CopyHolder:
     """Keeps copies of blobs on this peer at the request of each job's leader.
 
     Once the copies take `bytes_max` bytes, a further blob is accepted only if it is already pinned
-    here. Such a blob needs no additional space.
+    here. Such a blob needs no additional space. Blobs of input or output files are not counted.
+    They are accepted while the disk has more than its reserve.
     """
 
     def __init__(
@@ -113,6 +117,7 @@ class CopyHolder:
         self._ended_jobs = BoundedTable[JobId, None](ENDED_JOBS_MAX)
         self._fetch_slots = trio.Semaphore(FETCHES_MAX)
         self._waiting = 0
+        self._coming_file_bytes = 0
 
     def jobs(self) -> list[JobId]:
         """Return the jobs for which this peer keeps or is downloading a copy."""
@@ -139,29 +144,36 @@ class CopyHolder:
         self._waiting += len(blobs[:free])
         try:
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(self._answer, peer, job, here, sources)
+                nursery.start_soon(self._answer, peer, message, here, sources)
                 for wanted in blobs[:free]:
                     if wanted not in here:
-                        nursery.start_soon(self._answer, peer, job, [wanted], sources)
+                        nursery.start_soon(self._answer, peer, message, [wanted], sources)
         finally:
             self._waiting -= len(blobs[:free])
 
     async def _answer(
         self,
         peer: PeerId,
-        job: JobId,
+        message: Keep,
         blobs: Sequence[tuple[bytes, int]],
         sources: Sequence[PeerId],
     ) -> None:
+        job = JobId(message.job)
         kept: list[bytes] = []
         refused: list[bytes] = []
         for blob, size in blobs:
-            (kept if await self.keep(job, blob, size, sources) else refused).append(blob)
+            is_kept = await self.keep(job, blob, size, sources, blob in message.files)
+            (kept if is_kept else refused).append(blob)
         if blobs:
             self._post(peer, Have(job, tuple(kept), tuple(refused)))
 
     async def keep(
-        self, job: JobId, blob: bytes, size: int, sources: Sequence[PeerId] = ()
+        self,
+        job: JobId,
+        blob: bytes,
+        size: int,
+        sources: Sequence[PeerId] = (),
+        is_file: bool = False,
     ) -> bool:
         """Keep a blob until the job ends, and download it from `sources` if necessary.
 
@@ -172,7 +184,13 @@ class CopyHolder:
         if job in self._ended_jobs:
             return False
         known = blob in self._kept.get(job, {})
-        if not known and not self.store.pinned(name) and self.kept_bytes + size > self.bytes_max:
+        counted = 0 if is_file else size
+        if (
+            counted
+            and not known
+            and not self.store.pinned(name)
+            and (self.kept_bytes + size > self.bytes_max)
+        ):
             log.debug(
                 "blob %s of job %s is not kept: the disk space allowed for copies is used up",
                 blob.hex()[:12],
@@ -180,21 +198,22 @@ class CopyHolder:
             )
             return False
         scopes = self._scopes.setdefault(job, {})
-        self.kept_bytes += size
+        self.kept_bytes += counted
         with trio.CancelScope() as scope:
             scopes[scope] = blob
             try:
-                await self._store_durably(name, size, sources, owner_of(job))
+                store = self._store_file if is_file else self._store_durably
+                await store(name, size, sources, owner_of(job))
                 await trio.lowlevel.checkpoint_if_cancelled()
             except (*BLOB_ERRORS, OSError) as error:
                 log.debug(
                     "blob %s of job %s is not kept: %s", blob.hex()[:12], job.hex()[:8], error
                 )
             else:
-                self._count_kept(job, blob, size)
+                self._count_kept(job, blob, counted)
                 return True
             finally:
-                self.kept_bytes -= size
+                self.kept_bytes -= counted
                 del scopes[scope]
                 if not scopes and self._scopes.get(job) is scopes:
                     del self._scopes[job]
@@ -216,6 +235,26 @@ class CopyHolder:
         if self.store.size(blob) != size:
             raise ValueError(f"the blob has {self.store.size(blob)} bytes, not {size}")
         await self.store.secure(blob, owner)
+
+    async def _store_file(
+        self, blob: BlobId, size: int, sources: Sequence[PeerId], owner: str
+    ) -> None:
+        """Store a blob of files outside the store's quota. Raises StoreFull if it doesn't fit."""
+        store = self.store
+        coming = 0 if store.has(blob) else size
+        if coming and not store.can_spare(self._coming_file_bytes + coming):
+            raise StoreFull(store.root, size, "the copy would use the disk's reserve")
+        store.pin(owner, blob)
+        store.exempt(blob, size)
+        self._coming_file_bytes += coming
+        try:
+            await self._store_durably(blob, size, sources, owner)
+        except BaseException:
+            if not store.has(blob):
+                store.unpin(owner, blob)
+            raise
+        finally:
+            self._coming_file_bytes -= coming
 
     def _count_kept(self, job: JobId, blob: bytes, size: int) -> None:
         kept = self._kept.setdefault(job, {})
@@ -507,7 +546,8 @@ class CopyManager:
                     if order.peer == self._me:
                         nursery.start_soon(self._keep_here, order)
                     else:
-                        self._post(order.peer, Keep(self.job, order.blobs, order.sources))
+                        files = tuple(blob for blob, _ in order.blobs if self._plan.is_spread(blob))
+                        self._post(order.peer, Keep(self.job, order.blobs, order.sources, files))
                 with trio.move_on_at(self._plan.wake_s()):
                     await self._wake.park()
                     await trio.sleep(GATHER_S)
@@ -516,7 +556,8 @@ class CopyManager:
         # A blob may be discarded while we are storing earlier blobs of the list, so we check each
         # one just before storing it.
         for blob, size in (each for each in order.blobs if each[0] in self._plan):
-            kept = await self._copy_holder.keep(self.job, blob, size, order.sources)
+            is_file = self._plan.is_spread(blob)
+            kept = await self._copy_holder.keep(self.job, blob, size, order.sources, is_file)
             self.have(self._me, (blob,) if kept else (), () if kept else (blob,))
 
     # ---- the state of the copies ----
@@ -560,7 +601,8 @@ class CopyManager:
         while waiting := [blob for blob in blobs if self.expected(blob)]:
             for blob in waiting:
                 while self.expected(blob):
-                    await self._changed.park()
+                    with trio.move_on_after(RECHECK_S):
+                        await self._changed.park()
         return min(map(self.counted, blobs), default=core.FILE_COPIES)
 
     async def durable(

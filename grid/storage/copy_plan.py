@@ -96,6 +96,10 @@ lower, that is used instead.
 """
 BLOB_PAUSE_S: Final = 30.0
 """The time before a peer is asked for the same blob again, after it refused or did not answer."""
+SPREAD_PAUSE_S_PER_BLOB: Final = 0.01
+"""The pause for a spread blob is at least this times the number of blobs. That limits the traffic
+while a full peer is asked again and again for each of them.
+"""
 PEER_PAUSE_S: Final = 0.5
 """After a refusal, a peer is asked for no blob for this long. Each refusal in a row doubles it."""
 PEER_PAUSE_S_MAX: Final = 60.0
@@ -430,7 +434,11 @@ class CopyPlan:
         # A peer that refuses is normally not asked again for a while. The exception is a request
         # that was made while the blob had no source (a peer to download it from). If the blob has a
         # source now, a new request might succeed, so there is no pause.
-        if could_copy or (could_copy is False and not self._sources(blob)):
+        is_final = could_copy or (could_copy is False and not self._sources(blob))
+        if is_final and blob.spread:
+            # A full peer may still have other spread blobs, so it is asked for each of them.
+            blob.paused[peer] = self._next_round_s(now_s)
+        elif is_final:
             self._pause(peer, blob, now_s)
             if known := self._peers.get(peer):
                 known.refuses_until_s = known.paused_until_s
@@ -517,7 +525,8 @@ class CopyPlan:
         blob, known = self._blobs.get(name), self._peers.get(peer)
         if blob is None or peer in blob.holders:
             return False
-        return peer in blob.paused or (known is not None and known.refuses_until_s > now_s)
+        is_pausing = known is not None and known.refuses_until_s > now_s and not blob.spread
+        return peer in blob.paused or is_pausing
 
     def holders(self, name: bytes) -> list[PeerId]:
         """Return the connected peers that have the blob. Peers with a confirmed copy come first."""
@@ -577,7 +586,9 @@ class CopyPlan:
             counts = peer not in blob.uncounted
             if sourced and not (counts or peer in blob.unconfirmed or peer in blob.required):
                 continue
-            free_s = max(known.paused_until_s, blob.paused.get(peer, 0.0))
+            free_s = blob.paused.get(peer, 0.0)
+            if not blob.spread or known.paused_until_s > known.refuses_until_s:
+                free_s = max(free_s, known.paused_until_s)
             if free_s > now_s:
                 self._retry_s = min(self._retry_s, free_s)
             elif known.asks < ASKS_PER_PEER_MAX and (
@@ -607,6 +618,8 @@ class CopyPlan:
             return
         self._dequeue(name)
         if not blob.complete:
+            if blob.spread:  # A peer may become willing without any event, by a change of policy.
+                self._retry_s = min(self._retry_s, self._next_round_s(now_s))
             (self._queues[blob.rank] if no_room else self._blocked)[name] = None
 
     def _candidates(self, name: bytes, blob: _Blob, sourced: bool) -> Iterator[PeerId]:
@@ -653,6 +666,13 @@ class CopyPlan:
         known = self._peers.get(peer)
         if known is not None and self._sources(blob):
             known.paused_until_s = now_s + known.backoff.take()
+
+    def _next_round_s(self, now_s: float) -> float:
+        """Return when a spread blob's pause ends. Such pauses end together, because all blocked
+        blobs are examined whenever one ends.
+        """
+        pause_s = max(BLOB_PAUSE_S, SPREAD_PAUSE_S_PER_BLOB * len(self._blobs))
+        return math.ceil(now_s / pause_s + 0.5) * pause_s
 
     def _requeue(self, name: bytes) -> None:
         """Queue a blob for `plan` if it lacks copies. Call this whenever its state changes."""

@@ -2,10 +2,20 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 import trio
+from blake3 import blake3
 
+from grid.peer.members.profile import Profile
+from grid.peer.takeover import detach_wait, input_copies
+from grid.protocol import features
 from grid.storage.copies import CopyHolder
+from simulations import world
+from simulations.programs import input_of
+from simulations.scenario import Job
+from tests.simulations import test_takeover
 from tests.simulations.test_takeover import play
 
 PATIENT = {"alone-after": 3600.0}
@@ -134,3 +144,77 @@ def test_the_laptop_must_stay_on_if_no_other_machine_runs_tasks(peers):
         assert await story.finishes(laptop) == laptop.name
 
     play(plot, peers)
+
+
+def with_inputs(story, count=20):
+    """Give the story's job input files, and return the names of their packs."""
+    staged, plain = world._stage_inputs(story.folder / "inputs", count), story.submission
+    story.submission = lambda **options: plain(**options) | staged
+    return [blake3(input_of(number)).digest() for number in range(count)]
+
+
+def packs_on(host, packs):
+    return sum(map(host.peer.services.store.has, packs))
+
+
+@pytest.mark.parametrize(("peers", "can_close"), [(3, False), (4, True)])
+def test_the_laptop_must_stay_on_unless_two_machines_have_room_for_its_inputs(peers, can_close):
+    async def plot(story, laptop, full, *others):
+        packs = with_inputs(story)
+        full.peer.services.store.can_spare = lambda size: False
+        told = await story.detach()
+        assert told["can_close"] == can_close
+        assert can_close or "no room for a second copy" in told["text"]
+        assert [packs_on(host, packs) for host in others] == [len(packs)] * len(others)
+        await story.finishes(laptop)
+
+    play(plot, peers)
+
+
+def test_detaching_waits_for_slow_copies_while_they_make_progress(monkeypatch):
+    monkeypatch.setattr(detach_wait, "DURABLE_S", 4.0)
+    monkeypatch.setattr(test_takeover, "JOB", Job("sums", 24, 8.0))
+
+    async def plot(story, laptop, *others):
+        packs = with_inputs(story)
+        for host in others:
+            story.network.set_link(laptop.name, host.name, bytes_per_s=1e6)
+        began_s = trio.current_time()
+        assert (await story.detach())["can_close"]
+        assert trio.current_time() - began_s > detach_wait.DURABLE_S
+        assert [packs_on(host, packs) for host in others] == [len(packs)] * 2
+        await story.finishes(laptop)
+
+    play(plot, 3)
+
+
+def test_only_a_replica_of_an_earlier_release_gets_all_inputs(monkeypatch):
+    hello, earlier = Profile.hello, (features.PREPARE, features.NEEDS, features.DETACH)
+    monkeypatch.setattr(
+        Profile,
+        "hello",
+        lambda it: replace(hello(it), features=earlier) if it.name == "h1" else hello(it),
+    )
+
+    async def plot(story, laptop, old, *others):
+        packs = with_inputs(story)
+        assert (await story.detach())["can_close"]
+        assert packs_on(old, packs) == len(packs)
+        assert all(packs_on(host, packs) < len(packs) for host in others)
+        await story.finishes(laptop)
+
+    play(plot, 4)
+
+
+def test_packs_too_many_to_list_for_the_replicas_are_found_in_the_manifest(monkeypatch):
+    monkeypatch.setattr(input_copies, "LISTED_MAX", 10)
+
+    async def plot(story, laptop, *others):
+        packs = with_inputs(story)
+        assert (await story.detach())["can_close"]
+        assert len(replica_on(others[0]).info.blobs) == 2
+        assert sum(packs_on(host, packs) for host in others) == 2 * len(packs)
+        await laptop.kill(power=False)
+        await story.finishes(others[0])
+
+    play(plot, 4)

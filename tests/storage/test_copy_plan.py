@@ -477,3 +477,61 @@ class World(RuleBasedStateMachine):
 
 World.TestCase.settings = settings(max_examples=150, stateful_step_count=40, deadline=None)
 TestWorld = World.TestCase
+
+
+# ---- spread blobs ----
+
+
+def spreading(count: int, *peers: PeerId, me: PeerId = ME) -> CopyPlan:
+    """Return a plan for the files that ME has submitted. The last of PEERS may not run the job."""
+    plan = CopyPlan(me, ME, lambda peer: peer != PEERS[-1])
+    for peer in peers:
+        plan.up(peer)
+    for number in range(count):
+        plan.add(name(number), 2_000_000, 2, vital=True, spread=True, unconfirmed=[ME])
+    return plan
+
+
+def test_files_go_evenly_to_the_two_peers_that_were_expected_before_any_copy() -> None:
+    plan = spreading(700, *PEERS)
+    expected = {name(n): {ME, *plan.expected(name(n), 0.0)} for n in range(700)}
+    kept = obey(plan)
+    assert {blob: {ME, *plan.holders(blob)} for blob in expected} == expected
+    assert {plan.counted(blob) for blob in expected} == {2}
+    assert PEERS[-1] not in kept
+    assert all(150 < len(kept[peer]) < 250 for peer in PEERS[:-1])
+
+
+def test_files_are_copied_in_the_order_of_the_tasks_that_read_them() -> None:
+    plan, wanted = spreading(600, A, B), [name(n) for n in range(599, 199, -1)]
+    for blob in wanted:
+        plan.hurry(blob)
+    assert obey(plan)[A][: len(wanted)] == wanted
+
+
+def test_a_later_leader_asks_the_same_peers_for_the_files() -> None:
+    first = obey(spreading(50, *PEERS))
+    later = spreading(50, *reversed(PEERS), me=A)
+    assert obey(later) == {peer: blobs for peer, blobs in first.items() if peer != ME}
+
+
+def test_a_peer_that_refuses_one_file_is_replaced_and_still_asked_for_the_others() -> None:
+    plan = spreading(1, A, B, C)
+    full, other = plan.expected(name(0), 0.0)
+    plan.plan(0.0)
+    plan.refused(full, name(0), 0.0)
+    plan.kept(other, name(0), 0.0)
+    plan.add(name(1), 10, 2, vital=True, spread=True, unconfirmed=[full])
+    obey(plan)
+    assert plan.counted(name(0)) == 2
+    assert not plan.keeps(full, name(0))
+    assert plan.keeps(full, name(1))
+
+
+def test_a_lost_file_is_given_up_once_all_have_refused_and_is_asked_for_again_later() -> None:
+    plan = spreading(1, B, C, D, me=A)
+    while orders := plan.plan(0.0):
+        for order in orders:
+            plan.refused(order.peer, name(0), 0.0)
+    assert plan.expected(name(0), 0.0) == []
+    assert len(plan.plan(plan.wake_s())) == 2

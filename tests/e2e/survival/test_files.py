@@ -5,6 +5,9 @@ In the end every file must exist, and must contain each appended piece exactly o
 
 from __future__ import annotations
 
+import os
+import random
+
 import pytest
 
 from tests.e2e.grids import Grid, until
@@ -58,3 +61,39 @@ def test_files_outlive_leader_and_worker(grid: Grid) -> None:
     assert {path.name: path.read_text() for path in (folder / "own").iterdir()} == {
         f"{i}.txt": f"made by {i}" for i in range(40)
     }
+
+
+SCANS = (
+    NOTE
+    + """
+from pathlib import Path
+
+def work(path):
+    gate()
+    Path("out", path.name).write_bytes(path.read_bytes()[-1_500_000:])
+
+os.mkdir("out")
+list(grid.map(work, sorted(Path("scans").iterdir())))
+"""
+)
+
+
+@pytest.mark.long
+@pytest.mark.clocks("failures")
+def test_spread_inputs_outlive_the_submitter_and_any_other_machine(grid: Grid) -> None:
+    laptop, *others = peers = grow(grid, 4)
+    scans = {f"{i}.bin": os.urandom(6_000_000) for i in range(12)}
+    (laptop.folder / "scans").mkdir()
+    for name, data in scans.items():
+        (laptop.folder / "scans" / name).write_bytes(data)
+    job = submit(laptop, peers, SCANS, "--file", "scans", "--alone-after", "1s")
+    job.kill(laptop)
+    job.kill(random.choice(others))
+    job.gate.open()
+    stays = job.witnesses[0]
+    ended = until(lambda: ask(stays, "wait", job=job.id, timeout_s=None), "the job ends")
+    assert ended["exit_code"] == 0, job.output()
+    done = stays("result", job.id, "-o", "all")
+    assert done.status == 0, done.err
+    for name, data in scans.items():
+        assert (stays.folder / "all" / "out" / name).read_bytes() == data[-1_500_000:]

@@ -71,3 +71,8 @@ def test_nobody_waits_for_a_holder_that_cannot_run_the_task() -> None:
 
 def test_object_that_many_tasks_share_binds_none_of_them() -> None:
     assert 0 not in World(*at(*[A] * 200, whole=True)).locality
+
+
+def test_small_input_files_go_to_their_packs_but_make_nobody_wait() -> None:
+    world = World(*(read._replace(is_input=True) for read in at(A, A, B, B, size=1000)))
+    assert [world.next(B) for _ in range(3)] == [2, 3, 1]
