@@ -105,8 +105,11 @@ class Stage(open_stages.Stage):
         self._reads: list[wire.Read] = []
         self._input_reads: list[wire.Read] = []
         self._inputs = None
-        if session.setup.inputs and not session.worker:
-            # Imported here because most jobs have no input files.
+        setup = session.setup
+        # A machine that could defer the inputs and doesn't has found them to be small.
+        may_be_large = setup.defers_inputs or not setup.fills_placeholders
+        if setup.inputs and may_be_large and not session.worker:
+            # Imported here because most jobs have no large inputs.
             from grid.api.stages.input_reads import InputReads
 
             self._inputs = InputReads(session)

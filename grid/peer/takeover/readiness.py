@@ -7,9 +7,9 @@ missing, the package index may be unreachable, the disk may be full, and the san
 fail to start.
 
 A *trial* therefore does everything that a leader does before running the script. The trial opens a
-workspace (a folder with the job's Python, packages and input files). It then starts one worker
-process, and closes everything again. The installed packages stay in the cache, so this machine can
-later take over the job quickly.
+workspace (a folder with the job's Python and packages), but fetches no more input files than a
+helper would. It then starts one worker process, and closes everything again. The installed packages
+stay in the cache, so this machine can later take over the job quickly.
 
 A trial runs only on request. After a failure, the answer stays "unable" until a later trial
 succeeds. Each failure doubles the pause between trials, up to `RETRY_S_MAX`. The pause keeps a
@@ -205,7 +205,7 @@ class Readiness:
         no_scheduler = cast(SchedulerLink, None)  # No task is queued, so nothing is reported.
         async with trio.open_nursery() as nursery:
             async with open_workspace(
-                job, spec, services, no_scheduler, data, 0, nursery, leads=True, key=key
+                job, spec, services, no_scheduler, data, 0, nursery, key=key
             ) as workspace:
                 await workspace.processes.start_worker()
             nursery.cancel_scope.cancel()
