@@ -106,7 +106,7 @@ def file_of(argument: int) -> bytes:
 def input_of(argument: int) -> bytes:
     """Return the input file that a task of the function "scan" reads. Some have several chunks."""
     size = FILE_BYTES if argument % 9 == 0 else FILE_BYTES // 20
-    return hashlib.shake_128(f"input {argument}".encode()).digest(size // 400) * 400
+    return hashlib.shake_128(f"input {argument}".encode()).digest(size)
 
 
 def value_of(function: Function, argument: int) -> int | None:

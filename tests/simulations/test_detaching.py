@@ -178,7 +178,7 @@ def test_detaching_waits_for_slow_copies_while_they_make_progress(monkeypatch):
     async def plot(story, laptop, *others):
         packs = with_inputs(story)
         for host in others:
-            story.network.set_link(laptop.name, host.name, bytes_per_s=4e5)
+            story.network.set_link(laptop.name, host.name, bytes_per_s=1e6)
         began_s = trio.current_time()
         assert (await story.detach())["can_close"]
         assert trio.current_time() - began_s > detach_wait.DURABLE_S
