@@ -23,7 +23,7 @@ import sys
 import tempfile
 import time
 from collections import deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
@@ -221,7 +221,7 @@ def _check_local_gpus(wanted: float) -> None:
 
 def _run(job: Job, home: Home, client: Client, staging: Path) -> int:
     earlier = job.reuse is not None and resolve_job(home, client, job.reuse, own=True)
-    submission = pack_job(job, staging, partial(_peers_index, client))
+    submission = pack_job(job, staging, client)
     if earlier:
         # A peer of an earlier release refuses a job that needs a feature which it lacks.
         needs = [*submission["needs"], features.REUSE]
@@ -238,6 +238,16 @@ def _peers_index(client: Client) -> str:
         return client.ask(PackageIndex, "index").fingerprint
     except ControlError:
         return ""
+
+
+def _stock(client: Client, hashes: Path, size: int) -> bytes | None:
+    """Return the hashes of the packs that the peer has, or None if the peer is too old to tell."""
+    try:
+        return b"".join(body for *_, body in client.stream("stock", hashes=str(hashes), size=size))
+    except ControlError as error:
+        if error.code != "unknown-method":
+            raise
+        return None
 
 
 def _request(client: Client, submission: Any, *, detach: bool) -> Stream:
@@ -415,15 +425,21 @@ def _download_files(follower: Follower, job: Job, output: Path | None, status: i
         console.fail(error)
 
 
-def pack_job(job: Job, staging: Path, peers_index: Callable[[], str] | None = None) -> Any:
+def pack_job(job: Job, staging: Path, client: Client | None = None) -> Any:
     """Pack the job into the folder `staging`, and return the submission as plain data.
 
-    Raises PackError or UsageError if something is wrong with the script or its options.
+    `client` is None if the peer has not started yet. Raises PackError or UsageError if something is
+    wrong with the script or its options, and ControlError if the peer has no room for its files.
     """
     console.busy(f"Preparing {job.called}: its files and packages")
     from grid.packing import locale
     from grid.packing.pack import pack
+    from grid.packing.staging import Recipient
 
+    peers_index = partial(_peers_index, client) if client else None
+    recipient = (
+        Recipient(console.busy, partial(_stock, client)) if client else Recipient(console.busy)
+    )
     options = dict(job.options)
     stdin = "-" if job.stdin is None and _is_given_input(job) else job.stdin
     if stdin is not None:
@@ -432,7 +448,9 @@ def pack_job(job: Job, staging: Path, peers_index: Callable[[], str] | None = No
         from grid.packing.commands.pack import pack_command
 
         options["name"] = job.called
-        submission = pack_command(*job.command, options, staging, job.option_names, peers_index)
+        submission = pack_command(
+            *job.command, options, staging, job.option_names, peers_index, recipient
+        )
     else:
         submission = pack(
             job.script,
@@ -442,11 +460,8 @@ def pack_job(job: Job, staging: Path, peers_index: Callable[[], str] | None = No
             option_names=job.option_names,
             peers_index=peers_index,
             module=job.module,
+            recipient=recipient,
         )
-    if submission.models:
-        from grid.packing.models.attach import attach
-
-        attach(submission, staging, console.busy)
     if "adbc-driver-postgresql" in (submission.lock or ""):
         from grid.data.sql.sources import libpq
 

@@ -14,7 +14,8 @@ the command's own process. For a process that calls `grid.connect()`, such as a 
 - `path_literals.py` finds the strings in a module that may be paths.
 - `auto_files.py` turns those strings into the files to send.
 - `libraries.py` finds the shared libraries that compiled files need.
-- `inputs.py` bundles the files that the user named with `--file`.
+- `inputs.py` finds the files that the user named with `--file`.
+- `staging.py` copies them into packs, whose borders `borders.py` chooses.
 - `hash_cache.py` remembers the hashes of files, so that unchanged ones are not read again.
 - `models/` downloads the models that the user named with `--file hf://ORG/MODEL`.
 - `unsent.py` lists the files near the script that are not sent.

@@ -23,7 +23,7 @@ from grid.ipc.patterns import RECOVERY_KEY
 
 BYTES_MAX = 64 << 20
 """The maximum total size of the files in an archive. The limit exists because every machine must
-unpack the archive before its first task. Larger data is sent as input files (see `inputs.py`).
+unpack the archive before its first task. Most data goes into packs instead (see `inputs.bulky`).
 """
 _HEADER = re.compile(r"# /// script\r?\n(#.*\n)*?# ///\r?(?=\n|\Z)")
 _URL = re.compile(r"""(?<=://)[^\s"']+""")

@@ -1,55 +1,32 @@
-"""Bundles a job's input files, which the user names with `--file` or in the script's header.
+"""Finds a job's input files, which the user names with `--file` or in the script's header.
 
 The header is a block of comments in the script that holds the job's settings.
 
-The files' contents are streamed into packs in a staging folder. The peer takes the packs from
-there. A pack is the unit that machines download. It holds either one large file of any size, or
-several small files that total at most `PACK_BYTES`. Small files are packed in the order of their
-names, because neighbouring files tend to be read together. The manifest is a JSON list that gives
-each file's name, size, pack, offset, mode and modification time.
-
-The size in the manifest is the number of bytes that were actually read, so it matches the pack even
-if the file changes meanwhile. Symbolic links are followed and dotfiles are never included. Anything
-that is not a regular file is skipped with a note for the user. `grid.ipc.patterns.manifest_name`
-defines the form of the names.
+Symbolic links are followed and dotfiles are never included. Anything that is not a regular file is
+skipped with a note for the user. `grid.ipc.patterns.manifest_name` defines the form of the names.
+`staging.py` then copies the files.
 """
 
 from __future__ import annotations
 
-import json
 import os
-from collections.abc import Container, Iterable, Iterator, Mapping
-from dataclasses import dataclass
+from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
-from typing import Any, TypeAlias
-
-from blake3 import blake3
+from typing import Any
 
 from grid.ipc import patterns
 from grid.ipc.errors import PackError
-from grid.ipc.patterns import PACK_BYTES
-from grid.packing.archive import refuse_key
+from grid.packing import archive, libraries
 
-PACK_FILES_MAX = 1000
-"""The maximum number of files in one pack. Extracting this many takes about 80 ms."""
-COPY_BYTES = 1 << 20
+CODE = frozenset({".py", ".pyi", ".so", ".pyd"})
+"""The suffixes of code files. Every other file in a local package counts as data."""
+MEMBER_BYTES = 2048
+"""The space that the headers and the padding of a small file take in the archive."""
 FILES_MAX = 1 << 21
 NOTES_MAX = 5
 """The number of skipped files that are reported by name."""
 MODEL_SCHEME = "hf://"
 """The beginning of a model's URL. The package `models` handles such inputs."""
-
-
-Entry: TypeAlias = tuple[str, int, str, int]
-"""A file's name and size, the hash of its pack, and its offset in that pack."""
-
-
-@dataclass
-class Staged:
-    """The paths of the manifest and the packs that `stage` has written."""
-
-    manifest: Path
-    packs: list[Path]
 
 
 def specs_of(options: Mapping[str, Any], base: Path) -> list[tuple[str, Path]]:
@@ -101,44 +78,33 @@ def placed(found: dict[str, str]) -> dict[str, int]:
       "{stdlib}".
     - Files that were given by an absolute path and lie outside the script's folder.
     """
-    return {path: os.stat(path).st_size for name, path in found.items() if _has_place(name)}
+    return {path: os.stat(path).st_size for name, path in found.items() if has_place(name)}
 
 
-def _has_place(name: str) -> bool:
+def has_place(name: str) -> bool:
+    """Return whether the input file with this name has a location relative to the script."""
     return not name.startswith(("@/", patterns.STDLIB))
 
 
-def stage(found: dict[str, str], archived: Container[Path], staging: Path) -> Staged:
-    """Write the packs and the manifest to the folder `staging`. They cover the files in `found`.
+def bulky(sizes: Mapping[str, int], folder: Path) -> set[str]:
+    """Return those of the files in `sizes` that belong in packs, even if the archive has room.
 
-    `archived` lists the files that are already in the archive of the job's code. Such a file is
-    skipped if it has a location relative to the script (see `placed`). This avoids uploading it
-    twice. Raises PackError.
+    The archive is read and sent whole whenever anything in it changes, so it takes only code and
+    about one pack of data. Files of one kind stay together, or else adding one would push another
+    out. A kind is a suffix and a subfolder of `folder`. Small settings beside a large data set thus
+    still reach every machine with the script.
     """
-    found = {
-        name: path
-        for name, path in found.items()
-        if not (_has_place(name) and Path(path) in archived)
+    kinds: dict[str, list[str]] = {}
+    for path in sizes:
+        suffix = os.path.splitext(path)[1]
+        if suffix not in CODE and not libraries.is_compiled(path):
+            top = os.path.dirname(path.removeprefix(f"{folder}/")).partition("/")[0]
+            kinds.setdefault(f"{top}/{suffix}", []).append(path)
+    weights = {
+        kind: sum(sizes[path] + MEMBER_BYTES for path in paths) for kind, paths in kinds.items()
     }
-    folder = staging / "packs"
-    folder.mkdir(parents=True, exist_ok=True)
-    writer = _PackWriter(folder)
-    for name in sorted(found):
-        writer.add(name, found[name])
-    writer.finish()
-    manifest = staging / "manifest.json"
-    with manifest.open("w", encoding="ascii") as out:
-        json.dump(_manifest_rows(writer.entries, found), out, separators=(",", ":"))
-    return Staged(manifest, list(writer.packs.values()))
-
-
-def _manifest_rows(entries: list[Entry], found: dict[str, str]) -> list[tuple[Any, ...]]:
-    """Return the rows of the manifest, with modes and times."""
-    states = {name: os.stat(found[name]) for name, *_ in entries}
-    return [
-        (*entry, (states[entry[0]].st_mode & 0o777, max(0.0, states[entry[0]].st_mtime)))
-        for entry in entries
-    ]
+    small, _ = archive.fit(weights, patterns.PACK_BYTES)
+    return {path for kind in kinds.keys() - small for path in kinds[kind]}
 
 
 def _plain_name(path: str, spec: str, script_folder: Path) -> str:
@@ -195,77 +161,3 @@ def _noter(notes: list[str], root: str) -> patterns.Skipped:
             notes.append("left out more files, which are not listed here")
 
     return note
-
-
-class _PackWriter:
-    """Writes files into packs, and records in `entries` which pack holds each file."""
-
-    def __init__(self, folder: Path) -> None:
-        self._folder = folder
-        self._parts: list[bytes] = []
-        self._names: list[tuple[str, int, int]] = []
-        self._size = 0
-        self.packs: dict[str, Path] = {}
-        """The path of each pack, by its hash."""
-        self.entries: list[Entry] = []
-
-    def add(self, name: str, path: str) -> None:
-        """Add the file at `path` under `name`. A large file gets a pack of its own."""
-        try:
-            with open(path, "rb", buffering=0) as file:
-                refuse_key(file.fileno(), path)
-                data = file.read(PACK_BYTES)
-                if len(data) == PACK_BYTES or os.fstat(file.fileno()).st_size > len(data):
-                    self._add_large(name, data, file)
-                    return
-        except OSError as error:
-            raise PackError(f"the input {path} can't be packed: {error.strerror}") from None
-        if self._size + len(data) > PACK_BYTES or len(self._names) == PACK_FILES_MAX:
-            self._flush()
-        self._names.append((name, len(data), self._size))
-        self._parts.append(data)
-        self._size += len(data)
-
-    def _add_large(self, name: str, data: bytes, file: object) -> None:
-        path = self._next()
-        digest = blake3()
-        size = 0
-        with path.open("wb") as out:
-            while data:
-                digest.update(data)
-                out.write(data)
-                size += len(data)
-                data = file.read(COPY_BYTES)  # type: ignore[attr-defined]
-        self._publish(path, digest.hexdigest(), [(name, size, 0)])
-
-    def _flush(self) -> None:
-        if not self._names:
-            return
-        data = b"".join(self._parts)
-        path = self._next()
-        try:
-            path.write_bytes(data)
-        except OSError as error:
-            raise PackError(
-                f"can't write to {self._folder}: {error.strerror}", "free some space on that disk"
-            ) from None
-        self._publish(path, blake3(data).hexdigest(), self._names)
-        self._parts, self._names, self._size = [], [], 0
-
-    def _next(self) -> Path:
-        return self._folder / f"{len(self.packs):06}.pack"
-
-    def _publish(self, path: Path, name: str, members: list[tuple[str, int, int]]) -> None:
-        """Record the files in a new pack. `name` is the pack's hash. If an identical pack exists,
-        delete the new one.
-        """
-        if name in self.packs:
-            path.unlink()
-        else:
-            self.packs[name] = path
-        self.entries += [(member, size, name, offset) for member, size, offset in members]
-
-    def finish(self) -> None:
-        """Write the last pack and sort the entries."""
-        self._flush()
-        self.entries.sort()

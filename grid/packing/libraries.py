@@ -112,6 +112,12 @@ def _is_installed(path: str) -> bool:
     )
 
 
+def is_compiled(path: str) -> bool:
+    """Return whether the file is a program or a shared library in the ELF format."""
+    may_be = bool(LIBRARY.search(path)) or os.access(path, os.X_OK)
+    return may_be and _header(path).startswith(executables.ELF)
+
+
 def neighbours(
     files: Iterable[str], cwd: Path, notes: list[str], named: Container[str] = ()
 ) -> list[str]:
@@ -122,12 +128,7 @@ def neighbours(
     `named` holds the files that the script mentions, and so may load by itself.
     """
     sent = set(files)
-    compiled = [
-        path
-        for path in sorted(sent)
-        if (LIBRARY.search(path) or os.access(path, os.X_OK))
-        and _header(path).startswith(executables.ELF)
-    ]
+    compiled = [*filter(is_compiled, sorted(sent))]
     found, stranded = _search(compiled, cwd)
     notes += [_warning(path, needer, cwd) for path, needer in stranded.items()]
     # The archive turns links into copies, and the loader keeps separate variables for each copy.

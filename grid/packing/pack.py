@@ -22,7 +22,7 @@ from collections.abc import Callable, Container, Iterable, Mapping
 from pathlib import Path
 from typing import Any
 
-from grid.ipc import script_header
+from grid.ipc import patterns, script_header
 from grid.ipc.errors import PackError
 from grid.packing import (
     archive,
@@ -39,13 +39,11 @@ from grid.packing.auto_files import FileCollector, Group
 from grid.packing.own_code.runnable import Runnable
 from grid.packing.packages.choose import declared_by
 from grid.packing.packages.shipment import pack_packages
+from grid.packing.staging import Recipient, stage
 from grid.packing.submission import ARCHIVE, Submission, assemble, merge_options, wanted_by
 from grid.protocol import features
 
 __all__ = ["PackError", "Submission", "pack"]
-
-CODE = frozenset({".py", ".pyi", ".so", ".pyd"})
-"""The suffixes of code files. Every other file in a local package counts as data."""
 
 
 def pack(
@@ -58,6 +56,7 @@ def pack(
     option_names: Container[str] = (),
     peers_index: Callable[[], str] | None = None,
     module: Runnable | None = None,
+    recipient: Recipient | None = None,
 ) -> Submission:
     """Check the script, resolve its packages, and write its files to the folder `staging`.
 
@@ -66,7 +65,7 @@ def pack(
     the folder for cached lock files, and defaults to one in the user's cache folder. `option_names`
     lists the options of `grid submit`, such as "--verify", so that the user can be warned if one of
     them appears in `args`. `peers_index` is passed to `shipment.ship`. If the job is run with `-m`,
-    then `script` is the file of `module`.
+    then `script` is the file of `module`. `recipient` is passed to `add_inputs`.
 
     Raises PackError if the script can't be submitted as it is.
     """
@@ -98,17 +97,17 @@ def pack(
         merged["stdin"] = str(path.absolute().parent / merged["stdin"])
     _check_script(text, collector, merged, placed, notes)
 
-    snapshot = _snapshot(collector, code, placed, notes)
+    snapshot, mentioned = _snapshot(collector, code, placed, notes)
     needs = job_path.add(snapshot, collector, found, staging) + shipment.needs
+    files, lay_out = _move_to_packs(snapshot, collector, input_files, placed | mentioned, code)
     snapshot.hide_header_urls(real, staging)
     snapshot.write(staging / ARCHIVE)
-    staged = inputs.stage(input_files, snapshot.files, staging) if specs else None
     name = str(merged.get("name") or collector.module or path.name)
-    return dataclasses.replace(
-        assemble(name, snapshot.name(real), args, merged, shipment, staged, staging),
+    submission = dataclasses.replace(
+        assemble(name, snapshot.name(real), args, merged, shipment, staging),
         notes=notes,
         cwd=snapshot.name(collector.cwd),
-        lay_out=_opens_inputs_by_path(snapshot, collector, placed),
+        lay_out=lay_out,
         models=inputs.models(specs),
         left=snapshot.left,
         platforms=libraries.platforms([*snapshot.files, *placed]),
@@ -117,6 +116,49 @@ def pack(
         # earlier release would reject before the call could declare its need.
         needs=[features.GPUS] * ("gpus" in merged) + needs,
     )
+    if specs or files:
+        add_inputs(submission, files, staging, recipient)
+    return submission
+
+
+def add_inputs(
+    submission: Submission, files: dict[str, str], staging: Path, recipient: Recipient | None
+) -> None:
+    """Stage the submission's models and `files`, which maps names in the manifest to paths.
+
+    Without a `recipient`, all files are copied and no progress is shown. Raises PackError.
+    """
+    recipient = recipient or Recipient()
+    if submission.models:
+        from grid.packing.models.attach import attach
+
+        files |= attach(submission, staging, recipient.show)
+    stage(submission, files, staging, recipient)
+
+
+def _move_to_packs(
+    snapshot: archive.FolderSnapshot,
+    collector: FileCollector,
+    named: Mapping[str, str],
+    sizes: Mapping[str, int],
+    code: Iterable[Path],
+) -> tuple[dict[str, str], bool]:
+    """Take bulky data out of `snapshot`. Return the files for `add_inputs`, and `lay_out`.
+
+    `named` is the result of `inputs.find`. `sizes` covers the files with a place beside the script,
+    whether the user has named them or the script mentions them.
+    """
+    folder, archived = collector.script.parent, {*map(str, snapshot.files)}
+    moved = archived & inputs.bulky(sizes, folder) - {*map(str, code)}
+    snapshot.files -= {*map(Path, moved)}
+    large = moved | (sizes.keys() - archived)
+    files = {
+        name: path for name, path in named.items() if path in large or not inputs.has_place(name)
+    }
+    for path in sorted(moved - {path for name, path in files.items() if inputs.has_place(name)}):
+        files[patterns.manifest_name(os.path.relpath(path, folder))] = path
+    # Data that would fit into the archive is on every machine, however the script names it.
+    return files, bool(large) and (large == moved or _opens_inputs_by_path(collector, large))
 
 
 def _check_script(
@@ -151,15 +193,17 @@ def _write_unsent(snapshot: archive.FolderSnapshot, staging: Path) -> str | None
 
 def _snapshot(
     collector: FileCollector, modules: Iterable[Path], placed: Mapping[str, int], notes: list[str]
-) -> archive.FolderSnapshot:
-    """Choose the files for the archive, and add notes about the choice.
+) -> tuple[archive.FolderSnapshot, dict[str, int]]:
+    """Choose the files that fit into the archive, and add notes about the choice.
+
+    The second result has the sizes of the files that were chosen because the source mentions them.
 
     The code must fit into the archive, or PackError is raised. The remaining room goes first to the
     input files in `placed`, then to the data files of local packages, and then to the files that
     the source mentions. PackError is also raised if the script lists a folder that is too large for
     the archive. The script would otherwise silently give a wrong result.
     """
-    code = {path for path in modules if path.suffix in CODE or path == collector.script}
+    code = {path for path in modules if path.suffix in inputs.CODE or path == collector.script}
     room = archive.BYTES_MAX - sum(path.stat().st_size for path in code)
     if room < 0:
         largest = max(code, key=lambda path: path.stat().st_size)
@@ -171,6 +215,7 @@ def _snapshot(
     data, room = archive.fit({str(path): path.stat().st_size for path in {*modules} - code}, room)
     known = {*map(str, code), *asked, *data}
     chosen, included, omitted = collector.choose(room, {*known, *placed})
+    mentioned = {path: os.path.getsize(path) for path in chosen}
     chosen += add_libraries(collector, {*known, *chosen}, placed, (included, omitted), notes)
     if included:
         notes.append("sent with the job: " + auto_files.listed(included))
@@ -198,7 +243,7 @@ def _snapshot(
     files = [Path(path) for path in (*known, *chosen)]
     folders = [
         *collector.bases,
-        *(path.parent for path in (*files, *map(Path, placed))),
+        *map(Path, sorted({*map(os.path.dirname, (*known, *chosen, *placed))})),
     ]
     left = sorted({Path(group.path) for group in omitted if os.path.isdir(group.path)})
     left_names = [os.path.relpath(path, collector.cwd) for path in left]
@@ -208,9 +253,8 @@ def _snapshot(
         sent = [*map(str, (*files, *collector.folders)), *placed]
         reported = {*map(str, left), *(path for group in omitted for path in group.files or ())}
         nearby, empty = unsent.unsent(collector.bases, sent, reported)
-    return archive.FolderSnapshot(
-        folders, files, {*collector.folders, *left, *empty}, left_names, nearby
-    )
+    empty += [*collector.folders, *left]
+    return archive.FolderSnapshot(folders, files, empty, left_names, nearby), mentioned
 
 
 def add_libraries(
@@ -236,14 +280,11 @@ def add_libraries(
     return taken
 
 
-def _opens_inputs_by_path(
-    snapshot: archive.FolderSnapshot, collector: FileCollector, placed: Mapping[str, int]
-) -> bool:
-    """Return whether the script might open an unarchived input file directly by its path.
+def _opens_inputs_by_path(collector: FileCollector, large: Iterable[str]) -> bool:
+    """Return whether the script might open one of the `large` files directly by its path.
 
     Such a file must be on disk before a task starts, whereas `grid.files` downloads on demand.
     """
-    large = [path for path in placed if Path(path) not in snapshot.files]
     through_grid = [path for path, group in collector.groups.items() if group.is_input]
     by_path = [path for path, group in collector.groups.items() if not group.is_input]
 

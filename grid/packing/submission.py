@@ -9,7 +9,6 @@ from typing import Any
 
 from grid.ipc.script_header import Header
 from grid.packing.imports import Imports
-from grid.packing.inputs import Staged
 from grid.packing.packages.choose import Wanted
 from grid.packing.packages.shipment import Shipment
 
@@ -23,7 +22,7 @@ NOT_PASSED_ON = ("name", "env", "files", "with", "requirements")
 class Submission:
     """The description of a job that the command hands to the peer, which then signs it.
 
-    `code`, `manifest`, `pack_paths` and `unsent` are paths of files in the staging folder.
+    `code`, `manifest`, `packs` and `unsent` are paths of files in the staging folder.
     """
 
     name: str
@@ -38,8 +37,12 @@ class Submission:
     """The pinned packages with hashes, in pip's requirements format, or None if there are none."""
     manifest: str | None = None
     """The path of the list of input files, or None if there are no input files."""
+    packs: str | None = None
+    """The path of the concatenated hashes of the packs, which hold the input files' contents. The
+    packs that the peer lacks are in the same folder, under their hashes in hex.
+    """
     pack_paths: list[str] = dataclasses.field(default_factory=list)
-    """The paths of the packs, which are the files that hold the input files' contents."""
+    """The paths of all packs, in place of `packs`, if the peer runs an earlier release."""
     env: dict[str, str] = dataclasses.field(default_factory=dict)
     options: dict[str, Any] = dataclasses.field(default_factory=dict)
     """The options of `grid submit` by name. Durations are in seconds and sizes are in bytes."""
@@ -62,10 +65,6 @@ class Submission:
     """The features that a peer must have to take part in the job (see `grid.protocol.features`)."""
     models: list[str] = dataclasses.field(default_factory=list)
     """The `hf://` URLs among the input files. `models.attach` adds their files afterwards."""
-    cached_files: dict[str, str] = dataclasses.field(default_factory=dict)
-    """Further packs, as a map from hash to path. These files are not in the staging folder, so the
-    peer leaves them in place. It copies those that it doesn't have yet.
-    """
     wheels: list[str] = dataclasses.field(default_factory=list)
     """The paths of the wheels that travel with the job. Each file has a valid wheel's name, and
     `lock` lists its hash.
@@ -109,7 +108,6 @@ def assemble(
     argv: list[str],
     options: Mapping[str, Any],
     shipment: Shipment,
-    staged: Staged | None,
     staging: Path,
 ) -> Submission:
     """Return a submission with the fields that every kind of job fills in the same way."""
@@ -121,8 +119,6 @@ def assemble(
         python=shipment.python,
         lock=shipment.lock,
         wheels=shipment.wheels,
-        manifest=str(staged.manifest) if staged else None,
-        pack_paths=[str(path) for path in staged.packs] if staged else [],
         env=options.get("env", {}),
         options={key: value for key, value in options.items() if key not in NOT_PASSED_ON},
     )

@@ -9,14 +9,13 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from blake3 import blake3
 
 from grid.ipc import patterns
 from grid.ipc.errors import PackError
 from grid.ipc.phrases import format_size
-from grid.packing.models import hashes, hub, urls
-from grid.packing.models.attach import attach
+from grid.packing.models import hub, urls
 from grid.packing.pack import Submission, pack
+from grid.packing.staging import Recipient
 from grid.protocol import features
 from tests.e2e.files.hub import TOKEN, Hub
 
@@ -58,15 +57,14 @@ def _in_own_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 def submitted(*specs: str, shown: list[str] | None = None, **options: object) -> Submission:
     staging = Path(tempfile.mkdtemp(prefix=".staging", dir=Path.cwd()))
-    submission = pack("job.py", [], {"files": specs, **options}, staging)
-    attach(submission, staging, ([] if shown is None else shown).append)
-    return submission
+    recipient = Recipient(([] if shown is None else shown).append)
+    return pack("job.py", [], {"files": specs, **options}, staging, recipient=recipient)
 
 
 def contents(submission: Submission) -> dict[str, bytes]:
     """Return the content of the models' files, by their paths in their model's folder."""
     return {
-        name.split("/", 3)[3]: Path(submission.cached_files[blob]).read_bytes()
+        name.split("/", 3)[3]: Path(str(submission.packs)).with_name(blob).read_bytes()
         for name, _, blob, *_ in json.loads(Path(str(submission.manifest)).read_text())
         if name.startswith(patterns.MODELS)
     }
@@ -195,20 +193,3 @@ def test_uv_supplies_the_library_if_it_is_not_installed(
     monkeypatch.setattr(hub.metadata, "version", lambda name: "0.36.0")
     with CONNECT() as client:
         assert client.list_files("org/model", "main").names == list(FILES)
-
-
-def test_large_file_is_hashed_again_only_after_it_has_changed(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
-    monkeypatch.setattr(hashes, "REMEMBERED_MAX", 2)
-    hashed, compute = [], hashes._compute
-    monkeypatch.setattr(hashes, "_compute", lambda path: hashed.append(path) or compute(path))
-    path = tmp_path / "weights"
-    for count in (1, 2):
-        path.write_bytes(data := bytes(hashes.READ_BYTES + count))
-        assert hashes.hash_of(path) == hashes.hash_of(path) == blake3(data).hexdigest()
-        assert len(hashed) == count
-    path.write_bytes(data + b"more")
-    hashes.hash_of(path)
-    assert len(list((tmp_path / "peergrid" / "hashes").iterdir())) == 2

@@ -12,6 +12,7 @@ from typing import Any, cast
 
 import pytest
 import trio
+from trio.testing import MockClock
 
 from grid.ipc.control_client import ControlError
 from grid.peer.jobs.led_jobs import LedJobs
@@ -19,6 +20,7 @@ from grid.peer.jobs.submission import Submissions, job_options
 from grid.storage.blobs.blob import BlobId, blob_id
 from grid.storage.blobs.store import BlobStore
 from tests.doubles.material import LEADER, MEMBERSHIP
+from tests.storage.blobs.faulty import FaultyDisk
 
 
 def submissions(store: BlobStore) -> Submissions:
@@ -70,6 +72,53 @@ async def test_submission_whose_files_are_gone_pins_nothing(tmp_path: Path) -> N
     # Only the blob of packed files was stored, and it may be evicted.
     assert len(store) == 1
     assert not store.pinned(blob_id(b"pack" * 1000))
+
+
+async def test_stock_holds_its_packs_until_the_client_leaves(tmp_path: Path) -> None:
+    store, bodies = BlobStore(tmp_path / "blobs", 1 << 20), []
+    old, new = await store.put(b"old" * 1000), blob_id(b"new")
+    (tmp_path / "index").write_bytes(old + new)
+    (tmp_path / new.hex()).write_bytes(b"new")
+
+    async def event(name: str, body: bytes) -> None:
+        bodies.append(body)
+
+    params = {"hashes": str(tmp_path / "index"), "size": 2 << 20}
+    replied = trio.Event()
+
+    async def reply() -> None:
+        replied.set()
+
+    call: Any = SimpleNamespace(params=params, event=event, reply=reply)
+    with pytest.raises(ControlError, match=r"take 2\.\d Mi?B, but this machine's peer has room"):
+        await submissions(store).stock(call)
+    params["size"] = 3003
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(submissions(store).stock, call)
+        await replied.wait()
+        assert bodies == [old]
+        assert not store.discard(old)
+        packed = submission(tmp_path) | {"packs": params["hashes"], "pack_paths": []}
+        _, _, blobs, _ = await submissions(store).accept(packed, "submit:1")
+        assert [(ref.id, ref.size) for ref in blobs[:2]] == [(old, 3000), (new, 3)]
+        store.unpin("submit:1")
+        nursery.cancel_scope.cancel()
+    assert not store.pinned(old)
+    assert not (tmp_path / new.hex()).exists()
+
+
+async def test_packs_are_flushed_after_the_job_is_accepted(
+    tmp_path: Path, autojump_clock: MockClock
+) -> None:
+    store = BlobStore(tmp_path / "blobs", 1 << 20, disk=FaultyDisk())
+    (tmp_path / "index").write_bytes(blob := blob_id(b"new"))
+    (tmp_path / blob.hex()).write_bytes(b"new")
+    accepting = submissions(store)
+    await accepting.accept(submission(tmp_path) | {"packs": str(tmp_path / "index")}, "submit:1")
+    assert not store._entries[blob].durable
+    with trio.move_on_after(60):
+        await accepting.flush()
+    assert store._entries[blob].durable
 
 
 async def test_pins_are_let_go_when_the_job_is_over(tmp_path: Path) -> None:

@@ -35,7 +35,8 @@ def main() -> int:
     """Run all commands of the plan, and return the job's exit status."""
     with open(task.fetch(plan.PLAN), encoding="ascii") as file:
         settings = plan.Settings(*json.loads(file.readline()))
-        lines = file.readlines()
+        # Some lines are padded (see `grid.packing.borders`), which `--reuse` must not notice.
+        lines = [line.lstrip() for line in file]
     assert folder.current is not None, "a job of commands has no copy of its folder"
     conflicts: list[str] = []
     folder.current.copy.arrivals.conflicts = conflicts

@@ -3,8 +3,8 @@
 A job of commands has two kinds of input:
 
 - *Shared files* are the program, the files that it or its fixed arguments name, and those of
-  `--file`. Every command sees them. They go into the job's archive, as far as they fit. The rest
-  is downloaded by every machine that runs a command.
+  `--file`. Every command sees them. Code and small data go into the job's archive, and the
+  rest into packs.
 - A command's *own files* are its item, and the files that its words with placeholders name. Only
   the machine that runs the command fetches them (see `grid.api.commands.task`).
 
@@ -21,6 +21,7 @@ import shlex
 import shutil
 import stat
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
+from itertools import chain
 from pathlib import Path
 from typing import Any, Final
 
@@ -28,15 +29,16 @@ from grid.api.commands import plan
 from grid.ipc import patterns, script_header
 from grid.ipc.errors import PackError
 from grid.ipc.phrases import format_size
-from grid.packing import archive, auto_files, checks, imports, inputs, job_path
+from grid.packing import archive, auto_files, borders, checks, imports, inputs, job_path
 from grid.packing.auto_files import FileCollector
 from grid.packing.commands import placeholders, programs
 from grid.packing.commands.placeholders import PLACEHOLDER, Template
 from grid.packing.commands.programs import Program
-from grid.packing.pack import add_libraries
+from grid.packing.pack import add_inputs, add_libraries
 from grid.packing.packages.choose import Wanted, declared_by
 from grid.packing.packages.shipment import pack_packages
 from grid.packing.path_literals import UNKNOWN
+from grid.packing.staging import Recipient
 from grid.packing.submission import ARCHIVE, Submission, assemble, merge_options, wanted_by
 from grid.protocol import features
 
@@ -63,6 +65,7 @@ def pack_command(
     staging: Path,
     option_names: Container[str] = (),
     peers_index: Callable[[], str] | None = None,
+    recipient: Recipient | None = None,
 ) -> Submission:
     """Write the files of a job of commands to the folder `staging`, and return its submission.
 
@@ -86,15 +89,19 @@ def pack_command(
     archived, large = _choose(collector, specs, code, notes)
     # A single command gets real copies of its large files, in place of read-only links.
     linked, copied = (large, []) if template else ([], large)
+    sizes = {path: os.path.getsize(path) for path in (*archived, *large)}
+    bulky = inputs.bulky(sizes, cwd) - {*map(str, code)}
+    linked += [path for path in archived if path in bulky]
+    archived = [path for path in archived if path not in bulky]
     own = _OwnFiles({*archived, *linked}, notes)
     stdin = merged.pop("stdin", None)
     if stdin and (size := os.path.getsize(stdin)):
         notes.append(f"sent with the job: stdin ({format_size(size)})")
     retries, timeout_s = merged.get("retries") or 0, merged.get("task-timeout") or 0.0
-    with (staging / "plan").open("w", encoding="ascii") as file:
-        print(json.dumps(plan.Settings(bool(template), bool(stdin), retries, timeout_s)), file=file)
-        for call in _calls(program, template, items or (), own, copied):
-            print(json.dumps(call), file=file)
+    settings = plan.Settings(bool(template), bool(stdin), retries, timeout_s)
+    calls = _calls(program, template, items or (), own, copied)
+    lines = [f"{json.dumps(line)}\n" for line in chain([settings], calls)]
+    borders.write_aligned(staging / "plan", lines, lines)
     own.report([*collector.hidden], program.words[1:])
 
     snapshot = _snapshot(collector, found, own, archived)
@@ -110,16 +117,17 @@ def pack_command(
     names = {plan.input_name(path): os.path.abspath(path) for path in own.files}
     names |= {plan.PLAN: str(staging / "plan")} | ({plan.STDIN: str(stdin)} if stdin else {})
     names |= {patterns.manifest_name(f"../{snapshot.name(Path(path))}"): path for path in linked}
-    staged = inputs.stage(names, (), staging)
     argv = [name for name in program.required if not (template and PLACEHOLDER.search(name))]
-    return dataclasses.replace(
-        assemble(str(merged["name"]), SCRIPT, argv, merged, shipment, staged, staging),
+    submission = dataclasses.replace(
+        assemble(str(merged["name"]), SCRIPT, argv, merged, shipment, staging),
         notes=notes,
         cwd=snapshot.name(cwd),
         models=inputs.models(specs),
         lay_out=True,
         needs=[features.COMMANDS, *needs, *shipment.needs],
     )
+    add_inputs(submission, names, staging, recipient)
+    return submission
 
 
 def _calls(

@@ -7,5 +7,4 @@ become input files of the job, under names that begin with `patterns.MODELS`. On
 - `attach.py` chooses and downloads the files, and adds them to a submission. Start there.
 - `urls.py` parses `hf://` URLs.
 - `hub.py` starts the program `hub_client.py`, which calls the library `huggingface_hub`.
-- `hashes.py` remembers the files' hashes, so that a second job doesn't read the files again.
 """

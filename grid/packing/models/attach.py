@@ -1,15 +1,11 @@
-"""Downloads the models that a submission names, and adds their files to it.
+"""Downloads the models that a submission names, and lists their files.
 
 - A revision is resolved to a commit once, here. All of the model's files come from that commit.
-- Each file is a blob of its own, and is not packed with others. Its blob is therefore the same in
-  every job, whatever else the job sends, and a machine that has the blob needs no transfer.
-- The files stay in the user's Hugging Face cache, and are not staged. The peer copies only those
-  that its store lacks (see `Submission.cached_files`).
+- The files in the user's Hugging Face cache are then staged like any other input files.
 """
 
 from __future__ import annotations
 
-import json
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
@@ -19,7 +15,7 @@ from grid.ipc import patterns
 from grid.ipc.errors import PackError
 from grid.ipc.phrases import first_few, format_size, plural
 from grid.packing import auto_files
-from grid.packing.models import hashes, hub, urls
+from grid.packing.models import hub, urls
 from grid.packing.submission import Submission
 from grid.protocol import features
 
@@ -31,9 +27,10 @@ SHOWN_MAX: Final = 8
 """The number of a model's files that an error lists by name."""
 
 
-def attach(submission: Submission, staging: Path, show: Callable[[str], None]) -> None:
-    """Add the files that `submission.models` names to the submission, with a note for each model.
+def attach(submission: Submission, staging: Path, show: Callable[[str], None]) -> dict[str, str]:
+    """Return the paths of the files that `submission.models` names, by their names in the manifest.
 
+    The submission gets a note for each model, and the settings that models need.
     `show` receives lines that describe the progress. Raises PackError.
     """
     wanted: dict[str, dict[str, list[str]]] = {}
@@ -60,10 +57,13 @@ def attach(submission: Submission, staging: Path, show: Callable[[str], None]) -
                         f"warning: with --network, the job asks the hub for the newest {model}: "
                         f"load it with revision={next(iter(commits.values()))!r}"
                     )
-        show("Reading the models' files")
-        _add(submission, files)
     except OSError as error:
         raise PackError(f"the job's models can't be packed: {error}") from None
+    submission.needs.append(features.MODELS)
+    # These name folders of this machine, and would hide the cache that each machine provides.
+    for name in ("HF_HOME", "HF_HUB_CACHE"):
+        submission.env.pop(name, None)
+    return {name: str(path) for name, path in files.items()}
 
 
 def _download(
@@ -119,19 +119,3 @@ def _note(model: str, listing: hub.Listing, paths: dict[str, Path]) -> str:
         if listing.restriction
         else note
     )
-
-
-def _add(submission: Submission, files: dict[str, Path]) -> None:
-    """Add files to the submission's manifest. `files` maps their names there to their paths."""
-    assert submission.manifest is not None, "a submission with --file has a manifest"
-    manifest = Path(submission.manifest)
-    rows = json.loads(manifest.read_bytes())
-    for name, path in sorted(files.items()):
-        blob = hashes.hash_of(path)
-        rows.append((name, path.stat().st_size, blob, 0))
-        submission.cached_files[blob] = str(path)
-    manifest.write_text(json.dumps(rows, separators=(",", ":")), "ascii")
-    submission.needs.append(features.MODELS)
-    # These name folders of this machine, and would hide the cache that each machine provides.
-    for name in ("HF_HOME", "HF_HUB_CACHE"):
-        submission.env.pop(name, None)

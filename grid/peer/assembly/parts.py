@@ -125,6 +125,7 @@ class Parts:
             lead.queries.local,
             self.grid_commands,
             self._job_commands,
+            lead.submissions,
             self.settings,
             Polls(jobs, lead.job_list, lead.queries, net.inventory, lambda: lead.manners.is_paused),
             Stacks(jobs, lead.queries, local.slots, mesh),

@@ -7,6 +7,9 @@ into the peer's store, where they become blobs. It then builds the job's descrip
 
 The blobs are pinned (marked as in use) under a temporary name, so that the store can't evict them
 before the job pins them itself. A rejected submission releases its pins and raises ControlError.
+
+The packs of input files may be large, so they are renamed into the store without being read, and
+are flushed to the disk in the background. `grid submit` stages only those that `stock` lacks.
 """
 
 from __future__ import annotations
@@ -17,7 +20,7 @@ import secrets
 import time
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
@@ -29,6 +32,7 @@ from dht.core.identity import PeerId
 from dht.core.membership import Membership, Role
 from grid.ipc import script_header
 from grid.ipc.control_client import ControlError
+from grid.ipc.phrases import format_size
 from grid.ipc.units import checked_gpus
 from grid.peer.asking import for_each
 from grid.peer.members.profile import user
@@ -46,14 +50,17 @@ from grid.protocol.job import (
     sign_spec,
 )
 from grid.protocol.policy import ALLOW_NETWORK, Refusal
-from grid.storage.blobs.blob import StoreFull, blob_id_from_hex
+from grid.storage.blobs.blob import BlobId, BlobMissing, StoreFull, blob_id_from_hex
+from grid.storage.blobs.manifest import names_in
 from grid.storage.blobs.store import BlobStore
 from grid.transport.errors import TransportError
 
 if TYPE_CHECKING:
     from dht.kademlia.contact import Contact
     from dht.node import Node
+    from grid.peer.control import Call
     from grid.peer.policy.access import Access
+    from grid.peer.wiring import Wiring
     from grid.transport.mesh import Mesh
 
 CANDIDATES_ASKED: Final = 2
@@ -67,6 +74,9 @@ SEARCHED_MAX: Final = 256
 """If no connected peer can run a job, this peer tries at most this many others."""
 SEARCH_S: Final = 3.0
 """The time limit for making those connections."""
+FLUSH_AFTER_S: Final = 3.0
+"""The delay before packs are flushed. Flushing at once would slow the writes that start the job."""
+MORE_ROOM: Final = "free space, or give the peer a home on a larger disk"
 
 
 @dataclass
@@ -86,6 +96,69 @@ class Submissions:
         None
     )
     """A function that adds the book of `--reuse` to a spec (see `grid.peer.reuse.requests`)."""
+    _unflushed: dict[BlobId, None] = field(default_factory=dict)
+    """The packs that may not be on the disk yet. The store's quota bounds their number."""
+    _adopted: trio.Event = field(default_factory=trio.Event)
+
+    def declare(self, wiring: Wiring) -> None:
+        """Handle the request that precedes a submission, and flush packs in the background."""
+        wiring.methods(self.stock)
+        wiring.task(self.flush)
+
+    async def stock(self, call: Call) -> None:
+        """Prepare for a job's input files, and reply with the hashes of the packs that are here.
+
+        The file "hashes" lists the packs that the client expects this peer to have. Those that it
+        has stay pinned until the client disconnects. "size" is the size of all the job's packs. If
+        the others can't fit, the request fails before the client has copied anything.
+        """
+        store, pins = self.store, f"stock:{secrets.token_hex(8)}"
+        try:
+            wanted = names_in(await trio.Path(str(call.params["hashes"])).read_bytes())
+            held = [blob for blob in wanted if await self._hold(blob, pins)]
+            needed = call.params["size"] - sum(store.size(blob) or 0 for blob in held)
+            if needed > (room := max(0, store.quota_bytes - store.pins.total_bytes)):
+                text = (
+                    f"the job's new input files take {format_size(needed)}, but this machine's "
+                    f"peer has room for {format_size(room)}"
+                )
+                raise ControlError("disk-full", text, f"{MORE_ROOM}, and restart the peer")
+            store.leave_free(needed + limits.FREE_BYTES_MIN)
+            await call.event("held", body=b"".join(held))
+            await call.reply()
+            await trio.sleep_forever()
+        finally:
+            store.unpin(pins)
+
+    async def flush(self) -> None:
+        """Make the adopted packs survive a power cut. This runs for as long as the peer does."""
+        while True:
+            await self._adopted.wait()
+            await trio.sleep(FLUSH_AFTER_S)
+            packs, self._unflushed, self._adopted = self._unflushed, {}, trio.Event()
+            for blob in packs:
+                await trio.lowlevel.checkpoint()
+                # A pack that the disk has lost is fetched from other machines when it is needed.
+                with suppress(BlobMissing, StoreFull, OSError):
+                    await self.store.secure(blob, "")
+
+    async def _hold(self, blob: BlobId, pins: str) -> bool:
+        """Pin a blob, and return whether the store has it undamaged."""
+        await trio.lowlevel.checkpoint()
+        # The pin comes first, so that a blob that is found intact can't be evicted afterwards.
+        self.store.pin(pins, blob)
+        return await self.store.intact(blob)
+
+    async def _adopt_packs(self, index: Path, pins: str) -> list[BlobRef]:
+        """Move the staged packs into the store, and return all packs that `index` lists."""
+        packs = []
+        for blob in names_in(await trio.Path(index).read_bytes()):
+            if not await self._hold(blob, pins):
+                await self.store.adopt(index.with_name(blob.hex()), owner=pins, blob=blob)
+            packs.append(BlobRef(bytes(blob), self.store.size(blob) or 0))
+            self._unflushed[blob] = None
+        self._adopted.set()
+        return packs
 
     def check_allowed(self) -> None:
         """Raise ControlError unless this member may submit jobs."""
@@ -127,9 +200,7 @@ class Submissions:
             raise bad_request(f"the submission is malformed ({error!r})") from None
         except StoreFull as error:
             self.store.unpin(pins)
-            raise ControlError(
-                "disk-full", str(error), "free space, or give the peer a home on a larger disk"
-            ) from None
+            raise ControlError("disk-full", str(error), MORE_ROOM) from None
         return spec, sign_spec(spec, self.membership.identity, self.membership.chain), blobs, key
 
     def notes(self, spec: JobSpec) -> list[str]:
@@ -235,6 +306,9 @@ class Submissions:
                 BlobRef(bytes(await store.put(data, owner=pins, durable=True)), len(data))
             )
 
+        if submission.get("packs"):
+            blobs += await self._adopt_packs(Path(submission["packs"]), pins)
+        # Only the commands of earlier releases send these two keys. The second is for models.
         for pack in submission.get("pack_paths") or ():
             await adopt(str(pack))
         for name, path in dict(submission.get("cached_files") or {}).items():

@@ -63,7 +63,7 @@ def in_manifests(old: Path | None, new: Path | None) -> tuple[bool, bool]:
     """
     before, after = (
         {
-            name: (file.size, file.pack, file.offset)
+            name: (file.size, file.digest)
             for name, file in (Manifest.read(path).files if path else {}).items()
         }
         for path in (old, new)

@@ -220,11 +220,14 @@ def hash_chunks(disk: Disk, path: Path, size: int, first: int, last: int) -> byt
     return bytes(hashes)
 
 
-def take_file(disk: Disk, path: Path, temp: Path, size: int, *, move: bool, sync: bool) -> BlobId:
+def take_file(
+    disk: Disk, path: Path, temp: Path, size: int, known: BlobId | None, *, move: bool, sync: bool
+) -> BlobId:
     """Move the file at `path` to `temp`, make it read-only, and return its hash.
 
     If `move` is true, the file is renamed. Otherwise it is copied and the original is deleted. If
-    `sync` is true, the content is flushed to the disk.
+    `sync` is true, the content is flushed to the disk. A renamed file is not read if its hash is
+    already `known`.
 
     Raises ValueError if the file is not a regular file of `size` bytes, and OSError if the disk
     fails. After an error, the file is at `path` again.
@@ -236,7 +239,7 @@ def take_file(disk: Disk, path: Path, temp: Path, size: int, *, move: bool, sync
             # check comes after the rename, when no other process can swap the file.
             _check_regular(temp, size)
             os.chmod(temp, FILE_MODE)
-            found = hash_mapped(temp, size)
+            found = known or hash_mapped(temp, size)
         else:
             found = _copy_hashed(disk, path, temp, size)
         _check_regular(temp, size)

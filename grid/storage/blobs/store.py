@@ -29,6 +29,7 @@ import time
 from collections import OrderedDict
 from collections.abc import Callable, Container, Sequence
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 
 from grid.storage.blobs import disk as files
@@ -49,7 +50,7 @@ from grid.storage.blobs.partials import Partials
 from grid.storage.blobs.pins import Pins
 from grid.storage.blobs.room import Room
 from grid.storage.blobs.small import MEMORY_BYTES_MAX, PACK_BYTES, SmallBlobs
-from grid.storage.blobs.writer import Writer
+from grid.storage.blobs.writer import KnownChunks, Writer
 
 RESTART = "restart"
 """The owner name under which the store pins all blobs that it finds when it starts."""
@@ -109,6 +110,7 @@ class BlobStore:
         self.writing: dict[BlobId, Writer] = {}
         """The writers of the blobs that are being downloaded."""
         self._exempt: dict[BlobId, int] = {}
+        self._chunks = KnownChunks(self.read)
         self._syncs = 0
         self._unwanted: list[BlobId] = []
         self._layout = Layout(root)
@@ -185,14 +187,15 @@ class BlobStore:
         owner: str = "",
         guard: bool = False,
         shared: bool = False,
+        blob: BlobId | None = None,
     ) -> BlobId:
         """Move the file at `path` into the store, and return the blob's name.
 
         The file is renamed if that is safe. It is instead copied and then deleted in three cases:
         it is on another file system, it has other hard links, or `guard` is true. Pass `guard` when
         an untrusted process may still have the file open. Pass `shared` to promise that the other
-        hard links will only be read. Those links then don't force a copy. `durable` and `owner` are
-        as in `put`.
+        hard links will only be read. Those links then don't force a copy. `durable`, `owner` and
+        `blob` are as in `put`.
 
         Raises StoreFull, in which case the file stays at `path`. Raises ValueError if the file is
         not a regular file or changes during the call, and OSError if the disk fails.
@@ -201,7 +204,7 @@ class BlobStore:
         size = status.st_size
         if not stat.S_ISREG(status.st_mode):
             raise ValueError(f"{path} is not a regular file")
-        if size <= SMALL_BYTES_MAX and not durable:
+        if size <= SMALL_BYTES_MAX and not durable and blob is None:
             blob = self.put_now((files.read_range(self.disk, path, 0, size),), owner)
             self.disk.unlink(path)
             return blob
@@ -209,11 +212,8 @@ class BlobStore:
         move = (
             not guard and (shared or status.st_nlink == 1) and status.st_dev == self._layout.device
         )
-        blob = await self._room.write(
-            self.disk,
-            size,
-            lambda: files.take_file(self.disk, path, temp, size, move=move, sync=durable),
-        )
+        take = partial(files.take_file, self.disk, path, temp, size, blob, move=move, sync=durable)
+        blob = await self._room.write(self.disk, size, take)
         synced = self._publish(temp, blob, size) and durable
         return await self._pin_and_sync(blob, durable=durable, synced=synced, owner=owner)
 
@@ -262,7 +262,8 @@ class BlobStore:
                 room.release(taken)
 
         try:
-            writer = Writer(self.disk, room, self._layout.partial(blob), blob, size, publish, ended)
+            path = self._layout.partial(blob)
+            writer = Writer(self.disk, room, path, blob, size, publish, ended, self._chunks)
         except BaseException:
             room.release(taken)
             raise

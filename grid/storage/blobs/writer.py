@@ -8,12 +8,16 @@ A blob's chunks of 1 MiB may arrive in any order, and chunk number i belongs at 
   Only then is it renamed into the store.
 - No record of the written chunks is saved. To resume, the writer compares the file with the list of
   chunk hashes. A torn or lost write then simply counts as a missing chunk.
+- A chunk that is part of an earlier download is copied from there. A new version of a large file,
+  such as a job's manifest, thus costs only the chunks that differ.
 """
 
 from __future__ import annotations
 
 import os
+from collections import OrderedDict
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from pathlib import Path
 
 from blake3 import blake3
@@ -24,6 +28,7 @@ from grid.storage.blobs.blob import (
     CHUNK_BYTES,
     BadBlob,
     BlobId,
+    BlobMissing,
     chunk_count,
     chunk_span,
 )
@@ -36,6 +41,35 @@ from grid.storage.blobs.disk import (
     write_all,
 )
 from grid.storage.blobs.room import Room
+
+KNOWN_CHUNKS_MAX = 1 << 14
+"""The number of recently downloaded chunks that can be found again. Each takes about 250 bytes."""
+
+
+class KnownChunks:
+    """Finds chunks by their hashes in the blobs that this peer has recently downloaded."""
+
+    def __init__(self, read: Callable[[BlobId, int, int], Awaitable[bytes]]) -> None:
+        self._read = read
+        self._places: OrderedDict[bytes, tuple[BlobId, int, int]] = OrderedDict()
+
+    def add(self, blob: BlobId, size: int, hashes: bytes) -> None:
+        """Remember the chunks of a stored blob, whose concatenated hashes are `hashes`."""
+        for index in range(min(chunk_count(size), KNOWN_CHUNKS_MAX)):
+            self._places[digest := _hash_at(hashes, index)] = blob, *chunk_span(size, index)
+            self._places.move_to_end(digest)
+        while len(self._places) > KNOWN_CHUNKS_MAX:
+            self._places.popitem(last=False)
+
+    async def get(self, digest: bytes) -> bytes:
+        """Return the chunk with this hash, or no bytes if it is unknown or has been evicted."""
+        with suppress(KeyError, BlobMissing):
+            return await self._read(*self._places[digest])
+        return b""
+
+
+def _hash_at(hashes: bytes, index: int) -> bytes:
+    return hashes[index * BLOB_ID_BYTES : (index + 1) * BLOB_ID_BYTES]
 
 
 class Writer:
@@ -54,6 +88,7 @@ class Writer:
         size: int,
         publish: Callable[[Path, str], Awaitable[None]],
         ended: Callable[[bool, bool], None],
+        known: KnownChunks | None = None,
     ) -> None:
         self.blob = blob
         self.size = size
@@ -69,15 +104,17 @@ class Writer:
         self._path = path
         self._publish = publish
         self._ended = ended
+        self._known = known
+        self._hashes = b""
         # A new file has no chunks, so `recheck` need not read it.
         self._fresh = not path.exists()
         self._fd = disk.open(path, os.O_RDWR | os.O_CREAT, 0o600)
         os.ftruncate(self._fd, size)
 
     async def recheck(self, hashes: bytes) -> None:
-        """Hash each chunk in the file, and set `have` to the correct chunks.
+        """Set `have` to the file's correct chunks, and add those that other blobs here contain.
 
-        `hashes` holds the expected 32-byte hash of each chunk.
+        `hashes` holds the expected 32-byte hash of each chunk. Raises StoreFull or OSError.
         """
         if len(hashes) != self.chunks * BLOB_ID_BYTES:
             raise ValueError(
@@ -87,6 +124,11 @@ class Writer:
         self.have.clear()
         if not self._fresh:
             self.have.update(await self._disk.run(self._matching, hashes))
+        self._hashes = hashes
+        for index in range(self.chunks):
+            digest = _hash_at(hashes, index)
+            if self._known and index not in self.have and (data := await self._known.get(digest)):
+                await self.write(index, data, digest)
 
     async def write(self, index: int, data: bytes, digest: bytes) -> bool:
         """Write a chunk if it has the right length and the hash `digest`, and return whether it was
@@ -137,6 +179,8 @@ class Writer:
         self._shut()
         self._ended(True, False)
         await self._publish(self._path, owner)
+        if self._known:
+            self._known.add(self.blob, self.size, self._hashes)
 
     def close(self) -> None:
         """Close the file if it is open, and keep its chunks for later if `resumable` is true."""
@@ -174,7 +218,6 @@ class Writer:
         for index in range(self.chunks):
             offset, length = chunk_span(self.size, index)
             data = self._disk.pread(self._fd, length, offset)
-            at = index * BLOB_ID_BYTES
-            if len(data) == length and blake3(data).digest() == hashes[at : at + BLOB_ID_BYTES]:
+            if len(data) == length and blake3(data).digest() == _hash_at(hashes, index):
                 found.append((index, index + 1))
         return found

@@ -66,6 +66,28 @@ async def test_callers_share_one_transfer(store: BlobStore, autojump_clock: Mock
     assert fetcher._shared == {}
 
 
+@pytest.mark.parametrize("is_evicted", [False, True])
+async def test_new_version_of_a_blob_costs_only_its_changed_chunk(
+    store: BlobStore, autojump_clock: MockClock, is_evicted: bool
+) -> None:
+    holder, asked = BlobStore(store.root.with_name("holder"), GIB), []
+    versions = [
+        b"".join(bytes([each]) * CHUNK_BYTES for each in text) for text in (b"abc", b"axbc")
+    ]
+
+    async def read(peer: PeerId, name: bytes, offset: int, length: int) -> bytes:
+        asked.extend([offset // CHUNK_BYTES] * (length == CHUNK_BYTES))
+        return await BlobServer(holder).read(name, offset, length)
+
+    for data in versions:
+        asked.clear()
+        blob = await holder.put(data)
+        assert (await Fetcher(store, read).fetch(blob, len(data), [A])).read_bytes() == data
+        if is_evicted:
+            store.discard(blob)
+    assert sorted(asked) == ([0, 1, 2, 3] if is_evicted else [1])
+
+
 async def test_cancelled_caller_does_not_cancel_the_other(
     store: BlobStore, autojump_clock: MockClock
 ) -> None:

@@ -1,0 +1,266 @@
+"""Copies a job's input files into packs in a staging folder, from which the peer renames them.
+
+A pack is the unit that machines download. It holds either one large file of any size, or several
+small files that total at most `PACK_BYTES`. Small files are packed in the order of their names,
+because neighbouring files tend to be read together. `grid.storage.blobs.manifest` describes the
+manifest, which says where each file is.
+
+- A file is read once. The copy is what gets hashed, so a pack always matches its name. Where the
+  file system can, the copy shares its disk blocks with the user's file. It is never a hard link.
+- The files of a pack are not read at all if they are unchanged (see `hash_cache.py`), and the peer
+  still has the pack.
+- Adding, changing or removing a file leaves the other packs as they were (see `borders.py`).
+- A pack holds only content that its files really had. A file that is rewritten while it is being
+  copied causes an error, but one that merely grows, such as a log, does not.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import time
+from collections.abc import Callable, Iterator, Mapping
+from concurrent import futures
+from contextlib import closing
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from blake3 import blake3
+
+from grid.ipc.errors import PackError
+from grid.ipc.patterns import MODELS, PACK_BYTES
+from grid.ipc.phrases import format_size
+from grid.packing import borders
+from grid.packing.archive import refuse_key
+from grid.packing.hash_cache import FileState, HashCache
+from grid.packing.submission import Submission
+from grid.platform.files import copy_some
+from grid.storage.blobs.blob import BLOB_ID_BYTES
+from grid.storage.blobs.manifest import DIGEST_BYTES, names_in
+
+PACK_FILES_MAX: Final = 1000
+"""The maximum number of files in one pack. Extracting this many takes about 80 ms."""
+COPY_BYTES: Final = 1 << 20
+"""The size of one step of a copy. It is small enough to be hashed from the processor's cache."""
+DIGESTS_MAX: Final = 1 << 20
+"""A manifest with more files than this has no room for their digests."""
+THREADS: Final = 4
+"""The number of packs that are written at once."""
+PROGRESS_S: Final = 0.5
+
+
+@dataclass(frozen=True)
+class Recipient:
+    """The callbacks through which staging talks to the user and to this machine's peer."""
+
+    show: Callable[[str], None] = lambda text: None
+    """Receives a line that describes the progress."""
+    stock: Callable[[Path, int], bytes | None] = lambda hashes, size: b""
+    """Makes the request `Submissions.stock`, and returns None if the peer is too old for it."""
+
+
+class _File(NamedTuple):
+    name: str
+    path: str
+    state: FileState
+
+
+@dataclass(slots=True)
+class _Pack:
+    files: list[_File]
+    hashes: bytes = b""
+    """The pack's hash. If it has several files, then the digest of each file follows."""
+    began_ns: int = 0
+    """The time at which the copying of the files began."""
+    copied: int = 0
+    """The number of bytes that have been copied so far."""
+
+    @property
+    def blob(self) -> bytes:
+        return self.hashes[:BLOB_ID_BYTES]
+
+    @property
+    def states(self) -> tuple[FileState, ...]:
+        return tuple(file.state for file in self.files)
+
+    @property
+    def size(self) -> int:
+        return sum(file.state.size for file in self.files)
+
+
+def stage(
+    submission: Submission, found: Mapping[str, str], staging: Path, recipient: Recipient
+) -> None:
+    """Write the manifest and the packs that the peer lacks, and enter them into `submission`.
+
+    `found` maps the name of each input file in the manifest to its path. Raises PackError, and
+    whatever `recipient.stock` raises.
+    """
+    folder = staging / "packs"
+    index = folder / "index"
+    try:
+        folder.mkdir(parents=True, exist_ok=True)
+        packs = [*map(_Pack, _group(found, f"{staging}/"))]
+        with closing(HashCache()) as cache:
+            for pack in packs:
+                pack.hashes = cache.get(pack.states) or b""
+            index.write_bytes(b"".join(dict.fromkeys(pack.blob for pack in packs)))
+            held = recipient.stock(index, _total(packs))
+            kept = {*names_in(held or b"")}
+            missing = [pack for pack in packs if pack.blob not in kept]
+            _Copier(folder).run(missing, recipient.show)
+            for pack in missing:
+                cache.put(pack.states, pack.hashes, pack.began_ns)
+        blobs = dict.fromkeys(pack.blob for pack in packs)
+        index.write_bytes(b"".join(blobs))
+        _write_manifest(staging / "manifest.json", packs, f"{staging}/")
+    except OSError as error:
+        raise PackError(
+            f"the job's input files can't be packed: {error.filename or folder}: {error.strerror}"
+        ) from None
+    submission.manifest = str(staging / "manifest.json")
+    if held is None:
+        submission.pack_paths = [str(folder / blob.hex()) for blob in blobs]
+    else:
+        submission.packs = str(index)
+
+
+def _total(packs: list[_Pack]) -> int:
+    """Return the size of the packs. A file that has several names counts once."""
+    return sum({pack.blob or pack.states: pack.size for pack in packs}.values())
+
+
+def _is_users(file: _File, generated: str) -> bool:
+    """Return whether a file is the user's own, and not a model's or one below `generated`."""
+    return not file.name.startswith(MODELS) and not file.path.startswith(generated)
+
+
+def _group(found: Mapping[str, str], generated: str) -> Iterator[list[_File]]:
+    """Yield the files of each pack.
+
+    A model's file is always alone, so that its blob is the same in every job. So is a file that was
+    generated for this job, because its pack would otherwise never count as unchanged.
+    """
+    small: list[_File] = []
+    for name in sorted(found):
+        file = _File(name, found[name], FileState.of(os.stat(found[name])))
+        if file.state.size < PACK_BYTES and _is_users(file, generated):
+            small.append(file)
+        else:
+            yield [file]
+    weights = (max(file.state.size, PACK_BYTES // PACK_FILES_MAX) for file in small)
+    for run in borders.split((file.name for file in small), weights, PACK_BYTES):
+        yield small[run]
+
+
+def _write_manifest(path: Path, packs: list[_Pack], generated: str) -> None:
+    rows: dict[str, str] = {}
+    has_digests = sum(len(pack.files) for pack in packs) <= DIGESTS_MAX
+    encode = json.JSONEncoder(separators=(",", ":")).encode
+    for pack in packs:
+        blob, offset = pack.blob.hex(), 0
+        digests = names_in(pack.hashes[BLOB_ID_BYTES:], DIGEST_BYTES) if has_digests else []
+        for at, (name, _, state) in enumerate(pack.files):
+            row: list[object] = [name, state.size, blob, offset]
+            # The time of a generated file would make the manifest differ in every run.
+            if _is_users(pack.files[at], generated):
+                row.append((state.mode & 0o777, max(0, state.mtime_ns) / 10**9))
+            rows[name] = encode(row + [digest.hex() for digest in digests[at : at + 1]])
+            offset += state.size
+    names = sorted(rows)
+    texts = [f"{',' if at else '['}{rows.pop(name)}" for at, name in enumerate(names)] or ["["]
+    texts[-1] += "]"
+    borders.write_aligned(path, names or [""], texts)
+
+
+class _Copier:
+    """Writes packs into `folder`, each under its hash in hex."""
+
+    def __init__(self, folder: Path) -> None:
+        self._folder = folder
+        self._is_stopped = False
+
+    def run(self, packs: list[_Pack], show: Callable[[str], None]) -> None:
+        """Write the packs, and set their `hashes`. Raises PackError or OSError."""
+        total, free = _total(packs), shutil.disk_usage(self._folder).free
+        if total > free:
+            raise PackError(
+                f"the job's new input files take {format_size(total)}, but the disk of "
+                f"{self._folder} has {format_size(free)} free",
+                "free some space, or set GRID_HOME to a folder on a larger disk",
+            )
+        waiting = iter(packs)
+        with futures.ThreadPoolExecutor(THREADS) as pool:
+            try:
+                threads = [pool.submit(self._write_all, waiting) for _ in range(THREADS)]
+                while futures.wait(threads, PROGRESS_S).not_done:
+                    done = format_size(sum(pack.copied for pack in packs))
+                    show(f"Reading the input files: {done} of {format_size(total)}")
+            finally:
+                self._is_stopped = True
+        for thread in threads:
+            thread.result()
+
+    def _write_all(self, waiting: Iterator[_Pack]) -> None:
+        try:
+            for pack in waiting:
+                self._write(pack)
+        except futures.CancelledError:
+            pass
+        except BaseException:
+            self._is_stopped = True
+            raise
+
+    def _write(self, pack: _Pack) -> None:
+        pack.began_ns = time.time_ns()
+        path, whole, digests = self._folder / f"{id(pack)}.new", blake3(), []
+        with path.open("w+b", buffering=0) as target:
+            for at, file in enumerate(pack.files):
+                # A file that is alone in its pack needs no digest of its own.
+                own = [blake3()] if len(pack.files) > 1 else []
+                state = self._append(pack, file.path, target.fileno(), [whole, *own])
+                pack.files[at] = file._replace(state=state)
+                digests += [hasher.digest(DIGEST_BYTES) for hasher in own]
+        pack.hashes = b"".join([whole.digest(), *digests])
+        path.replace(self._folder / pack.blob.hex())
+
+    def _append(self, pack: _Pack, path: str, target: int, hashers: list[blake3]) -> FileState:
+        """Copy a file to the end of `target`, and return the state in which it was copied."""
+        start = pack.copied
+        with open(path, "rb", buffering=0) as file:
+            refuse_key(source := file.fileno(), path)
+            state = FileState.of(os.fstat(source))
+            # Files such as those in /proc claim to be empty.
+            end = start + (state.size or PACK_BYTES - 1)
+            while (length := min(COPY_BYTES, end - pack.copied)) and (
+                count := copy_some(source, target, pack.copied - start, length)
+            ):
+                if self._is_stopped:
+                    raise futures.CancelledError
+                data = os.pread(target, count, pack.copied)
+                for hasher in hashers:
+                    hasher.update(data)
+                pack.copied += count
+            size = pack.copied - start
+            has_changed = FileState.of(os.fstat(source)) != state
+            # Readers take a file of `PACK_BYTES` or more to be alone in its pack.
+            if (size >= PACK_BYTES and len(pack.files) > 1) or (
+                has_changed and not _begins_with(source, target, start, max(size, state.size))
+            ):
+                raise PackError(
+                    f"the input {path} changed while it was being read",
+                    "submit the job again when nothing writes to that file",
+                )
+        return state._replace(size=size)
+
+
+def _begins_with(source: int, target: int, start: int, size: int) -> bool:
+    """Return whether `source` begins with the `size` bytes at `start` in `target`."""
+    for at in range(0, size, COPY_BYTES):
+        length = min(COPY_BYTES, size - at)
+        data = os.pread(source, length, at)
+        if len(data) < length or data != os.pread(target, length, start + at):
+            return False
+    return True
