@@ -21,8 +21,6 @@ import shutil
 import stat
 import sys
 import tempfile
-import time
-from collections import deque
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -36,6 +34,7 @@ from cli import reuse as reusing
 from cli.command_jobs import Command, CommandFollower
 from cli.commands.results import report_end
 from cli.display.console import console, is_terminal
+from cli.display.progress import Transfer
 from cli.display.text import listed, short
 from cli.errors import DETACHED, GRID_FAILED, Failure, UsageError, status_of_outcome
 from cli.follow import Detached, Follower
@@ -48,7 +47,6 @@ from cli.records import Submitted
 from cli.submit_options import SubmitFlags
 from grid.ipc.answers.following import Accepted, Copying, Note, PackageIndex, Result
 from grid.ipc.control_client import Client, ControlError, NoPeer, Stream, plain, typed
-from grid.ipc.phrases import format_duration, format_size
 from grid.peer.home import Home
 from grid.protocol import features
 
@@ -59,8 +57,6 @@ WAKE_S = 0.2
 """The polling interval while waiting for stdin. A Ctrl-C may arrive just before a blocking read.
 Python would not notice it until that read returns, so the wait needs a timeout.
 """
-RATE_SAMPLES_MAX = 30
-"""The rate of copying is averaged over this many reports, which come once a second."""
 READS_STDIN = re.compile(
     r"\bsys\.stdin\b|\bimport\b.*\bstdin\b|(?<![\w.])input\(|\bfileinput\b|/dev/stdin"
 )
@@ -266,8 +262,7 @@ def _detached(job: Job, home: Home, stream: Stream) -> int:
     id is printed to stdout, and all messages go to stderr.
     """
     submitted = warning = ""
-    # Each sample is a pair of the time and the bytes that were still to be copied then.
-    samples: deque[tuple[float, int]] = deque(maxlen=RATE_SAMPLES_MAX)
+    transfer = Transfer(console)
     try:
         for name, data, _body in stream:
             if name == "submitted":
@@ -276,8 +271,8 @@ def _detached(job: Job, home: Home, stream: Stream) -> int:
                 home.remember_job(submitted)
                 job.remember(home, submitted)
             elif name == "copying":
-                samples.append((time.monotonic(), typed(Copying, data).missing))
-                console.busy(f"Copying {job.called} to other machines: {_remaining(samples)}")
+                remaining = transfer.remaining(typed(Copying, data).missing)
+                console.busy(f"Copying {job.called} to other machines: {remaining}")
             elif name == "preparing":
                 console.busy(
                     "Waiting until another machine has prepared the Python and packages of "
@@ -304,17 +299,6 @@ def _detached(job: Job, home: Home, stream: Stream) -> int:
     raise ControlError(
         "internal", "the peer ended the stream without accepting the job", "see: grid jobs"
     )
-
-
-def _remaining(samples: Sequence[tuple[float, int]]) -> str:
-    """Describe the bytes that remain to be copied, with the recent rate and the time left."""
-    (began_s, before), (now_s, missing) = samples[0], samples[-1]
-    size = f"{format_size(missing)} to go"
-    if missing >= before:
-        return size
-    rate = (before - missing) / max(now_s - began_s, 1e-3)
-    left = format_duration(max(1, round(missing / rate)))
-    return f"{size} at {format_size(round(rate))}/s, about {left}"
 
 
 def _report_detached(job: Job, accepted: Accepted, warning: str) -> None:
@@ -364,6 +348,10 @@ def _follow(
     home: Home | None = None,
 ) -> int:
     """Submit the job, show it until it ends, download its files, and return the exit status."""
+    from cli.staging import Staging
+
+    chosen = job.output or submission["options"].get("output")
+    output = Path(chosen) if chosen else None
 
     def accepted(id_: str) -> None:
         if is_terminal(sys.stderr):
@@ -378,6 +366,8 @@ def _follow(
         job.print_notes()
         if home is not None:
             home.remember_job(id_)
+            follower.staging = Staging(id_, output or Path(os.curdir))
+            follower.staging.begin(follower.client)
 
     follower = (
         CommandFollower(path, client, job.command, throwaway=throwaway)
@@ -388,8 +378,7 @@ def _follow(
         outcome = follower.run(_request(client, submission, detach=False), accepted)
         status = status_of_outcome(outcome)
         report_end(follower.client, follower.job, outcome)
-        output = job.output or submission["options"].get("output")
-        _download_files(follower, job, Path(output) if output else None, status)
+        _download_files(follower, job, output, status)
         if status and home is not None:
             job.remember(home, follower.job)
             reusing.offer(home, follower.client, follower.job)
@@ -399,6 +388,9 @@ def _follow(
         return DETACHED
     finally:
         follower.client.close()
+        # The job ends with a throwaway grid, so its download can't be continued.
+        if throwaway and follower.job:
+            Staging(follower.job, output or Path(os.curdir)).remove()
     return status
 
 
