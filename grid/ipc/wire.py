@@ -741,6 +741,13 @@ class Discard(FromChild, tag=47, frozen=True):
     blobs: tuple[str, ...]
 
 
+class Arrived(FromChild, tag=50, frozen=True):
+    """Tells the peer that a task's large file is now in the driver's folder. There is no reply."""
+
+    name: str
+    blob: bytes
+
+
 class OpenInput(FromChild, tag=33, frozen=True):
     """Asks the peer to make the input file `name` readable on this machine, at `Reply.path`.
 

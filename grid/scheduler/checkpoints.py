@@ -174,9 +174,9 @@ class LoggedCheckpoints(Checkpoints):
         saved = self._replica.job_state.checkpoints.get(self._loop)
         if saved is None:
             return wire.Reply(request, text=wire.SAVES)
-        for blob, size in saved.blobs:
-            await self._fetch(Stored(blob, size, 0, size, ()))
-            self._copies.add(blob, size, vital=True)
+        for stored in saved.stored():
+            await self._fetch(stored)
+            self._copies.add(stored.blob, stored.size, vital=True)
         await self._output.drain()
         self._output.skip_to(saved.lengths)
         return wire.Reply(
@@ -191,11 +191,13 @@ class LoggedCheckpoints(Checkpoints):
                 await super().free(blobs)
 
     async def _fetch(self, stored: Stored) -> None:
-        """Wait until the blob is on this machine.
+        """Wait until the blob is on this machine, or on any machine if it is a task's large file.
 
         The job can't continue without the blob, so there is no timeout. Only the user can give up.
         """
         for looks in itertools.count():
+            if stored.is_file and await self._copies.has(stored):
+                return
             if (body := await self._copies.fetch(stored)) is not None:
                 payloads.release(body)
                 return
@@ -233,9 +235,11 @@ class LoggedCheckpoints(Checkpoints):
             return
         lengths = recorder.length[1], recorder.length[2]
         scheduler.retire(self._stages, message.calls)
+        files = {file.blob: file.size for file in recorder.files if file.blob in blobs}
+        named = tuple((files | blobs).items())
         await recorder.checkpoint(
             Checkpointed(
-                self._loop, tuple(self._stages), lengths, body, tuple(blobs.items()), message.calls
+                self._loop, tuple(self._stages), lengths, body, named, message.calls, len(files)
             )
         )
         self._files.forget()

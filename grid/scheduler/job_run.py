@@ -57,7 +57,7 @@ from grid.scheduler.lost_blobs import LostBlobs
 from grid.scheduler.output.driver_output import DriverOutput
 from grid.scheduler.output.output_files import KeptOutput, keep_output
 from grid.scheduler.output.output_search import warn_of_limits
-from grid.scheduler.output.pauses import report_pauses
+from grid.scheduler.output.pauses import Pauses
 from grid.scheduler.recorder import EventRecorder
 from grid.scheduler.replay.reading import Recorded, read_record
 from grid.scheduler.replay.replayer import Replayer
@@ -523,13 +523,14 @@ class JobRun:
         if execution.lost_blobs is not None:
             nursery.start_soon(execution.lost_blobs.run)
         helpers = execution.helpers = self._connect(self, place, nursery)
+        pauses = Pauses(self, helpers, place, partial(self._root, place))
+        execution.extensions = [*execution.extensions, pauses]
         place.data.discarded = partial(self._discard, helpers)
         for extension in execution.extensions:
             helpers.handlers |= extension.messages
             for task in extension.tasks:
                 nursery.start_soon(task)
         nursery.start_soon(helpers.run)
-        nursery.start_soon(report_pauses, helpers)
         nursery.start_soon(self._take_early, helpers)
         nursery.start_soon(self._report_progress)
 
@@ -690,13 +691,7 @@ class JobRun:
         assert recorder is not None
         assert written is not None
         written.open(pipes)
-        nursery.start_soon(
-            warn_of_limits,
-            place,
-            Path(driver.root or place.setup.code),
-            driver.exited,
-            recorder.tell,
-        )
+        nursery.start_soon(warn_of_limits, place, self._root(place), driver.exited, recorder.tell)
         async with trio.open_nursery() as output:
             for fd in (1, 2):
                 output.start_soon(written.copy, fd)
@@ -738,6 +733,11 @@ class JobRun:
             code="killed",
         )
 
+    def _root(self, place: Workspace) -> Path:
+        """Return the script's own copy of the job's folder."""
+        driver = self._execution.driver
+        return Path(driver.root if driver is not None and driver.root else place.setup.code)
+
     async def _keep_files(self, place: Workspace) -> KeptOutput:
         """Stop the script, store the files that it has left, and begin to spread the large ones."""
         execution, recorder, store = self._execution, self._recorder, self._services.store
@@ -745,7 +745,7 @@ class JobRun:
             return KeptOutput()
         execution.driver.kill("ended")
         await execution.driver.exited.wait()
-        root = Path(execution.driver.root or place.setup.code)
+        root = self._root(place)
         # Storing moves the files, so it can't be repeated if the job is cancelled afterwards.
         kept = execution.kept or await keep_output(place, root, self._services, self._output_owner)
         execution.kept = kept

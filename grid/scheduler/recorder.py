@@ -571,7 +571,7 @@ class EventRecorder(Recorder):
         """
         self.retirements += 1
         self._blobs, self._blob_count, self._argument_bytes = {}, 0, 0
-        self._file_count = 0
+        self._file_count = event.files
         await self.shorten(event)
 
     async def shorten(self, event: Checkpointed | Sealed) -> None:

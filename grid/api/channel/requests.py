@@ -103,6 +103,11 @@ class Requests:
         """Return the path of a read-only file with the blob's bytes. Raises GridError."""
         return self.ask(lambda number: wire.Fetch(number, blob, size)).path
 
+    def arrived(self, name: str, blob: str) -> None:
+        """Report a task's large file, so that the peer can free it once the script removes it."""
+        if self._setup.role != "worker":
+            self._send(wire.Arrived(name, bytes.fromhex(blob)))
+
     def unlink(self, path: str) -> None:
         """Remove the file in which a task's result arrived. If this process's sandbox has mounted
         the file read-only, ask the peer to remove it.

@@ -658,6 +658,8 @@ def arrive(found: Sequence[Change], key: changes.Key) -> None:
     if current is not None and found:
         current.copy.arrivals.make(found, key)
         current.copy.arrived(len(found))
+        for change in (each for each in found if each.kind == DEFERRED):
+            requests.current().arrived(change.name, change.data[0])
     elif _user_folder is not None and found:
         _user_folder.make(found, key, keep_links=True)
 

@@ -214,6 +214,15 @@ class Checkpointed(Event, tag=20, frozen=True):
     """The hash and size of each blob that `state` needs."""
     calls: tuple[int, int] = (0, 0)
     """The positions [lo, hi) of the script's calls to actors that a replay will skip."""
+    files: int = 0
+    """This many of the first `blobs` are tasks' large files (see `Stored.is_file`)."""
+
+    def stored(self) -> list[Stored]:
+        """Return the locations of the blobs that `state` needs."""
+        return [
+            Stored(blob, size, 0, size, (), at < self.files)
+            for at, (blob, size) in enumerate(self.blobs)
+        ]
 
 
 class FilesAnswered(Event, tag=26, frozen=True):

@@ -155,7 +155,7 @@ class JobState:
         """
         yield from self.history.blobs()
         for checkpoint in self.checkpoints.values():
-            yield from (Stored(blob, size, 0, size, ()) for blob, size in checkpoint.blobs)
+            yield from checkpoint.stored()
         yield from (Stored(blob, size, 0, size, ()) for blob, size in self.actors.blobs())
         for stage in self.stages.values():
             yield from itertools.chain.from_iterable(stage.blobs.values())

@@ -4,5 +4,5 @@
 - `output_search.py` finds the files that the job has created or changed, and enforces the limits on
   output files.
 - `output_files.py` copies those files into the peer's store when the script has ended.
-- `pauses.py` tells the user when the job waits for disk space.
+- `pauses.py` frees removed files when disks are nearly full, and reports when the job pauses.
 """

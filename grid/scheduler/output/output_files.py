@@ -125,6 +125,17 @@ async def _keep(
     return KeptOutput(files, why and f"{lost}: {why}", tuple(kept.contents))
 
 
+def blobs_by_name(place: Workspace, root: Path) -> dict[str, bytes]:
+    """Return the blob for which each output file below `root` stands, or b"" for an ordinary file.
+
+    Raises OSError, PeerError or `trees.TooDeepError`.
+    """
+    with trees.opened(place.folder, str(root.relative_to(place.folder))) as top:
+        found = left_in(top, root, place.setup.code, umask_of(place), Tally())
+        blobs = {name: content.blob for name, content in _placeholders(top, found).items()}
+    return {name: blobs.get(name, b"") for name, *_ in found}
+
+
 def _placeholders(top: int, found: list[Found]) -> dict[str, placeholders.Content]:
     """Return the content for which each placeholder among the files stands, by name."""
     contents = {}

@@ -1,19 +1,35 @@
-"""Tells the user when a job pauses because its machines have no room for more output files.
+"""Handles a job whose machines run out of room for output files, on the job's leader.
 
 Each machine decides for itself when to stop starting tasks (`grid.worker.room`), and a helper says
-so in its heartbeats. The leader only observes that no machine is left.
+so in its heartbeats. The leader then does two things:
+
+- It frees the tasks' files that the job has since removed or overwritten. They are kept while there
+  is room, because a replay or a queued task may still read them. If that happens after all, the
+  script restarts and their tasks run again (`grid.scheduler.lost_blobs`).
+- If no machine is left to run tasks, it tells the user that the job is paused.
 """
 
 from __future__ import annotations
 
+from collections import deque
+from collections.abc import Callable
+from contextlib import suppress
 from typing import TYPE_CHECKING, Final
 
 import trio
 
+from grid.ipc import wire
+from grid.protocol.errors import PeerError
+from grid.scheduler.extension import Extension, Run
+from grid.scheduler.output.output_files import blobs_by_name
+from grid.storage import trees
 from grid.worker.room import NO_ROOM
 
 if TYPE_CHECKING:
+    from pathlib import Path
+
     from grid.scheduler.helpers.helpers import Helpers
+    from grid.worker.workspace import Workspace
 
 PAUSED: Final = (
     "the job is paused, because its machines have no room for more output files. Its finished work "
@@ -21,9 +37,14 @@ PAUSED: Final = (
     "`grid forget JOB`, or add a machine"
 )
 LOOK_S: Final = 1.0
-"""The interval between checks for a pause."""
+"""The interval between checks for a shortage."""
+PAUSE_PER_SEARCH: Final = 10
+"""After a search of the script's folder, the next check waits this multiple of its duration."""
 NOTICE_S: Final = 60.0
 """A job that pauses again and again says so at most once in this time."""
+ARRIVALS_MAX: Final = 1 << 16
+"""This many of the latest files can be freed early. The others stay until the job ends."""
+NAME_CHARS_MAX: Final = 1024
 
 
 def is_paused(helpers: Helpers) -> bool:
@@ -34,14 +55,59 @@ def is_paused(helpers: Helpers) -> bool:
     return lacks_room and all(reasons) and not helpers.scheduler.is_idle
 
 
-async def report_pauses(helpers: Helpers) -> None:
-    """Report pauses on the job's stderr, and resume the leader's own tasks, until cancelled."""
-    scheduler, is_told, quiet_until_s = helpers.scheduler, False, 0.0
-    while True:
-        await trio.sleep(LOOK_S)
-        scheduler.runner.room.look()
-        if not is_paused(helpers):
-            is_told = False
-        elif not is_told and (now_s := trio.current_time()) >= quiet_until_s:
-            is_told, quiet_until_s = True, now_s + NOTICE_S
-            scheduler.recorder.tell(f"paused {helpers.epoch} {now_s:.0f}", PAUSED)
+class Pauses(Extension):
+    """Watches the room of one job. `root` returns the script's own copy of the job's folder."""
+
+    def __init__(
+        self, run: Run, helpers: Helpers, place: Workspace, root: Callable[[], Path]
+    ) -> None:
+        self._run, self._helpers, self._place, self._root = run, helpers, place, root
+        self._arrived: deque[tuple[str, bytes]] = deque(maxlen=ARRIVALS_MAX)
+        self._is_script_running = True
+        self.tasks = (self._watch,)
+        self.requests = {wire.Arrived: self._note}
+
+    async def _note(self, post: object, message: wire.Arrived, body: bytes) -> None:
+        self._arrived.append((message.name[:NAME_CHARS_MAX], message.blob[:32]))
+
+    def script_ended(self, is_clean: bool) -> None:
+        # The files are about to be moved out of the folder, and must not be taken for removed ones.
+        self._is_script_running = False
+
+    async def _watch(self) -> None:
+        helpers, room = self._helpers, self._place.runner.room
+        is_told, quiet_until_s, pause_s = False, 0.0, 0.0
+        while True:
+            await trio.sleep(LOOK_S + pause_s)
+            began_s = trio.current_time()
+            if self._arrived and (room.is_short or NO_ROOM in helpers.reasons.values()):
+                # These errors are expected, because the script is changing the folder meanwhile.
+                with suppress(OSError, PeerError, trees.TooDeepError):
+                    await self._free()
+            pause_s = PAUSE_PER_SEARCH * (trio.current_time() - began_s)
+            room.look()
+            if not is_paused(helpers):
+                is_told = False
+            elif not is_told and began_s >= quiet_until_s:
+                is_told, quiet_until_s = True, began_s + NOTICE_S
+                helpers.scheduler.recorder.tell(f"paused {helpers.epoch} {began_s:.0f}", PAUSED)
+
+    async def _free(self) -> None:
+        """Delete the files that have arrived in the script's folder and are not there any more."""
+        arrived, data = dict.fromkeys(self._arrived), self._place.data
+        present = await trio.to_thread.run_sync(blobs_by_name, self._place, self._root())
+        replica, copies = self._run.replica, self._run.copies
+        if replica is None or copies is None or not self._is_script_running:
+            return
+        # The tasks that wrote a checkpoint's files have left the log, and can't run again.
+        saved = (blob for each in replica.job_state.checkpoints.values() for blob, _ in each.blobs)
+        needed = {*present.values(), *saved, *copies.inputs}
+        # An ordinary file may be the same one, after the script has opened it.
+        gone = {each for each in arrived if each[1] not in needed and present.get(each[0], 1)}
+        blobs = [each[1] for each in self._arrived if each in gone]
+        self._arrived = deque((each for each in self._arrived if each not in gone), ARRIVALS_MAX)
+        copies.demote(blobs)
+        data.discard(wire.Discard(tuple(blob.hex() for blob in blobs)))
+        for blob in blobs:
+            # Unlike after `grid.discard`, a request for the blob is no error.
+            data.counts.freed.pop(blob, None)
