@@ -94,6 +94,7 @@ def _properties(job: Description) -> list[Line]:
         "id": job.id,
         "owner": owner_of(job),
         "state": job.state,
+        "paused": job.paused or "",
         "exit": "" if job.exit_code is None else str(job.exit_code),
         "submitted": format_age(job.submitted_s),
         "took": time_taken(job),

@@ -73,6 +73,7 @@ def describe(
         gpus=spec.gpus or UNSET,
         branch=known.branch or UNSET,
         uncopied_bytes=UNSET if outcome else known.uncopied_bytes or UNSET,
+        paused=UNSET if outcome else known.paused,
     )
 
 

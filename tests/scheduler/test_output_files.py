@@ -12,6 +12,7 @@ import pytest
 import trio
 
 from grid.ipc.control_client import plain
+from grid.platform import placeholders
 from grid.protocol import codec, limits, listing
 from grid.protocol.job import FINISHED, BlobRef, Outcome, OutputFile
 from grid.scheduler.output import output_files, output_search
@@ -146,6 +147,34 @@ async def test_too_many_files_are_taken_from_the_fullest_folder(
     assert error.startswith(
         "253 of 303 files that the script left on this peer are lost: a job can return at most 50 files"
     )
+
+
+async def test_placeholders_are_named_without_being_read(tmp_path: Path) -> None:
+    if not placeholders.can_exist_in(tmp_path):
+        pytest.skip("this file system has no extended attributes")
+    write(tmp_path, {"a": 1, "z": 1})
+    for name, content, size in (
+        ("frame", placeholders.Content(b"f" * 32, 3 << 30), 3 << 30),
+        ("renamed input", placeholders.Content(b"p" * 32, 900, 100), 50),
+    ):
+        placeholders.create(str(tmp_path / "work/driver/job" / name), content, size, 0o644)
+    store = BlobStore(tmp_path / "blobs", 0)
+    services: Any = SimpleNamespace(store=store, name="this peer")
+    kept = await keep_output(workspace(tmp_path), tmp_path / "work/driver", services, "outcome")
+    assert {file.name: (file.blob, file.start, file.size) for file in kept.files[:2]} == {
+        "frame": (BlobRef(b"f" * 32, 3 << 30), 0, 3 << 30),
+        "renamed input": (BlobRef(b"p" * 32, 900), 100, 50),
+    }
+    assert (len(kept.files), len(store), kept.error) == (4, 1, "")
+
+
+async def test_outcome_of_very_many_large_files_fits_into_the_log(tmp_path: Path) -> None:
+    files = output_files._FileList(BlobStore(tmp_path, 1 << 30), "outcome")
+    for number in range(100_000):
+        await files.add(OutputFile(str(number), BlobRef(os.urandom(32), 1 << 20), size=1 << 20))
+    await files.close()
+    assert listing.count(files.entries()) == 100_000
+    assert len(codec.encode(files.entries())) < 1000
 
 
 async def test_job_is_told_while_it_runs_that_it_has_passed_the_limit(

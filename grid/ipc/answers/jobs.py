@@ -146,6 +146,8 @@ class Description(Struct):
     """The id of the branch on which a recovered job continued."""
     uncopied_bytes: Count | UnsetType = UNSET
     """The bytes of a running job that have no second copy yet."""
+    paused: str | UnsetType = UNSET
+    """Why a running job is paused, if its machines have no room for more output files."""
     kept_until_s: Time | UnsetType = UNSET
     """The time until which an ended job is kept, if there is room. This is the date of this machine
     if it keeps the job, and otherwise of one that does.

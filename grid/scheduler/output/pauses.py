@@ -28,13 +28,14 @@ from grid.worker.room import NO_ROOM
 if TYPE_CHECKING:
     from pathlib import Path
 
+    from grid.ipc.answers.jobs import Description
     from grid.scheduler.helpers.helpers import Helpers
     from grid.worker.workspace import Workspace
 
+WHY: Final = "its machines have no room for more output files"
 PAUSED: Final = (
-    "the job is paused, because its machines have no room for more output files. Its finished work "
-    "is kept, and it continues when there is room: free some disk space, remove old jobs with "
-    "`grid forget JOB`, or add a machine"
+    f"the job is paused, because {WHY}. Its finished work is kept, and it continues when there is "
+    "room: free some disk space, remove old jobs with `grid forget JOB`, or add a machine"
 )
 LOOK_S: Final = 1.0
 """The interval between checks for a shortage."""
@@ -73,6 +74,10 @@ class Pauses(Extension):
     def script_ended(self, is_clean: bool) -> None:
         # The files are about to be moved out of the folder, and must not be taken for removed ones.
         self._is_script_running = False
+
+    def describe(self, known: Description) -> None:
+        if is_paused(self._helpers):
+            known.paused = WHY
 
     async def _watch(self) -> None:
         helpers, room = self._helpers, self._place.runner.room
