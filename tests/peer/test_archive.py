@@ -140,6 +140,19 @@ async def test_store_evicts_no_file_of_a_kept_job_after_a_restart(machine):
     assert await machine.store.intact(machine.archive[job].outcome.files[0].blob.id)
 
 
+async def test_spread_output_exceeds_the_share_and_the_quota_until_it_is_fetched(machine):
+    large = await machine.ends(content=os.urandom(2 * MIB))
+    held = [(blob, 2 * MIB) for blob in machine.archive.entries[large].blobs]
+    (machine.folder(large) / folders.HELD).write_bytes(codec.encode(held))
+    machine.start(quota_bytes=MIB)
+    machine.retention.share_bytes = MIB
+    later = await machine.ends(content=b"small")
+    assert machine.after(DAY_S) == [large, later]
+    machine.archive.mark_fetched(large)
+    assert machine.after(1) == [later]
+    assert machine.store.quota_bytes == MIB
+
+
 async def test_owner_who_uses_most_loses_fetched_results_first_then_the_oldest(machine):
     modest = await machine.ends(b"modest", os.urandom(MIB))
     machine.archive.mark_fetched(modest)

@@ -111,8 +111,10 @@ class Pauses(Extension):
         gone = {each for each in arrived if each[1] not in needed and present.get(each[0], 1)}
         blobs = [each[1] for each in self._arrived if each in gone]
         self._arrived = deque((each for each in self._arrived if each not in gone), ARRIVALS_MAX)
-        copies.demote(blobs)
-        data.discard(wire.Discard(tuple(blob.hex() for blob in blobs)))
-        for blob in blobs:
+        # Several tasks may have written the same bytes, so each arrival undoes one of them.
+        freed = {blob: tasks for blob in blobs if (tasks := data.counts.discard(blob)) is not None}
+        self._helpers.discard({blob: copies.remove(blob) for blob in freed})
+        data.delete(data.discarded(freed))
+        for blob in freed:
             # Unlike after `grid.discard`, a request for the blob is no error.
             data.counts.freed.pop(blob, None)

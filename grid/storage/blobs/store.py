@@ -434,12 +434,12 @@ class BlobStore:
         A job's files are bounded only by the disk. Ask `can_spare` before adding one.
         """
         if blob in self.pins and blob not in self._exempt:
-            self._exempt[blob] = size
-            self.extend_quota(size)
+            self._exempt[blob] = allocated(size)
+            self.extend_quota(allocated(size))
 
     async def adopt_file(self, path: Path, durable: bool, owner: str, guard: bool) -> BlobId:
         """Do what `adopt` does, for a job's file, which is `exempt` from the quota."""
-        size = os.lstat(path).st_size
+        size = allocated(os.lstat(path).st_size)
         self.extend_quota(size)
         try:
             blob = await self.adopt(path, durable, owner, guard)

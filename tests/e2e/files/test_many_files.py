@@ -63,6 +63,33 @@ def test_files_get_the_umask_of_who_fetches_them_not_the_peers(grid: Grid) -> No
             assert modes == {name: mode & ~mask for name, mode in REQUESTED.items()}
 
 
+LARGE = """
+import os, pathlib, grid
+def write(i):
+    pathlib.Path(f"{i}.bin").write_bytes(bytes([i]) * (2 << 20))
+    if i == 3:
+        raise ValueError
+def first_byte(name):
+    return pathlib.Path(name).read_bytes()[0]
+print([future.exception() is None for future in [grid.submit(write, i) for i in range(4)]])
+os.remove("0.bin")
+os.rename("1.bin", "renamed.bin")
+print(first_byte("2.bin"), grid.submit(first_byte, "renamed.bin").result())
+"""
+
+
+def test_large_files_of_tasks_can_be_read_renamed_and_reused(one: Peer, tmp_path: Path) -> None:
+    script = one.script(LARGE)
+    for folder, options in ((tmp_path / "first", []), (tmp_path / "again", ["--reuse", "last"])):
+        done = one("submit", "--output", str(folder), *options, script)
+        assert done.out == "[True, True, True, False]\n2 1\n"
+        assert {path.name: path.read_bytes() for path in folder.iterdir()} == {
+            name: bytes([i]) * (2 << 20)
+            for name, i in (("renamed.bin", 1), ("2.bin", 2), ("3.bin", 3))
+        }
+        assert "outputs" in one.show("last")["needs"]
+
+
 MANY = (
     GATE
     + """
