@@ -108,7 +108,7 @@ class Pauses(Extension):
         saved = (blob for each in replica.job_state.checkpoints.values() for blob, _ in each.blobs)
         needed = {*present.values(), *saved, *copies.inputs}
         # An ordinary file may be the same one, after the script has opened it.
-        gone = {each for each in arrived if each[1] not in needed and present.get(each[0], 1)}
+        gone = {each for each in arrived if each[1] not in needed and present.get(each[0]) != b""}
         blobs = [each[1] for each in self._arrived if each in gone]
         self._arrived = deque((each for each in self._arrived if each not in gone), ARRIVALS_MAX)
         # Several tasks may have written the same bytes, so each arrival undoes one of them.
