@@ -22,6 +22,8 @@ from typing import Protocol
 
 FAILS_EVERY = 37
 """One in this many tasks of the function "odd" raises an exception."""
+WRITES_EVERY = 7
+"""One in this many tasks of the function "scan" writes a large file."""
 BULK_BYTES = 500_000
 """The size of the integer that the function "bulk" returns."""
 ROUND_TASKS = 6
@@ -99,7 +101,7 @@ class Function:
 
 
 def file_of(argument: int) -> bytes:
-    """Return the content of the file that a task of the function "pass" stores."""
+    """Return the content of the file that a task of the function "pass" or "scan" stores."""
     return hashlib.shake_128(str(argument).encode()).digest(FILE_BYTES // 400) * 400
 
 
@@ -168,6 +170,9 @@ class Script(Protocol):
 
     def leave(self, name: str, data: bytes) -> None:
         """Write a file to the working folder."""
+
+    async def receive(self, name: str, argument: int) -> None:
+        """Put the large file that a task of "scan" has written into the working folder."""
 
     async def think(self, seconds: float) -> None:
         """Spend time in the script itself."""
@@ -281,10 +286,12 @@ async def shuffle(script: Script) -> None:
 
 
 async def files(script: Script) -> None:
-    """Run a map in which each task reads one input file, and write a file for each result."""
+    """Run a map in which each task reads one input file, and some tasks write a large file."""
     at = 0
     async for value in script.map(Function("scan", script.mean_s), range(script.tasks)):
         script.leave(f"{at}.txt", f"{value}\n".encode())
+        if at % WRITES_EVERY == 0:
+            await script.receive(f"{at}.out", at)
         at += 1
     script.say(f"{at} scanned")
 
@@ -478,6 +485,9 @@ class Serial:
 
     def leave(self, name: str, data: bytes) -> None:
         self.files[name] = data
+
+    async def receive(self, name: str, argument: int) -> None:
+        self.files[name] = file_of(argument)
 
     async def think(self, seconds: float) -> None:
         return

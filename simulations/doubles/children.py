@@ -20,6 +20,7 @@ from blake3 import blake3
 from grid.api.pickling import serialize
 from grid.ipc import segment_format, wire
 from grid.ipc.verification import PROBED
+from grid.protocol import features
 from grid.worker import result_hashes
 from simulations.doubles import dependents, long_tasks
 from simulations.doubles.actors import Drawing
@@ -30,6 +31,7 @@ from simulations.programs import (
     PART_OFFSET,
     PROGRAMS,
     ROUND,
+    WRITES_EVERY,
     Function,
     Node,
     file_of,
@@ -176,8 +178,7 @@ class _Worker:
             )
             assert _read(path) == data
         elif function.name == "scan":
-            path = await self.session.ask(lambda number: wire.OpenInput(number, f"{argument}.bin"))
-            assert _read(path) == input_of(argument)
+            await self._scan(argument)
         elif function.name == "pass":
             if argument >= ROUND:
                 await self._read_part(argument - ROUND)
@@ -195,6 +196,16 @@ class _Worker:
             total += value
         child.say(wire.Waiting(False))
         return total
+
+    async def _scan(self, argument: int) -> None:
+        ask = self.session.ask
+        path = await ask(lambda number: wire.OpenInput(number, f"{argument}.bin"))
+        assert _read(path) == input_of(argument)
+        if argument % WRITES_EVERY == 0:
+            written = f"{self.spool}/file-{self.child.rng.getrandbits(64)}"
+            await trio.Path(written).write_bytes(file_of(argument))
+            await ask(lambda number: wire.Need(number, features.OUTPUTS))
+            await ask(lambda number: wire.Put(number, written, file_of=self.child.task[1]))
 
     async def _read_part(self, argument: int) -> None:
         into = f"{self.spool}/part-{self.child.rng.getrandbits(64)}"
@@ -353,6 +364,10 @@ class _Driver:
 
     def leave(self, name: str, data: bytes) -> None:
         (self._folder / name).write_bytes(data)
+
+    async def receive(self, name: str, argument: int) -> None:
+        blob = _blob_of(argument)
+        self.leave(name, _read(await self.session.ask(lambda n: wire.Fetch(n, blob, FILE_BYTES))))
 
     async def think(self, seconds: float) -> None:
         await self._child.work(seconds)
