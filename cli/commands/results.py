@@ -140,10 +140,15 @@ def result(
     from cli.staging import Staging
 
     with open_job(job) as (home, client, full):
-        if output is not None:
-            Staging(full, output).begin(client)
+        if staging := output and Staging(full, output):
+            staging.begin(client)
         text = bytearray() if json else None
-        answer = _watch(client.stream("result", job=full, stdout=True), full, text)
+        try:
+            answer = _watch(client.stream("result", job=full, stdout=True), full, text)
+        except typer.Exit:
+            if staging:
+                staging.mention()
+            raise
         outcome = typed(Result, answer)
         files, status = outcome.files, status_of_outcome(outcome)
         if text is not None:
