@@ -220,8 +220,11 @@ def _fetch(
         where = " in this folder" if here else f" in {into}"
         console.say_line(files_line(download.written, download.size, where))
     if download.lost:
-        message = f"no machine that can be reached has an intact copy of {listed(download.lost)}"
-        hint = f"start the grid's other machines, and continue the download: {staging.resume}"
+        lost = f"file{'s' * (len(download.lost) > 1)} {listed(list(map(repr, download.lost)))}"
+        message = f"no machine that can be reached has an intact copy of the {lost}"
+        hint = (
+            f"submit the job again, or start the grid's other machines and type: {staging.resume}"
+        )
         raise Failure("file-unavailable", message, hint, status=GRID_FAILED)
     staging.remove()
     if startup and not refused:

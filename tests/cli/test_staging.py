@@ -18,6 +18,8 @@ from trio.testing import MockClock
 
 from cli import download, staging
 from cli.destination import Destination
+from cli.display import progress
+from cli.display.console import console
 from cli.staging import Staging
 from dht.core.identity import PeerId
 from grid.ipc.answers.following import File
@@ -137,7 +139,7 @@ def test_download_resumes_within_a_file_after_its_holder_was_lost(
     machine.fetch(out, files[0])
     machine.received_max = len(TWO) + 2 * CHUNK_BYTES
     for _ in ("cut off", "absent from the start"):
-        with pytest.raises(ControlError, match="intact copy of a") as caught:
+        with pytest.raises(ControlError, match="intact copy of the file 'a'") as caught:
             machine.fetch(out, *files)
     assert caught.value.hint.endswith(f"grid result {JOB[:8]} -o {out}")
     assert not (out / "a").exists()
@@ -283,3 +285,16 @@ def test_moved_file_gets_the_group_and_acl_of_its_own_folder(machine: Machine, o
     for folder in (out / "plain", out / "shared"):
         (folder / "python").touch()
         assert rights(folder / "a") == rights(folder / "python")
+
+
+def test_long_download_prints_its_rate_and_the_time_left(
+    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(progress, "LINE_INTERVAL_S", 10.0)
+    now_s = 0.0
+    transfer = progress.Transfer(console, 4 * GIB, lambda: now_s)
+    transfer.show(3 * GIB)
+    assert not capsys.readouterr().err
+    now_s = 16.0
+    transfer.show(2 * GIB)
+    assert capsys.readouterr().err.endswith("2.0 GiB to go at 64.0 MiB/s, about 32s\n")

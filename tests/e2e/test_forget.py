@@ -96,16 +96,13 @@ def test_a_damaged_file_comes_from_another_machine_or_is_named(grid: Grid, tmp_p
     runs(desk.job("open('big.txt', 'w').write('result' * 500_000)\nprint('done')"), "done\n")
     runs(laptop("result", "job.py", "-o", str(tmp_path / "copy")), "done\n")
 
-    def damage() -> None:
-        desk.stop()
-        (blob,) = [
-            path for path in (desk.home / "blobs").rglob("*") if path.stat().st_size == 3_000_000
-        ]
-        blob.chmod(0o600)
-        blob.write_bytes(b"damage" * 500_000)
-        desk.start()
-
-    damage()
+    desk.stop()
+    (blob,) = [
+        path for path in (desk.home / "blobs").rglob("*") if path.stat().st_size == 3_000_000
+    ]
+    blob.chmod(0o600)
+    blob.write_bytes(b"damage" * 500_000)
+    desk.start()
     until(
         lambda: len([peer for peer in desk.status()["peers"] if peer["state"] == "alive"]) == 2,
         "the peers meet again",
@@ -113,7 +110,6 @@ def test_a_damaged_file_comes_from_another_machine_or_is_named(grid: Grid, tmp_p
     runs(desk("result", "job.py", "-o", str(tmp_path / "mended")), "done\n")
     assert (tmp_path / "mended/big.txt").read_text() == "result" * 500_000
     laptop.stop()
-    damage()
     assert (
         "intact copy of the file 'big.txt'"
         in desk("result", "job.py", "-o", str(tmp_path / "lost")).error
