@@ -65,7 +65,7 @@ from grid.scheduler.scheduler import Scheduler
 from grid.scheduler.summary import describe, pack_outcome, pack_shown, progress_of
 from grid.storage import payload as payloads
 from grid.storage.blobs.blob import BlobId
-from grid.storage.copy_plan import FILE_COPIES
+from grid.storage.copy_plan import COPY_TIMEOUT_BYTES_PER_S, FILE_COPIES
 from grid.storage.disk import write_file
 from grid.storage.disk_health import has_room
 from grid.storage.job_blobs import JobData
@@ -80,7 +80,7 @@ if TYPE_CHECKING:
     from grid.worker.processes.pool import Child
 
 OUTCOME_COPIES_S = 120.0
-"""The time that the replicas get to copy the script's files before the outcome is written."""
+"""The replicas get this long to copy the script's files, plus a time that grows with their size."""
 REPLICATED_BYTES_MAX = 64 << 20
 """If the files that the script's own machine stores at the end total at most this much, they go to
 all replicas. Otherwise they are spread like the tasks' large files.
@@ -96,7 +96,7 @@ EARLY_MESSAGES_MAX = 10_000
 dropped, and their senders repeat them.
 """
 LEFT_S = 600.0
-"""The time limit for storing the files of a job that is ended early. A million take a minute."""
+"""Storing the files of a job that is ended early is given up after this long without progress."""
 LOST_MAX = 10
 """The script can be restarted to recompute blobs that no peer has any more. This is the maximum
 number of runs, including the first. Once it is reached, a task that needs a lost blob fails.
@@ -129,7 +129,7 @@ async def _copy_files(blobs: Mapping[bytes, int], copies: CopyManager, replica: 
 
     The voters are looked up again and again, because one may leave or refuse during the wait.
     """
-    with trio.move_on_after(OUTCOME_COPIES_S):
+    with trio.move_on_after(OUTCOME_COPIES_S + sum(blobs.values()) / COPY_TIMEOUT_BYTES_PER_S):
         while not await copies.durable(blobs, copies.willing(replica.voters, blobs), RECOUNT_S):
             pass
 
@@ -326,9 +326,7 @@ class JobRun:
             if ending is None or ending.code in ("disk", "limit"):
                 raise
             files: tuple[OutputFile, ...] = ()
-            lost = (
-                f"the files that the script left are lost: storing them took more than {LEFT_S:g} s"
-            )
+            lost = f"the files that the script left are lost: storing them stalled for {LEFT_S:g} s"
             with trio.CancelScope(
                 deadline=trio.current_time() + LEFT_S, shield=True
             ) as self._final_scope:
@@ -746,8 +744,14 @@ class JobRun:
         execution.driver.kill("ended")
         await execution.driver.exited.wait()
         root = self._root(place)
+
+        def postpone() -> None:
+            self._final_scope.deadline = trio.current_time() + LEFT_S
+
         # Storing moves the files, so it can't be repeated if the job is cancelled afterwards.
-        kept = execution.kept or await keep_output(place, root, self._services, self._output_owner)
+        kept = execution.kept or await keep_output(
+            place, root, self._services, self._output_owner, postpone
+        )
         execution.kept = kept
         written = {file.blob for file in recorder.files}
         own = {

@@ -20,7 +20,7 @@ from __future__ import annotations
 import os
 import posixpath
 import stat
-from collections.abc import Container, Iterator
+from collections.abc import Callable, Container, Iterator
 from itertools import groupby, islice
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, NamedTuple
@@ -74,20 +74,34 @@ class KeptOutput(NamedTuple):
     """The blobs with the files' contents, which may be too many for `files` to name."""
 
 
-async def keep_output(place: Workspace, root: Path, services: Services, owner: str) -> KeptOutput:
-    """Store the new and changed files below `root` as blobs, and pin those for `owner`."""
+async def keep_output(
+    place: Workspace,
+    root: Path,
+    services: Services,
+    owner: str,
+    progress: Callable[[], object] = tuple,
+) -> KeptOutput:
+    """Store the new and changed files below `root` as blobs, and pin those for `owner`.
+
+    `progress` is called before each blob.
+    """
     # The script may have removed its own folder.
     if not os.path.lexists(root):  # noqa: ASYNC240
         return KeptOutput()
     try:
         with trees.opened(place.folder, str(root.relative_to(place.folder))) as top:
-            return await _keep(place, top, root, services, owner)
+            return await _keep(place, top, root, services, owner, progress)
     except (OSError, PeerError, trees.TooDeepError) as error:
         return KeptOutput((), f"the script's output files can't be stored: {in_one_line(error)}")
 
 
 async def _keep(
-    place: Workspace, top: int, root: Path, services: Services, owner: str
+    place: Workspace,
+    top: int,
+    root: Path,
+    services: Services,
+    owner: str,
+    progress: Callable[[], object],
 ) -> KeptOutput:
     """Do the work of `keep_output`. `top` is an open file descriptor of `root`."""
     home = place.setup.workdir.removeprefix(place.setup.code).strip("/") or "."
@@ -101,6 +115,7 @@ async def _keep(
     try:
         elsewhere = await trio.to_thread.run_sync(_placeholders, top, found)
         for batch in _batches(found, elsewhere):
+            progress()
             if content := elsewhere.get(batch[0][0]):
                 blob, start = BlobRef(content.blob, content.blob_size), content.offset
             else:

@@ -421,15 +421,16 @@ class Reporter:
                     for change in files
                 ]
             if changes.size_of(files) > FAILED_BYTES_MAX:
+                kept = [each for each in files if not each.name or each.kind == changes.DEFERRED]
                 text = (
-                    f"grid: the task failed, and the {len(files)} files that it wrote "
+                    f"grid: the task failed, and the {len(files) - len(kept)} files that it wrote "
                     "are too large to be sent with its error\n"
                 )
                 self._session.channel.send(wire.Print(self._run.stage, index, 2), text.encode())
                 named = [
                     change._replace(data=b"") for change in files if change.kind == changes.LEFTOVER
                 ]
-                files = [change for change in files if not change.name] + named
+                files = kept + named
             body = serialize.dump_exception(error, files)
             now_ns = time.monotonic_ns()
             elapsed_us = (now_ns - self._since_ns) // 1000
