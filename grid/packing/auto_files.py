@@ -21,16 +21,18 @@ The strings may contain markers from `path_literals`. `UNKNOWN` stands for any c
 
 from __future__ import annotations
 
+import functools
 import glob
 import itertools
 import os
 import re
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
 from grid.ipc import patterns
 from grid.ipc.phrases import first_few, format_size, plural
+from grid.packing import inputs
 from grid.packing.path_literals import ANYWHERE, ROOTED, SHELL_VARIABLE, UNKNOWN, WORDS
 from grid.platform.loader import LIBRARY_SUFFIX
 
@@ -407,8 +409,12 @@ class FileCollector:
             )
         else:
             matching = _matching(folder, pattern)
+        # `_allowed` is slow, so a plain file takes the verdict on its folder.
+        is_open = functools.cache(self._allowed)
         for looked_at, (path, size) in enumerate(matching):
-            if self._allowed(path):
+            parent, name = os.path.split(path)
+            is_plain = not (is_hidden(name) or os.path.islink(path)) and os.access(path, os.R_OK)
+            if (is_plain and is_open(parent)) or self._allowed(path):
                 found[path] = size
             else:
                 self._note_link(path)
@@ -458,6 +464,8 @@ class FileCollector:
         for group in waiting:
             pick: Group | None = group
             while pick is not None:
+                if pick.files is None and _is_covered(pick.path.replace(UNKNOWN, "*"), taken):
+                    break
                 new = [path for path in pick.files or () if path not in taken]
                 size = sum(os.path.getsize(path) for path in new)
                 if pick.files is not None and size <= room and len(chosen) + len(new) <= FILES_MAX:
@@ -470,6 +478,13 @@ class FileCollector:
             else:
                 omitted.append(group)
         return chosen, included, omitted
+
+
+def _is_covered(pattern: str, sent: Collection[str]) -> bool:
+    """Return whether all files of a folder or an absolute pattern are in `sent`."""
+    # The search ends at the first file that is not sent, which may take long if none matches.
+    is_likely = os.path.isdir(pattern) or any(map(patterns.matcher(pattern), sent))
+    return is_likely and all(path in sent for path in inputs.expand(pattern, Path("/"), []))
 
 
 def _matching(folder: str, pattern: str) -> Iterator[tuple[str, int]]:

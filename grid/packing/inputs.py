@@ -114,6 +114,9 @@ def _plain_name(path: str, spec: str, script_folder: Path) -> str:
     """
     if spec.startswith(patterns.STDLIB):
         return f"{patterns.STDLIB}/{os.path.relpath(path, patterns.library_folder())}"
+    # This shortcut saves seconds for a large data set.
+    if path.startswith(below := f"{script_folder}/"):
+        return path.removeprefix(below)
     relative = os.path.relpath(path, script_folder)
     if relative.startswith("..") and os.path.isabs(os.path.expanduser(spec)):
         return path

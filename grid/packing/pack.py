@@ -97,9 +97,8 @@ def pack(
         merged["stdin"] = str(path.absolute().parent / merged["stdin"])
     _check_script(text, collector, merged, placed, notes)
 
-    snapshot, mentioned = _snapshot(collector, code, placed, notes)
+    snapshot, large = _snapshot(collector, code, placed, notes)
     needs = job_path.add(snapshot, collector, found, staging) + shipment.needs
-    files, lay_out = _move_to_packs(snapshot, collector, input_files, placed | mentioned, code)
     snapshot.hide_header_urls(real, staging)
     snapshot.write(staging / ARCHIVE)
     name = str(merged.get("name") or collector.module or path.name)
@@ -107,7 +106,7 @@ def pack(
         assemble(name, snapshot.name(real), args, merged, shipment, staging),
         notes=notes,
         cwd=snapshot.name(collector.cwd),
-        lay_out=lay_out,
+        lay_out=_must_lay_out(collector, large),
         models=inputs.models(specs),
         left=snapshot.left,
         platforms=libraries.platforms([*snapshot.files, *placed]),
@@ -116,7 +115,8 @@ def pack(
         # earlier release would reject before the call could declare its need.
         needs=[features.GPUS] * ("gpus" in merged) + needs,
     )
-    if specs or files:
+    if specs or large:
+        files = _by_name(input_files, large, real.parent)
         add_inputs(submission, files, staging, recipient)
     return submission
 
@@ -136,29 +136,16 @@ def add_inputs(
     stage(submission, files, staging, recipient)
 
 
-def _move_to_packs(
-    snapshot: archive.FolderSnapshot,
-    collector: FileCollector,
-    named: Mapping[str, str],
-    sizes: Mapping[str, int],
-    code: Iterable[Path],
-) -> tuple[dict[str, str], bool]:
-    """Take bulky data out of `snapshot`. Return the files for `add_inputs`, and `lay_out`.
+def _by_name(named: Mapping[str, str], large: Iterable[str], folder: Path) -> dict[str, str]:
+    """Return the files that go into packs, by their names in the manifest.
 
-    `named` is the result of `inputs.find`. `sizes` covers the files with a place beside the script,
-    whether the user has named them or the script mentions them.
+    These are the `large` files, and those of `named` that have no place beside the script.
     """
-    folder, archived = collector.script.parent, {*map(str, snapshot.files)}
-    moved = archived & inputs.bulky(sizes, folder) - {*map(str, code)}
-    snapshot.files -= {*map(Path, moved)}
-    large = moved | (sizes.keys() - archived)
-    files = {
-        name: path for name, path in named.items() if path in large or not inputs.has_place(name)
+    names = {path: name for name, path in named.items() if inputs.has_place(name)}
+    return {name: path for name, path in named.items() if not inputs.has_place(name)} | {
+        names.get(path) or patterns.manifest_name(os.path.relpath(path, folder)): path
+        for path in large
     }
-    for path in sorted(moved - {path for name, path in files.items() if inputs.has_place(name)}):
-        files[patterns.manifest_name(os.path.relpath(path, folder))] = path
-    # Data that would fit into the archive is on every machine, however the script names it.
-    return files, bool(large) and (large == moved or _opens_inputs_by_path(collector, large))
 
 
 def _check_script(
@@ -194,9 +181,9 @@ def _write_unsent(snapshot: archive.FolderSnapshot, staging: Path) -> str | None
 def _snapshot(
     collector: FileCollector, modules: Iterable[Path], placed: Mapping[str, int], notes: list[str]
 ) -> tuple[archive.FolderSnapshot, dict[str, int]]:
-    """Choose the files that fit into the archive, and add notes about the choice.
+    """Choose the files for the archive, and add notes about the choice.
 
-    The second result has the sizes of the files that were chosen because the source mentions them.
+    The second result has the sizes of the files that go into packs instead (see `inputs.bulky`).
 
     The code must fit into the archive, or PackError is raised. The remaining room goes first to the
     input files in `placed`, then to the data files of local packages, and then to the files that
@@ -211,11 +198,16 @@ def _snapshot(
             f"the script and its local modules are more than {archive.BYTES_MAX >> 20} MiB",
             f"the largest is {os.path.relpath(largest)}",
         )
-    asked, room = archive.fit(placed, room)
+    bulky = inputs.bulky(placed, collector.script.parent)
+    asked, room = archive.fit({path: placed[path] for path in placed.keys() - bulky}, room)
     data, room = archive.fit({str(path): path.stat().st_size for path in {*modules} - code}, room)
     known = {*map(str, code), *asked, *data}
     chosen, included, omitted = collector.choose(room, {*known, *placed})
     mentioned = {path: os.path.getsize(path) for path in chosen}
+    bulky = inputs.bulky(mentioned, collector.script.parent)
+    chosen = [path for path in chosen if path not in bulky]
+    large = {path: size for path, size in placed.items() if path not in known}
+    large |= {path: mentioned[path] for path in sorted(bulky)}
     chosen += add_libraries(collector, {*known, *chosen}, placed, (included, omitted), notes)
     if included:
         notes.append("sent with the job: " + auto_files.listed(included))
@@ -226,9 +218,8 @@ def _snapshot(
                 "which is too large to send automatically",
                 f"grid submit --file {shlex.quote(group.label.rstrip('/'))} {collector.typed}",
             )
-    for path in sorted(
-        {*modules} - {*map(Path, (*known, *placed, *(each.path for each in omitted)))}
-    ):
+    reached = {*known, *large, *(each.path for each in omitted)}
+    for path in sorted({path for path in modules if str(path) not in reached}):
         omitted.append(
             Group(str(path), os.path.relpath(path, collector.cwd), {str(path): path.stat().st_size})
         )
@@ -243,18 +234,18 @@ def _snapshot(
     files = [Path(path) for path in (*known, *chosen)]
     folders = [
         *collector.bases,
-        *map(Path, sorted({*map(os.path.dirname, (*known, *chosen, *placed))})),
+        *map(Path, sorted({*map(os.path.dirname, (*known, *chosen, *large))})),
     ]
     left = sorted({Path(group.path) for group in omitted if os.path.isdir(group.path)})
     left_names = [os.path.relpath(path, collector.cwd) for path in left]
     nearby: list[str] = []
     empty: list[Path] = []
     if unsent.asks(code):
-        sent = [*map(str, (*files, *collector.folders)), *placed]
+        sent = [*map(str, (*files, *collector.folders)), *large]
         reported = {*map(str, left), *(path for group in omitted for path in group.files or ())}
         nearby, empty = unsent.unsent(collector.bases, sent, reported)
     empty += [*collector.folders, *left]
-    return archive.FolderSnapshot(folders, files, empty, left_names, nearby), mentioned
+    return archive.FolderSnapshot(folders, files, empty, left_names, nearby), large
 
 
 def add_libraries(
@@ -280,11 +271,14 @@ def add_libraries(
     return taken
 
 
-def _opens_inputs_by_path(collector: FileCollector, large: Iterable[str]) -> bool:
-    """Return whether the script might open one of the `large` files directly by its path.
+def _must_lay_out(collector: FileCollector, large: Mapping[str, int]) -> bool:
+    """Return whether the `large` files must be at their paths before a task starts.
 
-    Such a file must be on disk before a task starts, whereas `grid.files` downloads on demand.
+    That is so if the script might open one directly, whereas `grid.files` downloads on demand. Data
+    that would fit into the archive is on every machine, however the script names it.
     """
+    if sum(large.values()) <= archive.BYTES_MAX:
+        return bool(large)
     through_grid = [path for path, group in collector.groups.items() if group.is_input]
     by_path = [path for path, group in collector.groups.items() if not group.is_input]
 

@@ -46,7 +46,9 @@ def unsent(
     listed. `sent` holds the files and folders that the job includes. `known` holds paths to skip,
     because the user has already been warned that they are not sent.
     """
-    there = {str(folder) for path in sent for folder in (Path(path), *Path(path).parents)}
+    there = {*sent}
+    for parent in map(Path, {*map(os.path.dirname, there)}):
+        there.update(map(str, (parent, *parent.parents)))
     queue = deque(dict.fromkeys(map(str, folders)))
     seen = {*queue}
     names: list[str] = []

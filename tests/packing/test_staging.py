@@ -128,6 +128,17 @@ def test_small_settings_and_code_stay_in_the_archive(desk: Desk) -> None:
     assert names == {"job.py", "settings.json", "module.py"}
 
 
+@pytest.mark.parametrize("listing", ["os.listdir('data')", "glob.glob('data/[0-9]*')"])
+def test_script_may_list_very_many_files_if_all_are_named(
+    desk: Desk, monkeypatch: pytest.MonkeyPatch, listing: str
+) -> None:
+    monkeypatch.setattr("grid.packing.auto_files.FILES_MAX", 10)
+    Path("job.py").write_text(f"import glob, os\n{listing}")
+    assert pack("job.py", [], {"files": ["data"]}, desk.root).notes == []
+    with pytest.raises(PackError, match="too large to send automatically"):
+        pack("job.py", [], {"files": ["data/0*"]}, desk.root)
+
+
 def test_reuse_tells_an_added_file_from_an_edited_one(desk: Desk) -> None:
     before = Path(str(desk.submit().manifest))
     Path("data/00a").write_bytes(b"new")
