@@ -11,9 +11,11 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 
 import pytest
 
+from grid.storage.blobs.blob import blob_id
 from tests import PATIENCE_S
 from tests.e2e.gates import GATE, Gate
 from tests.e2e.grids import NO_PACKAGES, Done, Grid, Peer, runs, until
@@ -64,6 +66,39 @@ def test_a_folder_is_listed_and_fetched_elsewhere(peers: tuple[Peer, Peer]) -> N
         b"",
     ]
     assert "--role member" in worker("rm", "-r", "grid://data").error
+
+
+def test_a_large_folder_is_packed_and_then_sent_only_where_it_changed(
+    peers: tuple[Peer, Peer],
+) -> None:
+    desk, worker = peers
+    contents = {f"{number:04}": b"%d" % number * (number % 5) for number in range(1_000)}
+
+    def put(files: dict[str, bytes]) -> dict[str, Any]:
+        for name, data in files.items():
+            (desk.folder / "many" / name).write_bytes(data)
+        assert desk("put", "--json", "many", "grid://").json["files"] == len(contents)
+        return {
+            each["path"][-4:]: each for each in worker("ls", "--json", "grid://many").json["files"]
+        }
+
+    (desk.folder / "many").mkdir()
+    first = put(contents)
+    contents |= (changes := {"0001": b"2", "0500": BIG, "1000": b"new"})
+    second = put(changes)
+    assert [name for name in second if second[name] != first.get(name)] == list(changes)
+    assert [each["blake3"] for each in second.values()] == [
+        blob_id(data).hex() for data in contents.values()
+    ]
+    assert len(list(desk.home.glob("files/*/held/*"))) < 100
+    runs(worker("get", "grid://many"), "")
+    assert {path.name: path.read_bytes() for path in (worker.folder / "many").iterdir()} == contents
+    script = """
+import grid
+print(list(grid.map(lambda file: open(file).read(), grid.files("grid://many/001[0-2]"))))
+"""
+    runs(python(worker, script), "['', '11', '1212']\n")
+    assert desk("rm", "-r", "--json", "grid://many").json["files"] == len(contents)
 
 
 def test_get_follows_no_link_out_of_its_destination(peers: tuple[Peer, Peer]) -> None:
