@@ -28,8 +28,7 @@ import zlib
 from bisect import bisect_left, bisect_right, insort
 from collections import Counter
 from collections.abc import Sequence
-from itertools import accumulate, groupby
-from os.path import commonprefix
+from itertools import accumulate, groupby, takewhile
 from typing import Annotated, Final, TypeAlias
 
 import msgspec
@@ -272,7 +271,7 @@ def is_below(path: str, folder: str) -> bool:
 
 def shared_start(first: str, last: str) -> str:
     """Return the characters with which all paths from `first` to `last` begin."""
-    return commonprefix((first, last))  # noqa: RUF071
+    return first[: sum(takewhile(bool, map(str.__eq__, first, last)))]
 
 
 def origins(entry: Entry) -> tuple[tuple[File, int, int | None], ...]:
