@@ -79,6 +79,8 @@ MORE_ANSWERS_S: Final = 0.05
 """The time that we wait for further answers after the first peer has said that it has a blob."""
 SILENT_S: Final = 10.0
 """If a peer fails to answer within `ASK_S`, searches for blobs ask it last for this long."""
+FINISH_INPUTS_S_MAX: Final = 60.0
+"""The longest time for which the copies of a job's inputs may delay the job's end."""
 RECHECK_S: Final = 5.0
 """The interval at which a wait for copies looks for changes that cause no event."""
 READ_BYTES_MAX: Final = 1 << 20
@@ -345,6 +347,7 @@ class CopyManager:
         self._copies = copies
         self._result_copies = min(result_copies, core.RESULT_COPIES)
         self._plan = core.CopyPlan(me, submitter, may_run)
+        self._began_s = trio.current_time()
         self._silent: dict[PeerId, float] = {}
         self._wake = trio.lowlevel.ParkingLot()
         self._changed = trio.lowlevel.ParkingLot()
@@ -655,6 +658,21 @@ class CopyManager:
 
         while not all(is_safe(blob) for blob in blobs if blob in self._plan):
             await self._changed.park()
+
+    async def finish_inputs(self) -> None:
+        """Let the copies of the inputs finish if that is quick, because the job has succeeded.
+
+        The next job with these inputs then sends nothing. The wait is at most half of the time that
+        this peer has led the job. There is none if the speed so far makes it hopeless.
+        """
+        elapsed_s = trio.current_time() - self._began_s
+        limit_s = min(FINISH_INPUTS_S_MAX, elapsed_s / 2)
+        done = sum(size * self.counted(blob) for blob, size in self.inputs.items())
+        missing = sum(size * len(self.expected(blob)) for blob, size in self.inputs.items())
+        # Copying may be twice as fast once the tasks have ended.
+        if missing and missing * elapsed_s <= 2 * done * limit_s:
+            with trio.move_on_after(limit_s):
+                await self.settled(self.inputs)
 
     async def caught_up(self, timeout_s: float) -> None:
         """Wait until no blob is waiting for a copy, for at most `timeout_s`."""

@@ -534,3 +534,19 @@ async def test_blob_of_dead_peers_only_is_copied_once_one_is_back(
 
 async def test_owner_of_kept_blobs_has_the_jobs_name() -> None:
     assert owner_of(JOB) == f"kept:{JOB.hex()}"
+
+
+@pytest.mark.parametrize(("late", "waits"), [(1, True), (8, False)])
+async def test_a_finished_job_waits_for_its_inputs_only_if_most_are_copied(
+    world: World, autojump_clock: MockClock, late: int, waits: bool
+) -> None:
+    async def spread(seeds: range) -> None:
+        for stored in [await put(world.leader, seed=seed, owner="job") for seed in seeds]:
+            world.copies.spread_input(stored.blob, stored.size)
+
+    await spread(range(4))
+    assert await world.copies.settled(world.copies.inputs) == 2
+    await trio.sleep(10)
+    await spread(range(4, 4 + late))
+    await world.copies.finish_inputs()
+    assert all(world.copies.counted(blob) == 2 for blob in world.copies.inputs) == waits
