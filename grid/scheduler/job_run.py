@@ -373,7 +373,9 @@ class JobRun:
                 outcome = self._final(outcome, recorder.length)
                 if self.copies is not None and outcome.files:
                     await self._secure_files(outcome.files, self.copies, self.replica)
-                if self.copies is not None and outcome.state != FINISHED:
+                if self.copies is not None and outcome.state == FINISHED:
+                    await self.copies.finish_inputs()
+                elif self.copies is not None:
                     # The last results may still be queued, and then no copy is pending yet.
                     await recorder.drain()
                     await self.copies.caught_up(RESULT_COPIES_S)
