@@ -587,7 +587,7 @@ class CopyManager:
         return found
 
     def expected(self, blob: bytes) -> list[PeerId]:
-        """Return the peers that are going to confirm a spread blob's missing copies."""
+        """Return the peers that are going to confirm a blob's missing copies."""
         return self._plan.expected(blob, trio.current_time())
 
     def counted(self, blob: bytes) -> int:

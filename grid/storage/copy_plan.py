@@ -548,13 +548,14 @@ class CopyPlan:
         return sum(peer not in self._departing_or_submitter for peer in blob.holders) if blob else 0
 
     def expected(self, name: bytes, now_s: float) -> list[PeerId]:
-        """Return the peers that are going to confirm a spread blob's missing copies.
+        """Return the peers that are going to confirm a blob's missing copies.
 
-        The list is empty if the blob has enough copies, or if no further peer is willing.
+        For a spread blob, the list is empty only if it has enough copies or no further peer is
+        willing. The holders of another blob are known once they have been asked.
         """
         blob = self._blobs.get(name)
         if blob is None or not blob.spread:
-            return []
+            return list(blob.asked) if blob else []
         found: list[PeerId] = []
         missing = blob.copies - self.counted(name)
         for peer in chain(blob.required, blob.asked, blob.unconfirmed, self.ranked(name)):

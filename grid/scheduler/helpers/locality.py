@@ -9,6 +9,7 @@ another peer has the data.
 - A peer gets any other task in only two cases. In the first, moving the data is faster than waiting
   for a peer that has it. In the second, the peer has already been idle for as long as the move
   would take. The second case ensures that no task waits forever.
+- No data is moved for a peer that could run other tasks instead, for up to `DELAY_S_MAX`.
 - A task that reads a small input file prefers the holders of the file's pack, because another peer
   would fetch the whole pack. It never makes a peer wait.
 - This module places a task (chooses a peer for it) only once. If the task returns to the queue
@@ -24,6 +25,7 @@ import math
 from collections import Counter
 from collections.abc import Callable, Container, Sequence
 from dataclasses import dataclass, field
+from itertools import islice
 from typing import Final, NamedTuple
 
 from dht.core.identity import PeerId
@@ -38,8 +40,12 @@ DELAY_S_MAX: Final = 10.0
 needed because the network may be faster than it was measured to be, or the peer with the data may
 be stuck.
 """
+RECHECK_S: Final = 0.2
+"""A peer that was left to other work is offered tasks again after this time, as it may get none."""
 SHARERS_MAX: Final = 64
 """If more tasks read the whole of one blob of input files, every peer may as well fetch it."""
+COMPARED_MAX: Final = 32
+"""The number of queued tasks among which one is chosen for a peer without tasks of its own."""
 READS_MAX: Final = 1 << 18
 """The maximum number of `Read` records that are remembered for one job. They take about 50 MB.
 Further tasks run on any free peer, wherever their data is.
@@ -151,12 +157,14 @@ class Locality:
         able: Container[PeerId],
         wait_s: float,
         now_s: float,
+        has_other_work: bool = False,
     ) -> Choice | None:
         """Return up to `count` of a stage's queued tasks for a peer, or None if the peer should
         wait.
 
         `able` holds the peers that can run the stage. `wait_s` estimates how long the last queued
-        task would wait before it starts, if only the other peers took tasks.
+        task would wait before it starts, if only the other peers took tasks. `has_other_work` says
+        that the peer could steal tasks of another stage, which need no data.
         """
         stage = self._stages[index]
         near = (part for each in stage.near.get(peer, ()) for part in queued.intersect(*each))
@@ -164,7 +172,7 @@ class Locality:
         found = (
             next(near, None)
             or next(free, None)
-            or self._far(peer, stage, queued, able, wait_s, now_s)
+            or self._far(peer, stage, queued, able, wait_s, now_s, has_other_work)
         )
         if found is None:
             return None
@@ -182,22 +190,32 @@ class Locality:
         able: Container[PeerId],
         wait_s: float,
         now_s: float,
+        has_other_work: bool,
     ) -> Range | None:
         """Return one task whose data is worth moving to this peer, or None.
 
-        The candidates are the last queued task, which has the longest wait ahead of it, and the
-        first, which has waited longest.
+        The candidates are one of the last queued tasks, which have the longest wait ahead of them,
+        and the first, which has waited longest. The peer may have got a copy of some task's data
+        since the task was declared, and that task is preferred.
         """
-        for number, ahead_s in (
-            (next(reversed(queued))[1] - 1, wait_s),
-            (next(iter(queued))[0], 0.0),
-        ):
-            task = stage.tasks[number]
-            held = self._held(task)
-            lacking = (
-                max((size for holder, size in held.items() if holder in able), default=0)
-                - held[peer]
+
+        def lacking_bytes(number: int) -> int:
+            held = self._held(stage.tasks[number])
+            return (
+                max((size for each, size in held.items() if each in able), default=0) - held[peer]
             )
+
+        last = (number for lo, hi in reversed(queued) for number in reversed(range(lo, hi)))
+        best = min(islice(last, COMPARED_MAX), key=lacking_bytes)
+        for number, ahead_s in (best, wait_s), (next(iter(queued))[0], 0.0):
+            task, lacking = stage.tasks[number], lacking_bytes(number)
+            if (
+                lacking >= MOVE_BYTES_MIN
+                and has_other_work
+                and now_s < task.declared_s + DELAY_S_MAX
+            ):
+                self.retry_s = min(self.retry_s, now_s + RECHECK_S)
+                continue
             due_s = max(stage.refused_s.setdefault(peer, now_s), task.declared_s) + self._move_s(
                 lacking
             )

@@ -101,12 +101,12 @@ class Placement:
     def _all_holders(self, blob: bytes) -> list[PeerId]:
         """Return the peers on which a task would cause no additional copy of the blob.
 
-        Tasks begin while the inputs are being copied, so their future holders count too.
+        Tasks begin while blobs are being copied, so their future holders count too.
         """
         me = self._scheduler.me
         found = [me] if self._data.store.has(BlobId(blob)) else []
         found += (peer for peer in self.holders(blob) if peer != me)
-        if self._copies is not None and blob in self._copies.inputs:
+        if self._copies is not None and blob in self._copies:
             found += (*self._copies.holders(blob), *self._copies.expected(blob))
         return list(dict.fromkeys(found))
 
@@ -178,7 +178,18 @@ class Placement:
             able[self._scheduler.me] = own.total
         rounds = (queued.count - 1) // max(1, sum(able.values()) - able.get(peer, 0))
         wait_s = rounds * self._task_s(stage)
-        choice = self.locality.choose(peer, stage, queued, count, able, wait_s, trio.current_time())
+        # Those tasks may be queued on any peer, so they are counted in the ledger.
+        has_other_work = any(
+            other.unsettled > sum(able.values())
+            and other.index not in self.locality
+            and (kind := self._runner.store.stages.get(other.index)) is not None
+            and kind.needs == known.needs
+            for other in self._scheduler.ledger.live
+        )
+        now_s = trio.current_time()
+        choice = self.locality.choose(
+            peer, stage, queued, count, able, wait_s, now_s, has_other_work
+        )
         self._timer.deadline = self.locality.retry_s
         self._release(stage)
         return choice

@@ -53,6 +53,23 @@ def test_idle_peer_waits_as_long_as_the_move_takes() -> None:
     assert [world.next(B, now_s) for now_s in (5.9, 6.0, 6.1)] == [None, 1, None]
 
 
+def test_no_data_is_moved_for_a_peer_that_has_other_work() -> None:
+    world = World(*at(A, A))
+
+    def offered(now_s: float) -> bool:
+        return bool(world.locality.choose(B, 0, world.queued, 1, world.able, 100.0, now_s, True))
+
+    assert (offered(0.0), offered(DELAY_S_MAX - 1), offered(DELAY_S_MAX)) == (False, False, True)
+
+
+def test_peer_gets_the_task_whose_data_it_has_copied_meanwhile() -> None:
+    holders = {bytes([task]): [A] for task in range(5)}
+    locality = Locality(holders.__getitem__, lambda: SECOND)
+    locality.declare(0, [Read(blob[0], blob, SECOND, True) for blob in holders], 0.0)
+    holders[b"\2"].append(B)
+    assert locality.choose(B, 0, RangeSet([(0, 5)]), 1, [A, B], 100.0, 0.0)[:2] == (2, 3)
+
+
 def test_wait_is_bounded_however_large_the_data() -> None:
     world = World(*at(A, size=1000 * SECOND))
     assert (world.next(B), world.next(B, DELAY_S_MAX)) == (None, 0)
