@@ -226,7 +226,9 @@ class _FileList:
         if self._pages:
             named = islice(self.contents, NAMED_FILES_MAX)
             whole = [*self._pages, *(OutputFile(listing.STAND_IN, blob) for blob in named)]
-            return tuple(whole if _fit_outcome(whole) else self._pages)
+            # A job counts as fetched once all blobs here have been read, and its files may then be
+            # evicted. One blob of files therefore stays, so that reading the list is not enough.
+            return tuple(whole if _fit_outcome(whole) else whole[: len(self._pages) + 1])
         files = self._pending
         while not _fit_outcome(files):
             files = files[: len(files) // 2]
