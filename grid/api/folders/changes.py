@@ -288,21 +288,29 @@ def copy_all(base_snapshot: str, root: str) -> None:
     # user's own folder never calls this function.
     import shutil
 
-    shutil.copytree(base_snapshot, root, symlinks=True, dirs_exist_ok=True)
-    links = {name: os.path.join(root, name) for name, state in scan(root).items() if state.is_link}
+    states = sorted(scan(base_snapshot).items())
+    links = {name: os.path.join(base_snapshot, name) for name, state in states if state.is_link}
     # A link may dangle, because other machines download input files later.
     sizes = {
         name: os.stat(path).st_size
-        for name, path in sorted(links.items())
+        for name, path in links.items()
         if os.path.isabs(os.readlink(path)) and os.path.exists(path)
     }
+    copied: dict[str, str] = {}
     for names in sorted(sizes, key=sizes.__getitem__), list(sizes):
         room = INPUT_BYTES_COPIED
         for name in filter(sizes.__contains__, names):
             if (room := room - sizes[name]) < 0:
                 break
             del sizes[name]
-            copy(os.path.join(base_snapshot, name), links[name], linked=False)
+            copied[links[name]] = os.path.join(root, name)
+
+    def skipped(folder: str, names: list[str]) -> set[str]:
+        return {name for name in names if os.path.join(folder, name) in copied}
+
+    shutil.copytree(base_snapshot, root, symlinks=True, ignore=skipped, dirs_exist_ok=True)
+    for source, path in copied.items():
+        copy(source, path, linked=False)
 
 
 def copy(source: str, path: str, linked: bool) -> None:
