@@ -301,7 +301,7 @@ class FakeData:
     """Keeps the blobs of all peers in one dictionary, and provides them as files on request."""
 
     bytes_per_s: float | None = None
-    exposure = 0
+    exposure = files_waiting = 0
 
     def __init__(self, folder: Path, blobs: dict[bytes, bytes] | None = None) -> None:
         self.job = JOB
@@ -316,6 +316,9 @@ class FakeData:
         self.gate: trio.Event | None = None
         self._folder = folder
         folder.mkdir(parents=True, exist_ok=True)
+
+    def has_room(self, stage: int, tasks: int) -> bool:
+        return True
 
     async def path(self, blob: bytes, size: int, holders: Any = (), kind: str = "") -> Path:
         await trio.lowlevel.checkpoint()

@@ -293,7 +293,7 @@ async def test_branch_is_another_leadership_though_peer_and_epoch_are_the_same(
 
 async def test_blobs_that_tasks_stored_are_told_before_anything_names_them(job: Handover) -> None:
     for number in range(limits.HAVE_MAX + 1):
-        job.thief.remote._stored((0, number), b"%032d" % number, 9)
+        job.thief.remote._stored((0, number), b"%032d" % number, 9, False)
     await job.page(5, 5)
     job.thief.outgoing.sent.clear()
     job.over()
