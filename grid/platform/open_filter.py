@@ -126,14 +126,15 @@ def connect(descriptor: int) -> None:
     _connection = socket.socket(fileno=descriptor)
 
 
-def start(root: str, log: str, inputs: str) -> None:
+def start(root: str, log: str, inputs: str, beside: str) -> None:
     """Prepare this process for filters, and install the narrow one if `log` is given.
 
     The fork server writes to the file `log` which new files below `root` are opened for appending.
-    `inputs` is the folder of the job's shared input files.
+    `inputs` is the folder of the job's shared input files, whose names are relative to `beside` in
+    this process's own copy of the job's folder.
     """
     global _facts
-    _facts = str(os.getpid()), root, log, inputs
+    _facts = str(os.getpid()), root, log, inputs, beside
     if log and _connection is not None and _MAY_WORK:
         _install(_connection, os.fsencode("\0".join(("narrow", *_facts))), False, _ALL_THREADS)
 

@@ -2,6 +2,8 @@
 
 - A call that appends to a new file is written to its worker's log, and continues.
 - A call that opens a placeholder waits until the daemon has filled the file.
+- If Python only reads a process's own placeholder of an input file, it gets the shared file
+  instead. The processes of a machine then need no copies.
 - A call that reads one of the job's shared input files gets a descriptor that was opened and
   checked here. The daemon turns such files back into placeholders when it needs room. If the call
   merely continued, that could happen between the check and the kernel's own lookup of the path.
@@ -38,6 +40,7 @@ class _Watched(NamedTuple):
     root: str
     log: str
     inputs: str
+    beside: str
 
 
 class OpenMonitor:
@@ -63,7 +66,7 @@ class OpenMonitor:
     def handle(self, descriptor: int, events: int) -> bool:
         """Handle one event from the poll loop. Return False if it is not for this monitor."""
         if descriptor == self.socket.fileno():
-            message, sent, _, _ = socket.recv_fds(self.socket, 4 * PATH_BYTES_MAX, 1)
+            message, sent, _, _ = socket.recv_fds(self.socket, 5 * PATH_BYTES_MAX, 1)
             for each in sent:
                 self._receive(_Watched(*os.fsdecode(message).split("\0")), each)
         elif descriptor not in self._listeners:
@@ -118,7 +121,7 @@ class OpenMonitor:
         if watched.kind != "wide":
             return call.resume()
         try:
-            missing = _open(call, path, watched.inputs)
+            missing = _open(call, path, watched)
         except OSError as error:
             return call.fail(error.errno or errno.EIO)
         if missing and fills == FILLS_PER_CALL_MAX:
@@ -126,8 +129,7 @@ class OpenMonitor:
         elif missing:
             self._asked += 1
             self._waiting[self._asked] = call, watched, fills + 1
-            is_python = os.path.samefile(f"/proc/{call.pid}/exe", "/proc/self/exe")
-            self._ask(self._asked, os.fsencode(missing), not is_python)
+            self._ask(self._asked, os.fsencode(missing), not _is_python(call))
         return None
 
 
@@ -143,9 +145,10 @@ def _note_append(path: str, watched: _Watched) -> None:
                 file.write(os.fsencode(path) + b"\0")
 
 
-def _open(call: PausedCall, path: str, inputs: str) -> str:
+def _open(call: PausedCall, path: str, watched: _Watched) -> str:
     """Answer a call, unless it needs a placeholder's content. Then return that file's real path."""
     flags = call.flags or 0
+    only_reads = call.flags is not None and not flags & (_WRITING | os.O_PATH)
     with contextlib.ExitStack() as opened:
         try:
             handle = os.open(path, os.O_PATH | flags & os.O_NOFOLLOW)
@@ -158,12 +161,13 @@ def _open(call: PausedCall, path: str, inputs: str) -> str:
         opened.callback(os.close, handle)
         file = f"/proc/self/fd/{handle}"
         real = os.readlink(file)
-        is_shared = bool(inputs) and real.startswith(f"{inputs}/")
+        is_shared = bool(watched.inputs) and real.startswith(f"{watched.inputs}/")
         is_futile = (flags & os.O_EXCL and flags & os.O_CREAT) or (is_shared and flags & _WRITING)
+        name = real.removeprefix(f"{watched.beside}/")
         if is_futile or not stat.S_ISREG(os.fstat(handle).st_mode):
             call.resume()
-        elif placeholders.content_of(file) is None:
-            if is_shared and call.flags is not None and not flags & os.O_PATH:
+        elif (content := placeholders.content_of(file)) is None:
+            if is_shared and only_reads:
                 opened.callback(os.close, handle := os.open(file, flags & ~os.O_NOFOLLOW))
                 call.succeed(handle)
             else:
@@ -173,6 +177,18 @@ def _open(call: PausedCall, path: str, inputs: str) -> str:
             os.truncate(file, 0)
             placeholders.unmark(file)
             call.resume()
+        elif only_reads and content.origin == placeholders.origin_of(name) and _is_python(call):
+            # The worker must hear from inotify that its file was read, in case it is written later.
+            opened.callback(os.close, handle := os.open(file, os.O_RDONLY))
+            os.read(handle, 1)
+            return _open(call, f"{watched.inputs}/{name}", watched)
         else:
             return real
     return ""
+
+
+def _is_python(call: PausedCall) -> bool:
+    """Return True if the caller runs the job's Python. Other programs often compare what `stat` and
+    `fstat` say of a file, so they must get the very inode that they have named.
+    """
+    return os.path.samefile(f"/proc/{call.pid}/exe", "/proc/self/exe")

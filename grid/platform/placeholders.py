@@ -13,10 +13,11 @@ from __future__ import annotations
 
 import os
 import struct
+import zlib
 from typing import Final, NamedTuple
 
 ATTRIBUTE: Final = "user.peergrid"
-_VALUE: Final = struct.Struct("=32sQQQ")
+_VALUE: Final = struct.Struct("=32sQQIQ")
 """The fields of `Content`, and then the file's inode. Programs such as `shutil.copystat` copy
 extended attributes, and the inode keeps them from turning another file into a placeholder.
 """
@@ -28,6 +29,13 @@ class Content(NamedTuple):
     blob: bytes
     blob_size: int
     offset: int = 0
+    origin: int = 0
+    """The `origin_of` an input file, which shows whether the file still has its own name."""
+
+
+def origin_of(name: str) -> int:
+    """Return a checksum of an input file's name. The name itself would not fit into the inode."""
+    return zlib.crc32(os.fsencode(name))
 
 
 def mark(file: int, content: Content, size: int) -> None:
@@ -41,12 +49,14 @@ def unmark(file: int | str) -> None:
     os.removexattr(file, ATTRIBUTE)
 
 
-def create(path: str, content: Content, size: int, mode: int) -> None:
-    """Create a placeholder with these permissions at an unused path. Raises OSError."""
+def create(path: str, content: Content, size: int, mode: int, time_ns: int | None = None) -> None:
+    """Create a placeholder with these permissions and time at an unused path. Raises OSError."""
     file = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
     try:
         mark(file, content, size)
         os.fchmod(file, mode)
+        if time_ns is not None:
+            os.utime(file, ns=(time_ns, time_ns))
     finally:
         os.close(file)
 

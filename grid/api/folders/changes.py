@@ -308,9 +308,20 @@ def copy_all(base_snapshot: str, root: str) -> None:
     def skipped(folder: str, names: list[str]) -> set[str]:
         return {name for name in names if os.path.join(folder, name) in copied}
 
-    shutil.copytree(base_snapshot, root, symlinks=True, ignore=skipped, dirs_exist_ok=True)
+    shutil.copytree(base_snapshot, root, True, skipped, _copy_file, dirs_exist_ok=True)
     for source, path in copied.items():
         copy(source, path, linked=False)
+
+
+def _copy_file(source: str, path: str) -> None:
+    import shutil
+
+    if (content := placeholders.content_of(source)) is None:
+        shutil.copy2(source, path)
+    else:
+        status = os.stat(source)
+        mode = stat.S_IMODE(status.st_mode)
+        placeholders.create(path, content, status.st_size, mode, status.st_mtime_ns)
 
 
 def copy(source: str, path: str, linked: bool) -> None:
@@ -319,15 +330,11 @@ def copy(source: str, path: str, linked: bool) -> None:
     If `source` is a link and `linked` is true, the link itself is copied. If `linked` is false, the
     link's target is copied and the copy is made writable.
     """
-    import shutil
-
     remove(path)
-    if not linked and (content := placeholders.content_of(source)) is not None:
-        status = os.stat(source)
-        placeholders.create(path, content, status.st_size, stat.S_IMODE(status.st_mode))
-        os.utime(path, ns=(status.st_atime_ns, status.st_mtime_ns))
+    if linked and os.path.islink(source):
+        os.symlink(os.readlink(source), path)
     else:
-        shutil.copy2(source, path, follow_symlinks=not linked)
+        _copy_file(source, path)
     if not linked and os.path.islink(source):
         os.chmod(path, os.stat(path).st_mode | stat.S_IWUSR)
 

@@ -64,7 +64,7 @@ from grid.api.folders.local_copy import LocalCopy, open_inodes, removals, replac
 from grid.api.pickling import serialize
 from grid.api.refs import Ref
 from grid.ipc.phrases import first_few
-from grid.platform import open_filter
+from grid.platform import open_filter, placeholders
 
 REMOVED_SHOWN_MAX: Final = 5
 """The number of files that the warning about removed files lists by name."""
@@ -100,7 +100,7 @@ class Folder:
         self._deferred: dict[str, tuple[str, int]] = {}
         """Maps each file that is a dangling link for now to its blob's hash and size."""
         self._filled: dict[str, int] = {}
-        """The sizes of the layers' placeholders that tasks have read, least recently read first."""
+        """The sizes of the placeholders that tasks have filled, least recently read first."""
         self._digests: dict[str, bytes] = {}
         """The latest known digest of each file that is updated in place and may stay open."""
         self._stored: dict[str, State | None] = {}
@@ -228,22 +228,30 @@ class Folder:
         return Change(name, kind, state.mode, changes.read(path, start), time_ns=time_ns)
 
     def _empty_placeholders(self, events: dict[str, int]) -> bool:
-        """Limit the room for the caller's files that tasks have read, and return True if any went.
+        """Limit the room for the placeholders that tasks have filled, and return True if any went.
 
         The files in `events` stay, because the next task may well read the same ones.
         """
-        for name in filter(self._is_in_blob, events):
+        for name in filter(self._is_filled, events):
             self._filled.pop(name, None)
-            self._filled[name] = self._layered[name][-1].data[1]
+            self._filled[name] = self._base[name].size
         excess, emptied = sum(self._filled.values()) - EAGER_BYTES_MAX, []
         for name in list(self._filled) if excess > 0 and open_filter.widen() else ():
             if excess > 0 and name not in events:
                 excess -= self._filled.pop(name)
                 emptied.append(name)
-        self._restore(
-            name for name in emptied if self._is_in_blob(name) and name not in self._left_open
-        )
+        self._restore(filter(self._is_filled, emptied))
         return bool(emptied)
+
+    def _is_filled(self, name: str) -> bool:
+        """Return True if a file takes room, and `_restore` would make it a placeholder again."""
+        source = os.path.join(self.copy.base_snapshot, name)
+        return bool(
+            (self._is_in_blob(name) if name in self._layered else placeholders.content_of(source))
+            and name in self._base
+            and name not in self._left_open
+            and not placeholders.content_of(self.copy.path(name))
+        )
 
     def _is_in_blob(self, name: str) -> bool:
         return name in self._layered and self._layered[name][-1].kind == DEFERRED

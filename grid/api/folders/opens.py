@@ -13,10 +13,12 @@ the kernel also reports appends by C code and by other processes (`grid.platform
 from __future__ import annotations
 
 import os
+import stat
 import time
 from typing import Final
 
 from grid.api import patches
+from grid.api.folders import changes
 from grid.ipc import wire
 from grid.platform import open_filter
 
@@ -63,11 +65,43 @@ def watch(setup: wire.Setup) -> None:
     global _log
     if setup.base_snapshot and setup.role == "worker":
         _log = os.path.join(setup.spool, f"appends-{os.getpid()}-{time.monotonic_ns()}")
-    open_filter.start(setup.code, _log, setup.inputs and os.path.realpath(setup.inputs))
+    inputs = setup.inputs and os.path.realpath(setup.inputs)
+    open_filter.start(setup.code, _log, inputs, os.path.realpath(os.path.dirname(setup.script)))
     if not setup.fills_placeholders:
         open_filter.disconnect()
     if setup.defers_inputs and not open_filter.widen(open_filter.AT_START):
         raise OSError("the kernel refuses the seccomp filter that fetches the job's input files")
+
+
+def copy_inputs_on_write(setup: wire.Setup) -> None:
+    """Replace a link to a shared input file with a copy before Python opens it for writing.
+
+    The call would otherwise fail. Without a sandbox, root would even change the shared file.
+    """
+
+    def unshare(path: str, flags: int) -> None:
+        is_link = flags & os.O_ACCMODE and path.startswith(setup.code) and os.path.islink(path)
+        if is_link and (source := os.readlink(path)).startswith(f"{setup.inputs}/"):
+            if flags & os.O_TRUNC and flags & os.O_CREAT:
+                os.unlink(path)
+            elif os.path.exists(source):
+                changes.copy(source, path, linked=False)
+                os.chmod(path, os.stat(path).st_mode | stat.S_IWUSR)
+
+    def before_open(call: patches.Call) -> None:
+        if isinstance(mode := call.argument(1, "mode", "r"), str) and mode.strip("rbt"):
+            unshare(call.path("file"), _flags_of(mode))
+
+    def before_os_open(call: patches.Call) -> None:
+        if isinstance(flags := call.argument(1, "flags"), int):
+            unshare(call.path(), flags)
+
+    patches.observe("builtins.open", before=before_open)
+    patches.observe("os.open", before=before_os_open)
+
+
+def _flags_of(mode: str) -> int:
+    return sum(flags for letter, flags in _MODE_FLAGS.items() if letter in mode)
 
 
 def note_modes(root: str) -> None:
@@ -85,10 +119,7 @@ def note_modes(root: str) -> None:
     def before_open(call: patches.Call) -> None:
         mode = call.argument(1, "mode", "r")
         if isinstance(mode, str) and mode.strip("rbt"):
-            note(
-                call.path("file"),
-                sum(flags for letter, flags in _MODE_FLAGS.items() if letter in mode),
-            )
+            note(call.path("file"), _flags_of(mode))
         elif (
             len(read_first) < PATHS_MAX
             and (path := call.path("file")).startswith(root)

@@ -44,6 +44,8 @@ lookup by one of them counts as the caller's lookup. None stands for all functio
 
 def guard(setup: wire.Setup) -> None:
     """Install all file-related patches that this process needs according to `setup`."""
+    if setup.base_snapshot and setup.inputs:
+        opens.copy_inputs_on_write(setup)
     if setup.base_snapshot and setup.role == "worker":
         opens.note_modes(setup.code)
         patches.observe("os.stat", after=functools.partial(_note_missing, setup))

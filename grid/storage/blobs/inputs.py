@@ -29,6 +29,7 @@ from typing import Final, Protocol
 import trio
 
 from grid.ipc import patterns
+from grid.platform import placeholders
 from grid.protocol import limits
 from grid.storage.blobs.blob import BlobId, StoreFull
 from grid.storage.blobs.disk import is_full
@@ -36,6 +37,10 @@ from grid.storage.blobs.extract import Extractor, fill, mode_of, time_of
 from grid.storage.blobs.manifest import InputFile, Manifest, Pack
 from grid.storage.blobs.store import BlobStore
 
+OWN_BYTES_MAX: Final = 256 << 20
+"""A larger input is a link in each process's folder, and not a placeholder. Otherwise each worker
+would get a copy as soon as one of its tasks ran a program on the file.
+"""
 RESIDENT_SHARE: Final = 0.25
 """The share of a job's room that extracted files may take if they can be fetched again. The rest is
 for the copies that this machine keeps for others, and for the job's output.
@@ -115,7 +120,8 @@ class InputTree:
         `place` maps the name of an input file to the path for its link, or to None if it needs no
         link. A path that already exists is left unchanged. If `fetch` is true, the linked files are
         extracted before this method returns. Otherwise the links dangle until the files are
-        extracted, for example by `prefetch`.
+        extracted, for example by `prefetch`. After `defer`, all but the largest files get
+        placeholders of their own instead of links.
 
         Raises StoreFull, OSError, and any error from fetching a pack.
         """
@@ -126,8 +132,14 @@ class InputTree:
                 path = place(file.name)
                 if path is not None and not os.path.lexists(path):
                     path.parent.mkdir(parents=True, exist_ok=True)
-                    path.symlink_to(self.folder / file.name)
-                    packs[file.pack] = self.manifest.packs[file.pack]
+                    pack = packs[file.pack] = self.manifest.packs[file.pack]
+                    if self.is_deferred and file.size <= OWN_BYTES_MAX:
+                        origin = placeholders.origin_of(file.name)
+                        content = placeholders.Content(pack.blob, pack.size, file.offset, origin)
+                        mode = mode_of(file) | stat.S_IWUSR
+                        placeholders.create(str(path), content, file.size, mode, time_of(file))
+                    else:
+                        path.symlink_to(self.folder / file.name)
             return [*packs.values()]
 
         for pack in await self._store.disk.run(link):

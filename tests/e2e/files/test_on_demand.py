@@ -8,6 +8,7 @@ import random
 import pytest
 
 from grid.platform import open_filter
+from grid.storage.blobs.inputs import OWN_BYTES_MAX
 from grid.worker.sandbox.probe import probe
 from tests.e2e.grids import Grid, runs
 
@@ -19,7 +20,7 @@ pytestmark = [
 ]
 
 READERS = """
-import ctypes, hashlib, os, shutil, subprocess, grid
+import ctypes, hashlib, os, random, shutil, subprocess, grid
 
 def in_c(path):
     descriptor = ctypes.CDLL(None).open(path.encode(), os.O_RDONLY)
@@ -62,24 +63,25 @@ def test_inputs_are_fetched_when_any_program_opens_them(grid: Grid) -> None:
     (peer.folder / "scans").mkdir()
     for number in range(20):
         (peer.folder / f"scans/{number:02}").write_bytes(content(number))
-    # The first files are each process's own copies, and the last ones are shared.
     numbers = [0, 1, 2, 3, 16, 17, 18, 19]
     script = f"""
 for found in grid.map(lambda n: read(READERS[n % 4], f"scans/{{n:02}}"), {numbers}):
     print(found)
-grid.submit(lambda: change("scans/04")).result()
-os.rename("scans/05", "moved")
+grid.submit(lambda: change("scans/14")).result()
+grid.submit(lambda: os.rename("scans/15", "moved")).result()
+os.rename("scans/13", "scans/12")
+assert in_c("scans/12")[:1000] == random.Random(13).randbytes(1000)
 open("scans/06", "w").write("short")
+assert len(subprocess.check_output("find scans -type f", shell=True).split()) == 18
 """
     done = peer.job(READERS + script, "--file", "scans")
     runs(done, "".join(line(content(number)) for number in numbers))
-    found = {name: (peer.folder / name).read_bytes() for name in ("scans/04", "moved", "scans/06")}
-    assert found == {"scans/04": content(4) + b"more", "moved": content(5), "scans/06": b"short"}
+    found = {name: (peer.folder / name).read_bytes() for name in ("scans/14", "moved", "scans/06")}
+    assert found == {"scans/14": content(14) + b"more", "moved": content(15), "scans/06": b"short"}
 
 
 def test_the_scripts_large_files_are_fetched_when_a_task_opens_them(grid: Grid) -> None:
     script = """
-import random
 list(grid.map(abs, range(4)))
 os.mkdir("made")
 for n in range(5):
@@ -90,3 +92,19 @@ shutil.rmtree("made")
 """
     expected = [line(content(number, 70_000_000)) for number in (0, 1, 2, 3, 0)]
     runs(grid.found().job(READERS + script), "".join(expected))
+
+
+def test_writing_to_a_linked_input_changes_only_the_writers_copy(grid: Grid) -> None:
+    peer = grid.found()
+    with open(peer.folder / "huge", "wb") as file:
+        file.truncate(OWN_BYTES_MAX + 1)
+    script = """
+import os, grid
+def overwrite():
+    assert os.path.islink("huge")
+    shared = os.path.realpath("huge")
+    open("huge", "w").write("short")
+    return os.path.getsize(shared)
+print(grid.submit(overwrite).result(), open("huge").read())
+"""
+    runs(peer.job(script, "--file", "huge"), f"{OWN_BYTES_MAX + 1} short\n")
