@@ -40,8 +40,8 @@ class Remark(NamedTuple):
     text: str
     when: str = "always"
     """The queries for which it is printed: "always", or those in which the table is "described",
-    or those in which `column` is "used", "compared" by order, "matched" by equality or used
-    "unparsed". `reading/advice.py` tells them apart.
+    or those in which `column` is "used", "compared" by order, "matched" by equality, used
+    "unparsed", or "identified" by any use but arithmetic. `reading/advice.py` tells them apart.
     """
     column: str = ""
 

@@ -23,6 +23,11 @@ def columns(files: Sequence[Found], everywhere: bool = False) -> dict[str, list[
     If the files come from several places, such as `t/year=2023` and `t/year=2024`, the table's own
     folder is the one that holds them all. With `everywhere`, every folder of a path counts.
     """
+    return {key: _typed(texts) for key, texts in spelled(files, everywhere).items()}
+
+
+def spelled(files: Sequence[Found], everywhere: bool = False) -> dict[str, list[str]]:
+    """Return the values of `columns` as the folders spell them."""
     folders = [tuple(each.path.split("/")[:-1]) for each in files]
     levels = zip(*folders, strict=False)
     shared = sum(1 for _ in itertools.takewhile(lambda names: len({*names}) == 1, levels))
@@ -32,9 +37,7 @@ def columns(files: Sequence[Found], everywhere: bool = False) -> dict[str, list[
     for each, path in zip(files, folders, strict=True):
         pairs = (name.split("=", 1) for name in (*path[shared:], *each.below) if "=" in name[1:])
         rows.append({spellings.setdefault(key.lower(), key): value for key, value in pairs})
-    return {
-        key: _typed([row.get(key, NULL_PARTITION) for row in rows]) for key in spellings.values()
-    }
+    return {key: [row.get(key, NULL_PARTITION) for row in rows] for key in spellings.values()}
 
 
 def _typed(texts: list[str]) -> list[Any]:

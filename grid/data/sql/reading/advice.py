@@ -20,6 +20,7 @@ REASONS_SHOWN = 3
 """The number of columns that are explained below one error."""
 _ABOUT_TYPES = re.compile(r"(?i)\b(text|string|utf8|cast|coerc\w+|types?|pars(e|ing))\b")
 _ORDERING = ("min", "max", "greatest", "least", "min_by", "max_by", "arg_min", "arg_max")
+_COMPUTING = re.compile(r"sum|avg|mean|median|round|abs|corr|(stddev|var|\w*quantile)\w*")
 _PARSING = re.compile(r"(regexp_)?replace|translate|(try_)?strptime|to_(date|time\w*|unixtime)")
 
 
@@ -37,6 +38,7 @@ def advising(query: str, tables: Mapping[str, Table]) -> Iterator[None]:
         "used": {name for name, _ in uses},
         "compared": {name for name, user in uses if _orders(user)},
         "matched": {name for name, user in uses if _matches(user)},
+        "identified": {name for name, user in uses if not _is_quantity(user)},
         "unparsed": {name for name, user in uses if _needs_spelling(user)},
     }
     for remark in remarks:
@@ -117,6 +119,14 @@ def _matches(node: Any) -> bool:
         return bool(select.args.get("group") or select.args.get("distinct"))
     is_distinct = _function(node) == "count" and node.find(exp.Distinct)
     return bool(is_distinct) or isinstance(node, exp.EQ | exp.NEQ | exp.In | exp.Group)
+
+
+def _is_quantity(node: Any) -> bool:
+    """Return whether `node` takes its column for an amount, whose spelling doesn't matter."""
+    from sqlglot import exp
+
+    kinds = (exp.Add, exp.Sub, exp.Mul, exp.Div, exp.Neg, exp.GT, exp.GTE, exp.LT, exp.LTE)
+    return isinstance(node, (*kinds, exp.Between)) or bool(_COMPUTING.fullmatch(_function(node)))
 
 
 def _needs_spelling(node: Any) -> bool:

@@ -307,11 +307,10 @@ def _with_sample(evidence: Evidence, known: Evidence, texts: Any) -> Evidence:
     present = texts.drop_null()
     sample = present.take([*range(0, len(present), len(present) // SAMPLED_CELLS + 1)]).to_pylist()
     likely = [each for each in sample if len(each) < 50 and notations.resembles_value(each)]
-    are_codes = all(map(str.isdigit, sample)) and len({*map(len, sample)}) == 1
     return replace(
         evidence,
         resembles_values=known.resembles_values or 2 * len(likely) >= len(sample),
-        sorts_as_text=known.sorts_as_text and are_codes,
+        sorts_as_text=known.sorts_as_text and notations.are_codes(sample),
     )
 
 

@@ -81,6 +81,35 @@ def warnings(notes: Sequence[Note]) -> Iterator[Remark]:
         yield Remark(f"{first.file}{more} {first.text}")
 
 
+def of_folders(
+    partitions: Mapping[str, list[Any]], spelled: Mapping[str, list[str]]
+) -> Iterator[Remark]:
+    """Yield a warning for each column from folder names whose type misorders or merges its values.
+
+    `partitions` has each column's values, and `spelled` has the same values as they are written.
+    """
+    for key in filter(spelled.__contains__, partitions):
+        values = {t: v for t, v in zip(spelled[key], partitions[key], strict=True) if v is not None}
+        likely = [v for v in values.values() if isinstance(v, str) and notations.resembles_value(v)]
+        if 2 * len(likely) >= len(values) and not notations.are_codes(likely):
+            moment = "TIME" if ":" in likely[0][:3] else "TIMESTAMP"
+            kind = moment if times.resembles(likely[0]) else "DOUBLE"
+            yield Remark(
+                f"the column {key} is text, because it comes from folders such as {key}={likely[0]}"
+                f". To order or compare its values, write try_cast({_as_name(key)} AS {kind})",
+                "compared",
+                key,
+            )
+        last = {value: text for text, value in values.items()}
+        if twin := next((t for t, v in values.items() if type(v) is int and last[v] != t), ""):
+            yield Remark(
+                f"the folders {key}={twin} and {key}={last[values[twin]]} were read as one number. "
+                "To tell them apart, use the column that the option filename = true adds",
+                "identified",
+                key,
+            )
+
+
 def _quoted(cell: Cell) -> str:
     return f"'{shown(cell.text)}' ({cell.file}{f', row {cell.row}' if cell.row else ''})"
 

@@ -135,6 +135,11 @@ def resembles_value(text: str) -> bool:
     return bool(_AMOUNT.fullmatch(text) or times.resembles(text))
 
 
+def are_codes(texts: list[str]) -> bool:
+    """Return whether `texts` are digits of one length, such as 01234, which sort like numbers."""
+    return all(map(str.isdigit, texts)) and len({*map(len, texts)}) <= 1
+
+
 def _time_of_day(texts: Any) -> Any:
     """Return the type for times of day if `texts` begins with one, and otherwise None."""
     return pa.time64("us") if texts.drop_null()[0].as_py()[2:3] == ":" else None
