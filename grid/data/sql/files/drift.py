@@ -2,10 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+import sys
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from typing import Any
 
 from grid.data.sql.readers import Note
 from grid.data.sql.reading.schemas import folded
+from grid.data.sql.table import Table
+
+_READERS = {"tsv": "csv", "arrow": "csv"}
 
 
 def notes(kind: str, files: Iterable[tuple[str, Iterable[str]]]) -> Iterator[Note]:
@@ -14,7 +19,8 @@ def notes(kind: str, files: Iterable[tuple[str, Iterable[str]]]) -> Iterator[Not
     JSON leaves out keys without values, so there a file must also have a key that the other lacks.
     """
     distinct = {tuple(names): file for file, names in reversed([*files])}
-    forms = [(file, {folded(n): n for n in names}) for names, file in distinct.items() if names]
+    key_of = str.lower if kind == "parquet" else folded
+    forms = [(file, {key_of(n): n for n in names}) for names, file in distinct.items() if names]
     owners = {key: (file, names) for file, names in forms for key in names}
     for key, (owner, names) in owners.items():
         for file, own in (each for each in forms if key not in each[1]):
@@ -24,8 +30,21 @@ def notes(kind: str, files: Iterable[tuple[str, Iterable[str]]]) -> Iterator[Not
                     f"column {names[key]}",
                     file,
                     f"lacks the column {names[key]} of {owner}, so that is null in its rows"
-                    f"{f'. It has the column {extra} instead' * bool(extra)}. Rename the column, "
-                    "or write read_"
-                    f"{kind.replace('tsv', 'csv')}(…, union_by_name = true) if that is intended",
+                    f"{f'. It has the column {extra}, which that file lacks' * bool(extra)}. Make "
+                    f"the columns agree, or write read_{_READERS.get(kind, kind)}(…, "
+                    "union_by_name = true) if they are meant to differ",
                 )
                 break
+
+
+def warn_of_parquet(table: Table, schemas: Mapping[Any, list[int]], read: Collection[str]) -> None:
+    """Print the `notes` about a Parquet table, in the task that has read its footers.
+
+    `schemas` has the indexes of the files with each schema. `read` has the query's words in lower
+    case, or is empty if the query may read any column.
+    """
+    files = ((table.path(at[0]), schema.names) for schema, at in schemas.items())
+    for note in notes("parquet", files) if table.paths and not table.mixes else ():
+        column = note.kind.partition(" ")[2]
+        if (not read or column.lower() in read) and column not in table.partitions:
+            print(f"grid: warning: {note.file} {note.text}", file=sys.stderr)
