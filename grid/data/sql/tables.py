@@ -10,6 +10,7 @@ from __future__ import annotations
 import functools
 import os
 import sys
+from dataclasses import replace
 from typing import Any
 
 import grid
@@ -21,6 +22,7 @@ from grid.data.sql.arrow import pa
 from grid.data.sql.engine import local
 from grid.data.sql.errors import SqlError
 from grid.data.sql.files import listing, partitions, signatures
+from grid.data.sql.reading import copies, findings
 from grid.data.sql.result import Result
 from grid.data.sql.table import Reader, Table, plain
 
@@ -98,17 +100,22 @@ def of_files(name: str, found: list[listing.Found], query: str, reader: Reader) 
         raise SqlError(f"{name} is empty: it doesn't even have columns")
     hive = flags.get("hive_partitioning")
     constants = {} if hive is False else partitions.columns(found, everywhere=bool(hive))
+    remarks = (*findings.of_folders(constants, partitions.spelled(found, everywhere=bool(hive))),)
     if flags.get("filename"):
         constants["filename"] = [each.path for each in found]
     kind, files = _identified(name, [shared(each.file) for each in found], reader.format)
+    paths, mixes = [each.path for each in found], flags.get("union_by_name", False)
+    remarks += copies.remarks(kind, files, paths, constants)
     if kind != "parquet":
-        return convert.to_table(name, kind, files, constants, query, options, reader.as_text)
+        table = convert.to_table(name, kind, files, constants, query, options, reader.as_text)
+        # With `union_by_name`, the user has said that the files' columns differ.
+        kept = (r for r in table.remarks if not mixes or "union_by_name" not in r.text)
+        return replace(table, remarks=(*remarks, *kept))
     if options:
         raise SqlError(
             f"read_parquet has no option {next(iter(options))}. Its options are {', '.join(FLAGS)}"
         )
-    paths = [each.path for each in found]
-    return Table(files, None, constants, paths=paths, mixes=flags.get("union_by_name", False))
+    return Table(files, None, constants, paths=paths, mixes=mixes, remarks=remarks)
 
 
 def _flag(key: str, value: Any) -> bool:

@@ -7,7 +7,6 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import Any
 
 from grid.data.sql.readers import Note
-from grid.data.sql.reading.schemas import folded
 from grid.data.sql.table import Table
 
 _READERS = {"tsv": "csv", "arrow": "csv"}
@@ -19,8 +18,13 @@ def notes(kind: str, files: Iterable[tuple[str, Iterable[str]]]) -> Iterator[Not
     JSON leaves out keys without values, so there a file must also have a key that the other lacks.
     """
     distinct = {tuple(names): file for file, names in reversed([*files])}
-    key_of = str.lower if kind == "parquet" else folded
-    forms = [(file, {key_of(n): n for n in names}) for names, file in distinct.items() if names]
+    # Names match in any case, and except in Parquet also whatever their spaces.
+    gap = " " * (kind == "parquet")
+    forms = [
+        (file, {gap.join(n.lower().split()): n for n in names})
+        for names, file in distinct.items()
+        if names
+    ]
     owners = {key: (file, names) for file, names in forms for key in names}
     for key, (owner, names) in owners.items():
         for file, own in (each for each in forms if key not in each[1]):

@@ -10,7 +10,7 @@ from typing import Any
 from grid.data.sql.arrow import pa
 from grid.data.sql.errors import SqlError
 from grid.data.sql.readers import Chunk, Note, opened
-from grid.data.sql.reading import arrow_files, csv_files, excel_files, json_files
+from grid.data.sql.reading import arrow_files, csv_files, excel_files, foreign_rows, json_files
 
 READERS = {"json": json_files.blocks, "xlsx": excel_files.blocks, "arrow": arrow_files.blocks}
 """The reader for each format. All other formats are read as CSV."""
@@ -21,20 +21,24 @@ def read(chunk: Chunk, schema: Any) -> Iterator[Any]:
 
     Raises SqlError if the file is unreadable, and CutInQuotes if the chunk ends within quotes.
     """
-    rows = 0
+    rows, ends = 0, None
     with explaining(chunk), opened(chunk.file) as data:
         read_blocks = READERS.get(chunk.kind, csv_files.blocks)
         for block in read_blocks(chunk, data, schema):
             if isinstance(block, Note):
                 yield block
                 continue
+            # People add totals and headers to what they edit, but programs write the other formats.
+            if chunk.kind not in ("json", "arrow") and len(block):
+                ends = foreign_rows.ends(ends, block)
             for key, value in chunk.constants.items():
                 block = block.drop_columns([key] if key in block.schema.names else [])
                 block = block.append_column(key, pa.repeat(value, len(block)))
             yield block
             rows += len(block)
             if chunk.rows is not None and rows >= chunk.rows:
-                return
+                break
+    yield from foreign_rows.notes(chunk, ends, rows) if ends else ()
 
 
 @contextlib.contextmanager

@@ -31,11 +31,8 @@ WARNINGS = {
     "empty": "has rows of empty fields, which were left out. To choose, write "
     "read_csv(…, keep_empty_rows = true) or false",
     "repeated": "repeats its header further down, and those rows were left out",
-    "total": "ends with a row that may hold totals, but was read as data: '{}'. Leave it out with "
-    "WHERE, or remove it",
 }
 """The sentence for each kind of repair. It follows the file's name, and quotes a row."""
-TOTAL = re.compile(r"(?i)(grand |sub)?(totals?|totale|totaal|sum|summe|gesamt(summe)?)( ?[:(].*)?")
 _UNIT_SEPARATOR = "\x1f"
 
 
@@ -94,7 +91,6 @@ def blocks(chunk: Chunk, data: Any, schema: Any) -> Iterator[Any]:
         yield rows
     if not block:
         yield marked(pa.schema(map(columns.guessed, kept)).empty_table())
-    _check_total(block, layout, tell)
     yield from notes()
     guessed = {
         "header": bool(layout.header),
@@ -142,15 +138,6 @@ def _table(
 def _padded(row: bytes, layout: Layout) -> bytes:
     lacking = len(layout.names) - len(layout.syntax.fields(row)) if row.strip() else 0
     return row.rstrip(b"\r\n") + layout.syntax.delim.encode() * lacking + b"\n"
-
-
-def _check_total(block: bytes, layout: Layout, tell: Tell) -> None:
-    """Report the last row of `block` if it begins with a word such as "Total"."""
-    block = block[-csv_layout.SAMPLE_BYTES :].rstrip(b"\r\n \t,;|")
-    last = block[max(block.rfind(b"\n"), block.rfind(b"\r")) + 1 :]
-    cells = [each.decode(errors="replace").strip() for each in layout.syntax.fields(last)]
-    if TOTAL.fullmatch(next(filter(None, cells), "")) and len(cells) > 1:
-        tell("total", last)
 
 
 def _check_joined(block: bytes, rows: int, layout: Layout, tell: Tell) -> None:

@@ -54,9 +54,6 @@ def blocks(chunk: Chunk, data: Any, schema: Any) -> Iterator[Any]:
     if header and len(used) > 1 and header[0] in body:
         said["repeated"] = csv_files.WARNINGS["repeated"]
         body = [row for row in body if row != header[0]]
-    last = [_text(cell) for row in body[-1:] for cell in row if cell is not None]
-    if len(last) > 1 and csv_files.TOTAL.fullmatch(last[0].strip()):
-        said["total"] = csv_files.WARNINGS["total"].format(shown(", ".join(last)))
     for name, column in zip(names, zip(*body, strict=True), strict=False):
         # calamine turns a negative day number into a time of day.
         if (classes := {*map(type, column)}) & _DATES and datetime.time in classes:

@@ -1,0 +1,95 @@
+"""Finds a file of a table that repeats the rows of another, as a backup or a second download does.
+
+Comparing all files would cost too much, so only likely pairs are compared: those of equal size, and
+those in which one name extends the other, as `a.csv~` and `Copy of a.csv` extend `a.csv`. The rows
+decide. Files in different partitions are never copies, because their rows differ in that column.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import re
+from collections.abc import Iterator
+from typing import Any
+
+import grid
+from grid.data.sql.arrow import pa, pq
+from grid.data.sql.errors import SqlError
+from grid.data.sql.readers import Chunk, Note
+from grid.data.sql.reading import blocks
+from grid.data.sql.table import Remark
+
+PAIRS_MAX = 4
+"""The number of pairs that are compared by their rows, and again by their bytes."""
+COMPARED_ROWS = 200
+COMPARED_BYTES = 64 << 10
+"""The number of bytes that are compared at the end of two files of equal size."""
+SAME_BYTES_MIN = 100
+"""Files with unrelated names may be equal by chance if they are smaller than this."""
+BINARY_BYTES_MAX = 1 << 20
+"""The size up to which rows are compared in formats whose first rows can't be read cheaply."""
+_WORDS = re.compile(r"[^\W_]+")
+
+
+def remarks(
+    kind: str, files: list[grid.File], paths: list[str], partitions: dict[str, list[Any]]
+) -> tuple[Remark, ...]:
+    """Return a warning if one of `files`, which the user knows as `paths`, looks like a copy."""
+    by_name, by_size = [], []
+    first: dict[Any, int] = {}
+    # An original has a shorter path than its copy, so it is seen first.
+    for at in sorted(range(len(files)), key=lambda at: len(paths[at])):
+        file, place = files[at], tuple(values[at] for values in partitions.values())
+        name, stem = (tuple(_WORDS.findall(each.lower())) for each in (file.name, file.stem))
+        bases = (base for n in range(1, len(name) + 1) for base in (name[:n], stem[-n:]))
+        if kind in ("csv", "tsv", "json") or file.size <= BINARY_BYTES_MAX:
+            by_name += [(first[place, b], at) for b in bases if (place, b) in first][-1:]
+        first.setdefault((place, stem), at)
+        if (
+            other := first.setdefault((place, file.size), at)
+        ) != at and file.size >= SAME_BYTES_MIN:
+            by_size.append((other, at))
+    # Equal names in different folders are common, and must not use up the comparisons.
+    by_name.sort(key=lambda pair: files[pair[0]].name == files[pair[1]].name)
+    copies = itertools.chain(
+        ((a, b) for a, b in by_name[:PAIRS_MAX] if _overlap(kind, files[a], files[b])),
+        ((a, b) for a, b in by_size[:PAIRS_MAX] if _tail(files[a]) == _tail(files[b])),
+    )
+    return tuple(
+        Remark(
+            f"{paths[copy]} repeats rows of {paths[original]}, so it may be a backup, but both "
+            "were read. Move it away, or choose the files with a pattern or a list"
+        )
+        for original, copy in itertools.islice(copies, 1)
+        if paths[copy] != paths[original]
+    )
+
+
+def _tail(file: grid.File) -> bytes:
+    with file.open("rb") as data:
+        data.seek(max(0, file.size - COMPARED_BYTES))
+        return bytes(data.read())
+
+
+def _overlap(kind: str, *pair: grid.File) -> bool:
+    """Return whether half of the first rows of one file are among those of the other."""
+    one, other = ([*map(repr, _first_rows(kind, file))] for file in pair)
+    # Rows that recur within a file, as in a column of a few categories, recur in others by chance.
+    shared = len({*one} & {*other})
+    return shared > 0 and 2 * shared >= min(len(one), len(other))
+
+
+def _first_rows(kind: str, file: grid.File) -> Iterator[Any]:
+    # A file that needs options, or that is damaged, is left to the tasks that read it.
+    with (
+        contextlib.suppress(SqlError, OSError, pa.ArrowException, ValueError),
+        file.open("rb") as data,
+    ):
+        tables = (
+            pq.ParquetFile(data).iter_batches(COMPARED_ROWS)
+            if kind == "parquet"
+            else blocks.read(Chunk(file, kind, {}, options={}), None)
+        )
+        for table in itertools.islice((t for t in tables if not isinstance(t, Note)), 1):
+            yield from table[:COMPARED_ROWS].to_pylist()

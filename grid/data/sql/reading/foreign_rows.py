@@ -1,0 +1,187 @@
+"""Finds rows of a CSV file or a sheet that look like totals or like further headers.
+
+Such rows are still read as data, because only the user can know. They are found by their values:
+
+- A total equals the sum of all other rows, and a subtotal that of the group above or below it.
+- A header repeats the columns' names, or has words where the other rows have numbers or dates.
+
+Small numbers often add up by chance, as in 1, 2, 3. A sum therefore counts only if chance is an
+unlikely cause, or if the row also differs from the others, for example by an empty cell. The word
+"Total" is such a difference, for the files whose numbers prove nothing.
+
+To keep the cost independent of a file's size, only its first and last rows are examined. Their sum
+is not that of the file, so a long file's total is recognised by dwarfing all of them.
+"""
+
+from __future__ import annotations
+
+import math
+import re
+from collections.abc import Iterator
+from typing import Any
+
+from grid.data.sql.arrow import pa
+from grid.data.sql.readers import Chunk, Note
+from grid.data.sql.reading.csv_text import shown
+from grid.data.sql.reading.notations import GAPS, MISSING, resembles_value
+from grid.data.sql.reading.schemas import folded
+
+END_ROWS = 500
+"""The number of rows that are examined at each end of a file."""
+END_CELLS = 3000
+"""A wide file has fewer rows examined, so that they have about this many cells."""
+GLANCE_ROWS = 6
+"""In all but a table's first chunk, more rows are examined only if this many show something."""
+ODDS_MIN = 15
+"""The odds against chance from which a sum counts. 10 + 20 + 30 = 60 is just enough."""
+UNITS = 10**6
+"""Numbers are counted in millionths, so that their sums are exact."""
+_TOTAL = re.compile(r"(?i)(grand |sub)?(totals?|totale|totaal|sum|summe|gesamt(summe)?)( ?[:(].*)?")
+_NUMBER = re.compile(r"[-+]?[0-9]{1,15}(\.[0-9]+)?")
+_WITH_POINTS = str.maketrans("(\u2212", "--", f",) %$€£¥{GAPS}")
+_WITH_COMMAS = str.maketrans("(\u2212,", "--.", f".) %$€£¥{GAPS}")
+Columns = list[list[str]]
+
+
+def ends(earlier: Any, block: Any) -> Any:
+    """Return the first and last rows of a file, given those of its `earlier` blocks, or None."""
+    if earlier is not None:
+        block = pa.concat_tables([earlier, block], promote_options="default")
+    return _ends(block, END_ROWS)
+
+
+def _ends(rows: Any, count: int) -> Any:
+    return rows if len(rows) <= 2 * count else pa.concat_tables([rows[:count], rows[-count:]])
+
+
+def notes(chunk: Chunk, rows: Any, length: int) -> list[Note]:
+    """Return the warnings about `chunk`, which has `length` rows and the `ends` `rows`."""
+    most = min(END_ROWS, max(END_CELLS // rows.num_columns, 4 * GLANCE_ROWS))
+    for count in (GLANCE_ROWS, most)[chunk.model is None and not chunk.start :]:
+        cells = [
+            ["" if cell is None else str(cell).strip() for cell in column.to_pylist()]
+            for column in _ends(rows, count).columns
+        ]
+        is_whole = length <= 2 * count and not chunk.first_line and chunk.rows is None
+        found = {
+            "be a further header": next(_headers(rows.column_names, cells, not chunk.start), None),
+            "hold totals": next(_totals(cells, is_whole), None),
+        }
+        if found == dict.fromkeys(found):
+            break
+    return [
+        Note(
+            what.replace(" ", "-"),
+            chunk.file.name,
+            f"has a row that may {what}, but was read as data: "
+            f"'{shown(', '.join(each[at] for each in cells))}'. Leave such rows out with WHERE, "
+            "or remove them",
+        )
+        for what, at in found.items()
+        if at is not None
+    ]
+
+
+def _headers(names: list[str], cells: Columns, is_start: bool) -> Iterator[int]:
+    """Yield the indexes of the rows that look like headers."""
+    valued = [each for each in cells if sum(map(resembles_value, each[-4:])) >= 2]
+    echoes = [{name, name.lower(), name.upper(), name.title(), folded(name)} for name in names]
+    for at, row in enumerate(zip(*cells, strict=True)):
+        # A word that recurs in its column, such as "unknown", stands for a missing value.
+        words = {
+            each[at]
+            for each in valued
+            if not each[at][:1].isdigit() and _is_word(each[at]) and each.count(each[at]) == 1
+        }
+        is_wordy = len(words) > (at > 0 or not is_start) and all(
+            _is_word(each[at]) or not each[at] for each in valued
+        )
+        if is_wordy or 2 * sum(map(set.__contains__, echoes, row)) > len(row):
+            yield at
+
+
+def _is_word(cell: str) -> bool:
+    is_null = cell in MISSING or cell.lower().lstrip("+-") in ("nan", "inf", "infinity")
+    return any(map(str.isalpha, cell)) and not is_null and not resembles_value(cell)
+
+
+def _numbers(column: list[str]) -> list[int]:
+    """Return the amounts in `column` in `UNITS`, with 0 for any other cell."""
+    has_commas = re.search(r",\d\d?\b|\.\d{3}[.,]", " ".join(column))
+    plain = _WITH_COMMAS if has_commas else _WITH_POINTS
+    return [
+        round(float(text) * UNITS) if _NUMBER.fullmatch(text) else 0
+        for text in "\0".join(column).translate(plain).split("\0", len(column) - 1)
+    ]
+
+
+def _totals(cells: Columns, is_whole: bool) -> Iterator[int]:
+    """Yield the indexes of rows that look like totals. `is_whole` is false for a sample."""
+    numbers = [_numbers(each) for each in cells if any(_numbers(each[1:3] + each[-2:]))]
+    # For each row that is a sum, this has the odds against chance in each column where it is.
+    odds: dict[int, list[float]] = {}
+    for column in numbers:
+        for at, against in (_subtotals(column) | _grand_total(column, is_whole)).items():
+            odds.setdefault(at, []).append(against)
+    for at, each in odds.items():
+        # The numbers that are no sums, such as an id, suggest an ordinary row.
+        others = sum(bool(column[at]) for column in numbers) - len(each)
+        if math.prod(each) * ODDS_MIN ** (_stands_out(cells, at) - min(others, 3)) >= ODDS_MIN:
+            yield at
+    if len(cells) > 1 and _TOTAL.fullmatch(next((each[-1] for each in cells if each[-1]), "")):
+        yield -1
+
+
+def _stands_out(cells: Columns, at: int) -> bool:
+    """Return whether a row has a label, or an empty cell, that ordinary rows wouldn't have."""
+    return any(
+        _TOTAL.fullmatch(each[at])
+        or (not each[at] and 2 * each.count("") < len(each))
+        or (_is_word(each[at]) and 2 * sum(map(resembles_value, each[:9])) > len(each[:9]))
+        for each in cells
+    )
+
+
+def _grand_total(column: list[int], is_whole: bool) -> dict[int, float]:
+    """Return the index of the sum of all other numbers, with the odds against chance."""
+    total, parts = sum(column) // 2, len(column) - column.count(0) - 1
+    if not is_whole:
+        *_, second, first = 0, *sorted(map(abs, column))
+        is_huge = parts >= GLANCE_ROWS and first > second * max(2, len(column) / 25)
+        return {at: math.inf for at in (0, -1) if is_huge and abs(column[at]) == first}
+    if parts < 2 or not total or total not in column:
+        return {}
+    # Round numbers in order, such as 10, 20, 30, add up as easily as 1, 2, 3.
+    unit = math.gcd(*column, 0 if _is_sorted(column) else UNITS)
+    # More numbers rarely add up to one of them, unless they cancel out by their signs.
+    is_largest = abs(total) == max(map(abs, column))
+    odds = abs(total) / unit * (math.factorial(min(parts, 5)) / 2 if is_largest else 1 / parts)
+    return {column.index(total): odds if abs(total) >= 10 * math.gcd(unit, UNITS) else 1}
+
+
+def _subtotals(column: list[int]) -> dict[int, float]:
+    """Return the index of a subtotal, with the odds against chance, if groups follow each other.
+
+    The groups must begin at an end of the file. Each ends with its sum, as seen from that end.
+    """
+    # Numbers of both signs have small sums, which meet by chance far more often.
+    least = (1000 if min(column) < 0 < max(column) else 10) * math.gcd(*column, UNITS)
+    for order in () if _is_sorted(column) else (range(len(column)), range(len(column))[::-1]):
+        # For each running sum after which a group may begin, this has the count of numbers so far,
+        # and the subtotals of the groups before it.
+        starts: dict[int, tuple[int, list[int]]] = {0: (0, [])}
+        running = 0
+        for count, at in enumerate(at for at in order if column[at]):
+            if start := starts.get(running - column[at]):
+                is_sum = count - start[0] > 1 and abs(column[at]) >= least
+                found = start[1] + [at] * is_sum
+                starts[running + column[at]] = count + 1, found
+                # Two groups suffice only if nothing but a grand total follows.
+                if len(found) >= (2 if abs(at - order[-1]) <= 1 else 4):
+                    return {found[0]: ODDS_MIN ** len(found)}
+            running += column[at]
+    return {}
+
+
+def _is_sorted(column: list[int]) -> bool:
+    return sorted(column) in (column, column[::-1])
