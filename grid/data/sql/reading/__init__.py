@@ -12,5 +12,6 @@ of a guess.
 The readers are the `*_files.py`. `share.py` drives them and writes Parquet. `columns.py` decides
 types, with `notations.py`, `times.py` and `schemas.py`. `options.py` checks the user's options, and
 `text_uses.py` finds the columns that a query needs as text. `findings.py` words the guesses, and
-`advice.py` prints those that concern a query.
+`advice.py` prints those that concern a query. `foreign_rows.py` and `copies.py` find rows and
+files that don't seem to belong to their table.
 """
