@@ -15,6 +15,7 @@ conversion starts again with whole files.
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Collection, Iterator, Sequence
 from typing import Any, NamedTuple
 
@@ -122,21 +123,31 @@ def _converted(name: str, chunks: list[Chunk]) -> Table:
     rules = {column: columns.rules_of(column, options) for column in evidence}
     readings = columns.decided(evidence, rules)
     notes = [note for result in results for note in result.notes]
+    own = _by_file(shares, results, evidence)
     why_text, remarks = findings.explained(
-        name, chunks[0].kind, evidence, readings, rules, notes, options
+        name, chunks[0].kind, evidence, readings, rules, notes, options, [*itertools.chain(*own)]
     )
     given = pa.schema(
         columns.guessed(column) if evidence[column].is_text else pa.field(column, each.kind)
         for column, each in readings.items()
     )
-    again = [
-        at
-        for at, result in enumerate(results)
-        if result.file is None or [*result.readings.items()] != [*readings.items()]
+    # A task reads all its chunks alike, so a share is split where its files' notations differ.
+    parts = [
+        ([chunk for chunk, _ in part], wanted, result, whole)
+        for whole, files, result in zip(shares, own, results, strict=True)
+        for wanted, part in itertools.groupby(
+            zip(whole, files, strict=True), lambda pair: columns.for_file(readings, pair[1])
+        )
     ]
-    repeated = grid.map(
-        read, [shares[at] for at in again], [readings] * len(again), [given] * len(again)
-    )
+    shares, results = [part[0] for part in parts], [part[2] for part in parts]
+    again = {
+        at: wanted
+        for at, (part, wanted, result, whole) in enumerate(parts)
+        if result.file is None
+        or len(part) < len(whole)
+        or [*result.readings.items()] != [*wanted.items()]
+    }
+    repeated = grid.map(read, [shares[at] for at in again], [*again.values()], [given] * len(again))
     for at, result in zip(again, repeated, strict=True):
         if result.file is None:
             raise SqlError(
@@ -154,10 +165,34 @@ def _converted(name: str, chunks: list[Chunk]) -> Table:
 def _combined(shares: list[Share]) -> dict[str, Evidence]:
     evidence: dict[str, Evidence] = {}
     for share in shares:
-        names = schemas.respelled([*share.evidence], evidence)
-        for name, known in zip(names, share.evidence.values(), strict=True):
+        for name, known in _respelled(share, evidence):
             evidence[name] = evidence.get(name, Evidence()) + known
     return evidence
+
+
+def _by_file(
+    shares: list[list[Chunk]], results: list[Share], names: Collection[str]
+) -> list[list[dict[str, Evidence]]]:
+    """Return the evidence of the file that each chunk of each share belongs to.
+
+    It covers only columns whose notation differs between countries. The chunks of one file get the
+    same dict.
+    """
+    found = []
+    own: dict[str, Evidence] = {}
+    for chunks, result in zip(shares, results, strict=True):
+        files = [own := (own if chunk.start else {}) for chunk in chunks]
+        for name, known in _respelled(result, names):
+            for file, part in zip(files, known.by_chunk, strict=False):
+                if part.kinds:
+                    file[name] = file[name] + part if name in file else part
+        found.append(files)
+    return found
+
+
+def _respelled(share: Share, names: Collection[str]) -> Iterator[tuple[str, Evidence]]:
+    """Pair the evidence of each column of `share` with its spelling among the table's `names`."""
+    return zip(schemas.respelled([*share.evidence], names), share.evidence.values(), strict=True)
 
 
 def _check_named_columns(name: str, options: dict[str, Any], found: Collection[str]) -> None:

@@ -85,7 +85,8 @@ def _uses(queries: list[str]) -> list[tuple[str, Any]]:
             if isinstance(user, exp.Ordered) and node.is_int:
                 selects = getattr(user.find_ancestor(exp.Query), "selects", [])
                 node = next(iter(selects[node.to_py() - 1 :]), node).unalias()
-            if isinstance(node, exp.Column) or (node.is_star and isinstance(user, exp.Select)):
+            is_column = isinstance(node, exp.Column) or node.arg_key == "using"
+            if is_column or (node.is_star and isinstance(user, exp.Select)):
                 uses.append((node.name.lower(), user))
                 if isinstance(user, exp.Alias):
                     aliases[user.alias.lower()] = node.name.lower()

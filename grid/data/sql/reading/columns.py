@@ -7,10 +7,15 @@ A block without values, such as one that has only `NA`, rules nothing out.
 
 For example, a block with `1,500` allows a decimal comma and a thousands comma. If another block has
 `2,5`, only the decimal comma remains. If none does, the column is ambiguous and stays text.
+
+Files of one table may come from different countries, so one file proves nothing about another. Each
+file therefore also has evidence of its own (`examined_alone`). If that allows only the decimal
+comma, the file is read so (`for_file`). If it allows two readings, the user gets a warning.
 """
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 from typing import Any, NamedTuple
@@ -18,15 +23,30 @@ from typing import Any, NamedTuple
 from grid.data.sql.arrow import pa, pc
 from grid.data.sql.errors import SqlError
 from grid.data.sql.reading import notations, schemas, times
-from grid.data.sql.reading.notations import COMMA, ORDERS, PLAIN, POINT, Calendar, Digits, Notation
+from grid.data.sql.reading.notations import (
+    COMMA,
+    EITHER,
+    ORDERS,
+    PLAIN,
+    POINT,
+    Calendar,
+    Digits,
+    Notation,
+)
 from grid.data.sql.reading.options import arrow_type
 
 SAMPLED_CELLS = 32
 """The number of a block's cells that tell whether a column of text is mostly numbers or dates."""
+CELLS_MAX = 50_000
+"""The number of a column's distinct cells at which `twins.py` stops gathering. Codes rarely have
+more values, and hashing all the cells of a key or a measurement would slow down every conversion.
+"""
 PADDING_ROWS = 10_000
 """The number of rows in which each task searches a column of text for invisible characters."""
 _INVISIBLE = r"^\s|\s$|\x{a0}|[\x{300}-\x{36f}]"
 """Matches padding, non-breaking spaces, and accents that are stored apart from their letters."""
+_DECIMAL_POINT = re.compile(r"\.(?!\d{3}\s*$)|\b0\.|\d{4}\.")
+"""Matches a point in a plain number that can't be a thousands separator."""
 
 
 def guessed(name: str, only_times: bool = False, has_floats: bool = False) -> Any:
@@ -148,6 +168,12 @@ class Evidence:
     """False if all values are strings of JSON, which don't become numbers or booleans."""
     is_any_case: bool = False
     """True if the members of the column's structs are matched in any case."""
+    has_year_last: bool = False
+    """True if some date, such as 12/25/23, can't begin with a two-digit year."""
+    by_chunk: tuple[Evidence, ...] = ()
+    """The evidence of each chunk of a share by itself. Adding evidence drops it."""
+    cells: tuple[str, ...] = ()
+    """The distinct numbers that tasks have sampled for `twins.py`, as they are spelled."""
 
     def __add__(self, other: Evidence) -> Evidence:
         kinds, has_huge = self.kinds, self.has_huge or other.has_huge
@@ -179,6 +205,8 @@ class Evidence:
             self.invisible or other.invisible,
             self.has_unquoted or other.has_unquoted,
             self.is_any_case or other.is_any_case,
+            self.has_year_last or other.has_year_last,
+            cells=self.cells + other.cells[: 2 if len(self.cells) >= CELLS_MAX else None],
         )
 
     @property
@@ -197,6 +225,16 @@ class Evidence:
         rivals = [notation for notation in fitting if notation in group]
         return rivals if len(rivals) > 1 else []
 
+    @property
+    def best(self) -> Notation | None:
+        """The first of the notations that fit, or None."""
+        return next(iter(self.kinds or ()), None)
+
+    @property
+    def is_regional(self) -> bool:
+        """True if the values are floats or not plain, so that their country may matter."""
+        return self.best not in (None, PLAIN) or (self.kinds or {}).get(PLAIN) == pa.float64()
+
     def reading(self, rules: Rules, usual: Notation | None = None) -> Reading:
         """Return how to read the column. The notation `usual` wins if it is among the rivals."""
         if self.kinds is None:
@@ -208,7 +246,7 @@ class Evidence:
             return Reading(pa.string())
         # Release 871222d left JSON's times as text if they had fractions of a second.
         has_fraction = not self.has_unquoted and self.example and "." in self.example.text
-        if rules.is_used_as_text and has_fraction and next(iter(self.kinds)) == PLAIN:
+        if rules.is_used_as_text and has_fraction and self.best == PLAIN:
             return Reading(pa.string())
         notation = usual if usual and self.rivals else next(iter(self.kinds))
         return Reading(self.kinds[notation], notation)
@@ -239,6 +277,40 @@ def decided(evidence: Mapping[str, Evidence], rules: Mapping[str, Rules]) -> dic
     return readings
 
 
+def for_file(readings: Mapping[str, Reading], own: Mapping[str, Evidence]) -> dict[str, Reading]:
+    """Return the table's `readings` as they apply to a file whose evidence is `own`.
+
+    If some files have decimal points and others commas, `1.200` beside `3,5` is still 1200.
+    """
+    commas = (
+        n for n, known in own.items() if (readings[n].notation, known.best) == (EITHER, COMMA)
+    )
+    return {**readings, **{name: Reading(readings[name].kind, COMMA) for name in commas}}
+
+
+def examined_alone(
+    own: Evidence,
+    share: Evidence,
+    values: Any,
+    column: Any,
+    rules: Rules,
+    file: str,
+    row: int | None,
+) -> Evidence:
+    """Add a block to the evidence `own` of its file, as `examined` does but mostly without parsing.
+
+    `share` is the evidence of several files, and already includes the block. A file can't rule out
+    more than they do together, so it is finished once it has ruled out as much.
+    """
+    if (own.kinds, own.has_year_last) == (share.kinds, share.has_year_last):
+        return own
+    is_plain = share.best == PLAIN and is_guessed(column)
+    for text in values[: notations.TRIED_ROWS].to_pylist() if is_plain else ():
+        if text and _DECIMAL_POINT.search(text):
+            return replace(share, example=Cell(text, file, None))
+    return examined(own, values, column, rules, file, row)[0]
+
+
 def examined(
     known: Evidence, values: Any, column: Any, rules: Rules, file: str, row: int | None
 ) -> tuple[Evidence, dict[Notation, Any]]:
@@ -257,7 +329,7 @@ def examined(
     known = known if known.is_text else replace(known, is_text=True)
     if known.kinds == {} or values.null_count == len(values):
         return known, {}
-    if (texts := _trimmed(values, rules)).null_count == len(texts):
+    if (texts := trimmed(values, rules)).null_count == len(texts):
         return known + Evidence(has_markers=True), {}
     has_unquoted = column.metadata[b"guess"] != b"times" or rules.kind is not None
     if column.metadata[b"guess"] == b"floats":
@@ -299,6 +371,10 @@ def examined(
     best = next(iter(kinds), PLAIN)
     if isinstance(best, Calendar) and not best.pattern and not evidence.old_year:
         evidence = replace(evidence, old_year=_old_year(found[best], cell))
+    if isinstance(best, Calendar) and best in ORDERS and not evidence.has_year_last:
+        other = Calendar("", times.year_first((evidence.example or cell(first)).text, best.order))
+        fits = other.pattern and notations.parsed(texts, [other])
+        evidence = replace(evidence, has_year_last=not fits)
     return evidence, found
 
 
@@ -348,7 +424,7 @@ def typed(values: Any, reading: Reading, rules: Rules, found: Mapping[Notation, 
         return values
     if (known := found.get(reading.notation)) is not None and known.type == reading.kind:
         return known
-    if (texts := _trimmed(values, rules)).null_count == len(texts):
+    if (texts := trimmed(values, rules)).null_count == len(texts):
         return pa.nulls(len(texts), reading.kind)
     if not (parsed := notations.parsed(texts, [reading.notation], reading.kind)):
         raise SqlError(
@@ -358,15 +434,15 @@ def typed(values: Any, reading: Reading, rules: Rules, found: Mapping[Notation, 
     return parsed[reading.notation]
 
 
-def _trimmed(texts: Any, rules: Rules) -> Any:
+def trimmed(texts: Any, rules: Rules) -> Any:
     """Strip whitespace from the values, and replace the markers of missing values with null."""
     if isinstance(texts, pa.ChunkedArray):
         texts = texts.chunk(0) if texts.num_chunks == 1 else texts.combine_chunks()
     # Most columns have neither, and searching their bytes shows that many times faster.
     data = bytes(texts.buffers()[2] or b"")
-    trimmed = pc.ascii_trim_whitespace(texts) if any(c in data for c in b" \t\n\v\f\r") else texts
+    bare = pc.ascii_trim_whitespace(texts) if any(c in data for c in b" \t\n\v\f\r") else texts
     has_initials = any(marker.encode()[0] in data for marker in rules.missing if marker)
-    if not has_initials and pc.min(pc.binary_length(trimmed)).as_py():
-        return trimmed
-    is_missing = pc.is_in(trimmed, pa.array(rules.missing))
-    return pc.if_else(is_missing, None, trimmed) if is_missing.true_count else trimmed
+    if not has_initials and pc.min(pc.binary_length(bare)).as_py():
+        return bare
+    is_missing = pc.is_in(bare, pa.array(rules.missing))
+    return pc.if_else(is_missing, None, bare) if is_missing.true_count else bare

@@ -6,6 +6,7 @@ matter. `advice.py` prints those that concern a query.
 
 from __future__ import annotations
 
+import itertools
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
@@ -13,10 +14,10 @@ from typing import Any
 from grid.data.sql.arrow import pa
 from grid.data.sql.errors import SqlError
 from grid.data.sql.readers import Note
-from grid.data.sql.reading import notations, times
+from grid.data.sql.reading import columns, notations, times, twins
 from grid.data.sql.reading.columns import Cell, Evidence, Reading, Rules
 from grid.data.sql.reading.csv_text import shown
-from grid.data.sql.reading.notations import COMMA, ORDERS, PLAIN, POINT, Calendar, Digits
+from grid.data.sql.reading.notations import COMMA, EITHER, ORDERS, PLAIN, POINT, Calendar, Digits
 from grid.data.sql.reading.options import literal, sql_type
 from grid.data.sql.table import Remark
 
@@ -38,16 +39,19 @@ def explained(
     rules: Mapping[str, Rules],
     notes: Sequence[Note],
     options: Mapping[str, Any],
+    files: Sequence[Mapping[str, Evidence]],
 ) -> tuple[dict[str, str], tuple[Remark, ...]]:
     """Return why columns of the table `name` stayed text, and the remarks about the table.
 
-    `kind` is the files' format. Raises SqlError if a column's values don't fit the type that the
-    user has given it.
+    `kind` is the files' format, and `files` has the evidence of each file by itself. Raises
+    SqlError if a column's values don't fit the type that the user has given it.
     """
     function = FUNCTIONS.get(kind, f"read_{kind}")
     why_text, remarks = {}, [*warnings(notes)]
     layouts = " ".join({note.text: None for note in notes if note.kind == "layout"})
-    has_commas = "delim = ';'" in layouts or any(r.notation == COMMA for r in readings.values())
+    has_commas = "delim = ';'" in layouts or any(
+        each.notation in (COMMA, EITHER) for each in readings.values()
+    )
     for column, known in evidence.items():
         reading, wanted = readings[column], rules[column].kind
         if wanted not in (None, reading.kind):
@@ -56,8 +60,19 @@ def explained(
         if wanted is not None or not known.is_text:
             continue
         if reading.kind != pa.string():
-            doubt = _doubt(column, known, reading, function, has_commas, "delim = ','" in layouts)
-            remarks += [Remark(doubt, "used", column)] * bool(doubt)
+            own = [file[column] for file in files if column in file]
+            signs = has_commas or _has_other_decimals(own), "delim = ','" in layouts
+            doubts = itertools.chain(
+                (
+                    _alone(column, file, reading, rules, function)
+                    for file in files
+                    if column in file
+                ),
+                (_doubt(column, each, reading, function, *signs) for each in (*own, known)),
+            )
+            remarks += [Remark(next(filter(None, doubts), ""), "used", column)]
+            if pair := twins.find(pa.array(known.cells, pa.string()), reading, rules[column]):
+                remarks.append(Remark(_merged(column, name, pair, function), "identified", column))
         elif rules[column].is_used_as_text and (why := _kept(column, known, function)):
             why_text[column] = why
             remarks.append(Remark(why, "unparsed", column))
@@ -70,7 +85,7 @@ def explained(
                 remarks.append(Remark(_invisible(column, known.invisible), "matched", column))
     calls = _calls(function, name, evidence, readings, notes, options)
     remarks += [Remark(call, "described") for call in calls]
-    return why_text, tuple(remarks)
+    return why_text, tuple(remark for remark in remarks if remark.text)
 
 
 def warnings(notes: Sequence[Note]) -> Iterator[Remark]:
@@ -114,6 +129,47 @@ def _quoted(cell: Cell) -> str:
     return f"'{shown(cell.text)}' ({cell.file}{f', row {cell.row}' if cell.row else ''})"
 
 
+def _alone(
+    column: str,
+    file: Mapping[str, Evidence],
+    reading: Reading,
+    rules: Mapping[str, Rules],
+    function: str,
+) -> str:
+    """Return a sentence if the evidence of one `file` doesn't support `reading`, or else ""."""
+    known = file[column]
+    if known.rivals and columns.decided(file, rules)[column].notation != reading.notation:
+        return (
+            f"the column {column} was read as the table's other files suggest, but "
+            f"{_reason(column, known, function)}. If the files differ, give each kind its own call "
+            "and join the calls with UNION ALL"
+        )
+    if known.best == EITHER and known.example:
+        return (
+            f"the column {column} has both points and commas in one file, as in "
+            f"{_quoted(known.example)}, and both were read as decimal separators. "
+            f"{_keep(column, function)}, and otherwise the type DOUBLE"
+        )
+    return ""
+
+
+def _merged(column: str, table: str, pair: tuple[str, ...], function: str) -> str:
+    return (
+        f"in the column {column} of {table}, '{pair[0]}' and '{pair[1]}' are read as the same "
+        f"number. {_keep(column, function)}, and otherwise the type DOUBLE"
+    )
+
+
+def _keep(column: str, function: str) -> str:
+    return f"To keep the text, write {function}(…, types = {literal({column: 'VARCHAR'})})"
+
+
+def _has_other_decimals(files: Sequence[Evidence]) -> bool:
+    """Return whether one file has `45.000` and another `19.5`, as no one program writes them."""
+    cells = " ".join(each.example.text for each in files if each.example)
+    return bool(re.search(r"\.\d\d0\b", cells) and re.search(r"\.(?!\d{3}\b)", cells))
+
+
 def _doubt(
     column: str,
     known: Evidence,
@@ -127,7 +183,7 @@ def _doubt(
     `has_commas` says that the table seems to come from a country with decimal commas.
     """
     notation, example = reading.notation, known.example
-    keep = f"To keep the text, write {function}(…, types = {literal({column: 'VARCHAR'})})"
+    keep = _keep(column, function)
     if known.old_year:
         return (
             f"the column {column} has two-digit years, such as {_quoted(known.old_year)}. Years up "
@@ -135,13 +191,15 @@ def _doubt(
         )
     if example is None:
         return ""
-    # Versions and part numbers look like this. Of such dates, only 25.12.23 is a common spelling.
-    is_short = re.fullmatch(r"\d\d[-.]\d\d[-.]\d\d", example.text)
-    if is_short and isinstance(notation, Calendar) and notation in ORDERS:
+    if isinstance(notation, Calendar) and notation in ORDERS:
         pattern = times.pattern_of(example.text, notation.order)
-        return (pattern != "%d.%m.%y") * (
+        other = "" if known.has_year_last else times.year_first(example.text, notation.order)
+        # Versions and part numbers look like this. Of such dates, only 25.12.23 is common.
+        is_code = re.fullmatch(r"\d\d[-.]\d\d[-.]\d\d", example.text) and pattern != "%d.%m.%y"
+        choice = f", or dateformat = {literal(other)} if the year comes first" * bool(other)
+        return bool(other or is_code) * (
             f"the column {column}, with {_quoted(example)}, was read as dates. {keep}, and "
-            f"otherwise dateformat = {literal(pattern)}"
+            f"otherwise dateformat = {literal(pattern)}{choice}"
         )
     kinds = known.kinds or {}
     if has_commas and kinds.get(COMMA) == pa.int64() and kinds.get(PLAIN) == pa.float64():

@@ -98,7 +98,8 @@ Notation = Plain | Digits | Calendar
 PLAIN = Plain()
 POINT = Digits(".", f", {GAPS}")
 COMMA = Digits(",", f". {GAPS}")
-NUMBERS = (Digits(".", GAPS), POINT, COMMA, Digits(".,", ""))
+EITHER = Digits(".,", "")
+NUMBERS = (Digits(".", GAPS), POINT, COMMA, EITHER)
 """The notations of numbers that are guessed, best first. The last one is for a table whose files
 were saved in different countries.
 """

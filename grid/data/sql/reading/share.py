@@ -5,6 +5,7 @@ from __future__ import annotations
 import functools
 import itertools
 from collections.abc import Iterator, Mapping
+from dataclasses import replace
 from typing import Any, NamedTuple
 
 import grid
@@ -13,7 +14,7 @@ from grid.data.sql.arrow import pa
 from grid.data.sql.engine import local
 from grid.data.sql.errors import SqlError
 from grid.data.sql.readers import Chunk, Note
-from grid.data.sql.reading import blocks, columns, schemas
+from grid.data.sql.reading import blocks, columns, schemas, twins
 from grid.data.sql.reading.columns import Evidence, Reading
 from grid.data.sql.reading.options import OF_871222D
 
@@ -64,7 +65,7 @@ def read_share(
         except (pa.ArrowInvalid, pa.ArrowNotImplementedError) as error:
             raise SqlError(f"can't read {reader.file}: {error}") from None
         file = grid.store(folder / "rows.parquet", move=True) if reader.is_whole else None
-        return Share(reader.evidence, dict(reader.readings or {}), file, [*reader.notes.values()])
+        return Share(reader.outcome(), dict(reader.readings or {}), file, [*reader.notes.values()])
 
 
 class _Block(NamedTuple):
@@ -73,6 +74,8 @@ class _Block(NamedTuple):
     file: str
     row: int | None
     """The number of its first row in the file, or None if that is unknown."""
+    chunk: int
+    """The index of its chunk in the share."""
 
 
 def _runs(blocks: Iterator[_Block]) -> Iterator[list[_Block]]:
@@ -105,6 +108,8 @@ class _Reader:
         self.readings = decided
         self.evidence: dict[str, Evidence] = {}
         self.notes: dict[tuple[str, str], Note] = {}
+        self._own: dict[tuple[str, int], Evidence] = {}
+        self._cells: dict[str, Any] = {}
         self.is_whole = True
         self.file = chunks[0].file.name
         self._chunks, self._given, self._is_final = chunks, given, decided is not None
@@ -122,29 +127,61 @@ class _Reader:
                 before = dict(self.evidence), self.readings, self.is_whole
                 table = self._typed(run[0]._replace(rows=pa.concat_tables(b.rows for b in run)))
                 if self.evidence == before[0]:
+                    self._review(run)
                     yield from [table] * self.is_whole
                     continue
                 self.evidence, self.readings, self.is_whole = before
             for block in run:
                 table = self._typed(block)
+                self._review([block])
                 yield from [table] * self.is_whole
 
+    def outcome(self) -> dict[str, Evidence]:
+        """Return the evidence of all blocks, with that of each chunk and a sample of the cells."""
+        outcome, chunks, nothing = {}, range(len(self._chunks)), Evidence()
+        for name, known in self.evidence.items():
+            rules, cells = self._rules(name), self._cells.get(name)
+            outcome[name] = replace(
+                known,
+                by_chunk=tuple(self._own.get((name, at), nothing) for at in chunks),
+                cells=() if cells is None else twins.sample(cells, known.reading(rules), rules),
+            )
+        return outcome
+
+    def _review(self, run: list[_Block]) -> None:
+        """Gather what the evidence of the whole share hides about blocks that it includes."""
+        rows, numbers = pa.concat_tables(block.rows for block in run), (pa.int64(), pa.float64())
+        for at, (name, field) in enumerate(zip(self._names(rows), rows.schema, strict=True)):
+            known = self.evidence.get(name) or Evidence()
+            if columns.is_guessed(field) and any(
+                k in numbers for k in (known.kinds or {}).values()
+            ):
+                self._cells[name] = twins.gathered(self._cells.get(name), rows.column(at))
+            for block, file, row, chunk in run if known.is_regional else ():
+                # As long as only the first chunk was read, its evidence is that of the share.
+                own = self._own.get((name, chunk), Evidence()) if run[-1].chunk else known
+                self._own[name, chunk] = columns.examined_alone(
+                    own, known, block.column(at), field, self._rules(name), file, row
+                )
+
+    def _names(self, block: Any) -> list[str]:
+        known = (self.evidence or self.readings or ()) if self._matches_names else ()
+        return schemas.respelled(block.schema.names, known)
+
     def _blocks(self) -> Iterator[_Block]:
-        for chunk in self._chunks:
+        for at, chunk in enumerate(self._chunks):
             row = 1
             for block in blocks.read(chunk, self._given):
                 if isinstance(block, Note):
                     self.notes.setdefault((block.kind, block.file), block)
                     continue
-                yield _Block(block, chunk.file.name, None if chunk.start else row)
+                yield _Block(block, chunk.file.name, None if chunk.start else row, at)
                 row += len(block)
 
     def _typed(self, source: _Block) -> Any:
         """Add a block to the evidence, and return its rows with the types that were decided."""
-        block, self.file, row = source
-        names = block.schema.names
-        if self._matches_names:
-            names = schemas.respelled(names, self.evidence or self.readings or ())
+        block, self.file, row, _ = source
+        names = self._names(block)
         found: dict[str, Any] = {}
         fields = [*zip(names, block.schema, block.columns, strict=True)]
         if not self._is_final:

@@ -81,6 +81,12 @@ def pattern_of(text: str, order: str) -> str:
     return codes[0] + found[3] + codes[1] + found[5] + codes[2]
 
 
+def year_first(text: str, order: str) -> str:
+    """Return the other format that a day such as `25/03/01` may have, or "" if there is none."""
+    found = re.fullmatch(r"%[dm](.)%[dm].%y", pattern_of(text, order))
+    return found[1].join(("%y", "%m", "%d")) if found else ""
+
+
 def order_of(pattern: str) -> str:
     """Return the order of day, month and year in a format for `strptime`."""
     order = "".join(re.findall("%-?([dmyY])", pattern)).lower()
