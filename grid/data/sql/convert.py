@@ -23,6 +23,7 @@ import grid
 from grid.data.sql import formats, progress, readers, text
 from grid.data.sql.arrow import pa
 from grid.data.sql.errors import SqlError
+from grid.data.sql.files import drift
 from grid.data.sql.readers import Chunk, CutInQuotes
 from grid.data.sql.reading import blocks, columns, csv_files, findings, json_files, schemas
 from grid.data.sql.reading.columns import Evidence, Reading
@@ -123,6 +124,8 @@ def _converted(name: str, chunks: list[Chunk]) -> Table:
     rules = {column: columns.rules_of(column, options) for column in evidence}
     readings = columns.decided(evidence, rules)
     notes = [note for result in results for note in result.notes]
+    named = ((s[0].file.name, result.evidence) for s, result in zip(shares, results, strict=True))
+    notes += drift.notes(chunks[0].kind, named)
     own = _by_file(shares, results, evidence)
     why_text, remarks = findings.explained(
         name, chunks[0].kind, evidence, readings, rules, notes, options, [*itertools.chain(*own)]

@@ -93,7 +93,8 @@ def warnings(notes: Sequence[Note]) -> Iterator[Remark]:
     for kind in dict.fromkeys(note.kind for note in notes if note.kind != "layout"):
         first, *others = (note for note in notes if note.kind == kind)
         more = " (like other files)" * any(note.file != first.file for note in others)
-        yield Remark(f"{first.file}{more} {first.text}")
+        # A kind such as "column price" concerns only the queries that use that column.
+        yield Remark(f"{first.file}{more} {first.text}", "used", kind.partition(" ")[2])
 
 
 def of_folders(

@@ -13,6 +13,7 @@ from grid.data.sql import formats
 from grid.data.sql.arrow import pa
 from grid.data.sql.engine import local
 from grid.data.sql.errors import SqlError
+from grid.data.sql.files import drift
 from grid.data.sql.readers import Chunk, Note
 from grid.data.sql.reading import blocks, columns, schemas, twins
 from grid.data.sql.reading.columns import Evidence, Reading
@@ -169,6 +170,7 @@ class _Reader:
         return schemas.respelled(block.schema.names, known)
 
     def _blocks(self) -> Iterator[_Block]:
+        names: list[tuple[str, dict[str, None]]] = [(c.file.name, {}) for c in self._chunks]
         for at, chunk in enumerate(self._chunks):
             row = 1
             for block in blocks.read(chunk, self._given):
@@ -177,6 +179,8 @@ class _Reader:
                     continue
                 yield _Block(block, chunk.file.name, None if chunk.start else row, at)
                 row += len(block)
+                names[at][1].update(dict.fromkeys(block.schema.names))
+        self.notes |= {(n.kind, n.file): n for n in drift.notes(self._chunks[0].kind, names)}
 
     def _typed(self, source: _Block) -> Any:
         """Add a block to the evidence, and return its rows with the types that were decided."""
