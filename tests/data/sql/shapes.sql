@@ -151,3 +151,9 @@ SELECT count(a.id) FROM b RIGHT JOIN a ON b.k = a.id WHERE b.id IS NULL
 SELECT count(a.id) FROM a LEFT JOIN b ON b.k = a.id WHERE b.id IS NULL
 SELECT count(*) FROM b RIGHT JOIN a ON b.k = a.id WHERE a.v > 1 AND a.s IS DISTINCT FROM b.s
 SELECT id FROM a WHERE EXISTS (SELECT 1 FROM b JOIN b c ON b.k = c.v WHERE b.id = a.id OR b.s <> c.s AND c.id = a.k)
+SELECT id FROM a WHERE (k > 2 AND false) NOT IN (SELECT k > 100 OR NULL FROM b)
+SELECT id FROM a WHERE coalesce(99, k) NOT IN (SELECT k FROM b)
+SELECT id FROM a WHERE (k > 2) NOT IN (SELECT v > 100 FROM b)
+SELECT id, (id::UBIGINT + CAST(v::DECIMAL(4, 1) AS INTEGER)) // 2 FROM b
+SELECT id, CASE v::DECIMAL(4, 1) WHEN 1 THEN id::UBIGINT ELSE -id END // 2 FROM b
+SELECT id, sum(id::UBIGINT - v) OVER (ORDER BY id::DECIMAL(4, 1)) // 2 FROM b

@@ -153,12 +153,30 @@ def _is_whole(node: exp.Expr) -> bool:
         if (field := waiting.pop()) in seen:
             continue
         seen.add(field)
-        parts = list(field.item.walk()) if field.item else []
-        is_stored = not parts and not field.inputs and field.name and "decimal" in str(field.type)
+        parts = (
+            [n for n in field.item.walk(prune=_adds_no_fraction) if not _adds_no_fraction(n)]
+            if field.item
+            else []
+        )
+        is_stored = (
+            not field.item and not field.inputs and field.name and "decimal" in str(field.type)
+        )
         if is_stored or any(each.meta.get("is_decimal") for each in parts):
             return False
         waiting += [*field.inputs, *(each.meta["field"] for each in parts if "field" in each.meta)]
     return not type_of(node).scale
+
+
+def _adds_no_fraction(node: exp.Expr) -> bool:
+    """Return whether `node` is an integer, or only chooses, groups or orders the values around it.
+
+    The decimals within such a part don't make the whole expression a decimal.
+    """
+    is_choice = node.arg_key == "this" and isinstance(node.parent, exp.Case | exp.If)
+    is_clause = node.arg_key in ("where", "joins", "group", "having", "order", "partition_by")
+    # `is_a` keeps its answer in the node, which would be wrong for a part such as a window's call.
+    is_value = isinstance(node, exp.Column | exp.Cast | exp.Predicate | exp.Anonymous)
+    return is_choice or is_clause or (is_value and is_a(node.copy(), "integer", "boolean"))
 
 
 @rule(exp.Cast, exp.TryCast)

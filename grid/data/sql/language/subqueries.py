@@ -18,7 +18,6 @@ from grid.data.sql.language.rules import Context, rule
 from grid.data.sql.language.scopes import Field
 from grid.data.sql.language.tree import (
     in_aggregate,
-    is_constant,
     is_correlated,
     is_plain,
     is_total,
@@ -72,7 +71,7 @@ def _over_totals(node: exp.Expr, context: Context) -> exp.Expr | None:
 def _in_subquery(node: exp.Expr, context: Context) -> exp.Expr | None:
     """Write `= ANY` for `IN (subquery)` where it matters whether the result is null or false.
 
-    DataFusion's IN never yields null, except for a plain `NOT IN` among the conditions of WHERE.
+    DataFusion's IN never yields null, except for a column's `NOT IN` among the conditions of WHERE.
     `= ANY` is slower, but handles nulls correctly.
     """
     query = node.args.get("query")
@@ -86,7 +85,9 @@ def _in_subquery(node: exp.Expr, context: Context) -> exp.Expr | None:
     is_negation = isinstance(above[0], exp.Not) and all(
         isinstance(each, exp.And) for each in above[1:]
     )
-    if is_negation and not is_correlated(query) and not is_constant(node.this):
+    # The optimizer may reduce any other operand to a constant, as it does with `p AND false`. The
+    # join then has no key, and overlooks the nulls of the subquery.
+    if is_negation and not is_correlated(query) and isinstance(node.this.unnest(), exp.Column):
         return None
     return exp.EQ(this=node.this, expression=exp.Any(this=query))
 
