@@ -11,7 +11,9 @@ accept only the exact forms that it produces.
 
 from __future__ import annotations
 
+import json
 import os
+import shutil
 import subprocess
 import sys
 import tempfile
@@ -34,6 +36,18 @@ NOT_KEPT_FROM_FIRST = (
     "revoke:",
 )
 """A fact of the first release is not recorded if its name starts with one of these prefixes."""
+
+
+def everyday_answers(python: Path, folder: Path) -> dict[str, object]:
+    """Return a release's answers to the everyday queries. Its `grid run` installs its engine."""
+    for name in ("everyday.py", "everyday.sql"):
+        shutil.copy(Path(__file__).with_name("probes") / name, folder)
+    printed = subprocess.check_output(
+        [python.with_name("grid"), "run", "everyday.py"],
+        cwd=folder,
+        env=os.environ | {"GRID_HOME": str(folder / "home")},
+    )
+    return dict(json.loads(printed))
 
 
 def record(commit: str, folder: Path) -> None:
@@ -59,6 +73,7 @@ def record(commit: str, folder: Path) -> None:
         package = subprocess.check_output(
             [python, "-I", "-c", "import grid; print(*grid.__path__, end='')"], text=True
         )
+        offered["everyday"] = everyday_answers(python, folder)
         offered["pickles"] = pickles["plain"]
         offered["pickle_names"] = dict.fromkeys(pickle_names.of_release(pickles, Path(package)))
     else:

@@ -18,6 +18,8 @@ from tests.e2e.gates import GATE, Gate
 from tests.e2e.grids import Grid, runs
 from tests.examples.harness import INSTALL_S, share_environments
 from tests.program import ROOT, shell, until
+from tests.upgrade import snapshot
+from tests.upgrade.probes import everyday
 from tests.upgrade.releases import SECOND, Machine
 
 ROWS = 300
@@ -119,6 +121,13 @@ def test_queries_of_either_release_in_a_mixed_grid(tmp_path, release):
         gate.open()
         assert new("wait", job, within_s=INSTALL_S).status == 0
         runs(new("logs", job), ANSWERS)
+
+
+def test_everyday_queries_keep_the_values_and_types_of_b095fa27(here, monkeypatch):
+    monkeypatch.setenv("GRID_SQL_PARTITIONS", "1")
+    recorded = snapshot.load("everyday")
+    queries = dict.fromkeys(fact.rpartition(": ")[0] for fact in recorded)
+    assert snapshot.broken(recorded, dict(everyday.answers(queries))) == []
 
 
 READINGS_OF_871222D = [
