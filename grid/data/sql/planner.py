@@ -85,14 +85,14 @@ def plan_query(
     with local.scratch() as folder, session.explaining(query):
         context = session.open_session(folder, frugal=frugal)
         paths = local.footers(files_of(tables), folder)
-        size, huge = catalog.register(context, tables, paths, folder, query)
+        size, huge, check = catalog.register(context, tables, paths, folder, query)
         session.configure(context, _sizes(size, partitions, frugal) | session.SPLIT)
-        frame = session.frame_of(context, query, tables, huge)
+        frame = session.frame_of(context, query, tables, huge, check, frugal)
         session.configure(context, {"optimizer.enable_physical_uncorrelated_scalar_subquery": True})
         # The plan in `frame` has its scalar subqueries turned into joins. `whole` plans the query
         # again, and leaves them as subqueries.
         whole = functools.cache(
-            lambda: session.frame_of(context, query, tables, huge).execution_plan()
+            lambda: session.frame_of(context, query, tables, huge, frugal=frugal).execution_plan()
         )
         schema = result_schema(session.schema_of(context, frame), tables)
         try:

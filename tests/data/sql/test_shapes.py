@@ -61,6 +61,22 @@ def test_rows_are_those_of_duckdb(
     assert capsys.readouterr().err == "" or "WHERE k = 3" in text
 
 
+@pytest.mark.parametrize("kind", ["INNER", "LEFT", "RIGHT", "FULL", "SEMI", "ANTI"])
+@pytest.mark.parametrize("is_staged", [True, False])
+def test_sort_merge_join_applies_its_inequality_to_the_right_columns(
+    here: Path, data: Any, monkeypatch: pytest.MonkeyPatch, kind: str, is_staged: bool
+) -> None:
+    duck, paths = data
+    monkeypatch.setenv("GRID_SQL_PARTITIONS", "1")
+    # The first list leaves out the columns of the inequality, which triggers DataFusion's bug.
+    for items in ("a.k", "a.id") if kind in ("SEMI", "ANTI") else ("a.k, a.v, b.k, b.v", "a.id"):
+        text = f"SELECT {items} FROM a {kind} JOIN b ON a.k = b.k AND a.id > b.id"
+        tables = query._tables(text, paths)
+        ours = (query._run if is_staged else query._run_whole)(text, tables, True)
+        assert sorted(ours, key=repr) == sorted(duck.sql(text).fetchall(), key=repr)
+    assert "SortMergeJoin" in query._plan(text, tables, frugal=True, explain=True).text
+
+
 def test_subquery_with_several_rows_is_no_value(here: Path, data: Any) -> None:
     with pytest.raises(grid.SqlError, match="more than one row"):
         grid.sql("SELECT id FROM a WHERE v = (SELECT v FROM b)", **data[1])

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import itertools
 import urllib.parse
 from collections import Counter
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -15,7 +16,7 @@ from grid.data.sql.arrow import pa, pq
 from grid.data.sql.engine import footers, layout, refit
 from grid.data.sql.engine.session import configure, frame_of, register_views
 from grid.data.sql.errors import SqlError
-from grid.data.sql.files import signatures
+from grid.data.sql.files import drift, signatures
 from grid.data.sql.parquet import types
 from grid.data.sql.table import NULL_PARTITION, Table, queries_of
 
@@ -23,6 +24,11 @@ NAME_BYTES_MAX = 255
 """The longest name that file systems allow for a folder."""
 PIECE_CHARS = 16
 """The number of characters of a long value in one folder's name. Each may take 12 bytes there."""
+SAMPLED_FILES_MAX = 3
+SAMPLED_ROWS = 1000
+"""The number of rows from each of that many files that show how a column of text is spelled."""
+SAMPLE_BUFFER_BYTES = 64 << 10
+"""The size of one read for a sample. Without it, Arrow would read a row group's whole column."""
 
 
 class Registered(NamedTuple):
@@ -32,6 +38,8 @@ class Registered(NamedTuple):
     """The estimated size of all tables in memory, in bytes."""
     huge: set[str]
     """The names of the integer columns whose sums might overflow 64 bits."""
+    check: Callable[..., None]
+    """The function that warns of doubtful comparisons of text, to be passed to `frame_of`."""
 
 
 def register(
@@ -55,6 +63,8 @@ def register(
     whose types in different files are incompatible. Raises `refit.Needed` if `query` can't read
     some files as they are.
     """
+    from grid.data.sql.language.text_comparisons import Checker
+
     numbered, size = enumerate(paths), 0
     queries = queries_of(query, tables)
     summed = {name for each in queries for name in text.summed(each)}
@@ -90,6 +100,7 @@ def register(
         found = layouts[name] = layout.of_table(
             table, list(schemas.items()), functools.partial(_footer, table, links)
         )
+        drift.warn_of_parquet(table, schemas, read)
         absent = {
             column: f"grid_unfit_{index}_{at}_"
             for at, column in enumerate(found.schema.names)
@@ -106,15 +117,38 @@ def register(
     if may_hide_nan:
         configure(session, {"execution.collect_statistics": False})
     huge = {name for name, bound in bounds.items() if bound >= 1 << 63}
-    _add_views(session, tables, query, huge, layouts, marks)
-    return Registered(size, huge)
+    check = Checker(lambda name, column: sample(tables[name], column)).check
+    _add_views(session, tables, query, Registered(size, huge, check), layouts, marks)
+    return Registered(size, huge, check)
+
+
+def sample(table: Table, column: str) -> list[str]:
+    """Return the first values of a column of text in a few files, and their least and greatest.
+
+    A database's table yields none, because `sources/pushdown.py` has checked it before its rows
+    were filtered.
+    """
+    values = [*table.partitions.get(column, ())]
+    for file in (
+        () if values or table.asked else table.files[:: len(table.files) // SAMPLED_FILES_MAX + 1]
+    ):
+        # The sample only serves a warning, so a file that Arrow can't decode must not stop a query.
+        with contextlib.suppress(pa.ArrowException, UnicodeError, OSError), file.open("rb") as data:
+            parquet = pq.ParquetFile(data, buffer_size=SAMPLE_BUFFER_BYTES, pre_buffer=False)
+            if column in (names := [each.path for each in parquet.schema]):
+                batches = parquet.iter_batches(SAMPLED_ROWS, columns=[column], use_threads=False)
+                values += next((batch[0].to_pylist() for batch in batches), [])
+                groups = map(parquet.metadata.row_group, range(parquet.num_row_groups))
+                known = (group.column(names.index(column)).statistics for group in groups)
+                values += [value for each in known if each for value in (each.min, each.max)]
+    return [each for each in dict.fromkeys(values) if isinstance(each, str)]
 
 
 def _add_views(
     session: Any,
     tables: Mapping[str, Table],
     query: str,
-    huge: set[str],
+    found: Registered,
     layouts: dict[str, layout.Layout],
     marks: dict[str, tuple[str, str]],
 ) -> None:
@@ -123,8 +157,8 @@ def _add_views(
     `marks` maps the made-up name of each such column to its table and its real name.
     """
     try:
-        register_views(session, tables, huge)
-        plan = frame_of(session, query, tables, huge) if marks and query else None
+        register_views(session, tables, found.huge, found.check)
+        plan = frame_of(session, query, tables, found.huge) if marks and query else None
         shown = "" if plan is None else plan.optimized_logical_plan().display_indent()
     # DataFusion raises plain `Exception`s.
     except Exception:

@@ -7,7 +7,9 @@ it then calls `catalog.register` to declare the tables and views, and `frame_of`
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Collection, Iterator, Mapping
+import functools
+import re
+from collections.abc import Callable, Collection, Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -50,6 +52,7 @@ FRUGAL = {"optimizer.prefer_hash_join": False, "execution.batch_size": 2048}
 
 They choose sort-merge joins, which can spill to disk, whereas hash joins can't.
 """
+_FILTERED_MERGE_JOIN = r"SortMergeJoinExec: .*, filter="
 ROOMY_BYTES = 512 << 20
 """If the memory pool is at least this large, we use larger record batches, which are faster."""
 DIRECT_KEYS_MAX = 1 << 20
@@ -121,12 +124,19 @@ def explaining(query: str) -> Iterator[None]:
 
 
 def frame_of(
-    session: Any, query: str, tables: Mapping[str, Table], huge: Collection[str] | None = None
+    session: Any,
+    query: str,
+    tables: Mapping[str, Table],
+    huge: Collection[str] | None = None,
+    check: Callable[..., None] | None = None,
+    frugal: bool = False,
 ) -> Any:
     """Translate `query` into DataFusion's dialect, and return it as a `DataFrame`.
 
     The `tables` must have been registered. `huge` names the columns whose sums may overflow, and is
-    None if the frame won't be run. Statements that write data or change the session are rejected.
+    None if the frame won't be run. `check` is passed on to `translate`, and `frugal` says that the
+    session has the low-memory settings. Statements that write data or change the session are
+    rejected.
     """
     from datafusion import SQLOptions
 
@@ -138,7 +148,28 @@ def frame_of(
         return session.sql(sql, options)
 
     shown = [name for name, table in tables.items() if not table.hidden]
-    return plan(translate(query, shown, plan, huge))
+    translated = translate(query, shown, plan, huge, check)
+    if frugal and _breaks_merge_join(plan, translated):
+        configure(session, {"optimizer.prefer_hash_join": True})
+    return plan(translated)
+
+
+def _breaks_merge_join(plan: Callable[[str], Any], query: str) -> bool:
+    """Return whether DataFusion would apply the filter of a sort-merge join to the wrong columns.
+
+    A join's filter is the part of its condition that is no equality. It refers to the columns of
+    the inputs by position, and DataFusion doesn't update it when it moves a projection below the
+    join. That move changes the join's own columns, so we compare those before and after it. A hash
+    join doesn't have this bug.
+    """
+    if not re.search(_FILTERED_MERGE_JOIN, plan(query).execution_plan().display_indent()):
+        return False
+    steps = dict(zip(*plan(f"EXPLAIN VERBOSE {query}").to_pydict().values(), strict=True))
+    before, after = (
+        sorted(re.findall(rf"{_FILTERED_MERGE_JOIN}.*, schema=(.*)", steps[step].replace(";N", "")))
+        for step in ("initial_physical_plan_with_schema", "physical_plan_with_schema")
+    )
+    return before != after
 
 
 def schema_of(session: Any, frame: Any) -> Any:
@@ -150,7 +181,10 @@ def schema_of(session: Any, frame: Any) -> Any:
 
 
 def register_views(
-    session: Any, tables: Mapping[str, Table], huge: Collection[str] | None = None
+    session: Any,
+    tables: Mapping[str, Table],
+    huge: Collection[str] | None = None,
+    check: Callable[..., None] | None = None,
 ) -> None:
     """Register the views among `tables`. All other tables must already be registered.
 
@@ -175,7 +209,13 @@ def register_views(
         show(scope)
         try:
             with explaining(query):
-                frames[name] = frame_of(session, query, dict.fromkeys(scope, Table(())), huge)
+                frames[name] = frame_of(
+                    session,
+                    query,
+                    dict.fromkeys(scope, Table(())),
+                    huge,
+                    check and functools.partial(check, view=name, scope=scope),
+                )
         except SqlError as error:
             raise SqlError(f"in the view {name.removeprefix('view ')}: {error}") from None
     show({name: name for name, table in tables.items() if not table.hidden})

@@ -9,6 +9,7 @@ than a millisecond, and each distinct question is asked once.
 
 from __future__ import annotations
 
+import contextlib
 import functools
 from collections.abc import Callable
 from typing import Any
@@ -104,17 +105,36 @@ def _probed(root: exp.Expr) -> Any:
 @functools.lru_cache(ANSWERS_KEPT_MAX)
 def _planned(query: str, kinds: tuple[Any, ...]) -> Any:
     """Return the type of the first column of `query`, whose table "probe" has these types."""
-    session = _session()
-    columns = {f"c{at}": pa.nulls(0, kind) for at, kind in enumerate(kinds or [pa.null()])}
-    session.deregister_table("probe")
-    session.register_record_batches("probe", [[pa.record_batch(columns)]])
+    columns = [pa.nulls(0, kind) for kind in kinds or [pa.null()]]
     try:
         # Only the optimized plan has the final types. Before that, a CASE or a UNION is said to
         # have the type of its first branch.
-        plan = session.sql(query).optimized_logical_plan()
-        return session.create_dataframe_from_logical_plan(plan).schema().types[0]
+        plan = _probe(query, columns).optimized_logical_plan()
+        return _session().create_dataframe_from_logical_plan(plan).schema().types[0]
     except Exception:
         return None
+
+
+def _probe(query: str, columns: list[Any]) -> Any:
+    """Return the `DataFrame` of `query`, whose table "probe" has `columns` as c0, c1 and so on."""
+    rows = pa.record_batch({f"c{at}": column for at, column in enumerate(columns)})
+    _session().deregister_table("probe")
+    _session().register_record_batches("probe", [[rows]])
+    return _session().sql(query)
+
+
+def evaluated(node: exp.Expr, texts: list[str]) -> list[str]:
+    """Return the values of the expression `node` if its only column has the values `texts`.
+
+    The result is empty if the expression can't be computed from those alone.
+    """
+    text = write(node.transform(lambda n: exp.column("c0") if isinstance(n, exp.Column) else n))
+    with contextlib.suppress(Exception):
+        rows = _probe(
+            f"SELECT CAST({text} AS TEXT) AS v FROM probe", [pa.array(texts, pa.string())]
+        )
+        return [*filter(None, rows.to_pydict()["v"])]
+    return []
 
 
 @functools.cache

@@ -29,13 +29,18 @@ from grid.data.sql.language.syntax import rewritten
 
 
 def translate(
-    text: str, tables: Collection[str], plan: Callable[[str], Any], huge: Collection[str] | None
+    text: str,
+    tables: Collection[str],
+    plan: Callable[[str], Any],
+    huge: Collection[str] | None,
+    check: Callable[..., None] | None = None,
 ) -> str:
     """Return the query `text` in DataFusion's dialect, or unchanged if sqlglot can't parse it.
 
     `tables` has the names of the tables that the query may use, and `plan` returns the `DataFrame`
-    for a SQL text that uses them. `huge` names the columns whose sums may exceed 64 bits. Raises
-    SqlError if a name is unknown, or if DataFusion would answer the query wrongly.
+    for a SQL text that uses them. `huge` names the columns whose sums may exceed 64 bits. `check`
+    is called with the translated tree and the columns of each table. Raises SqlError if a name is
+    unknown, or if DataFusion would answer the query wrongly.
     """
     statement = parsing.parse(text)
     if statement is None and [each.text.lower() for each in parsing.tokens(text)[:2]] == [
@@ -48,8 +53,11 @@ def translate(
     try:
         with parsing.deep_recursion():
             tree = rewritten(statement.tree.copy(), text)
-            Resolver(text, tables, plan).query(tree, None, ())
+            (resolver := Resolver(text, tables, plan)).query(tree, None, ())
             outer_joins.rename_namesakes(tree)
-            return statement.prefix + write(rules.applied(tree, rules.Context(text, huge)))
+            tree = rules.applied(tree, rules.Context(text, huge))
+            if check:
+                check(tree, resolver.tables)
+            return statement.prefix + write(tree)
     except UnsupportedError as error:
         raise SqlError(f"the query uses syntax that is not supported: {error}") from None

@@ -80,7 +80,7 @@ def _gather(query: str, given: Mapping[str, Any], read: bool) -> dict[str, Table
         if isinstance(found, Postgres | Sqlite):
             found = replace(found, used=text.columns(within) or None)
         if not isinstance(found, Table):
-            asked[key] = _call(databases.describe_table, found, tags=_tags(found))
+            asked[key] = _call(databases.describe_table, found, tags=pushdown.tags_of(found))
             found = asked[key].empty
         # `part()` makes a file lazy, so that a task downloads only the bytes that it reads.
         tables[key] = replace(
@@ -107,7 +107,7 @@ def _gather(query: str, given: Mapping[str, Any], read: bool) -> dict[str, Table
         tags = local.tags_of(files_of(tables))
         statements = _call(pushdown.plan_reads, query, tables, asked, tags=tags)
         reads = {
-            key: grid.options(pure=False, tags=_tags(asked[key].database)).submit(
+            key: grid.options(pure=False, tags=pushdown.tags_of(asked[key].database)).submit(
                 databases.read_table, asked[key].database, each
             )
             for key, each in statements.items()
@@ -142,10 +142,6 @@ def _call(task: Callable[..., T], *args: Any, tags: tuple[str, ...] = ()) -> T:
     from starting a second copy of a slow task.
     """
     return grid.options(pure=False, tags=tags).submit(task, *args).result()
-
-
-def _tags(database: databases.Database) -> tuple[str, ...]:
-    return database.tags() if isinstance(database, Postgres) else ()
 
 
 def read_views(names: list[str]) -> dict[str, views.View]:

@@ -21,10 +21,12 @@ from dataclasses import dataclass
 from decimal import Decimal
 from typing import Any
 
+import grid
 from grid.data.sql import text
 from grid.data.sql.arrow import pa
 from grid.data.sql.engine import catalog, local, session
-from grid.data.sql.sources.databases import Described, Statement, warn
+from grid.data.sql.sources.databases import Database, Described, Statement, read_table, warn
+from grid.data.sql.sources.postgres import Postgres
 from grid.data.sql.table import Table, files_of, queries_of
 
 CLOCKS = frozenset({"now", "today", "current_date", "current_time", "current_timestamp"})
@@ -45,6 +47,9 @@ def plan_reads(
     A table that the optimized query never reads gets no statement. Raises SqlError if the query is
     invalid.
     """
+    from grid.data.sql.language.text_comparisons import Checker
+
+    check = Checker(lambda key, name: _sample(asked[key], name) if key in asked else []).check
     with local.scratch() as folder, session.explaining(query):
         context = session.open_session(folder, session.SPLIT)
         marks = {key: f"grid_database_{number}" for number, key in enumerate(asked)}
@@ -59,8 +64,8 @@ def plan_reads(
         }
         paths = local.footers(files_of(others), folder)
         catalog.register(context, others, paths, folder)
-        session.register_views(context, tables)
-        plan = session.frame_of(context, query, tables).optimized_logical_plan()
+        session.register_views(context, tables, check=check)
+        plan = session.frame_of(context, query, tables, check=check).optimized_logical_plan()
         queries = queries_of(query, tables)
         has_clock = any(CLOCKS & text.names(each) for each in queries)
         _warn_of_text_order(plan.display_indent(), asked)
@@ -74,6 +79,21 @@ def plan_reads(
                     scans if len(scans) == count else []
                 )
         return statements
+
+
+def tags_of(database: Database) -> tuple[str, ...]:
+    """Return the tags that a peer needs in order to read `database`."""
+    return database.tags() if isinstance(database, Postgres) else ()
+
+
+def _sample(table: Described, name: str) -> list[str]:
+    """Fetch the first values of a column of text, whichever rows the query's filters accept."""
+    column = table.columns[name]
+    sql = f"SELECT {column.selected} FROM {table.name} LIMIT {catalog.SAMPLED_ROWS}"
+    read = grid.options(pure=False, tags=tags_of(table.database)).submit(
+        read_table, table.database, Statement(sql, pa.schema({name: column.kind}))
+    )
+    return catalog.sample(Table(read.result()), name)
 
 
 def _warn_of_text_order(plan: str, asked: Mapping[str, Described]) -> None:
