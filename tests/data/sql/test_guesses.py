@@ -9,7 +9,7 @@ import pytest
 
 import grid
 from grid.data.sql import convert, readers
-from grid.data.sql.reading import twins
+from grid.data.sql.reading import columns
 from tests.data.sql.test_csv import read
 from tests.data.sql.test_tables import rows, write
 
@@ -94,7 +94,7 @@ def test_option_that_a_warning_names_decides(files: str, options: Any, last: Any
 
 
 def test_equal_numbers_are_found_beyond_the_sample(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(twins, "SAMPLE_CELLS_MAX", 2)
+    monkeypatch.setattr(columns, "RETURNED_CELLS_MAX", 2)
     monkeypatch.setattr(readers, "BLOCK_BYTES", 20)
     assert "'3.1' and '3.10'" in read(column("1.1 2.1 3.1 4.1 5.1 6.1 7.1 8.1 3.10"))[1]
 
@@ -106,3 +106,27 @@ def test_equal_numbers_are_no_matter_for_arithmetic(capsys: pytest.CaptureFixtur
     for query in ("count(DISTINCT v) FROM a", "DISTINCT * FROM a", "1 FROM a JOIN a b USING (v)"):
         grid.sql(f"SELECT {query}", a="a.csv")
         assert "'2.5' and '2.50'" in capsys.readouterr().err, query
+
+
+@pytest.mark.parametrize(
+    ("folders", "use", "warning"),
+    [
+        ("0.5 2.5 10.0", "max(p)", "try_cast(p AS DOUBLE)"),
+        ("1e-3 0.01 auto", "min(p)", "such as p=0.01"),
+        ("9%3A30 10%3A00", "max(p)", "try_cast(p AS TIME)"),
+        ("2024-01-05T09%3A30", "max(p)", "try_cast(p AS TIMESTAMP)"),
+        ("01 1 2", "count(DISTINCT p)", "p=01 and p=1"),
+        ("0.5 10.0", "max(try_cast(p AS DOUBLE)), count(DISTINCT p)", ""),
+        ("01234 12345", "max(p)", ""),
+        ("2024-01 2024-02", "max(p)", ""),
+        ("01 12 NULL", "max(p)", ""),
+    ],
+)
+def test_folder_names_that_sort_or_count_otherwise_are_told(
+    folders: str, use: str, warning: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    for at, name in enumerate(folders.split()):
+        write(f"d/p={name}/a.csv", column(str(at)))
+    grid.sql(f"SELECT {use} FROM 'd'")
+    said = capsys.readouterr().err
+    assert warning in said if warning else not said

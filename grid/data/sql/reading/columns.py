@@ -38,9 +38,11 @@ from grid.data.sql.reading.options import arrow_type
 SAMPLED_CELLS = 32
 """The number of a block's cells that tell whether a column of text is mostly numbers or dates."""
 CELLS_MAX = 50_000
-"""The number of a column's distinct cells at which `twins.py` stops gathering. Codes rarely have
-more values, and hashing all the cells of a key or a measurement would slow down every conversion.
+"""The number of a column's distinct cells at which the search for merged numbers stops. Few codes
+have more, and hashing all the cells of a key or a measurement would slow down every conversion.
 """
+RETURNED_CELLS_MAX = 2_000
+"""The number of a column's distinct cells that a task returns, which take about 20 kB."""
 PADDING_ROWS = 10_000
 """The number of rows in which each task searches a column of text for invisible characters."""
 _INVISIBLE = r"^\s|\s$|\x{a0}|[\x{300}-\x{36f}]"
@@ -173,7 +175,10 @@ class Evidence:
     by_chunk: tuple[Evidence, ...] = ()
     """The evidence of each chunk of a share by itself. Adding evidence drops it."""
     cells: tuple[str, ...] = ()
-    """The distinct numbers that tasks have sampled for `twins.py`, as they are spelled."""
+    """A sample of each task's distinct numbers as they are spelled, for `notations.merged`.
+
+    A task compares more cells than it returns, and begins its sample with any pair that it found.
+    """
 
     def __add__(self, other: Evidence) -> Evidence:
         kinds, has_huge = self.kinds, self.has_huge or other.has_huge
@@ -329,7 +334,7 @@ def examined(
     known = known if known.is_text else replace(known, is_text=True)
     if known.kinds == {} or values.null_count == len(values):
         return known, {}
-    if (texts := trimmed(values, rules)).null_count == len(texts):
+    if (texts := _trimmed(values, rules)).null_count == len(texts):
         return known + Evidence(has_markers=True), {}
     has_unquoted = column.metadata[b"guess"] != b"times" or rules.kind is not None
     if column.metadata[b"guess"] == b"floats":
@@ -378,6 +383,12 @@ def examined(
     return evidence, found
 
 
+def sampled(cells: Any, known: Evidence, rules: Rules) -> tuple[str, ...]:
+    """Return `Evidence.cells` for a task that has seen the distinct `cells` of a column."""
+    texts, (kind, notation) = _trimmed(cells, rules).drop_null(), known.reading(rules)
+    return (*notations.merged(texts, notation, kind), *texts[:RETURNED_CELLS_MAX].to_pylist())
+
+
 def _with_sample(evidence: Evidence, known: Evidence, texts: Any) -> Evidence:
     """Add what a sample of `texts` looks like. `known` is the evidence of the earlier blocks."""
     present = texts.drop_null()
@@ -424,7 +435,7 @@ def typed(values: Any, reading: Reading, rules: Rules, found: Mapping[Notation, 
         return values
     if (known := found.get(reading.notation)) is not None and known.type == reading.kind:
         return known
-    if (texts := trimmed(values, rules)).null_count == len(texts):
+    if (texts := _trimmed(values, rules)).null_count == len(texts):
         return pa.nulls(len(texts), reading.kind)
     if not (parsed := notations.parsed(texts, [reading.notation], reading.kind)):
         raise SqlError(
@@ -434,15 +445,15 @@ def typed(values: Any, reading: Reading, rules: Rules, found: Mapping[Notation, 
     return parsed[reading.notation]
 
 
-def trimmed(texts: Any, rules: Rules) -> Any:
+def _trimmed(texts: Any, rules: Rules) -> Any:
     """Strip whitespace from the values, and replace the markers of missing values with null."""
     if isinstance(texts, pa.ChunkedArray):
         texts = texts.chunk(0) if texts.num_chunks == 1 else texts.combine_chunks()
     # Most columns have neither, and searching their bytes shows that many times faster.
     data = bytes(texts.buffers()[2] or b"")
-    bare = pc.ascii_trim_whitespace(texts) if any(c in data for c in b" \t\n\v\f\r") else texts
+    trimmed = pc.ascii_trim_whitespace(texts) if any(c in data for c in b" \t\n\v\f\r") else texts
     has_initials = any(marker.encode()[0] in data for marker in rules.missing if marker)
-    if not has_initials and pc.min(pc.binary_length(bare)).as_py():
-        return bare
-    is_missing = pc.is_in(bare, pa.array(rules.missing))
-    return pc.if_else(is_missing, None, bare) if is_missing.true_count else bare
+    if not has_initials and pc.min(pc.binary_length(trimmed)).as_py():
+        return trimmed
+    is_missing = pc.is_in(trimmed, pa.array(rules.missing))
+    return pc.if_else(is_missing, None, trimmed) if is_missing.true_count else trimmed

@@ -14,7 +14,7 @@ from typing import Any
 from grid.data.sql.arrow import pa
 from grid.data.sql.errors import SqlError
 from grid.data.sql.readers import Note
-from grid.data.sql.reading import columns, notations, times, twins
+from grid.data.sql.reading import columns, notations, times
 from grid.data.sql.reading.columns import Cell, Evidence, Reading, Rules
 from grid.data.sql.reading.csv_text import shown
 from grid.data.sql.reading.notations import COMMA, EITHER, ORDERS, PLAIN, POINT, Calendar, Digits
@@ -71,8 +71,7 @@ def explained(
                 (_doubt(column, each, reading, function, *signs) for each in (*own, known)),
             )
             remarks += [Remark(next(filter(None, doubts), ""), "used", column)]
-            if pair := twins.find(pa.array(known.cells, pa.string()), reading, rules[column]):
-                remarks.append(Remark(_merged(column, name, pair, function), "identified", column))
+            remarks += _merged(column, name, known, reading, function)
         elif rules[column].is_used_as_text and (why := _kept(column, known, function)):
             why_text[column] = why
             remarks.append(Remark(why, "unparsed", column))
@@ -154,11 +153,17 @@ def _alone(
     return ""
 
 
-def _merged(column: str, table: str, pair: tuple[str, ...], function: str) -> str:
-    return (
-        f"in the column {column} of {table}, '{pair[0]}' and '{pair[1]}' are read as the same "
-        f"number. {_keep(column, function)}, and otherwise the type DOUBLE"
-    )
+def _merged(
+    column: str, table: str, known: Evidence, reading: Reading, function: str
+) -> Iterator[Remark]:
+    """Yield a warning if `reading` makes one number of distinct cells."""
+    if pair := notations.merged(pa.array(known.cells, pa.string()), reading.notation, reading.kind):
+        yield Remark(
+            f"in the column {column} of {table}, '{pair[0]}' and '{pair[1]}' are read as the same "
+            f"number. {_keep(column, function)}, and otherwise the type {sql_type(reading.kind)}",
+            "identified",
+            column,
+        )
 
 
 def _keep(column: str, function: str) -> str:

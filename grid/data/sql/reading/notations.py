@@ -131,6 +131,25 @@ def parsed(texts: Any, notations: Iterable[Notation], kind: Any = None) -> dict[
     return found
 
 
+def merged(texts: Any, notation: Notation, kind: Any) -> tuple[str, ...]:
+    """Return two of `texts` that become the same number, such as 250.1 and 250.10, or else nothing.
+
+    No single value shows that, since `2.50` and `1e-05` are usual in clean files. An integer that a
+    float rounds is returned with the integer that it becomes. `texts` must have no nulls.
+    """
+    if not len(texts := pc.unique(texts)) or kind not in (pa.int64(), pa.float64()):
+        return ()
+    values = parsed(texts, [notation], kind).get(notation, texts)
+    if len(pc.unique(values)) < len(texts):
+        first: dict[str, str] = {}
+        for text, value in zip(texts.to_pylist(), map(repr, values.to_pylist()), strict=True):
+            if first.setdefault(value, text) != text and value != "nan":
+                return first[value], text
+    long = texts.filter(pc.match_substring_regex(texts, r"^[-+]?\d{16,19}$")).to_pylist()
+    rounded = (each for each in long if kind == pa.float64() and float(each) != int(each))
+    return next(((each, f"{float(each):.0f}") for each in rounded), ())
+
+
 def resembles_value(text: str) -> bool:
     """Return whether a person would take `text` for a number, an amount, a date or a time."""
     return bool(_AMOUNT.fullmatch(text) or times.resembles(text))

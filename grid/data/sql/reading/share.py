@@ -15,7 +15,7 @@ from grid.data.sql.engine import local
 from grid.data.sql.errors import SqlError
 from grid.data.sql.files import drift
 from grid.data.sql.readers import Chunk, Note
-from grid.data.sql.reading import blocks, columns, schemas, twins
+from grid.data.sql.reading import blocks, columns, schemas
 from grid.data.sql.reading.columns import Evidence, Reading
 from grid.data.sql.reading.options import OF_871222D
 
@@ -139,25 +139,27 @@ class _Reader:
 
     def outcome(self) -> dict[str, Evidence]:
         """Return the evidence of all blocks, with that of each chunk and a sample of the cells."""
-        outcome, chunks, nothing = {}, range(len(self._chunks)), Evidence()
-        for name, known in self.evidence.items():
-            rules, cells = self._rules(name), self._cells.get(name)
-            outcome[name] = replace(
+        chunks, nothing = range(len(self._chunks)), Evidence()
+        return {
+            name: replace(
                 known,
                 by_chunk=tuple(self._own.get((name, at), nothing) for at in chunks),
-                cells=() if cells is None else twins.sample(cells, known.reading(rules), rules),
+                cells=columns.sampled(self._cells[name], known, self._rules(name))
+                if name in self._cells
+                else (),
             )
-        return outcome
+            for name, known in self.evidence.items()
+        }
 
     def _review(self, run: list[_Block]) -> None:
         """Gather what the evidence of the whole share hides about blocks that it includes."""
         rows, numbers = pa.concat_tables(block.rows for block in run), (pa.int64(), pa.float64())
         for at, (name, field) in enumerate(zip(self._names(rows), rows.schema, strict=True)):
             known = self.evidence.get(name) or Evidence()
-            if columns.is_guessed(field) and any(
-                k in numbers for k in (known.kinds or {}).values()
-            ):
-                self._cells[name] = twins.gathered(self._cells.get(name), rows.column(at))
+            cells = self._cells.get(name, pa.array([], pa.string()))
+            has_numbers = any(kind in numbers for kind in (known.kinds or {}).values())
+            if has_numbers and columns.is_guessed(field) and len(cells) < columns.CELLS_MAX:
+                self._cells[name] = pa.chunked_array([cells, *rows.column(at).chunks]).unique()
             for block, file, row, chunk in run if known.is_regional else ():
                 # As long as only the first chunk was read, its evidence is that of the share.
                 own = self._own.get((name, chunk), Evidence()) if run[-1].chunk else known
