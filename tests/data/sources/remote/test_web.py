@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import base64
+import contextlib
 import gzip
 import ssl
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -251,3 +253,30 @@ def test_keys_in_the_endpoint_variable_are_not_submitted(monkeypatch: pytest.Mon
     monkeypatch.setenv(name, value)
     with pytest.raises(grid.SqlError, match="grid secret NAME"):
         urls.split("s3://lake/a.csv")
+
+
+@pytest.mark.parametrize(
+    ("header", "pauses", "error"),
+    [
+        ("10", [10, 10], ""),
+        ("Sun, 06 Nov 1994 08:50:07 GMT", [30, 30], ""),
+        ("Sunday, 06-Nov-94 08:50:07 GMT", [30, 30], ""),
+        ("Sun Nov  6 08:50:07 1994", [30, 30], ""),
+        ("Sun, 06 Nov 1994 08:00:00 GMT", [], ""),
+        ("soon", [], ""),
+        ("-5", [], ""),
+        ("3600", [], "429 Too Many Requests and asks for a pause of 3600 seconds"),
+        ("100", [100], "at most 120 seconds in total"),
+    ],
+)
+def test_retry_after_is_obeyed_up_to_a_limit(
+    server: Server, monkeypatch: pytest.MonkeyPatch, header: str, pauses: list[int], error: str
+) -> None:
+    Path("a.csv").write_bytes(CSV)
+    slept: list[float] = []
+    monkeypatch.setattr(web, "time", SimpleNamespace(sleep=slept.append))
+    busy = 429, {"Retry-After": header, "Date": "Sun, 06 Nov 1994 08:49:37 GMT"}, b""
+    server.alter = lambda path, answer: busy if len(server.requests) <= 2 else answer
+    with pytest.raises(grid.SqlError, match=error) if error else contextlib.nullcontext():
+        assert everything(f"{server.url}/a.csv") == CITIES
+    assert [pause for pause in slept if pause >= 1] == pauses

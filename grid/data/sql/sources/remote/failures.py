@@ -10,6 +10,8 @@ RETRIES_MAX = 5
 """The number of times that a request is repeated after a server's error or a lost connection."""
 PAUSE_S = 0.2
 """The pause before the first retry. Each later pause is up to twice as long as the one before."""
+RETRY_AFTER_MAX_S = 120
+"""The longest that one request waits in total because a web server has sent `Retry-After`."""
 SILENCE_S = 30
 """The time after which a server that sends nothing counts as lost."""
 CHUNK_BYTES = 1 << 20

@@ -11,6 +11,8 @@ the URL that the user wrote.
 from __future__ import annotations
 
 import base64
+import calendar
+import email.utils
 import functools
 import http.client
 import posixpath
@@ -124,10 +126,13 @@ def _copy(url: str, response: Any, out: IO[bytes]) -> int:
 def _get(place: Place, url: str, span: str, use: Callable[[Any], T]) -> T:
     """Request the bytes `span` of `url`, or all if it is empty, and return `use(response)`.
 
-    Both steps are repeated after a passing failure. Raises SqlError.
+    Both steps are repeated after a passing failure, but no sooner than the server asks. Raises
+    SqlError.
     """
+    asked_s = waited_s = 0.0
     for attempt in range(failures.RETRIES_MAX + 1):
-        time.sleep(failures.PAUSE_S * (2**attempt // 2))
+        time.sleep(max(asked_s, failures.PAUSE_S * (2**attempt // 2)))
+        asked_s, waited_s = 0.0, waited_s + asked_s
         try:
             with _opener().open(_request(place, url, span), timeout=failures.SILENCE_S) as response:
                 return use(response)
@@ -141,6 +146,13 @@ def _get(place: Place, url: str, span: str, use: Callable[[Any], T]) -> T:
             why = f"the server answered {error.code} {http.client.responses.get(error.code, '')}"
             if error.code not in (416, *_PASSING):
                 raise _refusal(place, url, error.code, why) from None
+            asked_s = _retry_after_s(error.headers)
+            if waited_s + asked_s > failures.RETRY_AFTER_MAX_S:
+                why += (
+                    f" and asks for a pause of {asked_s:.0f} seconds, but a request waits at most "
+                    f"{failures.RETRY_AFTER_MAX_S} seconds in total. Run the query again later"
+                )
+                break
         except (
             urllib.error.URLError,
             http.client.HTTPException,
@@ -152,6 +164,23 @@ def _get(place: Place, url: str, span: str, use: Callable[[Any], T]) -> T:
             if isinstance(getattr(error, "reason", None), ssl.SSLCertVerificationError):
                 break
     raise SqlError(f"can't read {url}: {why}")
+
+
+def _retry_after_s(headers: Any) -> float:
+    """Return the pause that `Retry-After` asks for, or 0 if that header is absent or invalid."""
+    text = headers.get("Retry-After", "").strip()
+    if re.fullmatch(r"[0-9]+(\.[0-9]+)?", text):
+        return float(text)
+    # A date refers to the server's clock, which may differ from ours.
+    return max(0.0, _time_s(text) - (_time_s(headers.get("Date", "")) or time.time()))
+
+
+def _time_s(text: str) -> float:
+    """Return the Unix time of an HTTP date, or 0 if it is invalid."""
+    try:
+        return calendar.timegm(email.utils.parsedate_to_datetime(text).utctimetuple())
+    except (ValueError, OverflowError):
+        return 0.0
 
 
 def _refusal(place: Place, url: str, status: int, why: str) -> SqlError:
