@@ -30,6 +30,7 @@ from pathlib import Path
 from typing import BinaryIO, Final
 
 from grid.ipc import umask
+from grid.packing import databases
 from grid.platform.files import drop_acl
 
 STARTUP_NAMES = re.compile(
@@ -234,6 +235,7 @@ class Destination:
     def _write(
         self, path: str, mode: int, time_ns: int, bodies: Iterable[bytes], staged: str | None
     ) -> None:
+        databases.checkpoint(path)
         replaces = os.path.isfile(path) and not os.path.islink(path)
         temporary = os.path.join(os.path.dirname(path), self._temporary)
         descriptor = os.open(

@@ -15,7 +15,8 @@ the command's own process. For a process that calls `grid.connect()`, such as a 
 - `auto_files.py` turns those strings into the files to send.
 - `libraries.py` finds the shared libraries that compiled files need.
 - `inputs.py` finds the files that the user named with `--file`.
-- `staging.py` copies them into packs, whose borders `borders.py` chooses.
+- `databases.py` makes consistent copies of the SQLite databases among a job's files.
+- `staging.py` copies the input files into packs, whose borders `borders.py` chooses.
 - `hash_cache.py` remembers the hashes of files, so that unchanged ones are not read again.
 - `models/` downloads the models that the user named with `--file hf://ORG/MODEL`.
 - `unsent.py` lists the files near the script that are not sent.

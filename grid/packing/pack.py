@@ -28,6 +28,7 @@ from grid.packing import (
     archive,
     auto_files,
     checks,
+    databases,
     implied,
     imports,
     inputs,
@@ -98,6 +99,8 @@ def pack(
     _check_script(text, collector, merged, placed, notes)
 
     snapshot, large = _snapshot(collector, code, placed, notes)
+    copies = databases.Copies([*map(str, snapshot.files), *large, *input_files.values()], staging)
+    large |= copies.into_archive(snapshot)
     needs = job_path.add(snapshot, collector, found, staging) + shipment.needs
     snapshot.hide_header_urls(real, staging)
     snapshot.write(staging / ARCHIVE)
@@ -116,7 +119,7 @@ def pack(
         needs=[features.GPUS] * ("gpus" in merged) + needs,
     )
     if specs or large:
-        files = _by_name(input_files, large, real.parent)
+        files = copies.among_inputs(_by_name(input_files, large, real.parent))
         add_inputs(submission, files, staging, recipient)
     return submission
 

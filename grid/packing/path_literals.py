@@ -163,7 +163,7 @@ def join(left: str, right: str) -> str:
 def _paths_of_table(place: str) -> list[str]:
     """Return the paths that `grid.sql` reads for the table at `place`.
 
-    For a SQLite database, these include its write-ahead log. If `place` names one version of a
+    For a table in a SQLite database, that is the database. If `place` names one version of a
     Delta or Iceberg table, the table's whole folder is returned.
     """
     if found := re.fullmatch(
@@ -172,7 +172,7 @@ def _paths_of_table(place: str) -> list[str]:
         file = found[1] or found[2]
         # Data warehouses have folders with names such as sales.db/, which are not SQLite files.
         if not os.path.isdir(file):
-            return [file, file + "-wal"]
+            return [file]
     return [
         re.sub(r"(/metadata/[^/]*\.metadata\.json)?(\?(version|snapshot|as_of)=.*)?$", "", place)
     ]

@@ -32,7 +32,7 @@ from blake3 import blake3
 from grid.ipc.errors import PackError
 from grid.ipc.patterns import MODELS, PACK_BYTES
 from grid.ipc.phrases import format_size
-from grid.packing import borders
+from grid.packing import borders, databases
 from grid.packing.archive import refuse_key
 from grid.packing.hash_cache import FileState, HashCache
 from grid.packing.submission import Submission
@@ -133,8 +133,13 @@ def _total(packs: list[_Pack]) -> int:
 
 
 def _is_users(file: _File, generated: str) -> bool:
-    """Return whether a file is the user's own, and not a model's or one below `generated`."""
-    return not file.name.startswith(MODELS) and not file.path.startswith(generated)
+    """Return whether a file is the user's own, and not a model's or one below `generated`.
+
+    The copy of a database counts as the user's, because it has the original's mode and time.
+    """
+    if file.path.startswith(generated):
+        return file.path.startswith(f"{generated}{databases.FOLDER}/")
+    return not file.name.startswith(MODELS)
 
 
 def _group(found: Mapping[str, str], generated: str) -> Iterator[list[_File]]:

@@ -29,7 +29,7 @@ from grid.api.commands import plan
 from grid.ipc import patterns, script_header
 from grid.ipc.errors import PackError
 from grid.ipc.phrases import format_size
-from grid.packing import archive, auto_files, borders, checks, imports, inputs, job_path
+from grid.packing import archive, auto_files, borders, checks, databases, imports, inputs, job_path
 from grid.packing.auto_files import FileCollector
 from grid.packing.commands import placeholders, programs
 from grid.packing.commands.placeholders import PLACEHOLDER, Template
@@ -99,12 +99,18 @@ def pack_command(
         notes.append(f"sent with the job: stdin ({format_size(size)})")
     retries, timeout_s = merged.get("retries") or 0, merged.get("task-timeout") or 0.0
     settings = plan.Settings(bool(template), bool(stdin), retries, timeout_s)
-    calls = _calls(program, template, items or (), own, copied)
+    calls = [*_calls(program, template, items or (), own, copied)]
+    copies = databases.Copies([*archived, *linked, *map(os.path.abspath, own.files)], staging)
+    if copies.superseded:
+        for call in calls:
+            for path in [each for each in call.files if os.path.abspath(each) in copies.superseded]:
+                del call.files[path]
     lines = [f"{json.dumps(line)}\n" for line in chain([settings], calls)]
     borders.write_aligned(staging / "plan", lines, lines)
     own.report([*collector.hidden], program.words[1:])
 
     snapshot = _snapshot(collector, found, own, archived)
+    linked += copies.into_archive(snapshot)
     (staging / "script").write_text(SOURCE)
     snapshot.substitutes[SCRIPT] = staging / "script"
     if program.file in archived and (runnable := _runnable_copy(program, staging, notes)):
@@ -126,7 +132,7 @@ def pack_command(
         lay_out=True,
         needs=[features.COMMANDS, *needs, *shipment.needs],
     )
-    add_inputs(submission, names, staging, recipient)
+    add_inputs(submission, copies.among_inputs(names), staging, recipient)
     return submission
 
 
