@@ -286,7 +286,7 @@ def _pack_error(error: BaseException, inline_bytes_max: int) -> wire.Parcel:
     trace = error.__traceback__
     while trace is not None and trace.tb_frame.f_globals is globals():
         trace = trace.tb_next
-    error.__traceback__ = trace
+    BaseException.with_traceback(error, trace)
     lines = traceback.format_exception(error)
     text = "".join(lines)[-TRACEBACK_CHARS_MAX:]
     about = "raised", type(error).__qualname__, lines[-1].partition(": ")[2][:1000].strip(), text

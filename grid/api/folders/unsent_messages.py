@@ -75,7 +75,8 @@ def explain(error: BaseException, setup: wire.Setup) -> None:
             # same words.
             what = re.split(" on peer |; if|(?<=^the sandbox)", note)[0]
             if note and not any(each.startswith(what) for each in notes):
-                found.add_note(note)
+                # `add_note` fails on a frozen exception.
+                vars(found)["__notes__"] = [*getattr(found, "__notes__", ()), note]
 
 
 def _chain(error: BaseException | None) -> Iterator[BaseException]:

@@ -16,10 +16,12 @@ Loading a pickle never modifies a class in the process that defined the class.
 
 from __future__ import annotations
 
+import contextlib
 import copyreg
 import hashlib
 import pickle
 import threading
+import types
 import weakref
 from collections.abc import Mapping
 from typing import Any
@@ -118,9 +120,47 @@ def find_class(identity: str, make: Any, arguments: tuple[Any, ...], name: str =
     `name` is the class's name in the `__main__` module, or "" if it has none there.
     """
     known = cloudpickle._DYNAMIC_CLASS_TRACKER_BY_ID.get(identity)
-    found = make(*arguments) if known is None else known
+    found = _create(make, arguments) if known is None else known
     main_module.define_class(name, found, known is not None)
     return found
+
+
+def _create(make: Any, arguments: tuple[Any, ...]) -> Any:
+    """Create an empty class, without repeating the script's hooks for new classes.
+
+    The hooks are `__init_subclass__` and the constructor of a metaclass. They ran when the script
+    defined the class, and their effects on the script's objects are in the pickle. Here they would
+    see a class without attributes or keywords, and would enter it into a registry a second time.
+    """
+    if make is not cloudpickle._make_skeleton_class:
+        return make(*arguments)
+    metaclass, _, bases = arguments[:3]
+    places = [(base.__mro__, "__init_subclass__") for base in types.resolve_bases(bases)]
+    places += [(metaclass.__mro__, "__new__"), (metaclass.__mro__, "__init__")]
+    with contextlib.ExitStack() as restore:
+        for owners, name in places:
+            for owner in owners:
+                if _is_done_already(owner, hook := vars(owner).get(name)):
+                    type.__delattr__(owner, name)
+                    restore.callback(type.__setattr__, owner, name, hook)
+        return make(*arguments)
+
+
+def _is_done_already(owner: type, hook: Any) -> bool:
+    """Return whether `hook` belongs to a copied class, and can affect only copied objects.
+
+    A hook that uses anything imported must run again, because it may register the class there.
+    """
+    function = getattr(hook, "__func__", hook)
+    is_copy = owner in cloudpickle._DYNAMIC_CLASS_TRACKER_BY_CLASS and owner not in _own
+    if not is_copy or not isinstance(function, types.FunctionType):
+        return False
+    used = map(function.__globals__.get, cloudpickle._extract_code_globals(function.__code__))
+    return not any(
+        isinstance(each, types.ModuleType)
+        or (callable(each) and getattr(each, "__module__", None) != function.__module__)
+        for each in used
+    )
 
 
 def find_definition(identity: str, make: Any, arguments: tuple[Any, ...]) -> Any:

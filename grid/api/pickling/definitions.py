@@ -29,8 +29,10 @@ from typing import Any
 
 from cloudpickle import cloudpickle
 
+from grid.api.errors import warn
 from grid.api.pickling import main_module, paths
 from grid.api.pickling.main_module import Rest, Script
+from grid.api.pickling.main_module import nested as nested
 from grid.api.pickling.pickler import CloudPickler, cloud_dumps
 
 VALUE_BYTES_MAX = 16 << 10
@@ -69,7 +71,7 @@ class _Snapshot:
             else known._used
         )
         used = self._used
-        looks_names_up = not main_module.LOOKUPS.isdisjoint(used)
+        looks_names_up = not used.isdisjoint({*main_module.LOOKUPS, main_module.SUBCLASSES})
         others = {
             name: value
             for name, value in values.items()
@@ -103,6 +105,10 @@ class _Snapshot:
         )
         definitions, refused, code = self._dumped
         missing.update(refused)
+        for name, why in refused.items() if main_module.SUBCLASSES in used else ():
+            if getattr(values[name], "__base__", object) is not object:
+                loss = f"in tasks, __subclasses__() lacks the class {name}"
+                warn(f"{loss}, which can't be sent: {why}", about=loss)
         rest = Rest(
             imported, _submodules(imported.values(), used), self._pickled, definitions, missing
         )
@@ -267,14 +273,6 @@ def _codes(value: Any, depth: int) -> Iterator[types.CodeType]:
             )
             if part is not None:
                 yield from _codes(part, depth + 1)
-
-
-def nested(code: types.CodeType) -> Iterator[types.CodeType]:
-    """Yield a code object and the code of all functions and classes that are nested in it."""
-    yield code
-    for constant in code.co_consts:
-        if isinstance(constant, types.CodeType):
-            yield from nested(constant)
 
 
 def _names_in(codes: Iterable[types.CodeType]) -> set[str]:

@@ -47,6 +47,7 @@ def dump_function(function: Callable[..., Any], states: States | None = None) ->
 def load_function(data: Buffer) -> Callable[..., Any]:
     """Load a callable without applying its states. Import errors are propagated."""
     pickled = unwrap(data)[1]
+    main_module.prepare_subclasses(pickled)
     try:
         function: Callable[..., Any] = pickle.loads(pickled)
     except Exception as error:

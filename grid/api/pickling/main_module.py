@@ -29,7 +29,7 @@ import sys
 import types
 import typing
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from importlib.machinery import ModuleSpec
 from typing import Any
 
@@ -453,12 +453,22 @@ def state_of(
 
 
 ASKS = b"_looks_names_up"
-"""A marker in the pickle of a function that uses one of the `LOOKUPS`. All globals must be loaded
-before such a function runs.
+"""A marker in the pickle of a function that uses one of the `LOOKUPS` or `SUBCLASSES`. All globals
+must be loaded before such a function runs.
 """
 LOOKUPS = frozenset({"dir", "eval", "exec", "globals", "locals", "vars"})
 """The built-ins through which a function can reach globals that its code doesn't name."""
+SUBCLASSES = "__subclasses__"
+"""The method through which a function can reach classes that its code doesn't name."""
 _WORD = r"[^\W\d]\w*"
+
+
+def nested(code: types.CodeType) -> Iterator[types.CodeType]:
+    """Yield a code object and the code of all functions and classes that are nested in it."""
+    yield code
+    for constant in code.co_consts:
+        if isinstance(constant, types.CodeType):
+            yield from nested(constant)
 
 
 def add_looked_up(function: types.FunctionType, slots: dict[str, Any]) -> None:
@@ -469,7 +479,13 @@ def add_looked_up(function: types.FunctionType, slots: dict[str, Any]) -> None:
     annotations, and the modules that are named in formula strings.
     """
     values, used = function.__globals__, slots["__globals__"]
-    if not LOOKUPS.isdisjoint(cloudpickle._extract_code_globals(function.__code__)):
+    # A helper that lists subclasses is often imported, so its code is not in the pickle.
+    helpers = [each for each in used.values() if type(each) is types.FunctionType]
+    if not LOOKUPS.isdisjoint(cloudpickle._extract_code_globals(function.__code__)) or any(
+        SUBCLASSES in code.co_names
+        for each in (function, *helpers)
+        for code in nested(each.__code__)
+    ):
         slots[ASKS.decode()] = True
     for text in (slots.get("__annotations__") or {}).values():
         if isinstance(text, str):
@@ -482,6 +498,17 @@ def add_looked_up(function: types.FunctionType, slots: dict[str, Any]) -> None:
             for name in re.findall(rf"\b({_WORD})\.\w+\(", text):
                 if isinstance(values.get(name), types.ModuleType):
                     used.setdefault(name, values[name])
+
+
+def prepare_subclasses(pickled: memoryview) -> None:
+    """Create all of the script's classes first, if the function in `pickled` may list subclasses.
+
+    Python lists subclasses in the order of their creation, which must be the script's order. An
+    imported class would list every copy of a subclass, so later functions reuse these copies.
+    """
+    if (module := current()) is not None and re.search(SUBCLASSES.encode(), pickled):
+        module.complete()
+        share_classes()
 
 
 def complete_if_needed() -> None:

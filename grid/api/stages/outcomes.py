@@ -286,7 +286,8 @@ def _exception_of(failure: wire.Failure, body: bytes | bytearray) -> BaseExcepti
     # If the exception has its own chain of causes, we must not overwrite it.
     has_chain = error.__cause__ is not None or error.__context__ is not None
     if traceback not in ("", failure.message) and not has_chain and not error.__suppress_context__:
-        error.__cause__ = RemoteTraceback(traceback)
+        # The exception's own `__setattr__` may forbid every assignment.
+        BaseException.__setattr__(error, "__cause__", RemoteTraceback(traceback))
     return error
 
 
