@@ -116,6 +116,9 @@ OUTPUTS: Final = "outputs"
 even if it is not a replica of the job. See `grid.scheduler.output.output_files`.
 """
 
+WARNINGS: Final = "warnings"
+"""The peer's workers return the warnings of tasks. See `grid.api.settings.warning_hooks`."""
+
 ABILITIES: Final[dict[str, str]] = {
     PREPARE: "prepare a job's packages ahead of a takeover",
     FORGET: "remove a job when its owner types `grid forget`",
@@ -144,6 +147,7 @@ ABILITIES: Final[dict[str, str]] = {
     HISTORY: "keep the log of a job that has made very many calls",
     DETACH: "continue a job without delay when the only other machine is switched off",
     OUTPUTS: "take part in jobs whose large output files stay where they were written",
+    WARNINGS: "pass the warnings of tasks to a script that records or shows them itself",
 }
 """Each feature of this release, with a phrase that completes "this machine can't ..." in messages.
 In a takeover, another machine starts to run a job's script, for example after a crash.

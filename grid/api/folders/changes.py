@@ -72,6 +72,11 @@ holds the file's last bytes, starting at the offset `Version.size - len(data)`. 
 normally 0. It can be higher if the earlier bytes were already sent, or if the file is too large to
 send.
 """
+WARNED: Final = -4
+"""The kind of a nameless change that carries a warning of Python's `warnings` module, as a pickle.
+
+Only a caller that has asked for these gets them (see `grid.api.settings.warning_hooks`).
+"""
 NEW: Final = b"new"
 """The value of `before` in a `DEFERRED` change that stands for an `EDIT` of an absent file."""
 MAP_BYTES: Final = 64 << 10

@@ -22,7 +22,7 @@ from grid.api.folders.layers import written
 from grid.api.pickling import definitions, main_module
 from grid.api.pickling.functions import States, unwrap, wrap
 from grid.api.session.setups import SETUPS
-from grid.api.settings import modules, process
+from grid.api.settings import modules, process, warning_hooks
 from grid.api.settings.prototypes import PROTOTYPES
 
 
@@ -79,6 +79,7 @@ def features(states: States) -> list[str]:
     needed = {
         "compiled": PROTOTYPES.name in states or modules.MODULES.changes_compiled,
         "setup": SETUPS.name in states,
+        "warnings": bool(warning_hooks.read()),
     }
     return [name for name, is_needed in needed.items() if is_needed]
 

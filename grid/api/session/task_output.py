@@ -6,6 +6,7 @@ printed text. This module keeps the text and passes the files on to `grid.api.fo
 identified by a `Key`: the number of the `map` or `submit` call, and the task's index in it.
 
 - The text is written just before the caller gets the result, as if the function had run locally.
+- Warnings that the caller intercepts arrive in the same way, and are shown after the text.
 - The text of unread results is written when the script ends, in the order of the calls.
 - The bytes are written unchanged, unless the caller has replaced `sys.stdout` with an object that
   takes only text.
@@ -21,6 +22,7 @@ from typing import Any
 from grid.api.channel import requests
 from grid.api.folders import changes, folder
 from grid.api.folders.changes import Change, Key
+from grid.api.settings import warning_hooks
 
 shown_live = False
 """True after `grid.connect`. In that mode, `grid.api.session.callers` shows a task's text as soon
@@ -29,7 +31,7 @@ second copy.
 """
 take_own: Callable[[], bytes] = bytes
 """In a worker, a function that removes and returns what the running task has printed so far."""
-_kept: dict[Key, list[Any]] = {}
+_kept: dict[Key, list[Change]] = {}
 
 
 def arrive(found: Sequence[Change], key: Key) -> None:
@@ -37,10 +39,10 @@ def arrive(found: Sequence[Change], key: Key) -> None:
 
     Raises GridError if the files can't be written.
     """
-    texts = [change.data for change in found if not change.name]
+    texts = [change for change in found if not change.name]
     if texts:
-        if not shown_live:
-            _kept.setdefault(key, []).extend(texts)
+        if unseen := [each for each in texts if not shown_live or each.kind == changes.WARNED]:
+            _kept.setdefault(key, []).extend(unseen)
         found = [change for change in found if change.name]
     folder.arrive(found, key)
 
@@ -73,8 +75,8 @@ def holds(key: Key) -> bool:
 def show(key: Key) -> None:
     """Write the printed text of the task `key`. Errors of `sys.stdout` are propagated."""
     if _kept:
-        for text in _kept.pop(key, ()):
-            _write(text)
+        for change in _kept.pop(key, ()):
+            (warning_hooks.show if change.kind == changes.WARNED else _write)(change.data)
 
 
 def show_all() -> None:

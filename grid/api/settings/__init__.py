@@ -8,6 +8,7 @@ therefore sent with each function, and a worker applies them before it runs the 
 - `standard.py` defines `Setting`, and lists the settings of the operating system and of Python.
 - `effects.py` keeps what the functions passed to `grid.setup` have done to these settings.
 - `loggers.py` reads, sends and applies the configuration of `logging`.
+- `warning_hooks.py` passes the warnings of tasks to a caller that intercepts them.
 - `libraries.py` covers the options of numpy, matplotlib and pandas.
 - `switches.py` covers libraries whose setters must not be patched, such as PyTorch and JAX.
 - `threads.py` limits the thread pools of numerical libraries in a worker.

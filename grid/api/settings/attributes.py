@@ -173,6 +173,8 @@ def _read() -> dict[Path, Any]:
         owner = names[name] if name in names else _loaded(imported)
         if (place := _module_of(name, owner)) is not None:
             paths.update(((place[0], place[1] + each), None) for each in _expanded(owner, rest))
+    # This hook must run in the script's process, so `warning_hooks.py` covers it.
+    paths.pop(("warnings", "showwarning"), None)
     found: dict[Path, Any] = {}
     for module, rest in paths:
         # The module or the attribute may not exist yet.

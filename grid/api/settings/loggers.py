@@ -19,6 +19,7 @@ import logging
 import os
 import pickle
 import sys
+import warnings
 from collections.abc import Mapping
 from typing import Any
 
@@ -98,7 +99,8 @@ def pack_logging(value: Logging, _base: Any) -> Logging:
 
 
 def _captures() -> bool:
-    return getattr(logging, "_warnings_showwarning", None) is not None
+    # A script can suspend the capture, as `catch_warnings(record=True)` does.
+    return getattr(warnings.showwarning, "__module__", None) == "logging"
 
 
 def _pack_handler(handler: logging.Handler) -> _Packed | None:

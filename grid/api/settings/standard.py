@@ -33,7 +33,9 @@ from typing import Any, NamedTuple
 
 from grid.api.pickling import paths
 from grid.api.pickling.pickler import cloud_dumps
+from grid.api.settings import warning_hooks
 from grid.api.settings.loggers import apply_logging, pack_logging, read_logging
+from grid.api.settings.warning_hooks import FORWARDED
 from grid.platform import processes
 
 Pack = Callable[[Any, Any], Any]
@@ -91,6 +93,8 @@ def polled_values() -> tuple[Any, ...]:
         _field_size_limit(),
         _DIALECTS,
         warnings.filters,
+        warnings.showwarning,
+        _WARNINGS["_showwarnmsg_impl"],
         _LOGGING["_nameToLevel"],
         _LOGGING["_logRecordFactory"],
         _LOGGING["_warnings_showwarning"],
@@ -100,7 +104,7 @@ def polled_values() -> tuple[Any, ...]:
 # In the grid's own modules, the name `time` refers to a private copy of that module (see
 # `modules.watch`). The copy is never updated, so the time zone is read from the real module.
 _TIME = vars(sys.modules["time"])
-_LOGGING = vars(logging)
+_LOGGING, _WARNINGS = vars(logging), vars(warnings)
 _DIALECTS = vars(_csv)["_dialects"]
 # Keep the original function, because workers patch it to detect changes by tasks.
 _field_size_limit = _csv.field_size_limit
@@ -504,6 +508,15 @@ PYTHON_SETTINGS: dict[str, Setting] = {
         _apply_filters,
         pack=_pack_filters,
         unpack=_unpack_filters,
+        polled=True,
+    ),
+    "warning hooks": Setting(
+        warning_hooks.read,
+        warning_hooks.apply,
+        # Earlier releases reject this setting's name. An empty dictionary is not sent, so the name
+        # appears only if the caller has, or once had, a hook.
+        pack=lambda value, base: bool(value) if value or base in (True, FORWARDED) else {},
+        unpack=lambda packed, _: FORWARDED if packed else False,
         polled=True,
     ),
     "names of levels": Setting(logging.getLevelNamesMapping, _apply_levels, polled=True),

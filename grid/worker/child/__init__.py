@@ -17,6 +17,7 @@ Running tasks in a worker:
 
 - `tasks.py` is the loop over tasks, and `loading.py` unpickles their functions and arguments.
 - `results.py` reports results and failures, and `prints.py` captures output.
+- `task_warnings.py` collects a task's warnings for a caller that intercepts them.
 - `stopwatch.py` times single tasks for the trace, and `argument_text.py` describes their arguments.
 - `checkpoints.py` saves and restores a task's checkpoints, with its files and output.
 - `seeding.py` seeds random number generators.

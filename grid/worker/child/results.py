@@ -287,6 +287,11 @@ class Reporter:
             self._attach(index, [Change("", changes.PRINTED, data=text)])
             return True
 
+    def attach(self, index: int, found: list[Change]) -> None:
+        """Attach changes to the result of task `index`."""
+        with self._lock:
+            self._attach(index, found)
+
     def _attach(self, index: int, files: list[Change]) -> None:
         if files:
             self._files.append((max(index, self._lo), files))

@@ -29,7 +29,7 @@ from grid.api.session import current, task_output
 from grid.api.session.seeds import stage_seed, task_seed
 from grid.api.session.session import Session
 from grid.api.session.setups import SETUPS
-from grid.api.settings import process
+from grid.api.settings import process, warning_hooks
 from grid.ipc import wire
 from grid.ipc.channel import Channel, ChannelClosed
 from grid.worker.child import tidy
@@ -41,6 +41,7 @@ from grid.worker.child.prints import Prints
 from grid.worker.child.results import TINY_MAX, Reporter
 from grid.worker.child.seeding import Seeder
 from grid.worker.child.stopwatch import Stopwatch
+from grid.worker.child.task_warnings import TaskWarnings
 from grid.worker.child.tidy import Tidy
 
 CHECK_INTERVAL_NS: Final = 500_000
@@ -100,6 +101,10 @@ class TaskLoop:
         )
         self.prints.install()
         task_output.take_own = self._take_prints
+        self._warnings = TaskWarnings(
+            lambda: cell[0] >= 0, lambda: self._cleanup_reasons.append("its warnings")
+        )
+        warning_hooks.forward = self._warnings.add
         secrets = [setup.env[name] for name in setup.sealed]
         self._text = ArgumentText(secrets, setup.workdir if setup.code else "")
         self.stopwatch = Stopwatch(cell, channel.send if setup.traces else None)
@@ -281,6 +286,7 @@ class TaskLoop:
         return call(item)
 
     def _take_prints(self) -> bytes:
+        self._warnings.print_all()
         self.prints.flush()
         return self.prints.take()
 
@@ -315,6 +321,7 @@ class TaskLoop:
         finally:
             self._attempt = None
             self.reporter.take_prints(self.session.task[1])
+            self.reporter.attach(self.session.task[1], self._warnings.take())
             self._restore_process()
 
     def _restore_process(self) -> None:
