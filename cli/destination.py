@@ -235,7 +235,7 @@ class Destination:
     def _write(
         self, path: str, mode: int, time_ns: int, bodies: Iterable[bytes], staged: str | None
     ) -> None:
-        databases.checkpoint(path)
+        databases.merge_log(path)
         replaces = os.path.isfile(path) and not os.path.islink(path)
         temporary = os.path.join(os.path.dirname(path), self._temporary)
         descriptor = os.open(

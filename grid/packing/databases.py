@@ -82,7 +82,7 @@ class Copies:
         return outgrown
 
 
-def checkpoint(path: str) -> None:
+def merge_log(path: str) -> None:
     """Empty a database's log into its main file. Call this before replacing either, at `path`.
 
     A job has worked on the copy, so its version of one file doesn't match the user's other file.
