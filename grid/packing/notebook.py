@@ -16,9 +16,15 @@ from __future__ import annotations
 
 import ast
 import re
-from collections.abc import Sequence
+import threading
+import urllib.request
+from collections.abc import Callable, Sequence
+from concurrent.futures import Future, wait
+from contextlib import suppress
+from http.client import HTTPException
 from importlib import metadata
 from pathlib import Path
+from typing import Any
 
 from packaging.utils import canonicalize_name
 
@@ -30,6 +36,7 @@ from grid.packing.own_code.import_path import is_peergrid
 from grid.packing.packages import pinned
 from grid.packing.packages.resolver import Request, Resolver
 from grid.worker.processes.environment import REFUSED
+from grid.worker.processes.indexes import without_credentials
 
 FOLDER = "session"
 """The name of the folder in the archive that holds the modules."""
@@ -37,6 +44,12 @@ UNKNOWN_MAX = 8
 """The maximum number of attempts to resolve the lock file. A failed attempt can show that the
 package index lacks some distributions. The next attempt omits those.
 """
+CACHED_S = 1.0
+"""The time after which a resolution is assumed to need the package index."""
+ANSWER_S_MAX = 3.0
+"""The time in which the package index must answer one request for the session to wait for it."""
+LOCK_S_MAX = 30.0
+"""The longest wait for an index that does answer. `grid.connect` gives up after 60 s."""
 _INSTALLED = re.compile(r"(site|dist)-packages$")
 _STANDARD = re.compile(r"(/python\d(\.\d+|\d+\.zip)|/lib-dynload)$")
 
@@ -55,7 +68,7 @@ def pack(path: Sequence[str], python: str, archive: Path, *, alone: bool) -> tup
     if alone:
         lock = f"{REFUSED}the session began before this peer joined\n"
     else:
-        lock = _lock(wanted, own, python, notes)
+        lock = _lock_in_time(wanted, own, python, notes)
     modules: dict[str, Path] = {}
     for entry in path:
         if entry not in sites and not _STANDARD.search(entry):
@@ -86,10 +99,62 @@ def _distributions(
     return wanted, own
 
 
-def _lock(
+def _begin(work: Callable[[], Any]) -> Future[Any]:
+    """Run `work` in a thread that doesn't delay the peer's exit, and return its future."""
+    future: Future[Any] = Future()
+
+    def run() -> None:
+        try:
+            future.set_result(work())
+        except Exception as error:
+            future.set_exception(error)
+
+    threading.Thread(target=run, name="session-lock", daemon=True).start()
+    return future
+
+
+def _ask(url: str) -> None:
+    """Return when a server has answered. An error is an answer too, and uv will explain it."""
+    with suppress(OSError, ValueError, HTTPException):
+        urllib.request.urlopen(url, timeout=LOCK_S_MAX).close()
+
+
+def _lock_in_time(
     wanted: dict[str, metadata.Distribution],
     own: list[metadata.Distribution],
     python: str,
+    notes: list[str],
+) -> str:
+    """Call `_lock`, but give up on the other machines if the package index is slow.
+
+    The lock file is part of the signed job, so it can't be supplied later. The resolution still
+    goes on, and a later session finds its result in the resolver's cache.
+    """
+    resolver = Resolver(python)
+    # The thread gets its own containers, because it may outlive this call.
+    unlisted: list[metadata.Distribution] = []
+    said: list[str] = []
+    lock = _begin(lambda: _lock(dict(wanted), unlisted, resolver, said))
+    if wait([lock], CACHED_S).not_done:
+        index = without_credentials(resolver.machine.default).rstrip("/")
+        answer = _begin(lambda: _ask(f"{index}/{min(wanted, default='')}/"))
+        wait([lock, answer], ANSWER_S_MAX, "FIRST_COMPLETED")
+        if wait([lock], LOCK_S_MAX if answer.done() else 0).not_done:
+            notes.append(
+                f"this session's tasks run only on this machine, because the package index {index} "
+                "is slow to answer, and other peers need it for the session's packages: to try "
+                "again, type grid.connect().close() and then grid.connect()"
+            )
+            return f"{REFUSED}the package index was too slow when the session began\n"
+    own += unlisted
+    notes += said
+    return str(lock.result())
+
+
+def _lock(
+    wanted: dict[str, metadata.Distribution],
+    own: list[metadata.Distribution],
+    resolver: Resolver,
     notes: list[str],
 ) -> str:
     """Return the lock file.
@@ -98,7 +163,6 @@ def _lock(
     that the default index doesn't offer is moved from `wanted` to `own`. If resolving fails for
     another reason, add a note and return a lock file that no machine accepts.
     """
-    resolver = Resolver(python)
     for _ in range(UNKNOWN_MAX):
         pins = [f"{name}=={distribution.version}" for name, distribution in sorted(wanted.items())]
         if not pins:
