@@ -142,6 +142,7 @@ class Leftovers:
             before=lock.acquire, after_in_parent=lock.release, after_in_child=lock.release
         )
         self._store = ""
+        self._previewed: dict[str, Version] = {}
 
     def arrive(self, change: Change, own_sandbox: str, call: int = 0) -> None:
         """Record one change from a result of the call numbered `call`. Any order is allowed.
@@ -296,6 +297,27 @@ class Leftovers:
     def names(self, below: str = "") -> list[str]:
         """Return the names of the remaining files. `below` selects a single file or folder."""
         return [copy.version.name for copy in self._remaining(below)]
+
+    def preview(self, workdir: str) -> None:
+        """Place the files that have newly arrived in full in `grid-outside/`, and name them.
+
+        A notebook's kernel may run for days and is often killed, so its user can't wait for
+        `deliver`. That method still follows. It adds other machines' versions, and reports errors.
+        """
+        with self._lock, contextlib.suppress(OSError):
+            largest = {
+                copy.version.name: copy
+                for copy in sorted(self._remaining(), key=lambda copy: copy.version.size)
+                if copy.arrived == tuple(RangeSet([(0, copy.version.size)]))
+            }
+            if found := {
+                name: [copy.path]
+                for name, copy in largest.items()
+                if self._previewed.get(name) != copy.version
+            }:
+                _copy_out(found, workdir)
+                self._previewed |= {name: largest[name].version for name in found}
+                tell(f"what tasks left in their sandbox is in {FOLDER}/: {listed(found)}")
 
     def deliver(self, own: dict[str, str], workdir: str) -> None:
         """Place all files in `grid-outside/` below `workdir`, and print a summary.

@@ -28,17 +28,24 @@ def is_installed(path: str) -> bool:
     return path.startswith(_LIBRARY) or any(part in path for part in _PACKAGES)
 
 
+def is_interactive() -> bool:
+    """Return True in the REPL, in IPython and in a notebook's kernel, which all define a prompt."""
+    return "ps1" in vars(sys)
+
+
 def is_own(path: Any) -> bool:
     """Return True if the file at `path` is one of the user's own modules.
 
     Such a file lies below the script's folder, the first entry of `sys.path`, an entry of
-    PYTHONPATH or an editable project, and was not installed there by pip.
+    PYTHONPATH or an editable project, and was not installed there by pip. An interactive process
+    has no script, so every entry of its `sys.path` counts.
     """
     # Installed files are ruled out first, because Python itself may lie in the project's folder.
     if not isinstance(path, str) or path.startswith(_GRID) or is_installed(path):
         return False
     script = os.path.dirname(os.path.abspath(sys.argv[0])) if sys.argv and sys.argv[0] else ""
-    folders = [script, *sys.path[:1], *os.environ.get("PYTHONPATH", "").split(os.pathsep)]
+    entries = [entry or "." for entry in sys.path] if is_interactive() else sys.path[:1]
+    folders = [script, *entries, *os.environ.get("PYTHONPATH", "").split(os.pathsep)]
     roots = [
         root
         for folder in folders

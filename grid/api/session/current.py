@@ -19,16 +19,22 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 from grid.api.channel import requests
-from grid.api.errors import GridError
+from grid.api.errors import GridError, tell
+from grid.api.folders import outside_writes
 from grid.api.pickling import exceptions, paths
 from grid.api.pickling.classes import set_namespace
 from grid.api.session import task_output
 from grid.api.session.session import Session
+from grid.api.settings.sources import on_cell_end
 from grid.ipc import wire
 from grid.ipc.channel import Channel
+from grid.ipc.phrases import first_few
 
 if TYPE_CHECKING:
     from grid.api.session.launch import Embedded
+
+NAMES_MAX = 5
+"""The number of functions that a message lists by name."""
 
 _session: Session | None = None
 _embedded: Embedded | None = None
@@ -60,7 +66,25 @@ def _adopt(session: Session) -> Session:
     set_namespace(session.setup.job)
     if not session.worker:
         exceptions.watch_uncaught()
+        on_cell_end(_end_cell)
     return session
+
+
+def _end_cell(cell: Any) -> None:
+    """Deliver the files from the tasks' /tmp, and name the calls that outlast an interrupted cell.
+
+    Those calls are not cancelled, since the user may only have stopped waiting for their futures.
+    """
+    if _session is not None and _session.callers and outside_writes.current.left():
+        outside_writes.current.leftovers().preview(os.getcwd())
+    if _session is not None and isinstance(getattr(cell, "error_in_exec", None), KeyboardInterrupt):
+        busy = {getattr(each, "name", "") for each in _session.stages.all() if not each.idle}
+        if names := sorted(busy - {""}):
+            tell(
+                f"the unfinished calls of {first_few(names, NAMES_MAX)} go on and hold slots, "
+                "so later calls may have to wait: to stop them, call cancel() on their futures "
+                "or close() on their map, or restart the kernel"
+            )
 
 
 def detach() -> None:

@@ -9,7 +9,7 @@ them. See `grid.api.session.process_state`. The rules are:
   `attributes.py` covers installed modules. Compiled modules count too (see `compiled.py`).
 - A name that was rebound is detected by comparing identities. Mutable data is pickled and compared
   with its earlier pickle, up to a size of a few megabytes.
-- If the script has reloaded a module, the module's new source code is sent.
+- The changes apply to the version of the module that the caller runs (see `sources.py`).
 - If a task imports a module later, the changes are applied at that import.
 - A worker undoes one caller's changes before it runs the tasks of another caller.
 
@@ -34,6 +34,7 @@ from grid.api import patches
 from grid.api.pickling.module_origin import is_own
 from grid.api.settings import compiled
 from grid.api.settings.prototypes import PROTOTYPES
+from grid.api.settings.sources import SOURCES, is_outdated, on_cell_end
 
 QUICK_BYTES_MAX = 16 << 10
 """Values that pickle to at most this size are checked at every submit. A check takes about 50 µs.
@@ -76,17 +77,16 @@ class _Missing:
 class _Imported:
     """A snapshot of the attributes of a module or of one of its classes."""
 
-    __slots__ = ("data", "holder", "large", "pickled", "source", "values")
+    __slots__ = ("bases", "data", "holder", "large", "pickled", "values")
 
     def __init__(self, holder: Any) -> None:
         self.holder = holder
-        self.source: bytes | None = None
-        """The source code from which the module was reloaded, or None if it wasn't reloaded."""
         if isinstance(holder, type):
             # Pickling an instance caches `__slotnames__` on its class. Trigger that before the
             # snapshot, so that it doesn't look like a change.
             copyreg._slotnames(holder)  # type: ignore[attr-defined]
         self.values = dict(vars(holder))
+        self.bases = {"__bases__": holder.__bases__} if isinstance(holder, type) else {}
         self.data: list[Any] = []
         """The small mutable values, which are pickled together in `pickled`."""
         self.large: list[tuple[Any, bytes]] = []
@@ -189,51 +189,45 @@ class Modules:
         """The last result of `capture`, and snapshots of the modules at that time."""
         self._entered: Changes = {}
         """The changes that a worker's current caller has made to its modules."""
-        self._sources: dict[str, bytes] = {}
-        """The source code of each module that a worker's current caller has reloaded."""
-        self._originals: dict[str, dict[str, Any]] = {}
-        """The original attributes of each module in this worker. They are saved before a caller's
-        source code runs in the module.
-        """
 
-    def note(self, module: types.ModuleType, is_fresh: bool = True) -> None:
+    def note(
+        self, module: types.ModuleType, is_fresh: bool = True, source: bytes | None = None
+    ) -> None:
         """Take a snapshot of a module that was just imported or reloaded, if it is the job's own.
 
         In a worker, also apply the current caller's changes to the module. `is_fresh` is False if
-        the import ended some time ago.
+        the import ended some time ago. `source` is the code that ran in place of the module's file.
         """
         name = module.__name__
         if self.on_import is not None:
             self.on_import(module)
-        if not is_own(getattr(module, "__file__", None)):
+        if source is None and not is_own(getattr(module, "__file__", None)):
             return
         before = self._imported.get(name)
         is_reloaded = before is not None and before.holder is module
         # Reloading doesn't reset a compiled module, so its first snapshot remains the baseline.
         if is_reloaded and compiled.is_compiled(module):
             return
-        self._note(name, module)
+        names = [*SOURCES.versions[name].values] if name in SOURCES.versions else []
+        SOURCES.note(module, source)
+        imported = self._imported[name] = _Imported(module)
+        for key, value in imported.values.items():
+            if isinstance(value, type) and value.__module__ == name:
+                self._imported[f"{name}:{key}"] = _Imported(value)
+        if before is not None and is_reloaded and source is None:
+            # A worker still has the names that the reload has dropped, so they count as deleted.
+            imported.values = dict.fromkeys([*before.values, *names]) | imported.values
         if not is_fresh:
             self._early.add(name)
-        if is_reloaded:
-            with open(str(module.__file__), "rb") as file:
-                self._imported[name].source = file.read()
-        elif name in self._sources:
-            self._make(name, self._sources[name])
         self._apply(
             {at: value for at, value in self._entered.items() if at[0].partition(":")[0] == name}
         )
         PROTOTYPES.note(module, is_fresh)
 
-    def _note(self, name: str, module: types.ModuleType) -> None:
-        self._imported[name] = _Imported(module)
-        for key, value in self._imported[name].values.items():
-            if isinstance(value, type) and value.__module__ == name:
-                self._imported[f"{name}:{key}"] = _Imported(value)
-
     def release(self) -> None:
         """Drop all references to the script's objects, so that they can be freed when it ends."""
         self._imported, self._early, self._last = {}, set(), (None, [])
+        SOURCES.release()
 
     def names(self) -> list[str]:
         """Return the names of the job's own modules whose import has ended."""
@@ -253,12 +247,9 @@ class Modules:
 
     def capture(self) -> bytes | None:
         """Return a pickle of all changes to the job's modules, or None if there are no changes."""
-        changes = self._assigned_early()
-        sources: dict[str, bytes] = {}
+        changes = self._assigned_early() | _left_behind(self._imported)
         seen = []
         for name, imported in list(self._imported.items()):
-            if imported.source is not None:
-                sources[name] = imported.source
             if imported.is_unchanged():
                 seen.append(imported)
             else:
@@ -269,7 +260,8 @@ class Modules:
         self.changes_compiled |= any(
             compiled.is_compiled(sys.modules.get(owner.partition(":")[0])) for owner, _ in changes
         )
-        state = self._pickle(changes, sources)
+        # Workers of earlier releases look for the source code of reloaded modules here.
+        state = self._pickle(changes, dict(SOURCES.reloaded))
         self._last = state, seen
         return state
 
@@ -324,31 +316,21 @@ class Modules:
 
     # ---- the worker ----
 
+    def undo(self) -> None:
+        """Undo the previous caller's changes."""
+        for name, key in self._entered:
+            if (imported := self._imported.get(name)) is not None:
+                before = imported.bases.get(key) or imported.values.get(key, _Missing)
+                self._apply({(name, key): before})
+        self._entered = {}
+
     def enter(self, state: bytes | None) -> None:
         """Undo the previous caller's changes, and apply those in `state`, a result of `capture`."""
-        known = [at for at in self._entered if at[0] in self._imported]
-        self._apply(
-            {(name, key): self._imported[name].values.get(key, _Missing) for name, key in known}
-        )
-        self._entered, sources = pickle.loads(state) if state is not None else ({}, {})
-        for name in {**self._sources, **sources}:
-            if self._sources.get(name) != sources.get(name):
-                self._make(name, sources.get(name))
-        self._sources = sources
-        self._apply(self._entered)
-
-    def _make(self, name: str, source: bytes | None) -> None:
-        """Reset an imported module to its original attributes, and run `source` in it if given."""
-        if name not in self._imported:
-            return
-        module = self._imported[name].holder
-        original = self._originals.setdefault(name, dict(vars(module)))
-        vars(module).clear()
-        vars(module).update(original)
-        if source is not None:
-            exec(compile(source, module.__file__, "exec", dont_inherit=True), vars(module))
-        self._note(name, module)
-        self._imported[name].source = source
+        self.undo()
+        entered, reloaded = pickle.loads(state) if state is not None else ({}, {})
+        SOURCES.run(SOURCES.sent or reloaded)
+        self._entered = entered
+        self._apply(entered)
 
     def _apply(self, changes: Changes) -> None:
         for (name, key), value in changes.items():
@@ -360,7 +342,29 @@ class Modules:
                     delattr(holder, key)
 
 
+def _left_behind(imported: dict[str, _Imported]) -> Changes:
+    """Return the imported names and the base classes that date from before a module's reload.
+
+    A worker imports the new value. That is right only if it is equal to the old one, or if
+    `%autoreload` has given the old function or class the new code.
+    """
+    found: Changes = {}
+    for (name, key), (module, original) in list(SOURCES.borrowed.items()):
+        old = vars(SOURCES.versions[name].module).get(key, _Missing)
+        new = vars(module).get(original, old)
+        has_code = isinstance(old, (type, types.FunctionType))
+        if old is not new and (is_outdated(old, new) if has_code else _dump(old) != _dump(new)):
+            found[name, key] = old
+    for owner, snapshot in list(imported.items()) if SOURCES.reloaded else ():
+        for base in snapshot.bases.get("__bases__", ()):
+            new = getattr(sys.modules.get(base.__module__), base.__name__, base)
+            if base.__module__ in SOURCES.reloaded and new is not base and is_outdated(base, new):
+                found[owner, "__bases__"] = snapshot.holder.__bases__
+    return found
+
+
 MODULES = Modules()
+SOURCES.on_run = MODULES.note
 
 _USED: Final = ("hashlib", "json", "pickle", "platform", "subprocess", "time")
 """The grid needs these modules, but scripts often replace functions in them. An example is
@@ -379,11 +383,11 @@ def watch(imported: Callable[[types.ModuleType], None]) -> None:
     functions = dict(vars(builtins))
     copies: dict[str, types.ModuleType] = {}
 
-    def ended(module: types.ModuleType, is_fresh: bool = True) -> None:
+    def ended(module: types.ModuleType, is_fresh: bool = True, source: bytes | None = None) -> None:
         if module.__name__ in _USED:
             copy = copies[module.__name__] = types.ModuleType(module.__name__)
             vars(copy).update(vars(module))
-        MODULES.note(module, is_fresh)
+        MODULES.note(module, is_fresh, source)
         imported(module)
 
     def exec_module(self: SourceFileLoader, module: types.ModuleType) -> None:
@@ -392,12 +396,15 @@ def watch(imported: Callable[[types.ModuleType], None]) -> None:
         )
         if own:
             vars(module)["__builtins__"] = functions
-        execute(self, module)
+        if (source := SOURCES.source_for(module)) is None:
+            execute(self, module)
+        else:
+            SOURCES.execute(module, source)
         if own:
             vars(module).update(
                 {name: copy for name, copy in copies.items() if name in vars(module)}
             )
-        ended(module)
+        ended(module, source=source)
 
     # Python omits the import system's frames from tracebacks. Giving our function the import
     # system's file name hides its frame too.
@@ -408,4 +415,28 @@ def watch(imported: Callable[[types.ModuleType], None]) -> None:
     compiled.watch(ended)
     for module in list(sys.modules.values()):
         if isinstance(module, types.ModuleType) and module.__name__ != "__main__":
-            ended(module, is_fresh=False)
+            spec: Any = object.__getattribute__(module, "__dict__").get("__spec__")
+            if getattr(spec, "_initializing", False) and is_own(spec.origin):
+                _after_import(module, ended)
+            else:
+                ended(module, is_fresh=False)
+    on_cell_end(SOURCES.refresh)
+
+
+def _after_import(module: types.ModuleType, ended: Callable[[types.ModuleType], None]) -> None:
+    """Call `ended` at the end of an import that began too early for `watch` to see it.
+
+    This is the import of a module that itself imports `grid`. The import system marks its end only
+    by clearing a flag of the module's spec.
+    """
+    kind: Any = type(module.__spec__)
+
+    def set_attribute(spec: Any, name: str, value: Any) -> None:
+        kind.__setattr__(spec, name, value)
+        if name == "_initializing":
+            spec.__class__ = kind
+            # A module whose import has failed is no longer listed.
+            if spec.name in sys.modules:
+                ended(module)
+
+    module.__spec__.__class__ = type(kind.__name__, (kind,), {"__setattr__": set_attribute})

@@ -1,0 +1,235 @@
+"""Makes tasks run the same version of the user's modules as their caller.
+
+A worker imports a module from its file, and that file may have been edited since the caller
+imported it. The caller may also have reloaded the module, while a worker still has the old version.
+The caller therefore remembers the source code that each of its own modules runs, and a worker runs
+that code in place of the file.
+
+- A script sends a module's source only if it has reloaded the module or the file has changed.
+- An interactive process, such as a notebook's kernel, always sends it. Its user may save a file
+  at any moment, such as in the middle of a map, before a new worker imports that file.
+- IPython's `%autoreload` may patch functions in place without an import. If a module's file and its
+  functions have both changed, the module counts as reloaded from that file.
+- A worker runs a module again only if its source differs, or if it depends on such a module. It
+  then has the same code as a worker that starts later.
+
+`import grid` loads this file, so its top-level imports must be fast.
+"""
+
+from __future__ import annotations
+
+import io
+import sys
+import types
+from collections.abc import Iterable
+from itertools import chain
+from operator import attrgetter, is_
+from posix import stat
+from typing import Any, Final
+
+from grid.api.pickling.module_origin import is_interactive
+
+_patchable: Final = attrgetter("__code__", "__closure__")
+
+
+def on_cell_end(callback: Any) -> None:
+    """Have `callback` called with the result of each cell, if this process runs IPython."""
+    if shell := getattr(sys.modules.get("IPython"), "get_ipython", lambda: None)():
+        shell.events.register("post_run_cell", callback)
+
+
+def _stamp(path: str) -> tuple[int, int] | None:
+    """Return a value that changes when the file is edited, or None if the file is gone."""
+    try:
+        return (found := stat(path)).st_mtime_ns, found.st_size
+    except OSError:
+        return None
+
+
+def _read(path: str) -> bytes | None:
+    """Return the contents of a source file, or None if it can't be read."""
+    try:
+        with io.open_code(path) as file:
+            return file.read()
+    except OSError:
+        return None
+
+
+def _functions(values: Iterable[Any], module: str) -> list[types.FunctionType]:
+    """Return the functions among `values`, in classes of `module`, and inside decorators."""
+    import gc
+
+    found = {id(value): value for value in values if callable(value)}
+    for value in (waiting := list(found.values())):
+        if not issubclass(type(value), type):
+            is_function = type(value) is types.FunctionType
+            parts = gc.get_referents(*(value.__closure__ or ()) if is_function else (value,))
+        else:
+            parts = list(vars(value).values()) if value.__module__ == module else []
+        waiting += [
+            found.setdefault(id(part), part)
+            for part in parts
+            if id(part) not in found
+            and (callable(part) or issubclass(type(part), (property, classmethod)))
+        ]
+    return [value for value in waiting if type(value) is types.FunctionType]
+
+
+def is_outdated(old: Any, new: Any) -> bool:
+    """Return True if a function or class has code that its reloaded version `new` lacks."""
+    before, now = (
+        {each.__code__ for each in _functions([value], old.__module__)} for value in (old, new)
+    )
+    return not before <= now
+
+
+class _Version:
+    """The source code that a module runs, and the module's names and functions at that time."""
+
+    def __init__(self, module: types.ModuleType, source: bytes) -> None:
+        self.module, self.source, self.path = module, source, str(module.__file__)
+        self.stamp = _stamp(self.path)
+        self.values = dict(vars(module))
+        self.functions = (
+            _functions(self.values.values(), module.__name__) if is_interactive() else []
+        )
+        self.parts = list(chain.from_iterable(map(_patchable, self.functions)))
+
+    def is_patched(self) -> bool:
+        """Return True if the code of one of the functions has been replaced in place."""
+        return not all(map(is_, chain.from_iterable(map(_patchable, self.functions)), self.parts))
+
+    def own_code(self) -> set[int]:
+        """Return the ids of the code objects that the module itself had defined."""
+        return {
+            id(code)
+            for function, code in zip(self.functions, self.parts[::2], strict=True)
+            if function.__globals__.get("__name__") == self.module.__name__
+        }
+
+
+class Sources:
+    """Tracks the modules' source code. It implements `grid.api.session.process_state.Aspect`."""
+
+    name = "sources"
+
+    def __init__(self) -> None:
+        self.versions: dict[str, _Version] = {}
+        """The version of each module, in the order in which their imports ended."""
+        self.reloaded: dict[str, bytes] = {}
+        """The source code of each module that this process has reloaded."""
+        self.borrowed: dict[tuple[str, str], tuple[types.ModuleType, str]] = {}
+        """The names that were imported from a module before its reload, as by `from a import b`.
+        Each (module's name, name) maps to the reloaded module and the name in it.
+        """
+        self.given: dict[str, bytes] = {}
+        """In a worker, the source code that the current caller has sent, by module."""
+        self.sent: dict[str, bytes] = {}
+        """The last state that `enter` got. It is empty if the caller runs an earlier release."""
+        self.on_run: Any = None
+        """The callback that a worker calls with each module that it has run again."""
+
+    def source_for(self, module: types.ModuleType) -> bytes | None:
+        """Return the code to run in place of the file of a module that is about to be imported."""
+        version = self.versions.get(module.__name__)
+        if version is None or version.module is not module:
+            return self.given.get(module.__name__)
+        # If this reload fails, `refresh` must not take the file for the module's code.
+        version.stamp = _stamp(version.path)
+        self.reloaded[module.__name__] = version.source
+        return None
+
+    def note(self, module: types.ModuleType, source: bytes | None = None) -> None:
+        """Record that a module has run `source`, or else its file."""
+        name, path = module.__name__, str(module.__file__)
+        if not path.endswith(".py") or (text := _read(path) if source is None else source) is None:
+            return
+        before, self.versions[name] = self.versions.get(name), _Version(module, text)
+        if before is not None and before.module is module and source is None:
+            self.reloaded[name] = text
+            keys = {id(value): key for key, value in before.values.items() if key[:2] != "__"}
+            self.borrowed.update(
+                ((other, key), (module, keys[id(value)]))
+                for other, version in list(self.versions.items())
+                for key, value in version.values.items()
+                if other != name and key[:2] != "__" and id(value) in keys
+            )
+
+    def release(self) -> None:
+        """Drop all references to the script's objects, so that they can be freed when it ends."""
+        self.versions, self.borrowed = {}, {}
+
+    # ---- the caller ----
+
+    def refresh(self, _cell: object = None) -> None:
+        """Notice the modules that were reloaded in place. Their files may soon change again."""
+        for name, version in list(self.versions.items()) if is_interactive() else ():
+            is_edited = _stamp(version.path) != version.stamp
+            if is_edited or version.is_patched():
+                now = _Version(version.module, version.source)
+                if is_edited and now.own_code() != version.own_code():
+                    self.note(version.module)
+                else:
+                    now.stamp, now.values, self.versions[name] = version.stamp, version.values, now
+
+    def capture(self) -> dict[str, bytes] | None:
+        """Return the source code of each module whose file a worker can't rely on, or None."""
+        self.refresh()
+        found = {
+            name: version.source
+            for name, version in list(self.versions.items())
+            if is_interactive() or name in self.reloaded or _stamp(version.path) != version.stamp
+        }
+        # `modules.py` sends the source of reloaded modules too, which is all that a script needs.
+        found = self.given | found
+        return found if found and (is_interactive() or found != self.reloaded) else None
+
+    def changed(self, state: dict[str, bytes] | None) -> bool:
+        """Return True if a module no longer runs the code in `state`, a result of `capture`."""
+        return is_interactive() and any(
+            version.is_patched() or (state or {}).get(name) != version.source
+            for name, version in list(self.versions.items())
+        )
+
+    # ---- the worker ----
+
+    def enter(self, state: dict[str, bytes] | None) -> None:
+        """Make the modules run the code in `state`, before anything is unpickled from them."""
+        self.sent = state or {}
+        if state:
+            self.run(state)
+
+    def run(self, sources: dict[str, bytes]) -> None:
+        """Run `sources` in the modules that have other code, and undo the previous caller's."""
+        previous, self.given, stale = self.given, sources, set[str]()
+        # The caller's order comes first, in which a module follows those that it imports.
+        for name in {**sources, **self.versions} if sources != previous else ():
+            if (module := sys.modules.get(name)) is None:
+                continue
+            running = self.versions[name].source if name in self.versions else None
+            wanted = sources.get(name, _read(str(module.__file__)) if name in previous else running)
+            if wanted is not None and (wanted != running or (stale and stale & _homes(module))):
+                # A script's `importlib.reload` leaves the dependent modules as they are.
+                stale.update([name] if self.sent else [])
+                self.execute(module, wanted)
+                self.on_run(module, source=wanted)
+
+    @staticmethod
+    def execute(module: types.ModuleType, source: bytes) -> None:
+        """Run `source` as the code of `module`."""
+        exec(compile(source, str(module.__file__), "exec", dont_inherit=True), vars(module))
+
+
+def _homes(module: types.ModuleType) -> set[str]:
+    """Return the names of the modules from which the values of `module` come."""
+    return {
+        value.__name__
+        if type(value) is types.ModuleType
+        else (
+            value if issubclass(type(value), (type, types.FunctionType)) else type(value)
+        ).__module__
+        for value in vars(module).values()
+    }
+
+
+SOURCES = Sources()
