@@ -128,3 +128,35 @@ def test_similar_files_are_no_backups() -> None:
     for year in (2023, 2024):
         write(f"h/year={year}/a.csv", f"k,n\n{LONG}")
     assert said_of("d") == said_of("h") == ""
+
+
+@pytest.mark.parametrize("task_bytes", [1, convert.TASK_BYTES])
+def test_renamed_column_is_named_if_the_query_uses_it(
+    task_bytes: int, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(convert, "TASK_BYTES", task_bytes)
+    write("d/1.csv", "id,unit price\n1,10\n")
+    write("d/2.csv", "ID,Unit_Price\n3,30\n")
+    assert rows("SELECT sum(id) FROM 'd'") == [(4,)]
+    assert rows("""SELECT sum("unit price") FROM read_csv('d', union_by_name = true)""") == [(10,)]
+    assert capsys.readouterr().err == ""
+    assert rows("""SELECT sum("unit price") FROM 'd'""") == [(10,)]
+    assert "2.csv lacks the column unit price of 1.csv" in capsys.readouterr().err
+
+
+def test_key_of_json_may_be_optional_but_not_renamed() -> None:
+    write("d/1.json", '{"id": 1, "cost": 2}')
+    write("d/2.json", '{"id": 2}')
+    assert said_of("d") == ""
+    write("d/3.json", '{"id": 3, "price": 2}')
+    assert "3.json lacks the column cost" in said_of("d")
+
+
+def test_column_of_some_parquet_files_is_named(capsys: pytest.CaptureFixture[str]) -> None:
+    write("d/_SUCCESS", "")
+    pq.write_table(pa.table({"id": [1], "cost": [5]}), "d/a.parquet")
+    pq.write_table(pa.table({"ID": [2]}), "d/b.parquet")
+    assert rows("SELECT sum(id) FROM 'd'") == [(3,)]
+    assert capsys.readouterr().err == ""
+    assert rows("SELECT sum(cost) FROM 'd'") == [(5,)]
+    assert capsys.readouterr().err.count("d/b.parquet lacks the column cost of d/a.parquet") == 1
