@@ -153,12 +153,14 @@ class _Reader:
 
     def _review(self, run: list[_Block]) -> None:
         """Gather what the evidence of the whole share hides about blocks that it includes."""
-        rows, numbers = pa.concat_tables(block.rows for block in run), (pa.int64(), pa.float64())
+        rows = pa.concat_tables(block.rows for block in run)
+        # Integers have few spellings, so a sample serves in case floats follow.
+        limits = {pa.int64(): columns.RETURNED_CELLS_MAX, pa.float64(): columns.CELLS_MAX}
         for at, (name, field) in enumerate(zip(self._names(rows), rows.schema, strict=True)):
             known = self.evidence.get(name) or Evidence()
             cells = self._cells.get(name, pa.array([], pa.string()))
-            has_numbers = any(kind in numbers for kind in (known.kinds or {}).values())
-            if has_numbers and columns.is_guessed(field) and len(cells) < columns.CELLS_MAX:
+            limit = max((limits.get(kind, 0) for kind in (known.kinds or {}).values()), default=0)
+            if columns.is_guessed(field) and len(cells) < limit:
                 self._cells[name] = pa.chunked_array([cells, *rows.column(at).chunks]).unique()
             for block, file, row, chunk in run if known.is_regional else ():
                 # As long as only the first chunk was read, its evidence is that of the share.
