@@ -29,7 +29,8 @@ from cli.display.text import clean
 from cli.errors import UsageError
 from cli.options import Debug, Json
 from cli.records import Transferred
-from grid.api.remote_files import fs
+from grid.api.remote_files import fs, fs_link
+from grid.ipc import file_requests
 from grid.ipc.phrases import bar, format_size, plural
 from grid.packing.hash_cache import FileState, HashCache
 from grid.peer.home import Home
@@ -114,6 +115,7 @@ def put(
     if sources == ["-"]:
         if url.endswith("/"):
             raise UsageError("stdin has no name", f"give the file a name: grid put - {url}NAME")
+        _warn_of_absent(target)
         with fs.Upload(target, not no_clobber) as file:
             shutil.copyfileobj(sys.stdin.buffer, file, READ_BYTES)
             progress = _Progress(1, file.tell())
@@ -141,6 +143,7 @@ def put(
             )
         progress = _Progress(len(files), sum(map(os.path.getsize, files.values())))
         folders = [top for each, top in zip(sources, tops, strict=True) if os.path.isdir(each)]
+        _warn_of_absent(next(iter(files)))
         copies = _store(files, folders, progress, not no_clobber)
         where = tops[0] if len(tops) == 1 else target
     progress.end(f"stored at grid://{where}, on {plural(copies, 'machine')}", copies=copies)
@@ -152,6 +155,17 @@ def put(
         )
     if copies < COPIES:
         name_unreachable()
+
+
+def _warn_of_absent(path: str) -> None:
+    """Warn the user if too few machines answer to tell what the grid has at `path`."""
+    with suppress(FileNotFoundError):
+        if fs_link.ask(file_requests.List(path, 1, ""), path)[2]:
+            console.say(
+                "Most machines don't answer, so grid:// may have files that can't be seen from "
+                "here. They are merged in when those machines return: see grid fsck",
+                "yellow",
+            )
 
 
 def _store(files: dict[str, str], folders: list[str], progress: _Progress, overwrite: bool) -> int:

@@ -12,13 +12,15 @@ called a survey.
 - If no replica is reachable but some peer remembers that a catalogue exists, the request fails. The
   file system must not appear empty merely because its machines are switched off.
 - For the same reason, a peer that finds no sign of a catalogue must have asked enough of the grid
-  (see `_is_conclusive`). Otherwise it creates none, and its empty listings are marked as stale. A
-  machine that has joined and reaches nobody gives no listing at all.
+  (see `_is_conclusive`). Otherwise its empty listings are marked as stale, and it creates a
+  catalogue only after a wait, and only if no absent member is known to be running. A machine that
+  has joined and reaches nobody gives no listing at all, and creates nothing.
 """
 
 from __future__ import annotations
 
 import errno
+import logging
 from collections import Counter
 from collections.abc import Callable
 from contextlib import suppress
@@ -58,6 +60,8 @@ IF_UNUSED: Final = (
     "Start the other machines or, if they are running, type: grid doctor. "
     "To begin grid:// without them, type: grid fsck --create"
 )
+
+log = logging.getLogger(__name__)
 
 
 class CatalogueClient:
@@ -115,7 +119,13 @@ class CatalogueClient:
                 elif trio.current_time() < began_s + ELECTION_WAIT_S:
                     await trio.sleep(RETRY_S_MAX)
                 else:
-                    raise self._too_few()
+                    await self._peers.members.test()
+                    if self._peers.cut_off():
+                        raise self._too_few()
+                    # The others seem to be switched off. If they have a catalogue after all, the
+                    # two are merged when they return.
+                    log.warning("grid:// begins while most members are absent")
+                    forced = True
             return
         raise OSError(errno.ETIMEDOUT, "no machine could create grid://: see grid doctor")
 

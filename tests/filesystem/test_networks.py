@@ -135,12 +135,20 @@ async def test_a_machine_that_joined_and_reaches_nobody_neither_lists_nor_founds
 
 
 @simulated
-async def test_a_minority_begins_only_when_its_user_says_so(lab: Lab) -> None:
+async def test_a_minority_begins_while_the_others_are_switched_off(lab: Lab) -> None:
     creator, *others = await lab.row("member", "member")
     for machine in others:
         await machine.kill()
     assert await ls(creator) == ([], True)
-    assert "grid fsck --create" in await refusal(creator, partial(put, path="a"))
+    assert await put(creator, "a") == 1
+    assert await ls(creator) == (["a"], False)
+
+
+@simulated
+async def test_a_minority_begins_at_once_when_its_user_says_so(lab: Lab) -> None:
+    creator, *others = await lab.row("member", "member")
+    for machine in others:
+        await machine.kill()
     report = await ask(creator, Check(create=True))
     assert (report["absent"], report["stale"]) == ([each.name for each in others], False)
     assert await put(creator, "a") == 1
