@@ -34,7 +34,7 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from grid.api.channel import requests
-from grid.api.pickling import serialize
+from grid.api.pickling import fingerprint, serialize
 from grid.api.pickling.values import OUT_OF_BAND_BYTES
 
 CACHE_BYTES_MAX: Final = 256 << 20
@@ -151,9 +151,9 @@ class RefCache:
         value = serialize.load_results(entry.stored)[0]
         load_s = min(entry.load_s, time.monotonic() - began_s)
         is_worth_reusing = self.reuses and entry.loads and load_s > RELOAD_S_MAX
-        fingerprint = _fingerprint(value, entry.stored) if is_worth_reusing else None
+        checksum = fingerprint.fingerprint(value, entry.stored) if is_worth_reusing else None
         with self._lock:
-            entry.value, entry.user, entry.fingerprint = value, user, fingerprint
+            entry.value, entry.user, entry.fingerprint = value, user, checksum
             if entry.loads < 2:
                 self.overhead_s += time.monotonic() - began_s
             entry.loads, entry.load_s = entry.loads + 1, load_s
@@ -172,7 +172,7 @@ class RefCache:
 
     def _is_unchanged(self, entry: _Entry) -> bool:
         began_s = time.monotonic()
-        unchanged = _fingerprint(entry.value, entry.stored) == entry.fingerprint
+        unchanged = fingerprint.fingerprint(entry.value, entry.stored) == entry.fingerprint
         spent_s = time.monotonic() - began_s
         entry.used_s += spent_s
         if self.checks_late:
@@ -200,13 +200,6 @@ class RefCache:
             while self._weight > CACHE_BYTES_MAX and len(self._entries) > 1:
                 self._weight -= self._entries.popitem(last=False)[1].weight
             return entry
-
-
-def _fingerprint(value: Any, stored: memoryview) -> int | None:
-    # This is imported late because it needs ctypes, which a script should not have to load.
-    from grid.api.pickling.fingerprint import fingerprint
-
-    return fingerprint(value, stored)
 
 
 cache = RefCache()

@@ -31,6 +31,7 @@ from grid.api.analysis import purity
 from grid.api.errors import warn
 from grid.api.pickling import own_variables
 from grid.api.pickling.definitions import SCALARS
+from grid.api.pickling.fingerprint import Policy, by_address, dump
 from grid.api.pickling.foreign import FIELD
 from grid.api.pickling.pickler import CloudPickler, cloud_dumps
 from grid.api.settings.modules import MODULES
@@ -62,11 +63,8 @@ _MISSING = object()
 _NOTHING = repeat(_MISSING)
 
 
-class _Pickler(pickle.Pickler):
-    """A pickler for comparisons within this process. It writes functions and classes by address."""
-
-    def reducer_override(self, obj: Any) -> Any:
-        return (id, (id(obj),)) if isinstance(obj, (type, types.FunctionType)) else NotImplemented
+_DATA = Policy(lambda obj: by_address(obj) if isinstance(obj, _DEFINITIONS) else NotImplemented)
+"""Functions and classes are watched separately, so only their addresses count as data."""
 
 
 class Captures:
@@ -235,7 +233,7 @@ def dump_data(value: Any) -> list[Any]:
     buffers: list[pickle.PickleBuffer] = []
     out = io.BytesIO()
     try:
-        _Pickler(out, 5, buffer_callback=buffers.append).dump(value)
+        dump(value, _DATA, out.write, buffers.append)
     except Exception:
         # Some values can be pickled only by cloudpickle.
         return [cloud_dumps(value)]

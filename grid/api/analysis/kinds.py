@@ -3,20 +3,33 @@
 - Plain data, pandas frames and the script's own objects are compared by content (see
   `lost_updates.py`).
 - Objects of libraries are compared by what their users can see (see `library_updates.py`).
-- Random number generators are not compared, but reseeded.
+- Random number generators in variables are reseeded. `hidden_state.py` watches all others.
 - Loggers, progress bars and caches may lose their changes without changing a program's result.
 """
 
 from __future__ import annotations
 
 import functools
+import gc
 import io
+import itertools
 import re
-from collections.abc import Mapping
+from collections import deque
+from collections.abc import Iterable, Mapping
+from types import SimpleNamespace
 from typing import Any, Final
 
 from grid.api.analysis.uses import is_own
+from grid.api.pickling.definitions import SCALARS
 
+ITEMS_MAX: Final = 20
+"""`parts_of` looks at this many items of each collection."""
+SEARCHED_MAX: Final = 200
+"""`parts_of` looks at about this many objects in one value."""
+LIBRARY_SEARCHED_MAX: Final = 1000
+"""This limit applies once the search has entered a library's object, whose state is nested more
+deeply.
+"""
 COMPARED_MODULES: Final = (
     "argparse",
     "array",
@@ -41,6 +54,36 @@ _SERVICE_PACKAGES: Final = frozenset(
     | {"cachetools", "weakref"}
 )
 """The objects of these packages report progress, or stand for something outside the process."""
+
+
+def parts_of(value: Any, attributes: bool = True, libraries: bool = False) -> list[Any]:
+    """Return `value` and the first objects inside it, breadth first and without scalars.
+
+    The search looks behind built-in iterators without advancing them. If `attributes` is true, it
+    enters the script's own objects, and if `libraries` is true, those of libraries.
+    """
+    found, pending, limit = {}, [value], SEARCHED_MAX
+    for part in pending:
+        kind: Any = type(part)
+        if kind in SCALARS or id(part) in found:
+            continue
+        found[id(part)] = part
+        inside: Iterable[Any] = ()
+        if is_from_library(kind):
+            if libraries and kind.__dictoffset__ and not is_service(kind):
+                limit = LIBRARY_SEARCHED_MAX
+                pending += vars(part).values() if len(pending) < limit else ()
+        elif issubclass(kind, dict):
+            inside = dict.values(part)
+        elif issubclass(kind, tuple) or kind in (list, deque):
+            inside = part
+        elif kind.__module__ in ("builtins", "itertools") and hasattr(kind, "__next__"):
+            inside = gc.get_referents(part)
+        elif attributes and kind.__dictoffset__ and (kind is SimpleNamespace or is_own(kind)):
+            inside = vars(part).values()
+        if len(pending) < limit:
+            pending += itertools.islice(inside, ITEMS_MAX)
+    return list(found.values())
 
 
 def is_compared_by_content(kind: type) -> bool:

@@ -8,25 +8,23 @@ This extends `lost_updates.py` to objects such as a study, a model or a graph. I
 2. In a worker, `Watcher` turns that into a view of each object, and `visible_changes.py` compares
    the object in that view.
 
-A wrong error would break a working program, so weak evidence gives a narrow view. For example,
+This check can be mistaken, so it only warns, and weak evidence gives a narrow view. For example,
 tasks often fit a shared model to their own data, and the script then fits it again. `_view` has the
-rules.
+rules. The watcher also compares the objects that are marked by `hidden_state.py`.
 """
 
 from __future__ import annotations
 
 import functools
-import gc
-import itertools
 import time
-from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from grid.api.analysis.kinds import is_from_library
-from grid.api.analysis.uses import ARGUMENT, Uses, is_own, plain
+from grid.api.analysis import hidden_state
+from grid.api.analysis.bytecode import mentioned
+from grid.api.analysis.kinds import is_from_library, parts_of
+from grid.api.analysis.uses import ARGUMENT, Uses, plain
 from grid.api.errors import type_name
-from grid.api.pickling.definitions import SCALARS, nested
 
 if TYPE_CHECKING:
     from grid.api.analysis.liveness import Later
@@ -34,10 +32,12 @@ if TYPE_CHECKING:
 
 NAME: Final = "library objects"
 """The key of the `Plan` in the process state. Earlier releases ignore it."""
-ITEMS_MAX: Final = 20
-"""The search for library objects looks at this many items of each collection."""
-SEARCHED_MAX: Final = 200
-"""The search for library objects looks at about this many objects in one variable."""
+CHANGED: Final = (
+    "changes {}, which the script may read later. The function runs in a separate process, so the "
+    "script would not see the change: return the new value from the function, or share the object "
+    "with grid.actor"
+)
+"""The warning about a change that may be lost. It has the same form as `Kind.warning`."""
 PAUSE_FACTOR: Final = 20
 """The pause after a check, as a multiple of the time that the check took."""
 EAGER_CHECKS_MAX: Final = 5
@@ -60,44 +60,26 @@ class Plan(NamedTuple):
 
 
 def objects_in(value: Any, attributes: bool = True) -> list[Any]:
-    """Return the library objects among `value` and the first items of its collections.
+    """Return the library objects among the `parts_of` a value."""
+    return [part for part in parts_of(value, attributes) if is_from_library(type(part))]  # type: ignore[arg-type]
 
-    The search looks behind built-in iterators without advancing them. If `attributes` is true, it
-    also enters the script's own objects.
+
+def plan(
+    values: dict[str, Any],
+    given: tuple[Any, ...],
+    read_later: Callable[[], Later],
+) -> dict[str, Any]:
+    """Return the process state's entry for the objects to watch, if there are any.
+
+    `values` holds the values of `Uses.values`, and `given` the iterables of the tasks' arguments.
     """
-    found, pending = {}, [value]
-    for part in pending:
-        kind: Any = type(part)
-        if kind in SCALARS:
-            continue
-        inside: Iterable[Any] = ()
-        if is_from_library(kind):
-            found[id(part)] = part
-        elif issubclass(kind, dict):
-            inside = dict.values(part)
-        elif issubclass(kind, tuple) or kind in (list, deque):
-            inside = part
-        elif kind.__module__ in ("builtins", "itertools") and hasattr(kind, "__next__"):
-            inside = gc.get_referents(part)
-        elif attributes and is_own(kind) and kind.__dictoffset__:
-            inside = vars(part).values()
-        if len(pending) < SEARCHED_MAX:
-            pending += itertools.islice(inside, ITEMS_MAX)
-    return list(found.values())
-
-
-def plan(uses: Uses, given: Iterable[Any], read_later: Callable[[], Later]) -> dict[str, Any]:
-    """Return the process state's entry for the library objects to watch, if there are any.
-
-    `given` holds the tasks' arguments, or the iterables that they come from.
-    """
-    held = {name: found for name, get in uses.values.items() if (found := objects_in(get(), False))}
-    passed = objects_in(tuple(given))
+    held = {name: found for name, value in values.items() if (found := objects_in(value, False))}
+    passed = objects_in(given)
     if not held and not passed:
         return {}
     from grid.api.analysis.liveness import ATTRIBUTE, CALLED, LENGTH, MEMBER, METHOD, SENT
 
-    read, values = read_later()
+    read, later_values = read_later()
 
     def of_objects(value: Any, ways: set[str]) -> set[str]:
         """Convert the ways in which `value` is read to those of the library objects in it."""
@@ -107,13 +89,13 @@ def plan(uses: Uses, given: Iterable[Any], read_later: Callable[[], Later]) -> d
         return {MEMBER, METHOD} if ways - {SENT, LENGTH} else set()
 
     by_object: dict[int, set[str]] = {}
-    for value, ways in values:
+    for value, ways in later_values:
         for thing in objects_in(value, False):
             by_object.setdefault(id(thing), set()).update(of_objects(value, ways))
     variables, arguments = {}, dict[str, list[str]]()
     for name, things in held.items():
         ways = read.get(name.rstrip("'"), set()) - {ATTRIBUTE, CALLED}
-        ways = of_objects(uses.values[name](), ways)
+        ways = of_objects(values[name], ways)
         if ways := ways.union(*(by_object.get(id(thing), ()) for thing in things)):
             variables[name] = sorted(ways)
     for thing in passed:
@@ -175,21 +157,23 @@ def _budget_of(*key: Any) -> _Budget:
 class Watcher:
     """Runs in a worker, and checks the library objects of one function's tasks.
 
-    The first task is checked, and later ones whenever the time budget allows. `fail` takes the
-    name of a changed variable, and raises the error.
+    The first task is checked, and later ones whenever the time budget allows. `warn` takes the name
+    of a changed variable and the form of the warning.
     """
 
-    def __init__(self, uses: Uses, name: str, sent: Plan, fail: Callable[[str], None]) -> None:
-        self._uses, self._plan, self._fail = uses, sent, fail
-        self._named = {name}.union(*(part.co_names for code in uses.codes for part in nested(code)))
-        self._originals: list[tuple[str, Original]] | None = None
-        self._budget = _budget_of(name, repr(sent), *uses.codes)
+    def __init__(
+        self, uses: Uses, name: str, sent: Plan, marks: list[Any], warn: Callable[[str, str], None]
+    ) -> None:
+        self._uses, self._plan, self._marks, self._warn = uses, sent, marks, warn
+        self._named = {name} | mentioned(uses.codes)
+        self._originals: list[tuple[str, Original | hidden_state.Hidden]] | None = None
+        self._budget = _budget_of(name, repr(sent), bool(marks), *uses.codes)
         self._budget.versions += 1
         if self._budget.versions <= EAGER_CHECKS_MAX:
             self._budget.due = 0.0
 
     def around(self, call: Callable[[Any], Any]) -> Callable[[Any], Any]:
-        """Wrap `call` so that it fails if a task has changed a watched object."""
+        """Wrap `call` so that it warns if a task has changed a watched object."""
         clock, budget = time.perf_counter, self._budget
 
         def watching(item: Any) -> Any:
@@ -200,14 +184,13 @@ class Watcher:
             called = clock()
             value = call(item)
             returned = clock()
-            if changed := self._find_change(originals, value):
-                self._fail(changed)
+            self._report(originals, value)
             budget.due = start + PAUSE_FACTOR * (called - start + clock() - returned)
             return value
 
         return watching
 
-    def _remember(self, item: Any) -> list[tuple[str, Original]]:
+    def _remember(self, item: Any) -> list[tuple[str, Original | hidden_state.Hidden]]:
         """Return the originals of the watched variables and of `item`, a task's arguments."""
         from grid.api.analysis.visible_changes import Original
 
@@ -215,23 +198,41 @@ class Watcher:
             view = _view(thing, ways, self._plan.members, self._named)
             return [(name, Original(thing, view))] if any(view) else []
 
+        def hidden(name: str, value: Any) -> list[tuple[str, Any]]:
+            holders = hidden_state.holders_in(value) if self._marks else ()
+            return [
+                (name, hidden_state.Hidden(kind, part))
+                for kind, part in holders
+                if kind.mark(part) in self._marks
+            ]
+
         if self._originals is None:
             self._originals = []
+            for name, read in self._uses.values.items():
+                self._originals += hidden(plain(name), read())
             for name, ways in self._plan.variables.items():
                 get = self._uses.values.get(name)
                 for thing in objects_in(get(), False) if get else ():
                     self._originals += remember(plain(name), thing, ways)
-        originals = list(self._originals)
+        originals = self._originals + hidden(ARGUMENT, item)
         for thing in objects_in(item) if self._plan.arguments else ():
             originals += remember(
                 ARGUMENT, thing, self._plan.arguments.get(type_name(type(thing)), [])
             )
         return originals
 
-    def _find_change(self, originals: list[tuple[str, Original]], result: Any) -> str:
-        """Return the name of a changed object, or "". An object in `result` is not lost."""
+    def _report(
+        self, originals: list[tuple[str, Original | hidden_state.Hidden]], result: Any
+    ) -> None:
+        """Warn of each changed object. A visible change of an object in `result` is not lost."""
         returned = set(map(id, objects_in(result)))
         for name, original in originals:
-            if id(original.thing) not in returned and original.changed():
-                return name
-        return ""
+            if isinstance(original, hidden_state.Hidden):
+                if original.changed():
+                    self._warn(name, original.kind.warning)
+            elif id(original.thing) not in returned and original.changed():
+                self._warn(name, CHANGED)
+                # Each further comparison would fork a process, only to give the same warning.
+                self._originals = [
+                    each for each in self._originals or () if each[1] is not original
+                ]

@@ -338,7 +338,7 @@ def _summary(part: Any, contents: list[Any]) -> Any:
 
 def _checksum(value: Any, opaque: Iterable[Any] = ()) -> int | None:
     taken = snapshot(value, opaque=opaque)
-    return hash((taken[0], *taken[1])) if isinstance(taken, tuple) else None
+    return hash(taken) if isinstance(taken.plain, tuple) else None
 
 
 def _array_checksum(part: Any, whole: bool) -> Any:

@@ -46,6 +46,7 @@ from typing import Any, Final, NamedTuple
 from cloudpickle import cloudpickle
 
 from grid.api.analysis import loop_source
+from grid.api.analysis.bytecode import mentioned
 from grid.api.analysis.kinds import is_cache, is_service
 from grid.api.analysis.liveness import OPTIMIZED, locals_of
 from grid.api.analysis.loop_objects import (
@@ -63,7 +64,7 @@ from grid.api.analysis.loop_objects import (
 )
 from grid.api.analysis.loop_source import LoopSource, Path, Use, named, uses, words
 from grid.api.analysis.uses import is_own
-from grid.api.pickling.definitions import SCALARS, nested
+from grid.api.pickling.definitions import SCALARS
 from grid.api.pickling.module_origin import is_user_code
 
 _UNBOUND: Final = object()
@@ -361,7 +362,7 @@ class _Scope:
         """Yield the variables of the script that a function, module, class or instance can use."""
         if is_own_function(part):
             code, namespace = part.__code__, part.__globals__
-            self._words.update(*(each.co_names for each in nested(code)))
+            self._words.update(mentioned([code]))
             for name in cloudpickle._extract_code_globals(code):
                 yield _Variable(name, namespace, name)
             for name in code.co_freevars:

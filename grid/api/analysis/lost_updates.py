@@ -1,10 +1,13 @@
-"""Raises an error if a task changes data that the user's script reads later.
+"""Tells the user if a task changes something that the script or a later task would have seen.
 
 A task is a function call that runs in a worker process, on a copy of the script's data. A statement
 such as `results.append(x)`, `done += 1` or `table[i] = x` in a task changes only that copy, so the
 script would continue with stale data. We can't forbid all such changes, because many are harmless:
-a task may fill a cache, load a model once or reuse a buffer. A change is an error only if the
-script could notice that it was lost.
+a task may fill a cache, load a model once or reuse a buffer. A change is reported only if
+someone could notice that it was lost.
+
+The report is an error if the loss is certain: plain data has changed, and the script is sure to
+read it. Every other finding can be mistaken, so it is a warning and the job goes on.
 
 The check has two halves:
 
@@ -17,15 +20,15 @@ The check has two halves:
    can't crowd out the checks of a small one.
 
 Many objects of libraries update internal state when they are only read, so their contents can't be
-compared. `library_updates.py` watches those.
+compared. `library_updates.py` watches those, and the state that `hidden_state.py` finds.
 
 Two kinds of objects get special treatment:
 
 - Advancing one of the script's iterators in a task is always an error. Each worker has its own
   copy, so several tasks would receive the same items.
-- Random number generators are reseeded for each task, because all copies would produce the same
-  numbers. The new seed depends on the generator's original state. A script that seeds its generator
-  therefore gets the same numbers in every run.
+- Random number generators in variables are reseeded for each task, because all copies would produce
+  the same numbers. The new seed depends on the generator's original state. A script that seeds its
+  generator therefore gets the same numbers in every run.
 """
 
 from __future__ import annotations
@@ -43,9 +46,10 @@ import zlib
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sized
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from grid.api.analysis import frames, library_updates
+from grid.api.analysis import frames, hidden_state, library_updates
+from grid.api.analysis.bytecode import mentioned
 from grid.api.analysis.kinds import (
     COMPARED_MODULES,
     is_compared_by_content,
@@ -54,7 +58,9 @@ from grid.api.analysis.kinds import (
 )
 from grid.api.analysis.uses import ARGUMENT, OBJECT, Uses, is_own, plain, uses_of
 from grid.api.errors import GridError
+from grid.api.folders import outside_writes
 from grid.api.pickling.definitions import SCALARS, same_objects
+from grid.api.pickling.fingerprint import Policy, by_address, dump
 from grid.api.pickling.unsendable import SHARING_ADVICE
 
 if TYPE_CHECKING:
@@ -63,6 +69,10 @@ if TYPE_CHECKING:
 NAME: Final = "watched"
 """The key of the entry that `watched` adds to the process state. The process state holds the
 caller's settings, and is sent to workers with each function.
+"""
+DOUBTFUL: Final = "watched for a warning"
+"""The key of the entry with the names whose change is only a warning, and with the marks of
+`hidden_state.py`. Earlier releases ignore it, and it is not part of the keys of `--reuse`.
 """
 PRIVATE: Final = "private"
 """A special entry in the list of watched names. It means that the private attributes of arguments,
@@ -93,21 +103,29 @@ _CONSTANT: Final[tuple[type, ...]] = (
 # ---- what the calling process may still read ----
 
 
-def watched(function: Any, given: Iterable[Any] = ()) -> dict[str, Any]:
+def watched(function: Any, given: tuple[Any, ...] = ()) -> dict[str, Any]:
     """Return the names that a worker must watch during calls of `function`.
 
     The result is an entry for the process state that is sent with the function (see
     `grid.api.session.process_state`), or an empty dictionary if there is nothing to watch. The
     entry holds two tuples of names. The first lists the variables that tasks must not change. The
     second lists the random number generators to reseed. A notice about the reseeding is printed
-    once for each function name. A second entry lists the library objects to watch, if any.
+    once for each function name. Further entries list what is watched only for a warning.
 
     `given` holds the iterables from which the function's arguments will come.
     """
     uses = uses_of(function)
-    later = functools.cache(partial(_reads_after, uses))
+    reads: list[Later] = []
+
+    def later() -> Later:
+        if not reads:
+            reads.append(_reads_after(uses))
+        return reads[0]
+
     iterators = {name for name, get in uses.variables.items() if _is_iterator(get())}
-    names = tuple(sorted(iterators | _read_later(uses, given, later)))
+    possible = _read_later(uses, given, later)
+    certain = _read_later(uses, given, partial(_reads_after, uses, True), True) if possible else ()
+    names = tuple(sorted(iterators | possible))
     generators = tuple(
         sorted(name for name, get in uses.variables.items() if is_random_generator(type(get())))
     )
@@ -120,28 +138,46 @@ def watched(function: Any, given: Iterable[Any] = ()) -> dict[str, Any]:
             "so the random numbers differ from those of a plain loop",
             file=sys.stderr,
         )
-    library = library_updates.plan(uses, given, later)
+    values = {
+        name: value
+        for name, get in uses.values.items()
+        if not isinstance(value := get(), _CONSTANT)
+    }
+    reseeded = {id(uses.variables[name]()) for name in generators}
+    marks = hidden_state.marks(
+        values.values(),
+        given,
+        reseeded,
+        lambda: {name.rpartition(".")[2]} | mentioned(uses.codes),
+        later,
+    )
+    more = library_updates.plan(values, given, later)
+    doubtful = (possible | _aliased(uses, reads)) - iterators.union(certain)
+    if doubtful or marks:
+        more[DOUBTFUL] = tuple(sorted(doubtful)), marks
     if names and "pandas" in sys.modules:
-        library[frames.NAME] = frames.named_columns(later())
-    return {NAME: (names, generators), **library} if names or generators or library else {}
+        more[frames.NAME] = frames.named_columns(later())
+    return {NAME: (names, generators), **more} if names or generators or more else {}
 
 
 _notified: set[str] = set()
 """The names of the functions for which the notice about random numbers has been printed."""
 
 
-def _reads_after(uses: Uses) -> Later:
+def _reads_after(uses: Uses, certain: bool = False) -> Later:
     # The import is delayed because `liveness` imports `ast`, which is slow.
     from grid.api.analysis import liveness
 
     return liveness.read_later(
-        {(code.co_filename, code.co_firstlineno, code.co_name) for code in uses.codes}
+        {(code.co_filename, code.co_firstlineno, code.co_name) for code in uses.codes}, certain
     )
 
 
-def _read_later(uses: Uses, given: Iterable[Any], later: Callable[[], Later]) -> set[str]:
+def _read_later(
+    uses: Uses, given: Iterable[Any], later: Callable[[], Later], certain: bool = False
+) -> set[str]:
     """Return the names of the variables that tasks must not change. A variable qualifies if tasks
-    can change it and the script may read it afterwards.
+    can change it and the script may read it afterwards. If `certain` is true, frames are left out.
 
     The result may also include the special names `ARGUMENT`, `PRIVATE` and `uses.OBJECT`, which are
     not names of variables. `uses.OBJECT` stands for the object of a built-in method, such as the
@@ -166,7 +202,11 @@ def _read_later(uses: Uses, given: Iterable[Any], later: Callable[[], Later]) ->
     from grid.api.analysis import liveness
 
     read, values = later()
-    scratch = {id(value) for value, ways in values if frames.is_scratch(value, ways)}
+    scratch = {
+        id(value)
+        for value, ways in values
+        if frames.is_scratch(value, ways) or (certain and is_from_pandas(type(value)))
+    }
     names = {name for name in names if id(uses.variables[name]()) not in scratch}
     items = [item for item in items if id(item) not in scratch]
     closed = {name for code in uses.codes for name in code.co_freevars}
@@ -211,6 +251,21 @@ def _read_later(uses: Uses, given: Iterable[Any], later: Callable[[], Later]) ->
     if ARGUMENT in found and any(looks):
         found.add(PRIVATE)
     return found
+
+
+def _aliased(uses: Uses, reads: list[Later]) -> set[str]:
+    """Return the mutable variables that the script may read under any name. `reads` is empty if
+    there is no mutable variable.
+    """
+    read = {
+        id(value)
+        for later in reads
+        for value, ways in later.values
+        if ways and not frames.is_scratch(value, ways)
+    }
+    return {
+        name for name, get in uses.variables.items() if id(get()) in read and _is_mutable(get())
+    }
 
 
 def _is_iterator(value: Any) -> bool:
@@ -315,12 +370,14 @@ class _Variable:
         self.due = 0
         """The time at which the next comparison is due, on the clock of `time.perf_counter_ns`."""
         start = time.perf_counter_ns()
-        self._before = snapshot(value, columns)
+        self.before = snapshot(value, columns)
         self._cost = time.perf_counter_ns() - start
         """The duration of the fastest snapshot so far, in nanoseconds. We use the minimum because
         an interruption can inflate any single measurement.
         """
-        self._is_small = _is_small(self._before)
+        self._is_small = _is_small(self.before)
+        self.now = self.before
+        """The latest snapshot."""
 
     def changed(self, last: bool) -> bool:
         """Return True if the variable has changed. Return False without comparing if no comparison
@@ -333,12 +390,12 @@ class _Variable:
         if start < self.due and not (last and (self._is_small or self._cost < CHEAP_NS)):
             return False
         value = self._get()
-        now = snapshot(value, self._columns)
+        self.now = snapshot(value, self._columns)
         end = time.perf_counter_ns()
         self._cost = min(self._cost, end - start)
         self.due = end + PAUSE_FACTOR * self._cost
         # A task is allowed to replace the script's iterator with a new one of its own.
-        return now != self._before and (self.iterator is None or value is self.iterator)
+        return self.now != self.before and (self.iterator is None or value is self.iterator)
 
 
 class Guard:
@@ -349,15 +406,18 @@ class Guard:
 
     def __init__(self, function: Any, states: Mapping[str, Any]) -> None:
         names, generators = states[NAME]
+        doubtful, marks = states.get(DOUBTFUL, ((), []))
+        self._certain = set(names) - set(doubtful)
+        names = sorted({*names, *doubtful})
         uses = uses_of(function)
         variables = uses.variables
         self._name = getattr(function, "__name__", type(function).__name__)
         self._library = None
-        if library_updates.NAME in states:
-            plan = library_updates.Plan(*states[library_updates.NAME])
-            self._library = library_updates.Watcher(uses, self._name, plan, self._raise_error)
+        if marks or library_updates.NAME in states:
+            plan = library_updates.Plan(*states.get(library_updates.NAME, ({}, {}, {})))
+            self._library = library_updates.Watcher(uses, self._name, plan, marks, self._warn)
         self._compares_arguments = ARGUMENT in names
-        self._private = PRIVATE in names
+        self._private = PRIVATE in (self._certain if ARGUMENT in self._certain else names)
         self._columns = partial(frames.Columns, states.get(frames.NAME))
         self._watched = [
             _Variable(name, variables[name], self._columns()) for name in names if name in variables
@@ -389,8 +449,8 @@ class Guard:
         return seeded if self._generators else call
 
     def around(self, call: Callable[[Any], Any], count: int) -> Callable[[Any], Any]:
-        """Wrap `call` for a bundle of `count` tasks. The wrapper raises GridError if it finds that
-        a task has changed a watched value.
+        """Wrap `call` for a bundle of `count` tasks. The wrapper raises GridError or warns if it
+        finds that a task has changed a watched value.
         """
         if self._library is not None:
             call = self._library.around(call)
@@ -406,14 +466,19 @@ class Guard:
             if last or clock() >= self._due:
                 for variable in self._watched:
                     if variable.changed(last):
-                        self._raise_error(variable.name, variable.iterator is not None)
+                        self._report(
+                            variable.name,
+                            variable.before,
+                            variable.now,
+                            variable.iterator is not None,
+                        )
                 self._due = min(variable.due for variable in self._watched)
             return value
 
         return guarded
 
     def _comparing(self, call: Callable[[Any], Any]) -> Callable[[Any], Any]:
-        """Wrap `call` so that it raises GridError if a task changes its arguments.
+        """Wrap `call` so that it reports a task that changes its arguments.
 
         The direct contents of the arguments are compared for every task. Deeper contents are
         compared only when the time budget allows. A task may change an argument if it also returns
@@ -425,28 +490,35 @@ class Guard:
             start = clock()
             is_deep = start >= self._argument_due
             look = partial(snapshot, columns=self._columns()) if is_deep else _parts
-            before = look(_contents(item, self._private))
+            before: Any = look(_contents(item, self._private))
             called = clock()
             value = call(item)
             returned = clock()
-            after = look(_contents(item, self._private))
+            after: Any = look(_contents(item, self._private))
             if is_deep:
                 end = clock()
                 self._argument_due = end + PAUSE_FACTOR * (called - start + end - returned)
-                changed = before != after
+            elif same_objects(before, after):
+                return value
             else:
-                changed = not same_objects(before, after) and snapshot(before) != snapshot(after)
-            if changed and not _shares(value, item):
-                self._raise_error(ARGUMENT)
+                before, after = snapshot(before), snapshot(after)
+            if before != after and not _shares(value, item):
+                self._report(ARGUMENT, before, after)
             return value
 
         return compared
 
-    def _raise_error(self, name: str, advanced: bool = False) -> None:
-        """Raise the GridError for a change of the variable `name`. `advanced` is true if the
-        variable is an iterator.
+    def _warn(self, name: str, form: str) -> None:
+        outside_writes.current.warn(f"{self._name} {form.format(_quoted(name))}")
+
+    def _report(self, name: str, before: Snapshot, after: Snapshot, advanced: bool = False) -> None:
+        """Raise GridError for a change of the variable `name` if its loss is certain, or else warn.
+
+        `advanced` is true if the variable is an iterator.
         """
-        what = name if name in (ARGUMENT, OBJECT) else repr(plain(name))
+        if name not in self._certain or before.plain == after.plain:
+            return self._warn(name, library_updates.CHANGED)
+        what = _quoted(name)
         if advanced:
             raise GridError(
                 f"{self._name} takes items from {what}, but each process has its own copy of it, "
@@ -459,6 +531,10 @@ class Guard:
             "The function runs in a separate process, so the script would not see the change: "
             f"return the new value from the function, and store it in the script. {SHARING_ADVICE}"
         )
+
+
+def _quoted(name: str) -> str:
+    return plain(name) if plain(name) in (ARGUMENT, OBJECT) else repr(plain(name))
 
 
 def _contents(item: Any, private: bool) -> list[Any]:
@@ -531,43 +607,52 @@ def _flat(value: Any) -> Iterator[Any]:
             yield from _flat(part)
 
 
-class _Pickler(pickle.Pickler):
-    """A pickler for snapshots. For functions, classes and most library objects, it writes only the
-    address. For a pandas object, it writes the object's arrays.
+class Snapshot(NamedTuple):
+    """The contents of a value, which can be compared with a later snapshot of the same value."""
+
+    plain: tuple[Any, ...] | int
+    """The pickle of everything but the frames, and the checksums of its arrays. For a value that
+    can't be pickled this is its address, so we can only detect that it was replaced.
+    """
+    frames: tuple[Any, ...] | int | None
+    """The same for the pandas objects in the value. Tasks commonly tidy their copy of a frame in
+    place, without affecting the script's results, so a change here is never a certain loss.
     """
 
-    columns: frames.Columns
 
-    def reducer_override(self, obj: Any) -> Any:
+def snapshot(
+    value: Any, columns: frames.Columns | None = None, opaque: Iterable[Any] = ()
+) -> Snapshot:
+    """Return a snapshot of a value. Of functions, classes, most library objects and the objects in
+    `opaque`, it holds only the address.
+    """
+    tables: list[Any] = []
+    opaque = list(opaque)
+
+    def reduce(obj: Any) -> Any:
         kind = type(obj)
         if not isinstance(obj, _DEFINED) and is_compared_by_content(kind):
             return NotImplemented
         if is_from_pandas(kind) and hasattr(obj, "to_numpy"):
-            return tuple, (self.columns.data(obj),)
-        return id, (id(obj),)
+            tables.append((columns or frames.Columns(None)).data(obj))
+            return tuple, ()
+        return by_address(obj)
+
+    def contents(part: Any) -> tuple[Any, ...] | int:
+        buffers: list[pickle.PickleBuffer] = []
+        out = io.BytesIO()
+        try:
+            dump(part, Policy(reduce), out.write, buffers.append, opaque)
+            return out.getvalue(), *(zlib.crc32(buffer.raw()) for buffer in buffers)
+        except Exception:
+            return id(value)
+
+    return Snapshot(contents(value), contents(tables) if tables else None)
 
 
-def snapshot(value: Any, columns: frames.Columns | None = None, opaque: Iterable[Any] = ()) -> Any:
-    """Return a snapshot of a value's contents, which can be compared with a later snapshot of the
-    same value. The contents of the objects in `opaque` are left out.
-    """
-    buffers: list[pickle.PickleBuffer] = []
-    out = io.BytesIO()
-    pickler = _Pickler(out, 5, buffer_callback=buffers.append)
-    pickler.columns = columns or frames.Columns(None)
-    # For an object in its memo, a pickler writes only a reference.
-    pickler.memo = {id(part): (number, part) for number, part in enumerate(opaque)}
-    try:
-        pickler.dump(value)
-        return out.getvalue(), [zlib.crc32(buffer.raw()) for buffer in buffers]
-    except Exception:
-        # For a value that can't be pickled, we can only detect that it was replaced.
-        return id(value)
-
-
-def _is_small(taken: Any) -> bool:
+def _is_small(taken: Snapshot) -> bool:
     """Return True if a snapshot is a short pickle. A checksum may hide a large array."""
-    if not isinstance(taken, tuple):
-        return False
-    pickled, checksums = taken
-    return len(pickled) <= CHEAP_BYTES and not checksums
+    match taken:
+        case ((bytes(pickled),), None):
+            return len(pickled) <= CHEAP_BYTES
+    return False

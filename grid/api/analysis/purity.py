@@ -16,11 +16,11 @@ conditions, which ensure that it can reach only its arguments, constants and har
 from __future__ import annotations
 
 import builtins
-import opcode
 import types
 from collections.abc import Iterable, Sequence
 from typing import Any, Final
 
+from grid.api.analysis.bytecode import mentioned, operands
 from grid.api.pickling.definitions import SCALARS, nested
 
 _FUNCTIONS: Final = (
@@ -30,17 +30,13 @@ _FUNCTIONS: Final = (
     str, tuple, zip,
 )  # fmt: skip
 """The built-in functions and types that a closed function may use."""
-_REACHING: Final = frozenset(
-    opcode.opmap[name]
-    for name in (
-        "IMPORT_NAME",
-        "LOAD_ATTR",
-        "LOAD_METHOD",
-        "LOAD_SUPER_ATTR",
-        "MATCH_CLASS",
-        "LOAD_BUILD_CLASS",
-    )
-    if name in opcode.opmap
+_REACHING: Final = (
+    "IMPORT_NAME",
+    "LOAD_ATTR",
+    "LOAD_METHOD",
+    "LOAD_SUPER_ATTR",
+    "MATCH_CLASS",
+    "LOAD_BUILD_CLASS",
 )
 """The instructions through which code can reach objects that it doesn't name. Not every version of
 Python has all of them.
@@ -63,14 +59,10 @@ def _is_closed(function: types.FunctionType, parts: Sequence[Any]) -> bool:
         return False
     if not all(type(value) in SCALARS for value in function.__defaults__ or ()):
         return False
-    for code in nested(function.__code__):
-        # Each instruction takes two bytes, and the first byte is its opcode.
-        if not _REACHING.isdisjoint(code.co_code[::2]):
-            return False
-        for name in code.co_names:
-            if not _is_known(function.__globals__.get(name, vars(builtins).get(name)), parts):
-                return False
-    return True
+    return not any(operands(code, *_REACHING) for code in nested(function.__code__)) and all(
+        _is_known(function.__globals__.get(name, vars(builtins).get(name)), parts)
+        for name in mentioned([function.__code__])
+    )
 
 
 def _is_known(value: Any, parts: Iterable[Any]) -> bool:

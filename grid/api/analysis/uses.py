@@ -11,7 +11,6 @@ without running any code, so the result may include things that no call really u
 
 from __future__ import annotations
 
-import functools
 import itertools
 import types
 from collections.abc import Callable
@@ -20,6 +19,7 @@ from typing import Any, Final, NamedTuple, TypeAlias
 
 from cloudpickle import cloudpickle
 
+from grid.api.analysis.bytecode import operands
 from grid.api.pickling.definitions import nested
 from grid.api.pickling.module_origin import is_user_code
 
@@ -131,7 +131,9 @@ class _Search:
             self.pending += [
                 _definition(owner, name) for name in code.co_names for owner in self.owners
             ]
-            self.bound.update(_bound_by(code))
+            self.bound.update(operands(code, "STORE_GLOBAL", "STORE_ATTR"))
+            if code.co_freevars:
+                self.bound.update(set(operands(code, "STORE_DEREF")) & set(code.co_freevars))
 
     def _add(self, names: tuple[str, ...], get: Callable[[], Any]) -> None:
         """Record a variable under `names`. `get` returns the variable's value.
@@ -196,19 +198,6 @@ def is_own(thing: Any) -> bool:
     """Return True if a function or class is defined in the script or a user's own module."""
     name = getattr(thing, "__module__", None)
     return isinstance(name, str) and is_user_code(name)
-
-
-@functools.lru_cache(256)
-def _bound_by(code: types.CodeType) -> tuple[str, ...]:
-    """Return the names of the globals, enclosing variables and attributes that `code` assigns."""
-    import dis
-
-    return tuple(
-        step.argval
-        for step in dis.get_instructions(code)
-        if step.opname in ("STORE_GLOBAL", "STORE_ATTR")
-        or (step.opname == "STORE_DEREF" and step.argval in code.co_freevars)
-    )
 
 
 def plain(name: str) -> str:

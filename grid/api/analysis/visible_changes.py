@@ -34,6 +34,7 @@ from typing import Any, Final, NamedTuple, TypeAlias
 
 from grid.api.analysis.kinds import is_cache_name, is_random_generator
 from grid.api.pickling import reducers
+from grid.api.pickling.fingerprint import Policy, by_address, dump
 from grid.api.settings import threads
 
 PICKLE_BYTES_MAX: Final = 1 << 20
@@ -51,6 +52,7 @@ COMPARISON_S_MAX: Final = 5
 """The process that compares two versions is ended after this many seconds."""
 _CHANGED: Final = 3
 """The exit status with which that process reports a visible change."""
+_REDUCERS: Final = ChainMap(reducers.TABLE, dispatch_table)
 _ABSENT: Final = object()
 _CODE: Final = (type, types.ModuleType, types.FunctionType)
 _METHODS: Final = (types.MethodType, types.BuiltinFunctionType, *_CODE)
@@ -72,19 +74,6 @@ class View(NamedTuple):
     """The items and all public attributes that the object had from the start."""
     additions: bool = False
     """The public attributes that it has gained, such as the coefficients of a fitted model."""
-
-
-class _Pickler(pickle.Pickler):
-    """A pickler that writes the addresses of functions and classes, and keeps them in `code`."""
-
-    dispatch_table = ChainMap(reducers.TABLE, dispatch_table)  # type: ignore[arg-type]
-    code: dict[int, Any]
-
-    def reducer_override(self, obj: Any) -> Any:
-        if not issubclass(type(obj), _CODE) and type(obj) is not object:
-            return NotImplemented
-        self.code[id(obj)] = obj
-        return id, (id(obj),)
 
 
 class _Unpickler(pickle.Unpickler):
@@ -133,17 +122,25 @@ class Original:
                 raise OverflowError(f"the pickle is too large by {-room} bytes")
             parts.append(data.raw() if type(data) is pickle.PickleBuffer else data)
 
-        pickler = _Pickler(types.SimpleNamespace(write=write), 5)
-        pickler.code = self._code
-        if self._opaque:
-            pickler.persistent_id = lambda part: id(part) if id(part) in self._opaque else None  # type: ignore[method-assign]
         try:
-            pickler.dump(self.thing)
+            dump(
+                self.thing,
+                Policy(self._reduce, _REDUCERS, is_loaded=True),
+                write,
+                opaque=self._opaque.values(),
+            )
         except Exception:
             # An object that holds an open file ends here too, such as a progress bar. Its purpose
             # is its effect on that file, which is not lost.
             return b""
         return b"".join(parts)
+
+    def _reduce(self, obj: Any) -> Any:
+        """Write the addresses of functions and classes, and keep them for `_load`."""
+        if not issubclass(type(obj), _CODE) and type(obj) is not object:
+            return NotImplemented
+        self._code[id(obj)] = obj
+        return by_address(obj)
 
     def _load(self, data: bytes) -> Any:
         unpickler = _Unpickler(io.BytesIO(data))

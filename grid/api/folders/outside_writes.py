@@ -33,9 +33,11 @@ if TYPE_CHECKING:
     from grid.api.folders.private import Journal, Private
 
 FOLDERS_MAX: Final = 5
-"""The maximum number of warnings that one process reports. Further ones would tell the user nothing
+"""The maximum number of folders that one process warns of. Further ones would tell the user nothing
 new.
 """
+WARNINGS_MAX: Final = 100
+"""The maximum number of warnings of all kinds that one process reports."""
 REMOVED_MAX: Final = 10_000
 """The maximum number of removed paths that a process remembers. Forgetting one is harmless: at
 worst, an error about that path gets a needless hint that the sandbox hides it.
@@ -254,7 +256,9 @@ class Outside:
         return rest
 
     def _add(self, place: Change) -> None:
-        if place in self._known or len(self._known) >= FOLDERS_MAX:
+        if place in self._known or len(self._known) >= (
+            FOLDERS_MAX if place.data else WARNINGS_MAX
+        ):
             return
         self._known.add(place)
         if self._setup is not None and self._setup.role == "worker":

@@ -28,6 +28,7 @@ from typing import Any, Final, NamedTuple
 from cloudpickle import cloudpickle
 
 from grid.api.errors import GridError
+from grid.api.pickling.fingerprint import ANY_OBJECT, dump
 from grid.api.pickling.module_origin import is_user_code
 
 Variable = tuple[str, str]
@@ -160,12 +161,9 @@ def checksum(value: Any, depth: int = DEPTH_MAX) -> Checksum:
     If the value can't be pickled, the parts of containers and of the user's own objects are
     compared. A library's object, such as a connection, then counts as unchanged.
     """
-    # The import is delayed because it loads ctypes, which most scripts don't need.
-    from grid.api.pickling.fingerprint import ObjectPickler
-
     out = _Sum()
     try:
-        ObjectPickler(out, 5, buffer_callback=out.write).dump(value)
+        dump(value, ANY_OBJECT, out.write, out.write)
         return Checksum(out.value, out.size)
     # A user's pickling methods may raise anything.
     except Exception:

@@ -16,7 +16,6 @@ nested calls and restarted scripts therefore need no mechanism of their own.
 
 from __future__ import annotations
 
-import dis
 import hashlib
 import importlib
 import os
@@ -29,6 +28,7 @@ from typing import Any, Final, NamedTuple
 
 from cloudpickle import cloudpickle
 
+from grid.api.analysis.bytecode import mentioned, operands
 from grid.api.errors import GridError
 from grid.api.pickling import main_module, own_variables
 from grid.api.pickling.definitions import DEFINITIONS, nested
@@ -277,7 +277,7 @@ class _Globals:
     def __init__(self, function: Callable[[], object]) -> None:
         code = getattr(getattr(function, "func", function), "__code__", None)
         codes = list(nested(code)) if isinstance(code, types.CodeType) else []
-        named = {name for part in codes for name in part.co_names}
+        named = mentioned(codes)
         self._modules = ["__main__", *MODULES.names()]
         self._values = dict(_variables(self._modules))
         self._checksums = {
@@ -287,10 +287,9 @@ class _Globals:
         }
         # An assignment may leave the script's value as it was, and still differ in a worker.
         self._assigned = {
-            (getattr(function, "__module__", ""), instruction.argval)
+            (getattr(function, "__module__", ""), name)
             for part in codes
-            for instruction in dis.get_instructions(part)
-            if instruction.opname == "STORE_GLOBAL"
+            for name in operands(part, "STORE_GLOBAL")
         }
 
     def changed(self) -> tuple[Variable, ...]:

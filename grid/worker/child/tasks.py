@@ -157,6 +157,8 @@ class TaskLoop:
                 call = self._files.fetching(partial(self._call_afresh, call))
         if loaded.guard is not None:
             call = loaded.guard.around(loaded.guard.seeding(call, self._seed_of), len(items))
+            if self._files is None:
+                call = partial(self._with_warnings, call)
         if self._cleanup_reasons or len(sys.modules) != self._modules or self.prints.noted:
             self._modules = len(sys.modules)
             # Discard any text that set-ups and newly imported modules have printed. The script has
@@ -284,6 +286,13 @@ class TaskLoop:
             self._before(self._cell[0])
         self._attempt = None
         return call(item)
+
+    def _with_warnings(self, call: Callable[[Any], Any], item: Any) -> Any:
+        """Run a task, and attach the guard's warnings. In a job, `take_files` does that."""
+        value = call(item)
+        if outside_writes.current.new:
+            self.reporter.attach(self._cell[0], outside_writes.current.take())
+        return value
 
     def _take_prints(self) -> bytes:
         self._warnings.print_all()

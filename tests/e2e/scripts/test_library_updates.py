@@ -1,7 +1,7 @@
 """Tests tasks that change their copy of a library's object, or use a manager's proxy.
 
-A change that the script would have seen must be an error. An object that only fills its caches must
-not cause one.
+A change that the script would have seen must cause a warning. An object that only fills its
+caches must not cause one.
 """
 
 from __future__ import annotations
@@ -16,16 +16,26 @@ pytestmark = pytest.mark.real
 with_local_packages = pytest.mark.parametrize("run_on_one", ["python"], indirect=True)
 
 HEAD = """
-import functools, itertools, pickle
+import contextlib, functools, io, itertools, pickle, re
 import grid
+from grid.api.folders import outside_writes
+
+def repeat_warnings():
+    # Several cases cause the same warning, which is normally given once.
+    class Forgetful(set):
+        def add(self, item):
+            pass
+    outside_writes.current._known = Forgetful()
+
+grid.setup(repeat_warnings)
 
 def case(function):
-    try:
-        function()
-        print(function.__name__, "works")
-    except grid.GridError as error:
-        assert "shared = grid.actor(Class, *args)" in str(error), error
-        print(function.__name__, str(error).split(",")[0].split(" ", 1)[1])
+    with contextlib.redirect_stderr(io.StringIO()) as said:
+        try:
+            function()
+        except (AttributeError, KeyError, ValueError):
+            assert said.getvalue(), "only a lost change explains this error"
+    print(function.__name__, *re.findall("(?:changes|draws) [^,]*", said.getvalue())[:1] or ["works"])
 """
 
 STUDIES = """
@@ -290,7 +300,7 @@ with multiprocessing.Manager() as manager:
 
 @with_local_packages
 @pytest.mark.long
-def test_a_study_that_tasks_optimise_is_an_error_unless_nothing_is_lost(run_on_one: Run) -> None:
+def test_a_study_that_tasks_optimise_gets_a_warning_unless_nothing_is_lost(run_on_one: Run) -> None:
     done = run_on_one(HEAD + STUDIES)
     assert done.out == TOLD_OF_STUDIES, done.err
 

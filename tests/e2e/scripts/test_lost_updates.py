@@ -338,6 +338,22 @@ def main():
     assert "work changes 'done', which the script reads later" in done.err
 
 
+SHARED_GENERATOR = """
+import random
+import grid
+def draw(rng):
+    return rng.random()
+rng = random.Random(3)
+print(len({future.result() for future in [grid.submit(draw, rng) for _ in range(20)]}))
+"""
+
+
+@case(SHARED_GENERATOR)
+def test_a_generator_that_tasks_share_gets_one_warning(done: Done) -> None:
+    assert done.out == "1\n", done.err
+    assert done.err.count("grid: draw draws from a copy of the random generator") == 1
+
+
 def test_generators_that_tasks_draw_from_give_each_its_own_numbers(
     one: Peer, three: list[Peer]
 ) -> None:

@@ -1,0 +1,219 @@
+"""Finds the state that a task can change although no variable of the script shows the change.
+
+The other checks ask whether the script reads a changed variable. Three kinds of state are observed
+in another way:
+
+- The position of a random number generator is observed by whoever draws from it next. That may be
+  another task, which then gets the same numbers.
+- The gradient of a tensor is left out of its pickle. It is observed through an optimiser.
+- The contents of an array in shared memory or in a mapped file are observed through that file.
+
+Each kind is recognized by its interface, at any depth of a task's variables and arguments. The
+script's process sends a *mark* for each such object whose change would be observed. A worker
+watches the copies that have these marks. A generator's mark is a checksum of its state, so a task
+that gets a generator of its own is not mistaken for one that shares a generator.
+"""
+
+from __future__ import annotations
+
+import functools
+import gc
+import itertools
+import json
+import mmap
+import types
+import zlib
+from collections.abc import Callable, Iterable
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+from grid.api.analysis.kinds import ITEMS_MAX, is_from_library, parts_of
+
+if TYPE_CHECKING:
+    from grid.api.analysis.liveness import Later
+
+SEEDING: Final = frozenset({"seed", "manual_seed", "setstate", "set_state"})
+"""The methods that replace a generator's state, so that its earlier state doesn't matter."""
+
+
+class Kind(NamedTuple):
+    """A kind of hidden state."""
+
+    mark: Callable[[Any], Any]
+    """A function whose result is equal for an object and for its unchanged copy in a worker."""
+    state: Callable[[Any], Any]
+    warning: str
+    """The text that follows the function's name. The variable's name is put in place of `{}`."""
+
+
+def _position(generator: Any) -> int | None:
+    source = getattr(generator, "bit_generator", generator)
+    try:
+        read = getattr(source, "get_state", None) or getattr(source, "getstate", None)
+        state = read() if read else source.state
+        return zlib.crc32(json.dumps(state, default=lambda array: array.tolist()).encode())
+    except Exception:
+        # Some generators have no state, such as `random.SystemRandom`.
+        return None
+
+
+GENERATOR: Final = Kind(
+    _position,
+    _position,
+    "draws from a copy of the random generator in {}, so other tasks or the script get the same "
+    "numbers again. Give each task its own generator or seed, as with rng.spawn(n) in numpy",
+)
+GRADIENT: Final = Kind(
+    lambda tensor: f"gradient {tuple(tensor.shape)}",
+    lambda tensor: (id(tensor.grad), getattr(tensor.grad, "_version", 0)),
+    "computes gradients for a copy of {}, so the script's optimiser doesn't get them. Return the "
+    "gradients from the function, and assign them to .grad in the script",
+)
+MAPPED: Final = Kind(
+    lambda array: f"{type(array).__name__} {array.dtype}",
+    lambda array: zlib.crc32(array.ravel("K").view("u1")) if not array.dtype.hasobject else None,
+    "writes to a copy of the memory-mapped array in {}, so its file doesn't change. Return the "
+    "values from the function, and write them in the script",
+)
+
+
+@functools.lru_cache(1024)
+def _kind_of(kind: Any) -> Kind | None:
+    def has(*names: str) -> bool:
+        return any(hasattr(kind, name) for name in names)
+
+    if has("bit_generator") or (has("state", "get_state", "getstate") and has("spawn", *SEEDING)):
+        return GENERATOR
+    if has("grad") and has("requires_grad"):
+        return GRADIENT
+    return MAPPED if has("__array_interface__") and has("base") else None
+
+
+def holders_in(value: Any, libraries: bool = True) -> list[tuple[Kind, Any]]:
+    """Return the objects in `value` that may have hidden state, each with its kind."""
+    parts = parts_of(value, libraries=libraries)
+    return [(kind, part) for part in parts if (kind := _kind_of(type(part)))]  # type: ignore[arg-type]
+
+
+def _writes_through(array: Any) -> bool:
+    """Return True if a write to an array reaches a file or another process."""
+    base = array
+    while (below := getattr(base, "obj" if type(base) is memoryview else "base", None)) is not None:
+        base = below
+    # A mapping reveals its mode only in its text.
+    return type(base) is mmap.mmap and any(mode in repr(base) for mode in ("WRITE", "DEFAULT"))
+
+
+def marks(
+    held: Iterable[Any],
+    given: tuple[Any, ...],
+    reseeded: set[int],
+    named: Callable[[], set[str]],
+    read_later: Callable[[], Later],
+) -> list[Any]:
+    """Return the marks of the objects whose hidden state someone would observe after a task.
+
+    Every task gets the values in `held`. `given` holds the iterables of their arguments. `reseeded`
+    has the ids of the generators that need no watching, and `named` returns the names in the task.
+    """
+    common = [pair for value in held for pair in holders_in(value) if id(pair[1]) not in reseeded]
+    passed = parts_of(given)
+    repeated = [pair for part in passed for value in _repeats(part) for pair in holders_in(value)]
+    own = holders_in(given) if any(map(_may_hold, map(type, passed))) else []
+    found = [
+        (kind, part)
+        for kind, part in common + repeated + own
+        if kind is not MAPPED or _writes_through(part)
+    ]
+    observed = {id(part) for kind, part in found if kind is MAPPED}
+    if any(kind is GRADIENT for kind, _ in found):
+        observed |= _observed_gradients(found, read_later())
+    if any(kind is GENERATOR for kind, _ in found):
+        if any(type(source) is not list or len(source) > 1 for source in given):
+            observed |= _generators(common + repeated) | _in_several_items(passed, given)
+        observed |= _observed_generators(named(), read_later())
+        if not SEEDING.isdisjoint(named()):
+            # Seeding by the task doesn't reach a generator inside a library's object.
+            observed -= _generators(holders_in((*held, given), libraries=False))
+    return sorted({kind.mark(part) for kind, part in found if id(part) in observed}, key=str)
+
+
+def _may_hold(kind: Any) -> bool:
+    return _kind_of(kind) is not None or is_from_library(kind)
+
+
+def _generators(holders: list[tuple[Kind, Any]]) -> set[int]:
+    return {id(part) for kind, part in holders if kind is GENERATOR}
+
+
+def _repeats(source: Any) -> list[Any]:
+    """Return the objects that an iterator may put into many items, without advancing it."""
+    if type(source) is itertools.repeat:
+        return gc.get_referents(source)
+    if type(source) is not types.GeneratorType or source.gi_frame is None:
+        return []
+    frame, code = source.gi_frame, source.gi_code
+    values = [*map(frame.f_globals.get, code.co_names), *map(frame.f_locals.get, code.co_freevars)]
+    # A generator expression usually takes another item of a collection in each round.
+    return [value for value in values if not isinstance(value, list | tuple | dict)]
+
+
+def _in_several_items(passed: list[Any], given: tuple[Any, ...]) -> set[int]:
+    """Return the ids of the generators that occur in more than one item of a map's input."""
+    seen: set[int] = set()
+    twice: set[int] = set()
+    # An input is given directly, or is behind an iterator such as `zip`.
+    behind = (gc.get_referents(part) for part in passed if hasattr(type(part), "__length_hint__"))
+    for source in (*given, *itertools.chain(*behind)):
+        seen.clear()
+        for item in source[:ITEMS_MAX] if isinstance(source, list | tuple) else ():
+            found = _generators(holders_in(item))
+            twice |= seen & found
+            seen |= found
+    return twice
+
+
+def _observed_generators(named: set[str], later: Later) -> set[int]:
+    """Return the ids of the generators that the script may draw from or send again."""
+    from grid.api.analysis.liveness import CALLED, LENGTH, METHOD, SENT
+
+    called = {name for name, ways in later.names.items() if CALLED in ways}
+    found: set[int] = set()
+    for value, ways in later.values:
+        if METHOD in ways and any(hasattr(type(value), name) for name in called & SEEDING):
+            continue
+        # An object draws for the script if the script calls a method that the task calls too.
+        draws = METHOD in ways and any(hasattr(type(value), name) for name in called & named)
+        if SENT in ways or draws:
+            found |= _generators(holders_in(value))
+        elif ways - {LENGTH}:
+            parts = parts_of(value, attributes=False)
+            found |= {id(part) for part in parts if _kind_of(type(part)) is GENERATOR}  # type: ignore[arg-type]
+    return found
+
+
+def _observed_gradients(found: list[tuple[Kind, Any]], later: Later) -> set[int]:
+    """Return the ids of the tensors whose gradients the script uses without supplying them."""
+    from grid.api.analysis.liveness import METHOD
+
+    if "=grad" in later.names or "backward" in later.names:
+        return set()
+    if "grad" not in later.names:
+        # A model is callable and uses only the weights. Any other holder is taken for an optimiser.
+        holders = [
+            value
+            for value, ways in later.values
+            if METHOD in ways and not callable(value) and is_from_library(kind := type(value))  # type: ignore[arg-type]
+            if _kind_of(kind) is None  # type: ignore[arg-type]
+        ]
+        found = holders_in(holders)
+    return {id(part) for kind, part in found if kind is GRADIENT}
+
+
+class Hidden:
+    """Remembers an object's hidden state, in order to compare the object with it later."""
+
+    def __init__(self, kind: Kind, thing: Any) -> None:
+        self.kind, self.thing, self._before = kind, thing, kind.state(thing)
+
+    def changed(self) -> bool:
+        return bool(self.kind.state(self.thing) != self._before)

@@ -1,0 +1,379 @@
+"""Tests which changes of tasks are errors, which are warnings, and which go unmentioned.
+
+Each script runs in this process, with a stand-in for `grid` that gives the real checks pickled
+copies, as a worker would.
+"""
+
+from __future__ import annotations
+
+import sys
+import textwrap
+import types
+from concurrent.futures import Future
+
+import cloudpickle
+import pytest
+
+from grid.api.analysis import liveness, lost_updates
+from grid.api.errors import GridError
+from grid.api.folders import outside_writes
+
+HEAD = """
+import functools, itertools, random
+import numpy as np
+from library import Distribution, Model, Optimiser
+def last(xs):
+    return xs.pop()
+def draw(rng, _=None):
+    return rng.random()
+"""
+
+LIBRARY = """
+import numpy as np
+class Distribution:
+    def __init__(self, seed):
+        self._parts = {"state": np.random.RandomState(seed)}
+    def random(self):
+        return self._parts["state"].rand()
+    def mean(self):
+        return 0.5
+class Tensor:
+    grad, requires_grad, shape = None, True, (1,)
+    def __getstate__(self):
+        return {}
+class Model:
+    def __init__(self):
+        self._parameters = {"weight": Tensor()}
+    def parameters(self):
+        return list(self._parameters.values())
+    def __call__(self, x):
+        return self
+    def backward(self):
+        self.parameters()[0].grad = [1.0]
+class Optimiser:
+    def __init__(self, parameters):
+        self.groups = [{"params": parameters}]
+    def step(self):
+        pass
+"""
+
+
+def copied(value):
+    return cloudpickle.loads(cloudpickle.dumps(value))
+
+
+def run_tasks(function, given, items):
+    states = lost_updates.watched(function, given)
+    copy = copied(function)
+
+    def call(item):
+        return copy(*item)
+
+    items = list(items)
+    if states:
+        call = lost_updates.Guard(copy, states).around(call, len(items))
+    return [call(copied(item)) for item in items]
+
+
+def submit(function, *args):
+    future = Future()
+    future.set_result(*run_tasks(function, tuple([arg] for arg in args), [args]))
+    return future
+
+
+@pytest.fixture
+def report(tmp_path, monkeypatch):
+    """Return a function that runs a script, and returns "error" or the text of its warnings."""
+    library, main, warnings = types.ModuleType("library"), types.ModuleType("__main__"), set()
+    library.__file__ = "/site-packages/library.py"
+    exec(LIBRARY, vars(library))
+    main.grid = types.SimpleNamespace(
+        submit=submit,
+        map=lambda function, *given: run_tasks(function, given, zip(*given, strict=False)),
+    )
+    monkeypatch.setitem(sys.modules, "library", library)
+    monkeypatch.setitem(sys.modules, "__main__", main)
+    monkeypatch.setattr(outside_writes.current, "warn", warnings.add)
+    # The frames of the stand-in and of pytest are not part of the script.
+    monkeypatch.setattr(liveness, "is_user_code", lambda name: name == "__main__")
+    monkeypatch.chdir(tmp_path)
+    lost_updates.library_updates._budget_of.cache_clear()
+
+    def run(script):
+        path = tmp_path / "job.py"
+        path.write_text(HEAD + textwrap.dedent(script))
+        try:
+            exec(compile(path.read_text(), str(path), "exec"), vars(main))
+        except GridError:
+            return "error"
+        return "\n".join(sorted(warnings))
+
+    return run
+
+
+CORRECT = {
+    "new list in each round": """
+        for size in (3, 5):
+            data = list(range(size))
+            print(grid.submit(last, data).result())""",
+    "new list at the end of each round": """
+        data = [1, 2]
+        while len(data) < 5:
+            found = grid.submit(last, data).result()
+            data = list(range(found + 3))
+        print(data)""",
+    "new list in both branches": """
+        for size in (3, 5):
+            if size > 3:
+                data = [1]
+            else:
+                data, other = [2], 0
+            grid.submit(last, data)""",
+    "loop variable": """
+        rows = [[1], [2]]
+        for row in rows:
+            grid.submit(last, row)""",
+    "comprehension": "[grid.submit(last, row) for row in [[1], [2]]]",
+    "indexed rows": """
+        rows = [[1], [2]]
+        [grid.submit(last, rows[i]) for i in range(2)]""",
+    "other branch": """
+        def pick(xs):
+            if xs:
+                found = grid.submit(last, xs).result()
+            else:
+                found = xs
+            return found
+        pick([1])""",
+    "early return": """
+        def pick(xs):
+            if xs:
+                return grid.submit(last, xs).result()
+            return xs
+        pick([1])""",
+    "quicksort": """
+        def partition(xs):
+            pivot = xs.pop()
+            return [x for x in xs if x < pivot], pivot, [x for x in xs if x >= pivot]
+        def quicksort(xs):
+            if len(xs) < 2:
+                return xs
+            lesser, pivot, greater = grid.submit(partition, xs).result()
+            return quicksort(lesser) + [pivot] + quicksort(greater)
+        for size in (5, 9):
+            unsorted = [x * 7 % size for x in range(size)]
+            assert quicksort(unsorted) == list(range(size))""",
+    "generator for each task": """
+        rngs = np.random.default_rng(1).spawn(3)
+        grid.map(draw, rngs)
+        print(len(rngs))""",
+    "equal generators on purpose": "[grid.submit(draw, random.Random(1)) for _ in range(3)]",
+    "indexed generators": """
+        rngs = [random.Random(i) for i in range(3)]
+        [grid.submit(draw, rngs[i]) for i in range(3)]""",
+    "spawned generators": """
+        rng = np.random.default_rng(1)
+        grid.map(draw, (rng.spawn(1)[0] for _ in range(3)))
+        rng.random()""",
+    "generator handed back": """
+        rng = random.Random(1)
+        for _ in range(3):
+            x, rng = grid.submit(lambda given: (given.random(), given), rng).result()""",
+    "generator seeded by the script": """
+        rng = random.Random()
+        for i in range(3):
+            rng.seed(i)
+            grid.submit(draw, rng)""",
+    "generator seeded by the task": """
+        grid.map(lambda rng, i: rng.seed(i) or rng.random(), [random.Random()] * 3, range(3))""",
+    "distribution that draws nothing": """
+        shared = Distribution(1)
+        grid.map(lambda _: shared.mean(), range(3))""",
+    "gradients that are returned": """
+        model = Model()
+        optimiser = Optimiser(model.parameters())
+        found = grid.map(lambda x: model(x).backward() or model.parameters()[0].grad, range(2))
+        model.parameters()[0].grad = found[0]
+        optimiser.step()""",
+    "gradients that nobody uses": """
+        model = Model()
+        grid.map(lambda x: model(x).backward(), range(2))
+        model(1)""",
+    "mapped array that is only read": """
+        table = np.memmap("t", "i8", "w+", shape=4)
+        grid.map(lambda i: table[i], range(4))""",
+    "private mapping": """
+        np.zeros(4).tofile("t")
+        table = np.memmap("t", "i8", "c")
+        grid.map(lambda i: table.fill(1), range(4))""",
+}
+
+CERTAIN = {
+    "read after the loop": """
+        for size in (3, 5):
+            data = list(range(size))
+            grid.submit(last, data)
+        print(data)""",
+    "read in the assignment": """
+        data = [1]
+        grid.submit(last, data)
+        data = data + [2]""",
+    "read by the caller": """
+        def pick(xs):
+            return grid.submit(last, xs).result()
+        def main():
+            data = [1]
+            return pick(data), data
+        main()""",
+    "read in the comprehension": "[(grid.submit(last, row), row) for row in [[1], [2]]]",
+    "frame that is appended": """
+        import pandas
+        frames = []
+        grid.map(lambda _: frames.append(pandas.DataFrame()), range(2))
+        print(frames)""",
+}
+
+CHANGES = "changes its argument, which the script may read"
+DRAWS = "draws from a copy of the random generator"
+DOUBTFUL = {
+    "same list in each round": (
+        CHANGES,
+        """
+        data = [1, 2]
+        for _ in range(2):
+            grid.submit(last, data)""",
+    ),
+    "new list in one branch": (
+        CHANGES,
+        """
+        data = [1, 2]
+        if grid.submit(last, data).result():
+            data = []
+        print(data)""",
+    ),
+    "binding after a break": (
+        CHANGES,
+        """
+        data = [1, 2]
+        while True:
+            if grid.submit(last, data).result():
+                break
+            data = []
+        print(data)""",
+    ),
+    "overwritten in place": (
+        CHANGES,
+        """
+        data = [1, 2]
+        grid.submit(last, data)
+        data[:] = [3]
+        print(data)""",
+    ),
+    "read in a branch": (
+        CHANGES,
+        """
+        data = [1, 2]
+        if not grid.submit(last, data).result():
+            print(data)""",
+    ),
+    "read under another name": (
+        "changes 'seen'",
+        """
+        seen = other = []
+        grid.map(lambda x: seen.append(x), range(2))
+        print(other)""",
+    ),
+    "tidied frame": (
+        "changes 'frame'",
+        """
+        import pandas
+        frame = pandas.DataFrame({"x": [1.0, None]})
+        grid.map(lambda _: frame.fillna(0, inplace=True), range(2))
+        print(frame.x.sum())""",
+    ),
+    "generator submitted in a loop": (
+        DRAWS,
+        """
+        rng = random.Random(3)
+        [grid.submit(draw, rng) for _ in range(3)]""",
+    ),
+    "generator that the script draws from": (
+        DRAWS,
+        """
+        rng = np.random.RandomState(3)
+        grid.submit(draw, rng)
+        rng.rand()""",
+    ),
+    "generator in a list": (DRAWS, "grid.map(draw, [np.random.default_rng(1)] * 3)"),
+    "repeated generator": (DRAWS, "grid.map(draw, itertools.repeat(random.Random()), range(3))"),
+    "zipped generator": (
+        DRAWS,
+        "grid.map(lambda pair: draw(*pair), zip([random.Random()] * 3, 'abc'))",
+    ),
+    "generator in a partial": (
+        DRAWS,
+        "grid.map(functools.partial(draw, random.Random()), range(3))",
+    ),
+    "generator in a generator expression": (
+        DRAWS,
+        """
+        rng = random.Random()
+        grid.map(lambda pair: draw(*pair), ((rng, x) for x in range(3)))""",
+    ),
+    "generator in a dictionary": (
+        DRAWS,
+        """
+        settings = {"rng": random.Random()}
+        grid.map(lambda _: draw(settings["rng"]), range(3))""",
+    ),
+    "generator in several objects": (
+        DRAWS,
+        """
+        class Walk:
+            def __init__(self, rng):
+                self.rng = rng
+        shared = random.Random()
+        grid.map(lambda walk: draw(walk.rng), [Walk(shared) for _ in range(3)])""",
+    ),
+    "generator in a library's object": (
+        DRAWS,
+        """
+        shared = Distribution(1)
+        grid.map(lambda _: shared.random(), range(3))""",
+    ),
+    "gradients": (
+        "computes gradients for a copy of 'model'",
+        """
+        model = Model()
+        optimiser = Optimiser(model.parameters())
+        grid.map(lambda x: model(x).backward(), range(2))
+        optimiser.step()""",
+    ),
+    "mapped array": (
+        "memory-mapped array in 'table'",
+        """
+        table = np.memmap("t", "i8", "w+", shape=4)
+        grid.map(lambda i: table.fill(1), range(4))""",
+    ),
+    "view of a mapped array": (
+        "memory-mapped array in its argument",
+        """
+        grid.submit(lambda part: part.fill(1), np.asarray(np.memmap("t", "i8", "w+", shape=4))[::2])""",
+    ),
+}
+
+
+@pytest.mark.parametrize("name", CORRECT)
+def test_a_correct_program_gets_no_report(report, name):
+    assert report(CORRECT[name]) == ""
+
+
+@pytest.mark.parametrize("name", CERTAIN)
+def test_a_certain_loss_is_an_error(report, name):
+    assert report(CERTAIN[name]) == "error"
+
+
+@pytest.mark.parametrize("name", DOUBTFUL)
+def test_any_other_loss_is_a_warning(report, name):
+    words, script = DOUBTFUL[name]
+    assert words in report(script)
