@@ -152,3 +152,31 @@ list(later)
         "second two",
         "third three",
     ], done.err
+
+
+def test_other_peer_runs_the_version_that_the_process_has_reloaded(peers: list[Peer]) -> None:
+    text = """
+import importlib, os, pathlib, shutil, sys, tempfile, time
+sys.ps1 = ">>> "
+import grid, helper
+
+grid.connect()
+file = pathlib.Path(helper.__file__)
+
+def look(met):
+    import helper
+    (met / grid.context().peer).touch()
+    while len(os.listdir(met)) < 2:
+        time.sleep(0.01)
+    return helper.twice(1)
+
+for factor in (30, 400):
+    file.write_text(f"def twice(x):\\n    return {factor} * x\\n")
+    importlib.reload(helper)
+    file.write_text("not reloaded")
+    met = pathlib.Path(tempfile.mkdtemp(dir=pathlib.Path.cwd().parent))
+    print(*[each.result() for each in [grid.submit(look, met), grid.submit(look, met)]])
+    shutil.rmtree(met)
+"""
+    done = session(peers[0], text)
+    assert done.out == "30 30\n400 400\n", done.err

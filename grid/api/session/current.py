@@ -82,8 +82,8 @@ def _end_cell(cell: Any) -> None:
         if names := sorted(busy - {""}):
             tell(
                 f"the unfinished calls of {first_few(names, NAMES_MAX)} go on and hold slots, "
-                "so later calls may have to wait: to stop them, call cancel() on their futures "
-                "or close() on their map, or restart the kernel"
+                "so later calls may have to wait: to stop them, call cancel() on their futures, "
+                "or restart the kernel"
             )
 
 

@@ -24,6 +24,7 @@ from grid.api.pickling.functions import States, unwrap, wrap
 from grid.api.session.setups import SETUPS
 from grid.api.settings import modules, process, warning_hooks
 from grid.api.settings.prototypes import PROTOTYPES
+from grid.api.settings.sources import SOURCES
 
 
 class Aspect(Protocol):
@@ -43,6 +44,7 @@ class Aspect(Protocol):
 
 ASPECTS: list[Aspect] = [
     folder.ASPECT,
+    SOURCES,
     process.PROCESS,
     definitions.DEFINITIONS,
     modules.MODULES,
@@ -62,7 +64,7 @@ def include_setups() -> None:
     """
     global ASPECTS, FOR_CLOSED
     if SETUPS not in ASPECTS:
-        ASPECTS, FOR_CLOSED = [folder.ASPECT, SETUPS, *ASPECTS[1:]], (SETUPS, *FOR_CLOSED)
+        ASPECTS, FOR_CLOSED = [*ASPECTS[:2], SETUPS, *ASPECTS[2:]], (SETUPS, *FOR_CLOSED)
 
 
 def capture() -> States:

@@ -316,17 +316,16 @@ class Modules:
 
     # ---- the worker ----
 
-    def undo(self) -> None:
-        """Undo the previous caller's changes."""
+    def enter(self, state: bytes | None) -> None:
+        """Undo the previous caller's changes, and apply those in `state`, a result of `capture`."""
         for name, key in self._entered:
             if (imported := self._imported.get(name)) is not None:
                 before = imported.bases.get(key) or imported.values.get(key, _Missing)
                 self._apply({(name, key): before})
         self._entered = {}
-
-    def enter(self, state: bytes | None) -> None:
-        """Undo the previous caller's changes, and apply those in `state`, a result of `capture`."""
-        self.undo()
+        # The changes may refer to classes that only the new version of a module defines.
+        if SOURCES.sent:
+            SOURCES.run(SOURCES.sent)
         entered, reloaded = pickle.loads(state) if state is not None else ({}, {})
         SOURCES.run(SOURCES.sent or reloaded)
         self._entered = entered

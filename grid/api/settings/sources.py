@@ -22,7 +22,7 @@ import io
 import sys
 import types
 from collections.abc import Iterable
-from itertools import chain
+from itertools import chain, count
 from operator import attrgetter, is_
 from posix import stat
 from typing import Any, Final
@@ -123,9 +123,10 @@ class Sources:
         Each (module's name, name) maps to the reloaded module and the name in it.
         """
         self.given: dict[str, bytes] = {}
-        """In a worker, the source code that the current caller has sent, by module."""
+        """In a worker, the argument of the last call of `run`."""
         self.sent: dict[str, bytes] = {}
         """The last state that `enter` got. It is empty if the caller runs an earlier release."""
+        self._reloads = count()
         self.on_run: Any = None
         """The callback that a worker calls with each module that it has run again."""
 
@@ -133,7 +134,7 @@ class Sources:
         """Return the code to run in place of the file of a module that is about to be imported."""
         version = self.versions.get(module.__name__)
         if version is None or version.module is not module:
-            return self.given.get(module.__name__)
+            return (self.sent or self.given).get(module.__name__)
         # If this reload fails, `refresh` must not take the file for the module's code.
         version.stamp = _stamp(version.path)
         self.reloaded[module.__name__] = version.source
@@ -146,7 +147,10 @@ class Sources:
             return
         before, self.versions[name] = self.versions.get(name), _Version(module, text)
         if before is not None and before.module is module and source is None:
-            self.reloaded[name] = text
+            # A reload of the same text may have other effects, as when a variable of the
+            # environment has changed. The comment makes workers run that text again too.
+            comment = b"\n# Reload %d\n" % next(self._reloads) if is_interactive() else b""
+            self.reloaded[name] = self.versions[name].source = text + comment
             keys = {id(value): key for key, value in before.values.items() if key[:2] != "__"}
             self.borrowed.update(
                 ((other, key), (module, keys[id(value)]))
@@ -194,10 +198,8 @@ class Sources:
     # ---- the worker ----
 
     def enter(self, state: dict[str, bytes] | None) -> None:
-        """Make the modules run the code in `state`, before anything is unpickled from them."""
+        """Use the code in `state` for later imports. `Modules.enter` updates the other modules."""
         self.sent = state or {}
-        if state:
-            self.run(state)
 
     def run(self, sources: dict[str, bytes]) -> None:
         """Run `sources` in the modules that have other code, and undo the previous caller's."""
@@ -208,7 +210,10 @@ class Sources:
                 continue
             running = self.versions[name].source if name in self.versions else None
             wanted = sources.get(name, _read(str(module.__file__)) if name in previous else running)
-            if wanted is not None and (wanted != running or (stale and stale & _homes(module))):
+            is_reloaded = not self.sent and sources.get(name) != previous.get(name)
+            if wanted is not None and (
+                wanted != running or is_reloaded or (stale and stale & _homes(module))
+            ):
                 # A script's `importlib.reload` leaves the dependent modules as they are.
                 stale.update([name] if self.sent else [])
                 self.execute(module, wanted)
