@@ -29,9 +29,8 @@ print(MODULES.capture(), type(first.__spec__) is type(pickle.__spec__))
 first.table["a"] = 2
 print(pickle.loads(MODULES.capture())[0])
 """
-    first = (
-        "import struct, threading, grid\nS = struct.Struct('i')\nL = threading.Lock()\ntable = {}\n"
-    )
+    # PyNaCl puts an object of cffi into `sys.modules`, which only claims to be a module.
+    first = "import nacl.bindings, struct, threading, grid\nS = struct.Struct('i')\nL = threading.Lock()\ntable = {}\n"
     assert play(tmp_path, script, first=first) == "None True\n{('first', 'table'): {'a': 2}}\n"
 
 

@@ -414,7 +414,7 @@ def watch(imported: Callable[[types.ModuleType], None]) -> None:
     compiled.watch(ended)
     for module in list(sys.modules.values()):
         if isinstance(module, types.ModuleType) and module.__name__ != "__main__":
-            spec: Any = object.__getattribute__(module, "__dict__").get("__spec__")
+            spec: Any = getattr(module, "__spec__", None)
             if getattr(spec, "_initializing", False) and is_own(spec.origin):
                 _after_import(module, ended)
             else:
