@@ -90,7 +90,10 @@ def _kind_of(kind: Any) -> Kind | None:
 
 def holders_in(value: Any, libraries: bool = True) -> list[tuple[Kind, Any]]:
     """Return the objects in `value` that may have hidden state, each with its kind."""
-    parts = parts_of(value, libraries=libraries)
+    return _holders(parts_of(value, libraries=libraries))
+
+
+def _holders(parts: list[Any]) -> list[tuple[Kind, Any]]:
     return [(kind, part) for part in parts if (kind := _kind_of(type(part)))]  # type: ignore[arg-type]
 
 
@@ -106,24 +109,28 @@ def _writes_through(array: Any) -> bool:
 def marks(
     held: Iterable[Any],
     given: tuple[Any, ...],
+    passed: list[Any],
     reseeded: set[int],
     named: Callable[[], set[str]],
     read_later: Callable[[], Later],
 ) -> list[Any]:
     """Return the marks of the objects whose hidden state someone would observe after a task.
 
-    Every task gets the values in `held`. `given` holds the iterables of their arguments. `reseeded`
-    has the ids of the generators that need no watching, and `named` returns the names in the task.
+    Every task gets the values in `held`. `given` holds the iterables of their arguments, and
+    `passed` the `parts_of` those. `reseeded` has the ids of the generators that need no watching,
+    and `named` returns the names in the task's code.
     """
     common = [pair for value in held for pair in holders_in(value) if id(pair[1]) not in reseeded]
-    passed = parts_of(given)
     repeated = [pair for part in passed for value in _repeats(part) for pair in holders_in(value)]
-    own = holders_in(given) if any(map(_may_hold, map(type, passed))) else []
+    has_library = any(map(is_from_library, map(type, passed)))
+    own = holders_in(given) if has_library else _holders(passed)
     found = [
         (kind, part)
         for kind, part in common + repeated + own
         if kind is not MAPPED or _writes_through(part)
     ]
+    if not found:
+        return []
     observed = {id(part) for kind, part in found if kind is MAPPED}
     if any(kind is GRADIENT for kind, _ in found):
         observed |= _observed_gradients(found, read_later())
@@ -135,10 +142,6 @@ def marks(
             # Seeding by the task doesn't reach a generator inside a library's object.
             observed -= _generators(holders_in((*held, given), libraries=False))
     return sorted({kind.mark(part) for kind, part in found if id(part) in observed}, key=str)
-
-
-def _may_hold(kind: Any) -> bool:
-    return _kind_of(kind) is not None or is_from_library(kind)
 
 
 def _generators(holders: list[tuple[Kind, Any]]) -> set[int]:
@@ -186,8 +189,7 @@ def _observed_generators(named: set[str], later: Later) -> set[int]:
         if SENT in ways or draws:
             found |= _generators(holders_in(value))
         elif ways - {LENGTH}:
-            parts = parts_of(value, attributes=False)
-            found |= {id(part) for part in parts if _kind_of(type(part)) is GENERATOR}  # type: ignore[arg-type]
+            found |= _generators(_holders(parts_of(value, attributes=False)))
     return found
 
 

@@ -66,15 +66,15 @@ def objects_in(value: Any, attributes: bool = True) -> list[Any]:
 
 def plan(
     values: dict[str, Any],
-    given: tuple[Any, ...],
+    parts: list[Any],
     read_later: Callable[[], Later],
 ) -> dict[str, Any]:
     """Return the process state's entry for the objects to watch, if there are any.
 
-    `values` holds the values of `Uses.values`, and `given` the iterables of the tasks' arguments.
+    `values` holds the values of `Uses.values`, and `parts` the `parts_of` the tasks' arguments.
     """
     held = {name: found for name, value in values.items() if (found := objects_in(value, False))}
-    passed = objects_in(given)
+    passed = [part for part in parts if is_from_library(type(part))]  # type: ignore[arg-type]
     if not held and not passed:
         return {}
     from grid.api.analysis.liveness import ATTRIBUTE, CALLED, LENGTH, MEMBER, METHOD, SENT

@@ -42,6 +42,8 @@ from grid.api.pickling.module_origin import is_user_code
 
 OPTIMIZED: Final = 1
 """The value of `inspect.CO_OPTIMIZED`, the flag that marks the code of a function."""
+POSITIONS_MAX: Final = 1000
+"""The number of positions of calls that are remembered."""
 _SCOPES: Final = (ast.FunctionDef, ast.AsyncFunctionDef, ast.Lambda)
 _COMPREHENSIONS: Final = ("<listcomp>", "<setcomp>", "<dictcomp>", "<genexpr>")
 _EVERY_NAME: Final = "*"
@@ -111,6 +113,7 @@ Span: TypeAlias = tuple[Position, Position]
 Reads: TypeAlias = dict[str, set[str]]
 _Key: TypeAlias = tuple[str, int, str]
 """The file, the first line and the name of a scope."""
+_Frame: TypeAlias = tuple[_Key, Position, types.FrameType, dict[str, Any]]
 
 
 class Later(NamedTuple):
@@ -124,9 +127,10 @@ class Later(NamedTuple):
     """
 
 
-def read_later(tasks: set[tuple[str, int, str]], certain: bool = False) -> Later:
-    """Return the reads that may follow the current call. This covers the user's active functions,
-    and any functions that they may call. If `certain` is true, doubtful reads are left out.
+def read_later(tasks: set[tuple[str, int, str]]) -> Callable[[bool], Later]:
+    """Return a function that lists the reads that may follow the current call, or only the certain
+    ones if its argument is true. This covers the user's active functions, and any functions that
+    they may call.
 
     `tasks` identifies the functions that run in workers, each by its file, first line and name.
     Their reads are ignored.
@@ -135,12 +139,14 @@ def read_later(tasks: set[tuple[str, int, str]], certain: bool = False) -> Later
     # The script may call other functions from the files that define the tasks, so those files are
     # parsed even if none of their code is on the stack.
     files = dict.fromkeys([*(key[0] for key, *_ in frames), *(file for file, *_ in tasks)])
-    read, by_frame = _names_read(
-        tuple((file, _scopes(file, "".join(linecache.getlines(file)))) for file in files),
-        tuple(dict.fromkeys((key, place) for key, place, *_ in frames)),
-        frozenset(tasks),
-        certain,
-    )
+    parsed = tuple((file, _scopes(file, "".join(linecache.getlines(file)))) for file in files)
+    active = tuple(dict.fromkeys((key, place) for key, place, *_ in frames))
+    return lambda certain: _later(frames, *_names_read(parsed, active, frozenset(tasks), certain))
+
+
+def _later(
+    frames: list[_Frame], read: Reads, by_frame: dict[tuple[_Key, Position], Reads]
+) -> Later:
     values: list[tuple[Any, set[str]]] = []
     for names in {id(frame.f_globals): frame.f_globals for _, _, frame, _ in frames}.values():
         values += _values(read, dict(names), read.get)
@@ -149,12 +155,13 @@ def read_later(tasks: set[tuple[str, int, str]], certain: bool = False) -> Later
         ways = {
             name: own.get(f"{name}@", set()).union((read if name in shared else own).get(name, ()))
             for name in names
+            if name in read or f"{name}@" in own
         }
         values += _values(read, names, ways.get)
     return Later(read, values)
 
 
-def _user_frames() -> Iterator[tuple[_Key, Position, types.FrameType, dict[str, Any]]]:
+def _user_frames() -> Iterator[_Frame]:
     """Yield each active frame of the user's code, with its scope, its position and its locals.
 
     A comprehension that has a frame of its own is merged into the frame that contains it.
@@ -173,9 +180,7 @@ def _user_frames() -> Iterator[tuple[_Key, Position, types.FrameType, dict[str, 
         while frame is not None:
             code = frame.f_code
             if is_user_code(frame.f_globals.get("__name__")):
-                first, last, _, column = next(
-                    itertools.islice(code.co_positions(), frame.f_lasti // 2, None), (None,) * 4
-                )
+                first, last, _, column = _position_of(frame)
                 place = last or frame.f_lineno, column or 0
                 names = locals_of(frame) if code.co_flags & OPTIMIZED else {}
                 if inner and inner[0] == code.co_filename and (first or 0, 0) < inner[1] <= place:
@@ -185,6 +190,21 @@ def _user_frames() -> Iterator[tuple[_Key, Position, types.FrameType, dict[str, 
                 )
                 yield (code.co_filename, code.co_firstlineno, code.co_name), place, frame, names
             frame = frame.f_back
+
+
+def _position_of(frame: types.FrameType) -> tuple[Any, ...]:
+    """Return the lines and columns of a frame's instruction. Finding them takes linear time."""
+    code = frame.f_code
+    key = code.co_linetable, code.co_firstlineno, frame.f_lasti
+    if (found := _positions.get(key)) is None:
+        if len(_positions) >= POSITIONS_MAX:
+            _positions.clear()
+        rest = itertools.islice(code.co_positions(), frame.f_lasti // 2, None)
+        found = _positions[key] = next(rest, (None,) * 4)
+    return found
+
+
+_positions: dict[tuple[bytes, int, int], tuple[Any, ...]] = {}
 
 
 @functools.lru_cache(64)
@@ -233,7 +253,7 @@ def _values(
     for name, value in names.items():
         if (ways := ways_of(name)) and (ways := ways - {ATTRIBUTE, CALLED}):
             yield value, ways
-        if is_user_code(type(value).__module__):
+        if type(value).__module__ != "builtins" and is_user_code(type(value).__module__):
             for attribute, part in list(getattr(value, "__dict__", {}).items()):
                 if ATTRIBUTE in read.get(attribute, ()):
                     yield part, read.get(f".{attribute}", set())

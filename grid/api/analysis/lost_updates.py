@@ -55,6 +55,7 @@ from grid.api.analysis.kinds import (
     is_compared_by_content,
     is_from_pandas,
     is_random_generator,
+    parts_of,
 )
 from grid.api.analysis.uses import ARGUMENT, OBJECT, Uses, is_own, plain, uses_of
 from grid.api.errors import GridError
@@ -115,16 +116,20 @@ def watched(function: Any, given: tuple[Any, ...] = ()) -> dict[str, Any]:
     `given` holds the iterables from which the function's arguments will come.
     """
     uses = uses_of(function)
-    reads: list[Later] = []
-
-    def later() -> Later:
-        if not reads:
-            reads.append(_reads_after(uses))
-        return reads[0]
-
+    values = {
+        name: value
+        for name, get in uses.values.items()
+        if not isinstance(value := get(), _CONSTANT)
+    }
+    passed = parts_of(given)
+    # Most calls have only constants, and inputs that hold only scalars.
+    inputs = {id(source) for source in (given, *given) if type(source) in (list, range, tuple)}
+    if not values and not uses.bound and inputs.issuperset(map(id, passed)):
+        return {}
+    later = _Reads(uses)
     iterators = {name for name, get in uses.variables.items() if _is_iterator(get())}
     possible = _read_later(uses, given, later)
-    certain = _read_later(uses, given, partial(_reads_after, uses, True), True) if possible else ()
+    certain = _read_later(uses, given, later.certain, True) if possible else ()
     names = tuple(sorted(iterators | possible))
     generators = tuple(
         sorted(name for name, get in uses.variables.items() if is_random_generator(type(get())))
@@ -138,21 +143,17 @@ def watched(function: Any, given: tuple[Any, ...] = ()) -> dict[str, Any]:
             "so the random numbers differ from those of a plain loop",
             file=sys.stderr,
         )
-    values = {
-        name: value
-        for name, get in uses.values.items()
-        if not isinstance(value := get(), _CONSTANT)
-    }
     reseeded = {id(uses.variables[name]()) for name in generators}
     marks = hidden_state.marks(
         values.values(),
         given,
+        passed,
         reseeded,
         lambda: {name.rpartition(".")[2]} | mentioned(uses.codes),
         later,
     )
-    more = library_updates.plan(values, given, later)
-    doubtful = (possible | _aliased(uses, reads)) - iterators.union(certain)
+    more = library_updates.plan(values, passed, later)
+    doubtful = (possible | _aliased(uses, later)) - iterators.union(certain)
     if doubtful or marks:
         more[DOUBTFUL] = tuple(sorted(doubtful)), marks
     if names and "pandas" in sys.modules:
@@ -164,13 +165,27 @@ _notified: set[str] = set()
 """The names of the functions for which the notice about random numbers has been printed."""
 
 
-def _reads_after(uses: Uses, certain: bool = False) -> Later:
-    # The import is delayed because `liveness` imports `ast`, which is slow.
-    from grid.api.analysis import liveness
+class _Reads:
+    """Looks up the script's later reads when it is first called, because most calls need none."""
 
-    return liveness.read_later(
-        {(code.co_filename, code.co_firstlineno, code.co_name) for code in uses.codes}, certain
-    )
+    def __init__(self, uses: Uses) -> None:
+        self._uses = uses
+        self._possible: Later | None = None
+
+    def __call__(self) -> Later:
+        if self._possible is None:
+            # The import is delayed because `liveness` imports `ast`, which is slow.
+            from grid.api.analysis import liveness
+
+            self._list = liveness.read_later(
+                {(code.co_filename, code.co_firstlineno, code.co_name) for code in self._uses.codes}
+            )
+            self._possible = self._list(False)
+        return self._possible
+
+    def certain(self) -> Later:
+        """Return only the certain reads. The possible ones must have been looked up."""
+        return self._list(True)
 
 
 def _read_later(
@@ -205,7 +220,8 @@ def _read_later(
     scratch = {
         id(value)
         for value, ways in values
-        if frames.is_scratch(value, ways) or (certain and is_from_pandas(type(value)))
+        if "pandas" in sys.modules
+        and (frames.is_scratch(value, ways) or (certain and is_from_pandas(type(value))))
     }
     names = {name for name in names if id(uses.variables[name]()) not in scratch}
     items = [item for item in items if id(item) not in scratch]
@@ -227,7 +243,7 @@ def _read_later(
         # Tasks commonly add a scratch column to a frame that a loop passes to each of them.
         if is_from_pandas(type(value)):
             looks_inside -= {liveness.SENT}
-        if looks_inside and ARGUMENT not in found and _holds(value, items):
+        if items and looks_inside and ARGUMENT not in found and _holds(value, items):
             found.add(ARGUMENT)
         if OBJECT in names and _holds(value, [uses.variables[OBJECT]()]):
             found.add(OBJECT)
@@ -253,19 +269,16 @@ def _read_later(
     return found
 
 
-def _aliased(uses: Uses, reads: list[Later]) -> set[str]:
-    """Return the mutable variables that the script may read under any name. `reads` is empty if
-    there is no mutable variable.
-    """
+def _aliased(uses: Uses, later: Callable[[], Later]) -> set[str]:
+    """Return the mutable variables that the script may read under any name."""
+    mutable = {name: id(get()) for name, get in uses.variables.items() if _is_mutable(get())}
+    ids = set(mutable.values())
     read = {
         id(value)
-        for later in reads
-        for value, ways in later.values
-        if ways and not frames.is_scratch(value, ways)
+        for value, ways in (later().values if ids else ())
+        if id(value) in ids and ways and not frames.is_scratch(value, ways)
     }
-    return {
-        name for name, get in uses.variables.items() if id(get()) in read and _is_mutable(get())
-    }
+    return {name for name, address in mutable.items() if address in read}
 
 
 def _is_iterator(value: Any) -> bool:
@@ -350,7 +363,9 @@ def _holds(value: Any, things: Iterable[Any], depth: int = 2) -> bool:
     if id(value) in ids or not ids.isdisjoint(map(id, parts)):
         return True
     return depth > 0 and any(
-        _holds(part, things, depth - 1) for part in itertools.islice(parts, 20)
+        _holds(part, things, depth - 1)
+        for part in itertools.islice(parts, 20)
+        if type(part) not in SCALARS
     )
 
 

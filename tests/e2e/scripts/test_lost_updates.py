@@ -311,6 +311,7 @@ def test_changes_that_nobody_looks_at_are_none(done: Done) -> None:
     )
     jobs += "[5, 18] [2, 4]\n[0, 1, 2]\n('a', 2) ('b', 8) 1 True\n"
     assert done.out == f"{{}} None bytearray({bytes(8)}) {{'rate': 2}}\n{jobs}{line * 2}", done.err
+    assert "changes" not in done.err
 
 
 @pytest.mark.long
