@@ -63,7 +63,7 @@ GENERATOR: Final = Kind(
     "numbers again. Give each task its own generator or seed, as with rng.spawn(n) in numpy",
 )
 GRADIENT: Final = Kind(
-    lambda tensor: f"gradient {tuple(tensor.shape)}",
+    lambda tensor: f"gradient of {type(tensor).__name__}",
     lambda tensor: (id(tensor.grad), getattr(tensor.grad, "_version", 0)),
     "computes gradients for a copy of {}, so the script's optimiser doesn't get them. Return the "
     "gradients from the function, and assign them to .grad in the script",
@@ -85,7 +85,7 @@ def _kind_of(kind: Any) -> Kind | None:
         return GENERATOR
     if has("grad") and has("requires_grad"):
         return GRADIENT
-    return MAPPED if has("__array_interface__") and has("base") else None
+    return MAPPED if has("__array_interface__") and has("base") and has("dtype") else None
 
 
 def holders_in(value: Any, libraries: bool = True) -> list[tuple[Kind, Any]]:

@@ -38,7 +38,7 @@ class Distribution:
     def mean(self):
         return 0.5
 class Tensor:
-    grad, requires_grad, shape = None, True, (1,)
+    grad, requires_grad = None, True
     def __getstate__(self):
         return {}
 class Model:
