@@ -175,4 +175,6 @@ def test_small_maps_take_previewed_results_unless_they_differ(
         assert found[9:11] == [["'a'", "'c'"], ["'a'", "'b'"]]
         assert found[:9] + found[11:] == [[i, -i] for i in range(20) if i not in (9, 10)]
         assert len(peer.pages) == 2
+        # The peer records a request only after it has answered.
+        peer.wait_for(lambda: len(peer.of(wire.Preview)) >= 8)
         assert [each.count for each in peer.of(wire.Preview)] == [1, 2, 4, 8, 1, 2, 4, 8]
