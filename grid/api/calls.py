@@ -156,14 +156,12 @@ def slots() -> int:
     return int(reply.text)
 
 
-@contextlib.contextmanager
-def tagged(tags: tuple[str, ...]) -> Iterator[None]:
+def tagged(tags: tuple[str, ...]) -> contextlib.ExitStack:
     """Add `tags` to the options of every call that this thread makes within the block."""
-    token = _tags.set((*_tags.get(), *tags))
-    try:
-        yield
-    finally:
-        _tags.reset(token)
+    # `contextmanager` would assign to a task's exception, which may be frozen.
+    stack = contextlib.ExitStack()
+    stack.callback(_tags.reset, _tags.set((*_tags.get(), *tags)))
+    return stack
 
 
 class Options:

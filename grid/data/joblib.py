@@ -13,6 +13,7 @@ The backend runs in the user's script and submits joblib's calls as tasks. It fo
 
 from __future__ import annotations
 
+import contextlib
 import inspect
 import numbers
 import queue
@@ -22,6 +23,7 @@ from concurrent.futures import Future
 from typing import Any
 
 import joblib
+from joblib.parallel import TASK_ERROR
 
 import grid
 from grid.api.needs import LIBRARIES, need
@@ -75,6 +77,8 @@ class GridBackend(joblib.ParallelBackendBase):  # type: ignore[misc]
     supports_retrieve_callback = True
     supports_inner_max_num_threads = True
     default_n_jobs = -1
+    # The inherited one is a `contextmanager`, which fails on a frozen exception.
+    retrieval_context = contextlib.nullcontext
 
     def __init__(
         self,
@@ -230,6 +234,12 @@ class _Run:
             # finished and never report the exception. We therefore hold the lock for the whole
             # callback.
             with callback.parallel._lock:
-                callback(future)
+                try:
+                    callback(future)
+                # joblib assigns to a task's exception, which fails if that is frozen. The script
+                # would wait forever if this thread ended.
+                except Exception as error:
+                    outcome = {"status": TASK_ERROR, "result": future.exception() or error}
+                    callback._register_outcome(outcome)
             # Don't keep the result alive while waiting for the next batch.
             del future, callback

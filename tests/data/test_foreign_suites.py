@@ -38,7 +38,6 @@ FAILURES = {
     "test_repartition_partition_size_complex_dtypes": IDENTITY,
     "test_from_delayed_iterator": GENERATOR,
     "test_reductions_are_lazy": GENERATOR,
-    "test_take_npartitions_warn": "it expects to catch a task's warning in the script's process",
     "test_temporary_directory": "it looks for a shuffle's temporary folder, which isn't used",
     # joblib
     "test_nested_parallel_warnings[threading-loky-True]": "it expects loky's warning that it can't be used from threads",

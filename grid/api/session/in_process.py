@@ -322,13 +322,12 @@ class InProcessMap:
             report_unread(len(errors), function_name(self._function), errors[0])
 
 
-@contextlib.contextmanager
-def _seeded(seed: int) -> Iterator[None]:
+def _seeded(seed: int) -> contextlib.ExitStack:
     """Seed the global random generators as a worker would, and restore them after the block."""
     states = generator_states()
     for name in states:
         sys.modules[name].seed(seed if name == "random" else seed & 0xFFFFFFFF)
-    try:
-        yield
-    finally:
-        restore_generators(states)
+    # `contextmanager` would assign to a task's exception, which may be frozen.
+    stack = contextlib.ExitStack()
+    stack.callback(restore_generators, states)
+    return stack

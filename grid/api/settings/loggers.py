@@ -115,6 +115,9 @@ def _pack_handler(handler: logging.Handler) -> _Packed | None:
         )
         cloud_dumps((type(handler), state))
     except Exception as error:
+        # Nothing is lost with a handler that discards its records, such as one of pytest's.
+        if type(handler).handle is logging.NullHandler.handle:
+            return _Packed(logging.NullHandler, vars(logging.NullHandler()), None)
         warning = (
             f"the tasks' log records won't reach the logging handler {type(handler).__qualname__}, "
             "which can't be sent to workers"

@@ -16,7 +16,7 @@ import contextlib
 import ctypes
 import os
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from typing import Any, Final
 
 from grid.platform.processes import loaded_libraries
@@ -91,8 +91,7 @@ def limit(count: int) -> None:
             sys.modules[module].set_num_threads(count)
 
 
-@contextlib.contextmanager
-def overridden(count: int) -> Iterator[None]:
+def overridden(count: int) -> contextlib.ExitStack:
     """Let each numerical library use `count` threads in the block, whatever the environment says.
 
     As in joblib's own workers, the variables are visible in `os.environ`.
@@ -102,10 +101,8 @@ def overridden(count: int) -> Iterator[None]:
     # numba refuses to compile if its variable changes after it has started its threads.
     del before["NUMBA_NUM_THREADS"]
     os.environ.update(dict.fromkeys(before, str(count)))
-    try:
-        _limit_running(dict.fromkeys(names, count))
-        yield
-    finally:
+
+    def restore() -> None:
         for name, value in before.items():
             if value is not None:
                 os.environ[name] = value
@@ -114,6 +111,12 @@ def overridden(count: int) -> Iterator[None]:
                 if name in _ours:
                     _putenv(name, str(_ours[name]))
         _limit_running({name: _ours.get(name) or _from_environment(name) for name in names})
+
+    # `contextmanager` would assign to a task's exception, which may be frozen.
+    with contextlib.ExitStack() as stack:
+        stack.callback(restore)
+        _limit_running(dict.fromkeys(names, count))
+        return stack.pop_all()
 
 
 def _from_environment(name: str) -> int:

@@ -65,6 +65,7 @@ def test_warnings_reach_the_scripts_hooks(done: Done) -> None:
 
 @case("""
     import dataclasses, grid
+    from grid.api.settings import threads
 
     @dataclasses.dataclass(frozen=True)
     class BadRow(Exception):
@@ -76,6 +77,10 @@ def test_warnings_reach_the_scripts_hooks(done: Done) -> None:
     def nested(n):
         return grid.submit(parse, n).result()
 
+    def limited(n):
+        with threads.overridden(1):
+            parse(n)
+
     class Parser:
         def parse(self, n):
             raise BadRow(n)
@@ -84,6 +89,7 @@ def test_warnings_reach_the_scripts_hooks(done: Done) -> None:
         lambda: grid.submit(parse, 7).result(),
         lambda: list(grid.map(parse, [7])),
         lambda: grid.submit(nested, 7).result(),
+        lambda: grid.submit(limited, 7).result(),
         lambda: grid.submit(abs, grid.submit(parse, 7)).result(),
         lambda: list(grid.Executor(1).map(parse, [7])),
         lambda: grid.actor(Parser).parse(7).result(),
@@ -95,6 +101,28 @@ def test_warnings_reach_the_scripts_hooks(done: Done) -> None:
     print("ok")
 """)
 def test_frozen_exception_arrives_as_itself(done: Done) -> None:
+    succeeds(done)
+
+
+@case(
+    """
+    import dataclasses, joblib
+
+    @dataclasses.dataclass(frozen=True)
+    class BadRow(Exception):
+        line: int
+
+    def parse(n):
+        raise BadRow(n)
+
+    try:
+        joblib.Parallel(2, backend="grid")([joblib.delayed(parse)(7)])
+    except BadRow:
+        print("ok")
+    """,
+    ways=["python"],
+)
+def test_frozen_exception_passes_through_joblib(done: Done) -> None:
     succeeds(done)
 
 
