@@ -304,7 +304,27 @@ def _unpack_filters(packed: list[Any], _base: Any) -> list[Any]:
         # If a category can't be imported here, no task can issue it, so its filter isn't needed.
         with contextlib.suppress(ImportError, AttributeError):
             filters.append(pickle.loads(entry) if isinstance(entry, bytes) else entry)
-    return filters
+    return [
+        (action, text, _ByName.of(kind) if kind.__module__ == "__main__" else kind, *place)
+        for action, text, kind, *place in filters
+    ]
+
+
+class _ByName(type):
+    """The metaclass of a filter's category that stands for a class of the script.
+
+    A worker has several copies of such a class, one for each function that uses it. The filter must
+    match all of them, so it compares their names.
+    """
+
+    @classmethod
+    def of(cls, kind: type) -> type:
+        names = {"__module__": kind.__module__, "__qualname__": kind.__qualname__}
+        return cls(kind.__name__, (Warning,), names)
+
+    def __subclasscheck__(cls, other: type) -> bool:
+        name = cls.__module__, cls.__qualname__
+        return any((base.__module__, base.__qualname__) == name for base in other.__mro__)
 
 
 SIGNALS = tuple(

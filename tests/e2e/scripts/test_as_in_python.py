@@ -57,6 +57,8 @@ def succeeds(done: Done) -> None:
         warnings.showwarning = lambda message, *_: shown.append(str(message))
         grid.submit(fit, 7).result()
     assert shown == ["model 7", "the same"], shown
+    with warnings.catch_warnings(action="error", category=Slow):
+        assert type(grid.submit(fit, 7).exception()) is Slow
     print("ok")
 """)
 def test_warnings_reach_the_scripts_hooks(done: Done) -> None:
