@@ -43,7 +43,7 @@ import sys
 import time
 import types
 import zlib
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sized
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
@@ -632,6 +632,7 @@ class Snapshot(NamedTuple):
     frames: tuple[Any, ...] | int | None
     """The same for the pandas objects in the value. Tasks commonly tidy their copy of a frame in
     place, without affecting the script's results, so a change here is never a certain loss.
+    The same goes for the empty entries that a `defaultdict` gets when a missing key is looked up.
     """
 
 
@@ -646,6 +647,10 @@ def snapshot(
 
     def reduce(obj: Any) -> Any:
         kind = type(obj)
+        if kind is defaultdict and (empty := obj.default_factory) in (dict, float, int, list, set):
+            tables.append(len(obj))
+            items = (item for item in obj.items() if type(item[1]) is not empty or item[1])
+            return dict, (), None, None, items
         if not isinstance(obj, _DEFINED) and is_compared_by_content(kind):
             return NotImplemented
         if is_from_pandas(kind) and hasattr(obj, "to_numpy"):

@@ -226,6 +226,11 @@ CERTAIN = {
             return pick(data), data
         main()""",
     "read in the comprehension": "[(grid.submit(last, row), row) for row in [[1], [2]]]",
+    "item of a defaultdict": """
+        import collections
+        edges = collections.defaultdict(list)
+        grid.map(lambda node: edges[node].append(1), range(2))
+        print(edges)""",
     "frame that is appended": """
         import pandas
         frames = []
@@ -236,6 +241,14 @@ CERTAIN = {
 CHANGES = "changes its argument, which the script may read"
 DRAWS = "draws from a copy of the random generator"
 DOUBTFUL = {
+    "missing key of a defaultdict": (
+        "changes 'edges', which the script may read",
+        """
+        import collections
+        edges = collections.defaultdict(list, {1: [2]})
+        grid.map(lambda node: len(edges[node]), range(3))
+        print(edges[1])""",
+    ),
     "same list in each round": (
         CHANGES,
         """
