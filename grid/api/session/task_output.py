@@ -31,7 +31,8 @@ second copy.
 """
 take_own: Callable[[], bytes] = bytes
 """In a worker, a function that removes and returns what the running task has printed so far."""
-_kept: dict[Key, list[Change]] = {}
+_kept: dict[Key, list[tuple[Callable[[Any], None], Any]]] = {}
+"""The texts and warnings of each task, each with the function that shows it."""
 
 
 def arrive(found: Sequence[Change], key: Key) -> None:
@@ -41,8 +42,11 @@ def arrive(found: Sequence[Change], key: Key) -> None:
     """
     texts = [change for change in found if not change.name]
     if texts:
-        if unseen := [each for each in texts if not shown_live or each.kind == changes.WARNED]:
-            _kept.setdefault(key, []).extend(unseen)
+        for each in texts:
+            if each.kind == changes.WARNED:
+                _kept.setdefault(key, []).append((warning_hooks.show, each.data))
+            elif not shown_live:
+                _kept.setdefault(key, []).append((_write, each.data))
         found = [change for change in found if change.name]
     folder.arrive(found, key)
 
@@ -75,8 +79,8 @@ def holds(key: Key) -> bool:
 def show(key: Key) -> None:
     """Write the printed text of the task `key`. Errors of `sys.stdout` are propagated."""
     if _kept:
-        for change in _kept.pop(key, ()):
-            (warning_hooks.show if change.kind == changes.WARNED else _write)(change.data)
+        for write, data in _kept.pop(key, ()):
+            write(data)
 
 
 def show_all() -> None:
