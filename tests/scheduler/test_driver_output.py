@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import errno
 import os
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -154,3 +155,17 @@ async def test_checkpoints_wait_only_while_stderr_is_repeated(tmp_path: Path, fi
             await run.written.drain()
             behind.append(run.written.behind)
     assert behind == [True, True, False]
+
+
+async def test_nothing_is_recorded_after_output_that_found_no_room(tmp_path: Path) -> None:
+    class Cramped(Run):
+        async def output(self, fd: int, data: bytes) -> None:
+            if data == b"lost\n":
+                raise OSError(errno.ENOSPC, "No space left on device")
+            await super().output(fd, data)
+
+    run = Cramped(tmp_path)
+    async with run.running():
+        for line in b"first\n", b"lost\n", b"last\n":
+            await run.write(1, line)
+    assert (run.added[1], len(run.errors)) == (b"first\n", 1)

@@ -74,7 +74,7 @@ class DriverOutput(Extension):
         self._zone: tzinfo = UTC
         self._has_told = False
         self._has_failed = False
-        """True if the earlier output was unreadable. This run then ends, and records no more."""
+        """True if output could not be read or recorded. This run then ends, and records no more."""
 
     def start(self, zone: str) -> Extension:
         """Take the script's variable TZ, by which timestamps are recognised, and return self."""
@@ -197,6 +197,8 @@ class DriverOutput(Extension):
         try:
             await self._recorder.output(fd, data)
         except OSError as error:
+            # Later bytes might find room again, and would then follow a gap that nobody can see.
+            self._has_failed = True
             self._disk_failed(error)
         # The notice goes to stderr, where it should not split one of the script's lines.
         if not self._replayed[2].is_mid_line:
