@@ -10,6 +10,7 @@ import sys
 
 PROGRAMS = {
     "rivals": "benchmarks.rivals.program",
+    "counts": "benchmarks.counts.program",
     "files": "benchmarks.files",
     "many-files": "benchmarks.many_files",
     "limits": "benchmarks.limits",

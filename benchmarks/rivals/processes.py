@@ -31,6 +31,11 @@ def tree(root: int) -> list[int]:
     return found
 
 
+def parent(pid: int) -> int:
+    """Return the pid of a process's parent."""
+    return int(Path(f"/proc/{pid}/stat").read_text(errors="replace").rpartition(")")[2].split()[1])
+
+
 def _kib(path: str, field: str) -> int:
     with contextlib.suppress(OSError):
         for line in Path(path).read_text().splitlines():

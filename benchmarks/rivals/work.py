@@ -16,7 +16,9 @@ from __future__ import annotations
 import importlib
 import json
 import os
+import queue
 import re
+import signal
 import statistics
 import sys
 import threading
@@ -398,7 +400,9 @@ def map_integers(calls: Calls, *, count: int) -> Values:
     return {"per_s": rates[best], "best": best, "ways": rates}
 
 
-def efficiency(calls: Calls, *, task_s: float, total_s: float, cpu: bool = False) -> Values:
+def efficiency(
+    calls: Calls, *, task_s: float, total_s: float, cpu: bool = False, slow_max: float = SLOW_MAX
+) -> Values:
     """Run equally long tasks that keep a core busy.
 
     The efficiency is their total duration, divided by (workers * elapsed time).
@@ -425,7 +429,7 @@ def efficiency(calls: Calls, *, task_s: float, total_s: float, cpu: bool = False
         except NotImplementedError:
             continue
         found[name] = rate(
-            way, min(count, max(2 * calls.workers, round(count * probed * SLOW_MAX)))
+            way, min(count, max(2 * calls.workers, round(count * probed * slow_max)))
         )
     return found
 
@@ -667,12 +671,27 @@ def first(calls: Calls) -> Values:
     return {}
 
 
+def steps(calls: Calls, *, measure: str, params: Sequence[dict[str, Any]]) -> Values:
+    """Run a workload with each of `params`, and wait for SIGUSR1 after each run.
+
+    `benchmarks counts` reads the counters of all processes during these pauses.
+    """
+    signals: queue.SimpleQueue[int] = queue.SimpleQueue()
+    for each in params:
+        MEASURES[measure](calls, **each)
+        usual = signal.signal(signal.SIGUSR1, lambda number, _: signals.put(number))
+        say(event="pause", pid=os.getpid())
+        signals.get()
+        signal.signal(signal.SIGUSR1, usual)
+    return {}
+
+
 MEASURES: dict[str, Callable[..., Values]] = {
     each.__name__: each
     for each in (
         round_trip, submits, map_integers, efficiency, array, results, words, killed, many_workers, tasks,
         executor_submits, small_maps, submit_counts, payloads, sent, idle, first, chain, tree,
-        actor,
+        actor, steps,
     )
 }  # fmt: skip
 

@@ -34,6 +34,10 @@ class Durable(Scripted):
     name = "grid"
     rows: ClassVar[frozenset[str]] = ALL | SHAPES | GRAPHS | {"blob", "many_workers", "tasks"}
     layout: ClassVar[str] = "durable"
+    wrapper: tuple[str, ...] = ("env",)
+    """The prefix of each peer's command. With one, a peer starts as a new process, as it does for
+    users. Peers that were forked from the tests' template process would share its memory.
+    """
 
     def start(self) -> None:
         super().start()
@@ -59,9 +63,7 @@ class Durable(Scripted):
         root = Path(self.folder.name) / f"grid{time.monotonic_ns()}"
         root.mkdir()
         grid = self.grid = Grid(root)
-        # Start each peer as a new process, as users do. Peers that were forked from the tests'
-        # template process would share its memory.
-        grid.wrapper = ["env"]
+        grid.wrapper = list(self.wrapper)
         self.now = (layout, *size)
         if layout == "many":
             nodes, slots = size
