@@ -121,10 +121,11 @@ class SegmentWriter:
                 self._run_size += len(value)
                 self.size += len(value)
             return
-        large = is_large(value) or (
-            self.kind == MANY and type(value) is tuple and any(map(is_large, value))
-        )
-        self.add_pickled(pickle_value(value, self._table, large))
+        self.add_pickled(self._pickle(value))
+
+    def _pickle(self, value: Any) -> bytes | Pickled:
+        # A large value ends its segment, so in a series of large values each one comes first.
+        return pickle_value(value, self._table, not self.count or is_large(value))
 
     def add_scalars(self, values: list[Any]) -> None:
         """Add a list of numbers. They are pickled with the scalars before and after them."""
@@ -418,7 +419,7 @@ class ResultWriter(SegmentWriter):
         if isinstance(value, GENERATORS) or (type(value) in SCALARS and not is_large(value)):
             self.add(value)
             return None
-        item = pickle_value(value, self._table, is_large(value))
+        item = self._pickle(value)
         if (item.size if isinstance(item, Pickled) else len(item)) < size_min:
             self.add_pickled(item)
             return None

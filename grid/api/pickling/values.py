@@ -39,6 +39,8 @@ _LARGE_TYPES = frozenset({str, bytes, bytearray})
 _MAIN = b"\x8c\x08__main__"
 _ANY_GLOBAL = b"\x93"
 """The STACK_GLOBAL opcode. A pickle without this byte refers to no class or function."""
+_FRAME_BYTES = 64 << 10
+"""The size at which the pickler ends a frame and writes it."""
 _PICKLING_ERRORS = (
     pickle.PicklingError,
     TypeError,
@@ -173,8 +175,8 @@ def pickle_value(value: Any, table: ClassTable, large: bool = False) -> bytes | 
     """Pickle one value. If it uses classes that the script defines, add them to `table`.
 
     The result is plain bytes in the common case of a small value without buffers, blobs or such
-    classes. Otherwise it is a `Pickled`. Pass `large=True` for a value that holds long strings, to
-    avoid copying them.
+    classes. Otherwise it is a `Pickled`. Pass `large=True` for a value that may hold long strings
+    or bytes, to avoid copying them. That costs a small value a few microseconds.
 
     Errors from pickling propagate. They may be a TypeError, a PicklingError, or anything that the
     object's own methods raise.
@@ -202,30 +204,28 @@ def pickle_value(value: Any, table: ClassTable, large: bool = False) -> bytes | 
         buffers.clear()
         refs.clear()
     try:
-        if large:
+        data = (
+            b""
+            if large or table.saw_instances
+            else pickle.dumps(value, 5, buffer_callback=keep_in_band)
+        )
+        if not data or _ANY_GLOBAL in data:
+            table.saw_instances = True
+            buffers.clear()
+            refs.clear()
             parts: list[Buffer] = []
-            sink: Any = types.SimpleNamespace(write=parts.append)
-            _PlainPickler(sink, 5, buffer_callback=keep_in_band).dump(value)
-            if not any(_MAIN in part or needs_rewriting(part) for part in parts):
+            sink = types.SimpleNamespace(write=parts.append)
+            pickler = _PlainPickler(sink, 5, buffer_callback=keep_in_band)
+            pickler.dump(value)
+            # The byte `_ANY_GLOBAL` also occurs in plain data, such as the number 147, so record
+            # whether the pickler really saw an instance.
+            table.saw_instances = pickler.saw_instances
+            if len(parts) > 1 and not any(map(_needs_attention, [b"", *parts], parts)):
                 return Pickled(parts, buffers, tuple(refs))
-        else:
-            data = (
-                b"" if table.saw_instances else pickle.dumps(value, 5, buffer_callback=keep_in_band)
-            )
-            if table.saw_instances or _ANY_GLOBAL in data:
-                table.saw_instances = True
-                buffers.clear()
-                refs.clear()
-                out = io.BytesIO()
-                pickler = _PlainPickler(out, 5, buffer_callback=keep_in_band)
-                pickler.dump(value)
-                # The byte `_ANY_GLOBAL` also occurs in plain data, such as the number 147, so
-                # record whether the pickler really saw an instance.
-                table.saw_instances = pickler.saw_instances
-                data = out.getvalue()
-            if _MAIN not in data:
-                data = relocatable(data)
-                return Pickled([data], buffers, tuple(refs)) if buffers or refs else data
+            data = b"".join(parts)
+        if _MAIN not in data:
+            data = relocatable(data)
+            return Pickled([data], buffers, tuple(refs)) if buffers or refs else data
     except _PICKLING_ERRORS:
         pass
     buffers.clear()
@@ -233,6 +233,20 @@ def pickle_value(value: Any, table: ClassTable, large: bool = False) -> bytes | 
     item = _pickle_by_value(value, table, keep_in_band, buffers)
     table.prefers_cloudpickle = bool(item.classes)
     return item
+
+
+def _needs_attention(before: Any, part: Any) -> bool:
+    """Return True if a part of a pickle refers to `__main__` or has a string to be rewritten.
+
+    The content of large bytes or a large bytearray can do neither, and searching it would take
+    longer than sending it. The pickler writes such content as a part of its own. The part `before`
+    then ends with an opcode and the content's length. A full frame could end so by chance, but it
+    has at least 64 KiB.
+    """
+    size = len(part).to_bytes(8, "little")
+    headers = pickle.BINBYTES + size[:4], pickle.BINBYTES8 + size, pickle.BYTEARRAY8 + size
+    is_content = len(before) < _FRAME_BYTES and before.endswith(headers)
+    return not is_content and (_MAIN in part or needs_rewriting(part))
 
 
 def _pickle_by_value(

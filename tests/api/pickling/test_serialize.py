@@ -17,7 +17,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from grid.api.pickling import serialize
+from grid.api.pickling import paths, serialize
 from grid.api.pickling.class_table import ClassTable
 from grid.api.pickling.classes import set_namespace
 from grid.api.pickling.functions import dump_function, load_function
@@ -266,6 +266,31 @@ def test_class_is_pickled_alike_before_and_after_its_instances(script: types.Mod
 def test_word_main_in_data_is_no_harm() -> None:
     values = ["__main__", ["__main__"], Counter(["__main__", "if", "__main__"])]
     assert serialize.load_results(joined(serialize.dump_results(values))) == values
+
+
+@pytest.mark.parametrize("kind", [bytes, bytearray])
+def test_large_bytes_are_neither_copied_nor_searched(kind: type) -> None:
+    content = kind(b"\x8c\x08__main__" * 30_000)
+    for value in (content, (1, content), {"data": [content], "name": "x"}):
+        parts = serialize.dump_results([value])
+        assert any(part is content for part in parts)
+        assert serialize.load_results(joined(parts)) == [value]
+
+
+def test_classes_and_secrets_are_found_beside_large_bytes(
+    script: types.ModuleType, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(paths, "_sealed", ["a secret value"])
+    monkeypatch.setattr(paths, "_sealed_bytes", [b"a secret value"])
+    content = bytes(300_000)
+    for text in ("a secret value", "a secret value" + "x" * 100_000):
+        for value in ((text, content), (content, text)):
+            data = joined(serialize.dump_results([value]))
+            assert b"a secret value" not in data
+            assert serialize.load_results(data) == [value]
+    item = pickle_value((content, script.Point(1), content + b"x"), ClassTable(), large=True)
+    assert isinstance(item, Pickled)
+    assert item.classes
 
 
 def test_unpicklable_value_adds_nothing() -> None:
