@@ -153,6 +153,10 @@ class Prints:
             self._base = 0
         return len(self._held) + end - self._base
 
+    def is_quiet(self) -> bool:
+        """Return True if `take` has nothing to do. This check needs no lock."""
+        return not (self.noted or self._held) and os.lseek(self._file, 0, os.SEEK_END) == self._base
+
     def mark(self) -> int:
         """Return the present position in the running task's stdout, for `since`."""
         self._note()

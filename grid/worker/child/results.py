@@ -42,8 +42,10 @@ from grid.platform.processes import OwnUsage
 from grid.worker.child.prints import Prints
 from grid.worker.child.stopwatch import Stopwatch
 
-FLUSH_NS: Final = 50_000_000
-"""The longest time that results are collected before they are sent."""
+FLUSH_NS: Final = 150_000_000
+"""The longest time that results are collected before they are sent. It exceeds the time that a
+bundle should take (see `grid.worker.pace`), so that a bundle's results normally share one message.
+"""
 GIVE_BACK_NS: Final = 250_000_000
 """If a bundle has run for this long, its unstarted tasks are returned to the daemon, so that other
 workers can run them. Bundles are sized to take a fraction of this time. If a bundle takes this
@@ -155,11 +157,6 @@ class Reporter:
             count = min(count, self._hi - self._begun)
             self._begun += count
             return count
-
-    @property
-    def last(self) -> int:
-        """The index of the last task that is marked as started."""
-        return self._begun - 1
 
     def give_back(self) -> None:
         """Return the bundle's unstarted tasks to the daemon if the bundle is taking too long.
@@ -307,7 +304,7 @@ class Reporter:
         self._files = [item for item in self._files if item[0] >= end]
         return found
 
-    def flush(self, now_ns: int = 0, printed: bool = True) -> None:
+    def flush(self, printed: bool = True) -> None:
         """Send the results collected so far.
 
         Set `printed` if C code may have written to stdout since the last `take_prints`.
@@ -320,7 +317,7 @@ class Reporter:
             if self.tiny:
                 self._gather()
             count = self._writer.count
-            self._stopwatch.ended(self._lo + count)
+            now_ns = self._stopwatch.ended(self._lo + count)
             if cache.needs_verifying and not cache.verify():
                 self._session.channel.send(wire.Tainted())
                 os._exit(0)
@@ -328,7 +325,6 @@ class Reporter:
                 now_ns = time.monotonic_ns()
                 self._since_ns = min(now_ns, self._since_ns + int(cache.overhead_s * 1e9))
                 cache.overhead_s = 0.0
-            now_ns = now_ns or time.monotonic_ns()
             self.flush_at_ns = now_ns + FLUSH_NS
             if not count:
                 return

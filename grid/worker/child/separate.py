@@ -70,10 +70,10 @@ class SeparateReporter(Reporter):
             if alone or self._writer.size >= FLUSH_BYTES or self._writer.count >= BATCH_TASKS_MAX:
                 self.flush()
 
-    def flush(self, now_ns: int = 0, printed: bool = True) -> None:
+    def flush(self, printed: bool = True) -> None:
         # Never collect printed output here, because the timing of a flush must not affect the bytes
         # of a result.
-        super().flush(now_ns, printed=False)
+        super().flush(printed=False)
 
     def _take_outside(self, index: int) -> list[Change]:
         found = super()._take_outside(index)

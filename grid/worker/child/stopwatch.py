@@ -102,13 +102,17 @@ class Stopwatch:
         self._tell(0)
         return time.monotonic_ns()
 
-    def ended(self, end: int) -> None:
-        """Take note that all tasks before `end` have ended. Call this before reporting them."""
+    def ended(self, end: int) -> int:
+        """Take note that all tasks before `end` have ended, and return the time on the monotonic
+        clock. Call this before reporting them.
+        """
         with self._lock:
+            now_ns = time.monotonic_ns()
             if _NONE < self._task < end:
-                self._stop(time.monotonic_ns())
+                self._stop(now_ns)
             if end > self._group.start:
                 self._group = range(end, self._group.stop)
+            return now_ns
 
     def failed(self, index: int, error: str = "") -> None:
         """Describe a task that has failed, however short it was. Call this before reporting it."""

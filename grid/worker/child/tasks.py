@@ -16,8 +16,7 @@ from __future__ import annotations
 import contextlib
 import os
 import sys
-import time
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from itertools import islice
 from typing import Any, Final, NoReturn
@@ -120,7 +119,8 @@ class TaskLoop:
         reporter = self.reporter
         reporter.begin(run)
         # Collect output from threads and programs that earlier tasks have left running.
-        reporter.take_prints(run.lo)
+        if not self.prints.is_quiet():
+            reporter.take_prints(run.lo)
         # Unpickling can run user code, which is attributed to the bundle's first task.
         self.session.task = (run.stage, run.lo, run.attempt)
         self.session.seed_stage = run.seed or run.stage
@@ -170,104 +170,72 @@ class TaskLoop:
         self.stopwatch.open(
             run, lambda at: self._text.of_task(loaded.function, kind, items[at - run.lo])
         )
-        self._run_all(run, call, items)
-        self.stopwatch.close()
-        self.session.task = (run.stage, reporter.last, run.attempt)
-        self._cell[3] = reporter.last
+        self._cell[3] = last = self._run_all(run, call, items)
+        self.session.task = (run.stage, last, run.attempt)
         self._cell[0] = -1
         reporter.flush(printed=False)
+        # The rest comes after the last result has been sent, so that the result is not delayed.
+        self.stopwatch.close()
         if self._tidy.due:
             self._restore_process()
         if self._must_exit:
             self._end()
 
-    def _run_all(self, run: wire.Run, call: Callable[[Any], Any], items: Sequence[Any]) -> None:
-        """Run the bundle's tasks in groups, and do the periodic work between the groups."""
-        cell, reporter, tiny, clock = (
-            self._cell,
-            self.reporter,
-            self.reporter.tiny,
-            time.monotonic_ns,
-        )
-        tasks = enumerate(items, run.lo)
-        step, checked_ns, count, one_at_a_time = (
-            1,
-            0,
-            0,
-            run.timed or (self._files is not None and self._files.has_deferred_files),
-        )
-        while True:
-            if count and self._open.files:
-                self._open.flush()
-            if (
-                count
-                and self._files is not None
-                and self._files.touched()
-                and reporter.take_files(reporter.last - count + 1)
-            ):
-                # The next tasks will probably write files too. Run them one at a time, so that each
-                # file is sent with the result of the task that wrote it.
-                step, one_at_a_time = 1, True
-            if count and reporter.take_prints(reporter.last - count + 1):
-                step, one_at_a_time = 1, True
-            # After the last task, return without restoring the process's settings. `run` restores
-            # them after it has sent the last result, so that the result is not delayed.
-            if reporter.last + 1 == run.hi:
-                return
-            if count and self._tidy.due:
+    def _run_all(self, run: wire.Run, call: Callable[[Any], Any], items: Sequence[Any]) -> int:
+        """Run the bundle's tasks in groups, and return the index of the last one that has run."""
+        cell, seeder, reporter, stopwatch = self._cell, self._seeder, self.reporter, self.stopwatch
+        files, cleanup_reasons = self._files, self._cleanup_reasons
+        tiny, tiny_types, tasks = reporter.tiny, reporter.tiny_types, enumerate(items, run.lo)
+        one_at_a_time = run.timed or (files is not None and files.has_deferred_files)
+        step, end = 1, run.lo
+        while not self._must_exit and (count := reporter.take(step)):
+            first, end = end, end + count
+            # Write the start time before the index. If the daemon reads between the two writes, it
+            # then underestimates the task's age, and never kills a task too early.
+            cell[1] = began_ns = stopwatch.start(first, count)
+            # This is the hot loop, so every line adds to each task's cost.
+            for index, item in islice(tasks, count):
+                cell[0] = index
+                if seeder.active:
+                    self._before(index)
+                try:
+                    value = call(item)
+                    if cleanup_reasons:
+                        self._after(None)
+                except ChannelClosed:
+                    raise
+                except BaseException as error:
+                    self._failed(index, error)
+                    continue
+                if type(value) in tiny_types:
+                    tiny.append(value)
+                else:
+                    self._take_files(index)
+                    reporter.keep(index, value)
+                    del value
+            now_ns = stopwatch.ended(end)
+            # After a file or some text, the next tasks will probably write too. Run them one at a
+            # time, so that each task's output is sent with its own result.
+            if self._take_files(first):
+                one_at_a_time = True
+            if not self.prints.is_quiet() and reporter.take_prints(first):
+                one_at_a_time = True
+            if end == run.hi:
+                break
+            step = 1 if one_at_a_time else _next_step(step, now_ns - began_ns)
+            if self._tidy.due:
                 self._restore_process()
                 # The next task may change the process too, so check again after a single task.
                 step = 1
-            if self._must_exit:
-                self._end()
-            now_ns = clock()
-            if now_ns >= reporter.flush_at_ns or len(tiny) >= TINY_MAX:
-                reporter.flush(now_ns, printed=False)
-            if not one_at_a_time:
-                step = _next_step(step, now_ns - checked_ns if checked_ns else CHECK_INTERVAL_NS)
-                checked_ns = now_ns
-            count = reporter.take(min(step, TINY_MAX - len(tiny)))
-            if not count:
-                return
-            # Write the start time before the index. If the daemon reads between the two writes, it
-            # then underestimates the task's age, and never kills a task too early.
-            end = reporter.last + 1
-            cell[1] = self.stopwatch.start(end - count, count)
-            self._run_some(islice(tasks, count), call)
-            self.stopwatch.ended(end)
+            if now_ns >= reporter.flush_at_ns or len(tiny) + step > TINY_MAX:
+                reporter.flush(printed=False)
+        return end - 1
 
-    def _run_some(self, tasks: Iterable[tuple[int, Any]], call: Callable[[Any], Any]) -> None:
-        """Run one group of tasks. This is the hot loop, so every line adds to each task's cost."""
-        cell, seeder, reporter, cleanup_reasons, tiny_types = (
-            self._cell,
-            self._seeder,
-            self.reporter,
-            self._cleanup_reasons,
-            self.reporter.tiny_types,
-        )
-        append, files, opened = reporter.tiny.append, self._files, self._open
-        for index, item in tasks:
-            cell[0] = index
-            if seeder.active:
-                self._before(index)
-            try:
-                value = call(item)
-                if cleanup_reasons:
-                    self._after(None)
-            except BaseException as error:
-                if isinstance(error, ChannelClosed):
-                    raise
-                self._failed(index, error)
-                continue
-            if type(value) in tiny_types:
-                append(value)
-            else:
-                if opened.files:
-                    opened.flush()
-                if files is not None and files.touched():
-                    reporter.take_files(index)
-                reporter.keep(index, value)
-                del value
+    def _take_files(self, index: int) -> bool:
+        """Attach any changed files to the result of task `index`. Return True if there were any."""
+        if self._open.files:
+            self._open.flush()
+        return self._files is not None and self._files.touched() and self.reporter.take_files(index)
 
     def _running_attempt(self) -> WorkerAttempt | None:
         """Return the checkpoints of the running task, or None between tasks."""
@@ -305,9 +273,7 @@ class TaskLoop:
     def _failed(self, index: int, error: BaseException) -> None:
         with contextlib.suppress(Exception):
             self._after(error)
-        self._open.flush()
-        if self._files is not None and self._files.touched():
-            self.reporter.take_files(index)
+        self._take_files(index)
         main_module.explain(error)
         self.reporter.fail(index, error, error.__traceback__)
 
@@ -348,8 +314,7 @@ class TaskLoop:
         worker.
         """
         self._cell[0] = -1
-        if self._files is not None and self._files.touched():
-            self.reporter.take_files(0)
+        self._take_files(0)
         self.reporter.flush()
         os._exit(0)
 

@@ -17,7 +17,7 @@ import mmap
 import os
 import socket
 import threading
-from collections import deque
+from queue import Empty, SimpleQueue
 from typing import Any, Final, NoReturn
 
 from grid.ipc import frames, wire
@@ -67,9 +67,12 @@ class Worker:
 
     def __init__(self, channel: Channel, setup: wire.Setup, cell: memoryview) -> None:
         self._channel = channel
-        self._queue: deque[tuple[wire.Run, Any]] = deque()
-        self._lock = threading.RLock()
-        self._arrived = threading.Condition(self._lock)
+        self._bundles: dict[int, tuple[wire.Run, Any]] = {}
+        """The bundles that have not started, by number. The main thread and a `wire.Revoke` may
+        both want one. Whichever pops it first has it, so no lock is needed.
+        """
+        self._order: SimpleQueue[int] = SimpleQueue()
+        """The bundles' numbers in the order of arrival, including those of revoked bundles."""
         self._busy = False
         self._tasks = TaskLoop(channel, setup, cell, self._take)
         self._session = self._tasks.session
@@ -80,27 +83,39 @@ class Worker:
         before = threading.stack_size(256 << 10)
         threading.Thread(target=self._clock, name="grid-clock", daemon=True).start()
         threading.stack_size(before)
+        reading, order = self._session.reading, self._order
         while True:
-            item = self._next()
-            self._busy = True
+            if self._bundles:
+                # Read pending messages first, because one of them may revoke the next bundle.
+                reading.pump(_never, 0.0)
+            if not reading.pump(order.qsize) and self._session.error is not None:
+                raise ChannelClosed(str(self._session.error))
+            # This waits only if a task has started a reader thread, which then queues the bundles.
             try:
-                self._run(*item)
-            finally:
-                self._busy = False
+                number = order.get(timeout=IDLE_S)
+            except Empty:
+                continue
+            self._run(number)
 
-    def _run(self, run: wire.Run, body: Any) -> None:
+    def _run(self, number: int) -> None:
+        if (queued := self._bundles.pop(number, None)) is None:
+            return
         loader = self._tasks.loader
-        loader.forked = False
-        try:
-            self._tasks.run(run, body)
-        finally:
-            if run.shared:
-                self._channel.send(wire.Unmapped(run.bundle, loader.unmap()))
+        loader.forked, self._busy = False, True
+        self._tasks.run(*queued)
+        self._busy = False
+        if queued[0].shared:
+            self._channel.send(wire.Unmapped(number, loader.unmap()))
 
     def _take(self, message: Any, body: Any) -> None:
         """Handle a message that is meant for the worker itself. Any thread may call this method."""
         kind = type(message)
-        if kind is wire.Function:
+        if kind is wire.Run:
+            self._bundles[message.bundle] = message, body
+            self._order.put(message.bundle)
+        elif kind is wire.Revoke and self._bundles.pop(message.bundle, None) is not None:
+            self._channel.send(wire.Returned(message.bundle))
+        elif kind is wire.Function:
             self._tasks.loader.pickled[message.fn] = body
         elif kind is wire.LimitMemory:
             limit_allocations(message.size)
@@ -108,36 +123,6 @@ class Worker:
             stacks.dump()
         elif kind is wire.Forget:
             self._tasks.loader.forget(message.fn)
-        else:
-            with self._lock:
-                if kind is wire.Run:
-                    self._queue.append((message, body))
-                elif kind is wire.Revoke:
-                    for item in self._queue:
-                        if item[0].bundle == message.bundle:
-                            self._queue.remove(item)
-                            self._channel.send(wire.Returned(message.bundle))
-                            break
-                self._arrived.notify()
-
-    def _next(self) -> tuple[wire.Run, Any]:
-        """Wait for the next bundle. Raises ChannelClosed."""
-        reading = self._session.reading
-        if self._queue:
-            # Read pending messages first, because one of them may revoke the next bundle.
-            reading.pump(_never, 0.0)
-        while True:
-            with self._lock:
-                if self._queue:
-                    return self._queue.popleft()
-            if reading.pump(self._queue.__len__):
-                continue
-            # Another thread is reading the socket, so wait for it to queue a bundle.
-            with self._arrived:
-                while not self._queue and self._session.error is None:
-                    self._arrived.wait(IDLE_S)
-            if not self._queue and self._session.error is not None:
-                raise ChannelClosed(str(self._session.error))
 
     def _clock(self) -> None:
         """Run the clock thread, which does the periodic work that a long task would otherwise
