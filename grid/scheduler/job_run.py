@@ -654,12 +654,12 @@ class JobRun:
         return self._execution.lost_blobs.runs_again(task, blob)
 
     async def _report_progress(self) -> None:
-        """Wake the commands that follow the job when tasks progress, at most 20 times a second."""
+        """Wake the commands that follow the job when tasks progress, at most 5 times a second."""
         assert self.scheduler is not None
         while True:
             await self.scheduler.progress.park()
             self.output.changed()
-            await trio.sleep(0.05)
+            await trio.sleep(0.2)
 
     def _worked(self) -> None:
         if (helpers := self._execution.helpers) is not None:

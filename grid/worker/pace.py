@@ -8,6 +8,7 @@ Each stage has a `Pace` that estimates the duration of its tasks.
   calls the same function as an earlier stage. Its bundles are sized from the earlier stage's
   estimate. They aim at `EXPECTED_S` seconds of work, which is less than `GRAIN_S`.
 - Once there are measurements, bundles grow by at most a factor of `GROWTH` at a time.
+- While much work remains, bundles aim at up to `LONG_S` seconds, to save messages.
 - Near the end of a stage, bundles shrink so that every worker gets a share, unless a share would be
   too small to be worth its messages.
 
@@ -32,6 +33,13 @@ messages, which takes about this long. Smaller bundles would cost more time than
 EXPECTED_S: Final = 0.005
 """The seconds of work in a bundle when only an earlier stage's estimate is available. If the tasks
 turn out to be slower, the worker returns those that it has not started (see `Reporter.give_back`).
+"""
+LONG_S: Final = 2 * limits.GRAIN_S
+LONG_SHARE: Final = 0.2
+"""A bundle may take up to `LONG_S` if that is at most this fraction of a worker's remaining work.
+
+Each bundle costs the peer and the script about a millisecond of processor time, which they take
+from the workers. Long bundles can't unbalance the end of a stage, because they end well before it.
 """
 DECAY: Final = 0.7
 """The factor by which older measurements fade with each `GRAIN_S` of newly measured work."""
@@ -84,10 +92,10 @@ class Pace:
         per_task_s = per_task_s or self._expected_s
         if per_task_s is None or remaining == 1:
             return 1
+        share = remaining / max(workers, 1)
+        aim_s = min(LONG_S, max(limits.GRAIN_S, LONG_SHARE * share * per_task_s))
         wanted = (
-            min(limits.GRAIN_S / per_task_s, self.largest * GROWTH)
-            if known
-            else EXPECTED_S / per_task_s
+            min(aim_s / per_task_s, self.largest * GROWTH) if known else EXPECTED_S / per_task_s
         )
-        fair = max(ceil(remaining / (2 * max(workers, 1))), SHARE_S_MIN / per_task_s)
+        fair = max(ceil(share / 2), SHARE_S_MIN / per_task_s)
         return max(1, int(min(wanted, fair, limits.GRAIN_TASKS_MAX, remaining)))

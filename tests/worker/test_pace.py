@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from grid.protocol import limits
-from grid.worker.pace import EXPECTED_S, GROWTH, SHARE_S_MIN, Pace
+from grid.worker.pace import EXPECTED_S, GROWTH, LONG_S, SHARE_S_MIN, Pace
 
 
 def test_unknown_pace_starts_with_one_task() -> None:
@@ -28,7 +28,14 @@ def test_grain_is_about_grain_s_of_work() -> None:
     pace = Pace()
     for _ in range(20):
         pace.record(1000, 1.0)
-    assert pace.grain(1_000_000, 4) == pytest.approx(limits.GRAIN_S * 1000, abs=1)
+    assert pace.grain(800, 4) == pytest.approx(limits.GRAIN_S * 1000, abs=1)
+
+
+def test_bundles_are_longer_while_much_work_remains() -> None:
+    pace = Pace()
+    pace.record(1000, 1.0)
+    assert pace.grain(1_000_000, 4) == pytest.approx(LONG_S * 1000, abs=1)
+    assert pace.grain(1_000_000, 5000) == pytest.approx(limits.GRAIN_S * 1000, abs=1)
 
 
 def test_long_tasks_go_one_by_one() -> None:
@@ -73,7 +80,7 @@ def test_another_peers_measure_counts_until_one_is_made_here() -> None:
     pace = Pace()
     pace.hint(0.001)
     assert pace.per_task_s == 0.001
-    assert pace.grain(10_000, 4) == 50
+    assert pace.grain(800, 4) == 50
     pace.hint(5.0)
     assert pace.per_task_s == 0.001
     for _ in range(30):

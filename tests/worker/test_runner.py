@@ -418,7 +418,7 @@ async def test_long_task_that_is_dropped_is_ended_and_nobody_blamed(
 
 async def test_drop_in_pieces_ends_a_long_bundle_too(make: Make) -> None:
     place = make()
-    known_pace(place, 0.02)
+    known_pace(place, 0.04)
     child = await started(place, 100)
     run = child.runs[0]
     assert run.hi == 2
