@@ -49,6 +49,10 @@ PREPARED_MAX = 64
 """The number of `_Prepared` wrappers that an executor caches. Reusing a function's wrapper avoids
 sending the function to the workers again.
 """
+QUICK_S = 0.002
+"""A call is quick if it ends within this time of being sent. Such a call costs less than its
+messages, so the next calls wait this long for all of the room, in order to share one page.
+"""
 _calls = itertools.count()
 
 
@@ -58,6 +62,7 @@ class LimitedFuture(GridFuture):
     """
 
     begun = False
+    begun_s = 0.0
 
     def __init__(self, session: Session) -> None:
         super().__init__(session)
@@ -70,6 +75,7 @@ class LimitedFuture(GridFuture):
         """Mark the future as running. Return False if it is done already."""
         with self._condition:
             self.begun = not self.is_settled() and self.set_running_or_notify_cancel()
+            self.begun_s = time.monotonic()
             return self.begun
 
     def cancel(self) -> bool:
@@ -172,6 +178,8 @@ class Executor(concurrent.futures.Executor):
         self._feeding = False
         # With `max_workers`, this counts the calls that have been sent and have not ended.
         self._running = 0
+        self._was_quick = False
+        """True if the call that ended last took less than `QUICK_S`."""
 
     @property
     def _max_workers(self) -> int:
@@ -314,6 +322,7 @@ class Executor(concurrent.futures.Executor):
                 self._printed.append(future.call)
             if isinstance(future, LimitedFuture) and future.begun:
                 self._running -= 1
+                self._was_quick = time.monotonic() - future.begun_s < QUICK_S
                 self._room.notify()
             if not self._futures:
                 self._idle.notify_all()
@@ -344,20 +353,23 @@ class Executor(concurrent.futures.Executor):
 
     def _feed(self, session: Session) -> None:
         """Send the calls of the backlog as the limit allows, until the backlog is empty."""
-        limit = self._limit
+        limit, last = self._limit, None
         assert limit is not None
         try:
             while True:
                 if self._running >= limit:
                     flush_all(session)
                     session.wait(self._room, lambda: self._running < limit)
+                    if self._was_quick and last is not None:
+                        session.wait(self._room, last.is_settled, QUICK_S)
                 with self._lock:
                     if not self._backlog:
                         self._feeding = False
                         break
                     call = self._backlog.popleft()
                     self._running += 1
-                call.future.more_follow = True
+                last = call.future
+                last.more_follow = True
                 self._send(session, call)
                 del call
             flush_all(session)
