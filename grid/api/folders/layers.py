@@ -166,6 +166,13 @@ class LayerBuilder:
 
     def _take_layer(self) -> list[Change]:
         """Return the changes for the next layer, including those of any layers that it replaces."""
+        # Searching the open files would take a tenth of a small map's time. A file that was not
+        # open for reading and writing at the last search can't change without an event.
+        if (
+            not (self._copy.opened() or self._shared or self._copy.since_call)
+            and self._copy.quiet()
+        ):
+            return []
         self._copy.poll()
         held = open_inodes(self._copy.root)
         shared = open_inodes(self._copy.root, os.O_RDWR) if held else {}

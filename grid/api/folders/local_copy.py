@@ -13,7 +13,7 @@ scanned only if events were missed.
 from __future__ import annotations
 
 import os
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import Final, TypeAlias
 
 from grid.api.folders import changes, opens, watcher
@@ -48,6 +48,10 @@ class LocalCopy:
         self._arrived = 0
         self.watch = watcher.Watch(root, watcher.ALL if worker else watcher.FINISHED)
         self.quiet = self.watch.quiet
+        self.opened: Callable[[], bool] = (lambda: True) if worker else self.watch.opened
+        """Returns False if no file was opened since the previous call. Workers don't watch for
+        this, because a user may have only 128 queues of events.
+        """
         self.watch.follow(["", *(name for name, state in self.first.items() if state.is_folder)])
         self.settle()
 

@@ -23,6 +23,7 @@ from grid.platform.notifications import (
     IS_FOLDER,
     MODIFY,
     MOVED,
+    OPEN,
     OVERFLOW,
     READ,
     WATCH_ENDED,
@@ -38,6 +39,12 @@ changed, usually because events were missed.
 FINISHED: Final = ATTRIB | CLOSE_WRITE | MOVED | CREATE | DELETE
 """The events of completed changes. Writes to a file that is still open are not included."""
 ALL: Final = FINISHED | MODIFY | READ
+UNWATCHED_CALLS: Final = 200
+"""`Watch.opened` watches only after this many calls. A second queue of events delays the process's
+exit by about 10 ms, which only a long loop of calls wins back.
+"""
+OPENS_FOLDERS_MAX: Final = 256
+"""`Watch.opened` doesn't watch a tree with more folders, because a user's watches are limited."""
 
 
 class Watch:
@@ -54,6 +61,11 @@ class Watch:
         anything below the path may have changed too.
         """
         self._events = Notifications()
+        self._asked = 0
+        self._opens: Notifications | None = None
+        """A separate queue for opened files, so that these can't crowd out the changes."""
+        self._opens_in: dict[int, str] = {}
+        """The value of `_folders` when `_opens` was last made to watch them."""
 
     def follow(self, names: Iterable[str]) -> None:
         """Start to watch the folders with these names, relative to the root ("" is the root).
@@ -84,6 +96,20 @@ class Watch:
     def quiet(self) -> bool:
         """Return True if it is certain that nothing has changed."""
         return not (self.elsewhere or self._unwatched) and self._events.quiet()
+
+    def opened(self) -> bool:
+        """Return False if it is certain that no file was opened since the previous call."""
+        self._asked += 1
+        if self._asked <= UNWATCHED_CALLS or len(self._folders) > OPENS_FOLDERS_MAX:
+            return True
+        opens = self._opens = self._opens or Notifications()
+        if self._opens_in == self._folders:
+            return not opens.quiet() and (bool([*opens.take()]) or not opens.active)
+        self._opens_in = dict(self._folders)
+        for name in self._opens_in.values():
+            if opens.watch(os.path.join(self._root, name), OPEN) is None:
+                opens.close()
+        return True
 
     def take(self) -> dict[str, int]:
         """Return the events since the last `take`. Each key is a path relative to the root, and its

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import mmap
 import os
 import shutil
 import sys
@@ -10,11 +11,12 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 
 from grid.api.errors import GridError
-from grid.api.folders import changes, watcher
+from grid.api.folders import changes, layers, watcher
 from grid.api.folders.changes import APPENDED, EDIT, REMOVED, WHOLE, Arrivals, Change
 from grid.api.folders.folder import Folder
 from grid.api.folders.layers import written
@@ -223,6 +225,29 @@ def test_two_threads_may_ask_whether_files_changed(tmp_path: Path) -> None:
     finally:
         sys.setswitchinterval(before)
     assert watched.quiet() == HAS_PROC
+
+
+@pytest.mark.parametrize("subfolder", ["", "later"])
+def test_file_that_is_mapped_in_the_middle_of_a_long_loop_of_calls_is_sent(
+    tmp_path: Path, subfolder: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(watcher, "UNWATCHED_CALLS", 1)
+    monkeypatch.setattr(layers, "_store", lambda layer: (os.urandom(32).hex(), 1))
+    searches = Mock(wraps=layers.open_inodes)
+    monkeypatch.setattr(layers, "open_inodes", searches)
+    (tmp_path / "base").mkdir()
+    capture = Folder(str(tmp_path / "copy"), str(tmp_path / "base"), False).layer_builder.capture
+    assert [capture() for _ in range(5)] == [()] * 5
+    assert searches.call_count == (2 if HAS_PROC else 5)
+    path = tmp_path / "copy" / subfolder / "table"
+    path.parent.mkdir(exist_ok=True)
+    path.write_bytes(b"old")
+    os.utime(path, ns=(0, 0))
+    *_, before = [capture() for _ in range(5)]
+    with open(path, "r+b") as file, mmap.mmap(file.fileno(), 0) as memory:
+        memory[:] = b"new"
+        os.ftruncate(file.fileno(), 4)
+        assert capture() != before
 
 
 def test_worker_starts_before_its_peer_has_fetched_the_inputs(tmp_path: Path) -> None:
