@@ -38,10 +38,24 @@ def dump_function(function: Callable[..., Any], states: States | None = None) ->
     """
     try:
         # A set-up has no states. Its globals are pickled differently, so it shares no pickles.
-        return wrap(repeated.dumps(function), states) if states else cloud_dumps(function)
+        return _wrapped(repeated.dumps(function), states) if states else cloud_dumps(function)
     except Exception as error:
         name = getattr(function, "__qualname__", None) or type(function).__qualname__
         raise TypeError(f"{name} can't be sent to workers: {explain(function, error)}") from error
+
+
+_last: tuple[bytes, States, bytes] = b"", {}, b""
+"""The arguments and the result of the latest call of `_wrapped` with a small function."""
+
+
+def _wrapped(function: bytes, states: States) -> bytes:
+    """Return the same as `wrap`. A loop gets the same object again, whose hash is then known."""
+    global _last
+    if (last := _last)[0] != function or last[1] != states:
+        last = function, dict(states), wrap(function, states)
+        if len(function) <= repeated.PICKLE_BYTES_MAX:
+            _last = last
+    return last[2]
 
 
 def load_function(data: Buffer) -> Callable[..., Any]:

@@ -461,6 +461,7 @@ LOOKUPS = frozenset({"dir", "eval", "exec", "globals", "locals", "vars"})
 SUBCLASSES = "__subclasses__"
 """The method through which a function can reach classes that its code doesn't name."""
 _WORD = r"[^\W\d]\w*"
+_words = re.compile(_WORD).findall
 
 
 def nested(code: types.CodeType) -> Iterator[types.CodeType]:
@@ -478,7 +479,7 @@ def add_looked_up(function: types.FunctionType, slots: dict[str, Any]) -> None:
     This sets the `ASKS` marker if necessary. It also adds the globals that are named in string
     annotations, and the modules that are named in formula strings.
     """
-    values, used = function.__globals__, slots["__globals__"]
+    used = slots["__globals__"]
     # A helper that lists subclasses is often imported, so its code is not in the pickle.
     helpers = [each for each in used.values() if type(each) is types.FunctionType]
     if not LOOKUPS.isdisjoint(cloudpickle._extract_code_globals(function.__code__)) or any(
@@ -487,9 +488,17 @@ def add_looked_up(function: types.FunctionType, slots: dict[str, Any]) -> None:
         for code in nested(each.__code__)
     ):
         slots[ASKS.decode()] = True
-    for text in (slots.get("__annotations__") or {}).values():
+    add_named_in_text(function, slots.get("__annotations__") or {}, used)
+
+
+def add_named_in_text(
+    function: types.FunctionType, annotations: dict[str, Any], used: dict[str, Any]
+) -> None:
+    """Add the globals that string annotations and formulas name to `used`."""
+    values = function.__globals__
+    for text in annotations.values():
         if isinstance(text, str):
-            for name in re.findall(_WORD, text):
+            for name in _words(text):
                 if name in values:
                     used.setdefault(name, values[name])
     for text in function.__code__.co_consts:

@@ -26,6 +26,7 @@ PICKLE_BYTES_MAX: Final = 64 << 10
 """The number of pickles that are remembered, and the size of the largest."""
 PARTS_MAX: Final = 1_000
 """A function with more parts is pickled again, because comparing them would save little."""
+_PLAIN: Final = SCALARS | {types.CodeType}
 _NAMED: Final = (types.FunctionType, types.ModuleType, type)
 
 _known: dict[types.CodeType, tuple[list[Any], tuple[int, int], bytes]] = {}
@@ -60,10 +61,10 @@ def _ingredients(function: types.FunctionType) -> list[Any] | None:
     script = main_module.namespace()
     for part in parts:
         kind = type(part)
-        if len(parts) > PARTS_MAX:
-            return None
-        if kind in SCALARS or kind is types.CodeType or _is_pickled_by_name(part):
+        if kind in _PLAIN:
             found.append(part)
+        elif len(parts) > PARTS_MAX:
+            return None
         elif kind is tuple:
             found += tuple, len(part)
             parts += part
@@ -71,7 +72,11 @@ def _ingredients(function: types.FunctionType) -> list[Any] | None:
             if id(part) not in positions:
                 positions[id(part)] = len(positions)
                 parts += _parts_of(part)
-            found += kind, positions[id(part)]
+            # A wrapper can take the name of an importable function, and is then pickled by name.
+            is_named = part.__module__ != "__main__" and _is_pickled_by_name(part)
+            found += kind, positions[id(part)], is_named
+        elif (kind is type and part in SCALARS) or _is_pickled_by_name(part):
+            found.append(part)
         else:
             return None
     return found
@@ -86,10 +91,10 @@ def _is_pickled_by_name(part: Any) -> bool:
 def _parts_of(function: types.FunctionType) -> list[Any]:
     """Return all that `CloudPickler` writes for one of the script's functions."""
     values, code = function.__globals__, function.__code__
+    annotations = main_module.annotations_of(function)
     names = cloudpickle._extract_code_globals(code)
     used = {name: values[name] for name in names if name in values}
-    annotations = main_module.annotations_of(function)
-    main_module.add_looked_up(function, {"__globals__": used, "__annotations__": annotations})
+    main_module.add_named_in_text(function, annotations, used)
     tables = used, annotations, vars(function), function.__kwdefaults__ or {}
     return [
         code,

@@ -107,11 +107,13 @@ class Functions:
         """
         states = {**process_state.capture(), **lost_updates.watched(function, given)}
         data = dump_function(function, states)
-        for feature in process_state.features(states):
-            self._requests.need(feature)
         pickled = data
         refs: tuple[str, ...] = ()
         name = function_name(function)
+        # Hashing a large function would cost more than asking for its features again.
+        is_known = len(data) <= inline_bytes_max and data in self._sent
+        for feature in () if is_known else process_state.features(states):
+            self._requests.need(feature)
         if len(data) > CAPTURED_BYTES_WARN:
             warn(
                 f"{name} captures {format_size(len(data))}, which are sent to every worker: "
@@ -130,7 +132,7 @@ class Functions:
             self._sent[data] = lease
             if len(self._sent) > FUNCTIONS_MAX:
                 del self._sent[next(iter(self._sent))]
-        blobs = tuple((bytes.fromhex(name), len(pickled)) for name in refs)
+        blobs = ((bytes.fromhex(refs[0]), len(pickled)),) if refs else ()
         described = self.describe(pickled, states) if self.describe else None
         return Defined(lease, refs, states[DEFINITIONS.name], blobs, described)
 

@@ -69,8 +69,7 @@ def include_setups() -> None:
 
 def capture() -> States:
     """Return the current state of each aspect that differs from a fresh process, by name."""
-    found = {aspect.name: aspect.capture() for aspect in ASPECTS}
-    return {name: state for name, state in found.items() if state is not None}
+    return {each.name: state for each in ASPECTS if (state := each.capture()) is not None}
 
 
 def features(states: States) -> list[str]:

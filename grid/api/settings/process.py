@@ -34,7 +34,7 @@ from typing import Any
 from grid.api import patches
 from grid.api.errors import GridError
 from grid.api.pickling.pickler import can_send, cloud_dumps
-from grid.api.settings.attributes import ATTRIBUTES, assigned
+from grid.api.settings.attributes import ATTRIBUTES, Target, assigned
 from grid.api.settings.effects import Effects, Overridden, Values
 from grid.api.settings.libraries import LIBRARIES, PRIVATE_SETTERS
 from grid.api.settings.standard import (
@@ -120,6 +120,7 @@ class Process:
         self._sampled = [name for name, setting in TABLE.items() if setting.sampled]
         self._modules = 0
         """The size of `sys.modules` when `_watch` last looked for setters to patch."""
+        self._targets: list[Target] = []
         self._assigned: frozenset[str] = frozenset()
         """The variable names in the script's attribute assignments, such as `a` in `a.b = 1`. No
         setter reports such an assignment, so the attributes are polled.
@@ -199,8 +200,9 @@ class Process:
             if module in sys.modules:
                 self._changed(name)
         self._sample()
-        self._assigned = frozenset(target.name for target in assigned())
-        self._assigns_imported = any(target.imported for target in assigned())
+        if (targets := assigned()) != self._targets:
+            self._targets, self._assigned = targets, frozenset(each.name for each in targets)
+            self._assigns_imported = any(each.imported for each in targets)
         # Fetch the names again, because a worker replaces its `__main__` module after it has
         # started.
         self._names = vars(sys.modules["__main__"]).keys()
