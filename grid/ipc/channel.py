@@ -39,6 +39,7 @@ class Channel:
         self._decoder = decoder
         # This holds the bytes that were read from the socket but not yet returned by `receive`.
         self._buffer = bytearray()
+        self._deferred = b""
         self._send_lock = threading.Lock()
         self._receive_lock = threading.Lock()
         self._closed = False
@@ -47,16 +48,21 @@ class Channel:
         """Return the socket's file descriptor, for use with `select`."""
         return self._socket.fileno()
 
+    def defer(self, message: Any) -> None:
+        """Send `message` together with the next one, so that the other end wakes only once."""
+        with self._send_lock:
+            self._deferred += frames.encode(message)
+
     def send(self, message: Any, *buffers: frames.Buffer) -> None:
         """Send `message` with the concatenation of `buffers` as its body. Raises ChannelClosed."""
         length = frames.size_of(buffers)
-        parts = [frames.encode(message, length), *buffers]
-        # Joining the parts saves system calls, but for a large body the copy would cost more.
-        if length < RECEIVE_BYTES:
-            parts = [b"".join(parts)]
+        head = frames.encode(message, length)
         with self._send_lock:
+            head, self._deferred = self._deferred + head, b""
+            # Joining the parts saves system calls, but for a large body the copy would cost more.
+            parts = (head, *buffers)
             try:
-                for part in parts:
+                for part in [b"".join(parts)] if length < RECEIVE_BYTES else parts:
                     self._socket.sendall(part)
             except OSError as error:
                 raise ChannelClosed("the grid's peer closed the channel") from error

@@ -13,6 +13,7 @@ import time
 import weakref
 from collections.abc import Iterator
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from hypothesis import HealthCheck, given, settings
@@ -189,6 +190,14 @@ def test_map_endless_input_is_held_back_while_nobody_reads(
     assert stage.sent <= max(early, 5001 + 1000) + step
 
 
+def test_small_map_is_sent_with_one_write(peer, monkeypatch):
+    assert list(grid.map(abs, [-1, -2])) == [1, 2]
+    connection = Mock(wraps=peer.child._socket)
+    monkeypatch.setattr(peer.child, "_socket", connection)
+    assert list(grid.map(abs, [-3, -4])) == [3, 4]
+    assert connection.sendall.call_count == 1
+
+
 def test_map_throttle_holds_the_feeder(peer: FakePeer) -> None:
     peer.release.clear()
     first = threading.Event()
@@ -204,7 +213,7 @@ def test_map_throttle_holds_the_feeder(peer: FakePeer) -> None:
     (stage,) = current().stages.all()
     until(lambda: stage.held, "the throttle has arrived")
     first.set()
-    until(lambda: stage.sent > 1 and stage.changed._waiters, "the feeder waits")
+    until(lambda: stage.sent > 1 and stage.changed.sleepers, "the feeder waits")
     assert stage.sent < 2000
     assert len(peer.pages) == 1
     peer.post(wire.Throttle(0, False))

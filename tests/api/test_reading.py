@@ -44,7 +44,7 @@ def test_interrupt_ends_a_wait_and_the_result_still_comes(peer):
     (late,) = held(peer, increment, 1)
 
     def interrupt():
-        until(lambda: late._condition._real and late._condition._real._waiters, "the script waits")
+        until(lambda: late._condition.sleepers, "the script waits")
         signal.pthread_kill(threading.main_thread().ident, signal.SIGINT)
 
     threading.Thread(target=interrupt).start()

@@ -6,6 +6,7 @@ what.
 
 - `reading.py` reads the channel, and lets other threads wait for messages.
 - `callbacks.py` runs the callbacks of futures in a thread of their own.
+- `condition.py` is the condition variable on which threads wait for messages.
 - `flusher.py` sends calls that were buffered so that they could share a message.
 - `open_stages.py` tracks the unfinished stages. A stage holds the calls of one `map`, or the
   submitted calls of one function.

@@ -29,6 +29,8 @@ from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any, Protocol
 
+from grid.api.channel.condition import Condition
+
 StartThread = Callable[[str, Callable[[], None]], threading.Thread | None]
 
 
@@ -51,7 +53,7 @@ class Callbacks:
     """
 
     def __init__(self, start_thread: StartThread) -> None:
-        self.changed = threading.Condition()
+        self.changed = Condition()
         """The condition that guards all attributes. It is notified when the callbacks of a future
         have run, and when a backlog has ended.
         """
@@ -64,7 +66,7 @@ class Callbacks:
         self._queue: deque[tuple[Future, Any]] = deque()
         self._unsettled: deque[tuple[Future, Any]] = deque()
         """The entries at the end of `_queue` whose futures are not settled yet."""
-        self._arrived = threading.Condition(self.changed._lock)  # type: ignore[attr-defined]
+        self._arrived = threading.Condition(self.changed)  # type: ignore[arg-type]
         self._start_thread = start_thread
         self._thread: threading.Thread | None = None
         self._running = 0

@@ -42,7 +42,7 @@ Which thread is the reader depends on the process:
 
 from __future__ import annotations
 
-import contextlib
+import math
 import threading
 import time
 from collections.abc import Callable
@@ -57,8 +57,6 @@ PUMP_STEP_S = 0.05
 """The interval at which a pumping thread checks its wait condition. Another thread may have made
 the condition true.
 """
-IDLE_STEP_S = 1.0
-"""The interval at which an idle worker checks whether a reader thread has been started."""
 
 Ready = Callable[[], object]
 
@@ -162,47 +160,40 @@ class Reading:
                 "make this call in ordinary code"
             )
         deadline = None if timeout_s is None else time.monotonic() + timeout_s
-        frees_slot = False
-        if self._slot is not None:
-            if threading.current_thread() is self._main:
-                frees_slot = not for_peer
-            else:
-                self.start()
-        with (
-            self._slot.free() if self._slot is not None and frees_slot else contextlib.nullcontext()
-        ):
-            if self.thread is None and self.pump(ready, deadline, PUMP_STEP_S):
-                return True
-            with condition:
-                return bool(
-                    condition.wait_for(
-                        ready, None if deadline is None else deadline - time.monotonic()
-                    )
-                )
+        if self._slot is not None and threading.current_thread() is not self._main:
+            self.start()
+        elif self._slot is not None and not for_peer:
+            with self._slot.free():
+                return self.wait(condition, ready, timeout_s, for_peer=True)
+        if self.thread is None and self.pump(ready, math.inf if deadline is None else deadline):
+            return True
+        with condition:
+            left_s = None if deadline is None else deadline - time.monotonic()
+            return bool(condition.wait_for(ready, left_s))
 
-    def pump(
-        self, until: Ready, deadline: float | None = None, step_s: float = IDLE_STEP_S
-    ) -> bool:
+    def pump(self, until: Ready, deadline: float | None = None) -> bool:
         """Read messages in the calling thread until `until()` is true, and return whether it is.
 
         This also returns at the monotonic time `deadline`, when the session fails, or when a
-        dedicated reader thread has been started. It checks for these every `step_s` seconds.
+        dedicated reader thread has been started. With a deadline, it checks for these every
+        `PUMP_STEP_S`. Without one, it checks only after each message, which saves a system call.
         """
         while not until():
             if self.thread is not None or self._session.error is not None:
                 return bool(until())
-            left_s = step_s if deadline is None else deadline - time.monotonic()
-            if not self._read_one(until, min(step_s, max(0.0, left_s))) and left_s <= 0:
+            left_s = math.inf if deadline is None else deadline - time.monotonic()
+            step_s = min(PUMP_STEP_S, max(0.0, left_s))
+            if not self._read_one(until, step_s, deadline is None) and left_s <= 0:
                 return bool(until())
         return True
 
-    def _read_one(self, until: Ready, wait_s: float) -> bool:
+    def _read_one(self, until: Ready, wait_s: float, may_block: bool) -> bool:
         """Try to become the reader and store one message. Return whether a message was stored."""
-        if not self._lock.acquire(timeout=wait_s):
+        if not self._lock.acquire(True, wait_s):
             return False
         try:
             self._reader = threading.get_ident()
-            return not until() and self._channel.ready(wait_s) and self._take_one()
+            return not until() and (may_block or self._channel.ready(wait_s)) and self._take_one()
         finally:
             self._reader = 0
             self._lock.release()

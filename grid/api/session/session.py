@@ -303,7 +303,7 @@ class Session:
         kind: int = 0,
         key: bytes = b"",
     ) -> int:
-        """Announce a new stage to the peer, and return the stage's number.
+        """Return the number of a new stage, which is announced together with its first page.
 
         `fn` is the number that `Functions.define` gave to the stage's function. `kind` is a
         constant of `segment_format` that says how the arguments are packed. `key` is
@@ -317,7 +317,9 @@ class Session:
             self.caller.stages += 1
         self.nested = self.worker
         parent = self.begin_call()[:2]
-        self.send(wire.Stage(number, fn, name, ordered, options, *parent, kind, place, key))
+        self.channel.defer(
+            wire.Stage(number, fn, name, ordered, options, *parent, kind, place, key)
+        )
         return number
 
     def enlist(self, calls: Stage) -> None:

@@ -18,17 +18,13 @@ import itertools
 import threading
 from collections.abc import Callable
 from concurrent.futures._base import CANCELLED_AND_NOTIFIED, FINISHED, LOGGER, PENDING, RUNNING
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
+from grid.api.channel.condition import Condition
 from grid.api.errors import TaskError
 from grid.api.pickling import placeholders
 from grid.api.session import task_output
 from grid.api.stages.outcomes import CANCELLED, Outcome
-
-if TYPE_CHECKING:
-    _RLock = threading.Condition
-else:
-    from _thread import RLock as _RLock
 
 _settled = itertools.count()
 
@@ -36,27 +32,6 @@ _settled = itertools.count()
 def next_settled() -> int:
     """Return a number above the `settled` of all futures so far, and below that of all others."""
     return next(_settled)
-
-
-class _LazyCondition(_RLock):
-    """A lock that creates a real condition only when a thread waits on it, which is rare.
-
-    A `threading.Condition` consists of eight objects that the garbage collector tracks, and
-    entering it runs Python code. If each future had a real condition, that would account for a
-    third of the time that the script spends on a trivial call.
-    """
-
-    _real: threading.Condition | None = None
-    wait_for = threading.Condition.wait_for
-
-    def wait(self, timeout: float | None = None) -> bool:
-        if self._real is None:
-            self._real = threading.Condition(self)  # type: ignore[arg-type]
-        return self._real.wait(timeout)
-
-    def notify_all(self) -> None:
-        if self._real is not None:
-            self._real.notify_all()
 
 
 class OrderedFuture(concurrent.futures.Future[Any]):
@@ -96,7 +71,7 @@ class OrderedFuture(concurrent.futures.Future[Any]):
     def __init__(self) -> None:
         # This repeats `Future.__init__` with a cheaper condition. A test checks that both
         # constructors stay in step.
-        self._condition = _LazyCondition()
+        self._condition: Condition = Condition()
         self._state = PENDING
         self._result = None
         self._exception = None
@@ -170,7 +145,8 @@ class OrderedFuture(concurrent.futures.Future[Any]):
                     waiter.add_exception(self)
                 else:
                     waiter.add_result(self)
-            self._condition.notify_all()
+            if self._condition.sleepers:
+                self._condition.notify_all()
         hook, self.on_settled = self.on_settled, None
         if hook is not None:
             hook(self)

@@ -389,7 +389,8 @@ class MapStage(Stage):
         """Yield one iterable for each batch of results. `Results` chains them together."""
         with self.changed:
             self.reading = True
-        self.session.stages.forget(self)
+        if self.over:
+            self.session.stages.forget(self)
         try:
             while True:
                 arrived = self._take(deadline)
@@ -438,7 +439,7 @@ class MapStage(Stage):
         # No sorting is needed, because the peer sends the results in the order in which the caller
         # should get them.
         ready = self._ready
-        if not ready:
+        if not ready and not self.over:
             left_s = None if deadline is None else deadline - time.monotonic()
             if not self.session.wait(self.changed, lambda: ready or self.over, left_s):
                 raise TimeoutError(f"no result of {self.name} arrived in time")

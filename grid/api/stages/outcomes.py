@@ -15,8 +15,8 @@ import io
 import mmap
 import os
 import pickle
-import threading
 import weakref
+from _thread import RLock
 from typing import Any
 
 from grid.api.channel import open_stages
@@ -53,7 +53,7 @@ class Outcome:
     """The part of this outcome that futures keep after loading it, or None if they keep it all."""
 
     def __init__(self, value: Any = None, error: BaseException | None = None) -> None:
-        self.lock = threading.RLock()
+        self.lock = RLock()
         """Callers of `load` and `release` must hold this lock, so that nothing is unpickled
         twice.
         """

@@ -24,13 +24,14 @@ from __future__ import annotations
 
 import contextlib
 import time
+from _thread import RLock
 from collections import deque
 from collections.abc import Callable
 from itertools import chain
-from threading import Condition, RLock
 from typing import Any
 
 from grid.api.channel import open_stages
+from grid.api.channel.condition import Condition
 from grid.api.errors import GridError
 from grid.api.needs import GPUS, need
 from grid.api.pickling import serialize
@@ -98,7 +99,7 @@ class Stage(open_stages.Stage):
         self._kind = kind
         self._table = ClassTable(script)
         self._lock = RLock()
-        self.changed = Condition(RLock())
+        self.changed = Condition()
         self._writer = serialize.SegmentWriter(kind, self._table)
         self._segments: list[tuple[list[wire.Buffer], int, int, tuple[str, ...]]] = []
         self._segment_bytes = 0
@@ -127,7 +128,9 @@ class Stage(open_stages.Stage):
         self._pairing = session.judge and session.judge.pair(name, described)
         """The earlier job's counterpart of this stage, if the job has `--reuse`."""
         key = b"".join(described.key) if described else b""
-        self.number = session.open_stage(self, defined.number, name, ordered, options, kind, key)
+        self.number = session.open_stage(
+            self, self._lease.number, name, ordered, options, kind, key
+        )
 
     # ---- sending (under the lock) ----
 

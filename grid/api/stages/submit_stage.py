@@ -89,6 +89,10 @@ class SubmitStage(Stage):
         """True if all calls so far are done."""
         return not self._futures
 
+    def has_unsent(self) -> bool:
+        """Return whether any call is still buffered, other than a dependent call."""
+        return self.sent > self._flushed
+
     def classes_changed(self) -> bool:
         """Return whether the script has modified a class since this stage pickled it with a call's
         arguments. The stage keeps the first pickle of each class. After a modification, further
@@ -392,7 +396,7 @@ class GridFuture(OrderedFuture):
             if self._session.dependents is not None:
                 # The call may depend on buffered calls of any stage.
                 flush_all(self._session)
-            elif self.stage is not None:
+            elif self.stage is not None and self.stage.has_unsent():
                 # If sending fails, the session sets the error on this future too.
                 with contextlib.suppress(GridError):
                     self.stage.flush()

@@ -23,6 +23,6 @@ def test_all_threads_that_wait_for_a_future_get_its_result() -> None:
         future.result(0)
     with concurrent.futures.ThreadPoolExecutor(3) as threads:
         waits = [threads.submit(future.result, 2 * PATIENCE_S) for _ in range(3)]
-        until(lambda: len(future._condition._real._waiters) == 3, "all three wait")
+        until(lambda: len(future._condition.sleepers) == 3, "all three wait")
         future.settle(Outcome(7))
         assert [wait.result(PATIENCE_S) for wait in waits] == [7, 7, 7]
