@@ -86,22 +86,20 @@ class FrameReader:
         start, size = 0, len(source)
         try:
             with memoryview(source) as view:
-                while size - start >= PREFIX.size:
+                while (header_start := start + PREFIX.size) <= size:
                     header_length, body_length = PREFIX.unpack_from(view, start)
                     check(header_length, body_length)
-                    header_end = start + PREFIX.size + header_length
-                    end = header_end + body_length
-                    if size < end:
+                    header_end = header_start + header_length
+                    if size < (end := header_end + body_length):
                         break
                     try:
-                        message = self._decoder.decode(view[start + PREFIX.size : header_end])
+                        message = self._decoder.decode(view[header_start:header_end])
                     except ValueError as error:
                         raise FrameError(
                             f"a frame's header is not a valid message: {error}"
                         ) from None
-                    body = bytes(view[header_end:end])
                     start = end
-                    yield message, body
+                    yield message, view[header_end:end].tobytes()
         finally:
             if source is self._buffer:
                 del self._buffer[:start]

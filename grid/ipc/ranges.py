@@ -65,12 +65,13 @@ def size_of(ranges: Iterable[Range]) -> int:
 class RangeSet:
     """A mutable set of integers, stored as ranges. A range with lo > hi raises ValueError."""
 
-    __slots__ = ("_count", "_highs", "_lows")
+    __slots__ = ("_highs", "_lows", "count")
 
     def __init__(self, ranges: Iterable[Range] = ()) -> None:
         self._lows: list[int] = []
         self._highs: list[int] = []
-        self._count = 0
+        self.count = 0
+        """The number of integers in the set."""
         for lo, hi in ranges:
             self.add(lo, hi)
 
@@ -86,7 +87,7 @@ class RangeSet:
             else:
                 self._lows.append(lo)
                 highs.append(hi)
-            self._count += hi - lo
+            self.count += hi - lo
             return [(lo, hi)]
         added = self.gaps(lo, hi)
         if not added:
@@ -99,7 +100,7 @@ class RangeSet:
             hi = max(hi, self._highs[last - 1])
         self._lows[first:last] = [lo]
         self._highs[first:last] = [hi]
-        self._count += size_of(added)
+        self.count += size_of(added)
         return added
 
     def remove(self, lo: int, hi: int) -> list[Range]:
@@ -117,7 +118,7 @@ class RangeSet:
             highs.append(self._highs[last - 1])
         self._lows[first:last] = lows
         self._highs[first:last] = highs
-        self._count -= size_of(removed)
+        self.count -= size_of(removed)
         return removed
 
     def take_first(self, count: int) -> Range:
@@ -128,7 +129,7 @@ class RangeSet:
             del self._lows[0], self._highs[0]
         else:
             self._lows[0] = hi
-        self._count -= hi - lo
+        self.count -= hi - lo
         return lo, hi
 
     def update(self, other: Iterable[Range]) -> None:
@@ -139,7 +140,7 @@ class RangeSet:
     def clear(self) -> None:
         self._lows.clear()
         self._highs.clear()
-        self._count = 0
+        self.count = 0
 
     # ---- queries ----
 
@@ -179,11 +180,6 @@ class RangeSet:
         return [(max(lo, self._lows[i]), min(hi, self._highs[i])) for i in range(first, last)]
 
     @property
-    def count(self) -> int:
-        """The number of integers in the set."""
-        return self._count
-
-    @property
     def ranges(self) -> int:
         """The number of ranges in the set, which determines its size in memory and in messages."""
         return len(self._lows)
@@ -216,7 +212,7 @@ class RangeSet:
         twin = RangeSet()
         twin._lows = self._lows.copy()
         twin._highs = self._highs.copy()
-        twin._count = self._count
+        twin.count = self.count
         return twin
 
     # ---- encoding ----
@@ -258,7 +254,7 @@ class RangeSet:
                 raise ValueError(f"index out of bounds: {end} is above {INDEX_MAX}")
             found._lows.append(lo)
             found._highs.append(end)
-            found._count += length
+            found.count += length
         return found
 
     def _overlapping(self, lo: int, hi: int) -> tuple[int, int]:

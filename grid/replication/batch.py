@@ -18,8 +18,10 @@ commit them.
 from __future__ import annotations
 
 import math
+from bisect import bisect_right
 from collections import deque
 from collections.abc import Sequence
+from itertools import accumulate
 from typing import Final
 
 import msgspec
@@ -47,6 +49,8 @@ BATCH_EVENTS: Final = 64
 without yielding to its event loop. A full entry blocks the member's process for a few tenths of a
 millisecond.
 """
+EVENT_BYTES_MAX: Final = ENTRY_BYTES_MAX - 5
+"""The size of the largest event. The header of the array around it takes up to 5 bytes."""
 PENDING_BYTES_MAX: Final = 8 << 20
 """`Replica.room` makes its callers wait while the uncommitted events take more bytes than this."""
 
@@ -66,8 +70,8 @@ class Batch:
         """The ranges (after, last] of sequence numbers that were uncommitted when a leadership
         ended.
         """
-        self._waiting: deque[tuple[int, bytes]] = deque()
-        """The sequence number and the bytes of each event that is not in the log yet."""
+        self._waiting: list[bytes] = []
+        """The encoded events that are not in the log yet. The last one has the number `issued`."""
         self._waiting_bytes = 0
         self._in_flight: deque[tuple[int, int, int]] = deque()
         """The log index, the last sequence number and the size of each uncommitted entry."""
@@ -82,14 +86,13 @@ class Batch:
         If any event is too large, this raises ValueError and queues none of them.
         """
         encoded = list(map(codec.encode, events))
-        # The header of the array that holds an entry's events takes up to 5 bytes.
-        if encoded and max(map(len, encoded)) + 5 > ENTRY_BYTES_MAX:
+        size = sum(map(len, encoded))
+        if size > EVENT_BYTES_MAX and max(map(len, encoded)) > EVENT_BYTES_MAX:
             raise ValueError(f"an event does not fit into a log entry of {ENTRY_BYTES_MAX} bytes")
-        for data in encoded:
-            self.issued += 1
-            self._waiting.append((self.issued, data))
-            self._waiting_bytes += len(data)
-            self.pending_bytes += len(data)
+        self.issued += len(encoded)
+        self._waiting += encoded
+        self._waiting_bytes += size
+        self.pending_bytes += size
         if self._waiting and patient and now_s >= self._quick_until_s:
             self._due_s = min(self._due_s, now_s + PATIENCE_S)
         else:
@@ -111,7 +114,7 @@ class Batch:
 
     def waits(self, sequence: int) -> bool:
         """Return whether the event with this sequence number is still queued."""
-        return bool(self._waiting) and sequence >= self._waiting[0][0]
+        return bool(self._waiting) and sequence > self.issued - len(self._waiting)
 
     def due_s(self) -> float:
         """Return the time at which the queued events should be proposed, or inf if there are
@@ -133,16 +136,12 @@ class Batch:
         `proposed`.
         """
         entries: list[tuple[bytes, int]] = []
-        part: list[msgspec.Raw] = []
-        size = 0
-        for number, data in self._waiting:
-            if part and (size + len(data) > BATCH_BYTES or len(part) >= BATCH_EVENTS):
-                entries.append((codec.encode(part), number - 1))
-                part, size = [], 0
-            part.append(msgspec.Raw(data))
-            size += len(data)
-        if part:
-            entries.append((codec.encode(part), self._waiting[-1][0]))
+        waiting, at = self._waiting, 0
+        while part := waiting[at : at + BATCH_EVENTS]:
+            count = max(1, bisect_right(list(accumulate(map(len, part))), BATCH_BYTES))
+            at += count
+            payload = codec.encode(list(map(msgspec.Raw, part[:count])))
+            entries.append((payload, self.issued - len(waiting) + at))
         return entries
 
     def proposed(self, first_index: int, entries: Sequence[tuple[bytes, int]]) -> None:

@@ -328,10 +328,11 @@ class Replica:
         Set `patient` if no caller is waiting for the events, so that they can be delayed and
         batched with later ones. Raises NotLeadingError, or ValueError if an event is too large.
         """
-        if not self.leads():
+        # A patient event is merely queued, and Raft checks the lease before it takes the queue.
+        if not (self._own_term if patient else self.leads()):
             raise NotLeadingError("this peer does not lead the job any more")
-        due_s, now_s = self._batch.due_s(), self._clock()
-        number = self._batch.add(proposed, now_s, patient)
+        due_s = self._batch.due_s()
+        number = self._batch.add(proposed, self._clock(), patient)
         if self._batch.due_s() < due_s:
             self.loop.wake()
         return number

@@ -301,12 +301,15 @@ class Producer(StageOwner):
         """
         tasks, size = stage.unsettled, self._scheduler.argument_bytes
         over = tasks > limits.TASKS_AHEAD_MAX or size > limits.ARGUMENT_BYTES_AHEAD_MAX
-        low = tasks < limits.TASKS_AHEAD_MAX // 2 and size < limits.ARGUMENT_BYTES_AHEAD_MAX // 2
         if over and stage.index not in self._throttled:
             self._throttled.add(stage.index)
             self._scheduler.throttled[self] = None
             self._post(wire.Throttle(self._numbers[stage.index], True), b"")
-        elif low and stage.index in self._throttled:
+        elif (
+            stage.index in self._throttled
+            and tasks < limits.TASKS_AHEAD_MAX // 2
+            and size < limits.ARGUMENT_BYTES_AHEAD_MAX // 2
+        ):
             self._throttled.discard(stage.index)
             self._post(wire.Throttle(self._numbers[stage.index], False), b"")
 
@@ -348,10 +351,8 @@ class Producer(StageOwner):
             if item.body is not None:
                 payloads.release(item.body)
             return
-        size = payloads.size_of(item.body) if item.body is not None else 0
-        delivery.add(lo, hi, size, item)
-        if item.body is not None:
-            self._result_bytes += payloads.memory_of(item.body)
+        delivery.add(lo, hi, payloads.size_of(item.body or b""), item)
+        self._result_bytes += payloads.memory_of(item.body or b"")
         self._flush(index)
         if self._result_bytes > limits.RESULT_MEMORY_BYTES_MAX:
             self._spill()

@@ -54,6 +54,7 @@ from grid.replication.state.events import (
     SegmentsCut,
     StageClosed,
     StageOpened,
+    TaskBlobs,
     TaskFailed,
     Told,
     Unsealed,
@@ -320,7 +321,7 @@ class EventRecorder(Recorder):
         """Propose the event to the log at once, or queue it if it or an earlier one must wait."""
         self.appended += 1
         if not self._queue and not isinstance(event, _WAITING):
-            self._propose([event], patient=isinstance(event, PATIENT) and not is_urgent)
+            self._propose([event], not is_urgent and type(event) in PATIENT)
             return
         first = not self._queue
         self._queue.append(event)
@@ -380,10 +381,10 @@ class EventRecorder(Recorder):
     def segments(
         self, stage: int, first: int, pieces: Sequence[tuple[int, int, bytes]], data: bytes | None
     ) -> None:
-        short = tuple((count, size, digest[:DIGEST_BYTES]) for count, size, digest in pieces)
+        short = tuple([(count, size, digest[:DIGEST_BYTES]) for count, size, digest in pieces])
         # If a segment holds only one task, a replay can match it by its hash alone. The bytes
         # aren't needed.
-        alone = all(count == 1 for count, _, _ in pieces)
+        alone = max(pieces)[0] == 1
         # `--reuse` needs them if the task may move into a larger segment of a map, or if they hold
         # the script's code, whose line numbers may change.
         if (
@@ -425,29 +426,21 @@ class EventRecorder(Recorder):
         stored: Stored | None = None,
     ) -> None:
         index, size, made_s = stage.index, payloads.size_of(body), elapsed_us / 1e6
-
-        stored_by = self._blobs.pop(index, {})
-        blobs = tuple(
-            (task - lo, tuple(stored_by.pop(task))) for task in list(stored_by) if lo <= task < hi
-        )
-        if stored_by:
-            self._blobs[index] = stored_by
+        blobs = self._take_blobs(index, lo, hi) if index in self._blobs else ()
         if blobs and not self._has_room_for([one for _, some in blobs for one in some]):
             self._append(RangeDone(index, lo, hi, first, None, peer, elapsed_us))
+            return
+        if size <= INLINE_RANGE_BYTES and (data := self._inline(payloads.read(body))) is not None:
+            self._append(RangeDone(index, lo, hi, first, data, peer, elapsed_us, -1, blobs))
             return
 
         def event(where: Where) -> RangeDone:
             return RangeDone(index, lo, hi, first, where, peer, elapsed_us, blobs=blobs)
 
-        where = self._inline(payloads.read(body)) if size <= INLINE_RANGE_BYTES else None
-        is_cheap = (
-            where is None and stage.options.pure and made_s < COPY_S + size / COPY_BYTES_PER_S
-        )
+        is_cheap = stage.options.pure and made_s < COPY_S + size / COPY_BYTES_PER_S
         if is_cheap and self._cheap_bytes + size <= CHEAP_BYTES_MAX:
             self._cheap_bytes, is_cheap = self._cheap_bytes + size, False
-        if where is not None:
-            self._append(event(where))
-        elif is_cheap:
+        if is_cheap:
             self._append(event(None))
         elif stored is not None:
             self._store.pin(self.owner, stored.blob)  # type: ignore[arg-type]
@@ -462,6 +455,14 @@ class EventRecorder(Recorder):
             if isinstance(body, FileSlice):
                 body.file.owners += 1
             self._append(_Unstored(body, size, made_s, event))
+
+    def _take_blobs(self, stage: int, lo: int, hi: int) -> TaskBlobs:
+        """Remove and return the blobs that the tasks [lo, hi) have stored."""
+        stored_by = self._blobs[stage]
+        tasks = [task for task in stored_by if lo <= task < hi]
+        if len(tasks) == len(stored_by):
+            del self._blobs[stage]
+        return tuple((task - lo, tuple(stored_by.pop(task))) for task in tasks)
 
     def _has_room_for(self, blobs: list[Stored]) -> bool:
         """List the files among a finished task's blobs. Return True if the log can name them."""

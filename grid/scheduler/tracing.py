@@ -54,10 +54,9 @@ class LeaderTracer(Extension):
         self._update()
 
     def _update(self) -> None:
-        is_alone = self._is_running and not self._busy_stages
-        if is_alone != self._is_alone:
-            self._is_alone = is_alone
-            (self.lane.begin if is_alone else self.lane.end)(trace.SCRIPT)
+        if self._is_alone != (self._is_running and not self._busy_stages):
+            self._is_alone = not self._is_alone
+            (self.lane.begin if self._is_alone else self.lane.end)(trace.SCRIPT)
 
     def failed(self, peer: bytes, stage: StageState, failure: wire.Failed, again: bool) -> None:
         """Record a task's failure on `peer`. `again` is True if the task will be retried."""

@@ -23,6 +23,7 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Awaitable, Callable, Iterable
+from operator import attrgetter
 from typing import TYPE_CHECKING
 
 import trio
@@ -42,7 +43,7 @@ from grid.worker.scheduler_link import SchedulerLink
 from grid.worker.segment_store import HeldSegment, HeldStage, SegmentStore
 from grid.worker.segments import Segment
 from grid.worker.sharing.turns import Demand, Party
-from grid.worker.slots import Slots
+from grid.worker.slots import ONE_SLOT, Slots
 from grid.worker.supervisor import ServeRequest, WorkerSupervisor
 from grid.worker.task_queue import TaskQueue, by_stage
 from grid.worker.tracing import WorkerTracer
@@ -50,6 +51,8 @@ from grid.worker.worker_handle import PLAIN, Bundle, WorkerHandle, WorkerKind
 
 if TYPE_CHECKING:
     from grid.worker.processes.pool import JobProcesses
+
+_BUNDLES = attrgetter("bundles")
 
 
 class TaskRunner:
@@ -206,13 +209,13 @@ class TaskRunner:
     @property
     def has_no_backlog(self) -> bool:
         """True if no task is waiting for a worker or for its arguments."""
-        return not self.queue and not self.fetches and not self.supervisor.reruns
+        return not (self.queue.total or self.fetches or self.supervisor.reruns)
 
     @property
     def assigned_tasks(self) -> int:
         """The number of tasks that workers have received and have not reported yet."""
         return sum(
-            bundle.hi - bundle.at for worker in self.workers for bundle in worker.bundles.values()
+            [each.hi - each.at for worker in self.workers for each in worker.bundles.values()]
         )
 
     @property
@@ -300,11 +303,10 @@ class TaskRunner:
         """
         if self.closed or not (self.queue.total or self.fetches):
             return []
-        offer = self.slots.offer
         return [
             Demand(self.party, needs, tasks)
             for needs, tasks in self._waiting().items()
-            if offer.covers(needs)
+            if needs == ONE_SLOT or self.slots.offer.covers(needs)
         ]
 
     def _waiting(self) -> dict[Resources, int]:
@@ -416,7 +418,7 @@ class TaskRunner:
                 return 0
             if (ahead and self._runs_long(stage)) or self.would_outlast(stage):
                 return 0
-            if not self.room.admits(stage, sum(bool(each.bundles) for each in self.workers)):
+            if not self.room.admits(stage, sum(map(bool, map(_BUNDLES, self.workers)))):
                 return 0
             return known.pace.grain(self.queue.count(stage), self.slots.total)
 
@@ -457,7 +459,7 @@ class TaskRunner:
         bundle = Bundle(self._last_bundle, work.stage, work.lo, work.hi, work.lo, held.arrived_s)
         if stage.options.task_timeout_s:
             self.slots.timed.set()
-        cpus = self._cpus_of(work.stage)
+        cpus = min(stage.needs.cpus, self.slots.total)
         # A worker's tasks share the objects that were stored with `grid.put`, and the worker checks
         # that no task has modified one. If the worker postpones that check and then finds a change,
         # the tasks that ran in the meantime must run again. The check may therefore be postponed

@@ -91,6 +91,13 @@ class HeldStage:
             if lo <= index < hi:
                 self.attempts.pop(index, None)
 
+    def release(self, segment: Segment) -> int:
+        """Forget one of the stage's segments, and return the bytes of memory that this frees."""
+        self.segments.remove(segment.first)
+        body = self.held.pop(segment.first).body or b""
+        payloads.release(body)
+        return payloads.memory_of(body)
+
     def same_attempt(self, at: int, hi: int) -> int:
         """Return an `end` of at most `hi` such that the tasks [at, end) share an attempt number."""
         if not self.attempts:
@@ -163,10 +170,7 @@ class SegmentStore:
         known = self.stages[stage]
         for segment in known.segments.overlapping(lo, hi):
             if lo <= segment.first and segment.end <= hi:
-                known.segments.remove(segment.first)
-                held = known.held.pop(segment.first)
-                if held.body is not None:
-                    payloads.release(held.body)
+                known.release(segment)
 
     def remove(self, stages: Iterable[int], finished: Container[int]) -> list[int]:
         """Remove `stages`, which must have no tasks on this machine.

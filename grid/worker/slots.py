@@ -53,6 +53,7 @@ COUNTED: Final = ("gpus", "memory_bytes", "cpus")
 """The fields of `Resources` that are shared out, in the order in which tasks compete for them."""
 ONE_SLOT: Final = Resources()
 _BUSY: Callable[[Runner], int] = attrgetter("busy")
+_PARTY: Callable[[Demand], Party] = attrgetter("party")
 
 
 class Runner(Protocol):
@@ -243,26 +244,28 @@ class Slots:
     def _share(self) -> None:
         """Share out the free resources, then let busy workers queue their next batch of tasks."""
         self._promised, self._is_holding_back = {}, False
-        for runner in self.runners if self.rests_because else ():
-            _guarded(runner, runner.end_workers, not self._lets_tasks_finish)
-        runners = () if self.draining else self.runners
-        queued = {demand: runner for runner in runners for demand in runner.demands()}
-        now_s = trio.current_time()
+        queued: dict[Demand, Runner] = {}
+        in_use: dict[Party, Resources] = {}
+        free, room, now_s = self.total, self.memory_bytes, trio.current_time()
+        for runner in self.runners:
+            if self.rests_because:
+                _guarded(runner, runner.end_workers, not self._lets_tasks_finish)
+            used = in_use[runner.party] = runner.in_use
+            free, room = free - used.cpus, room - used.memory_bytes
+            for each_demand in () if self.draining else runner.demands():
+                queued[each_demand] = runner
         bids = self._open_bids(queued, now_s)
         waiting = [*bids, *queued]
-        in_use = {runner.party: runner.in_use for runner in self.runners}
-        self._advance(now_s, in_use, waiting)
-        free = self.total - sum([each.cpus for each in in_use.values()])
-        room = self.memory_bytes - sum([each.memory_bytes for each in in_use.values()])
+        if self._turns or len(waiting) > 1 or len(in_use) > 1:
+            self._advance(now_s, in_use, waiting)
         if self._is_shrinking:
             # Surplus workers would keep their memory until their jobs end.
             self._is_shrinking = free < 0
             for each in self.runners:
                 _guarded(each, each.end_workers, False)
         needs_room = False
-        while free > 0 and any(demand in queued for demand in waiting):
-            demand = self._next(waiting, queued, free, room)
-            if demand is None:
+        while free > 0 and not queued.keys().isdisjoint(waiting):
+            if (demand := self._next(waiting, queued, free, room)) is None:
                 break
             promised = demand.promised
             if demand in bids:
@@ -304,10 +307,9 @@ class Slots:
 
     def _open_bids(self, queued: Iterable[Demand], now_s: float) -> dict[Demand, Bid]:
         """Return a demand for each job that bids against the queued tasks of other jobs."""
-        parties = {demand.party for demand in queued}
         found = {}
         for party, bid in self.bids.items():
-            if not parties or party in parties:
+            if not queued or party in map(_PARTY, queued):
                 bid.reset()
             elif bid.is_open(now_s):
                 found[Demand(party, ONE_SLOT, self.total)] = bid
@@ -337,6 +339,8 @@ class Slots:
 
         `room` is the memory that is not yet given to a task.
         """
+        if not self._turns and waiting[0].needs == ONE_SLOT:
+            return waiting[0]  # It has no rival, and a free slot is all that it needs.
         fits: dict[str, Callable[[Demand], bool]] = {
             "gpus": lambda demand: queued[demand].has_gpus_for(demand),
             "memory_bytes": lambda demand: (

@@ -100,11 +100,16 @@ class WorkerTracer:
     ) -> None:
         """Record the tasks from `bundle.at` to `end`, which have succeeded or failed."""
         seen, lane, now_us = self._seen[worker], self.lane, self.lane.now_us()
-        elapsed_us, has_failed = _limited(report.elapsed_us), isinstance(report, wire.Failed)
-        peak_bytes = max(seen.peak_bytes, seen.last_bytes, _limited(report.peak_bytes))
+        elapsed_us, cpu_us, peak_bytes = numbers = (
+            report.elapsed_us,
+            report.cpu_us,
+            report.peak_bytes,
+        )
+        if min(numbers) < 0 or max(numbers) > NUMBER_MAX:
+            elapsed_us, cpu_us, peak_bytes = map(_limited, numbers)
+        peak_bytes = max(seen.peak_bytes, seen.last_bytes, peak_bytes)
         span = Span(trace.TASKS, seen.row % ROWS_MAX, now_us - elapsed_us, now_us, elapsed_us)
-        span.count, span.failed, span.size = end - bundle.at, int(has_failed), peak_bytes
-        span.cpu_us = _limited(report.cpu_us)
+        span.count, span.size, span.cpu_us = end - bundle.at, peak_bytes, cpu_us
         span.wait_us = _limited(int((time.monotonic() - bundle.arrived_s) * 1e6) - elapsed_us)
         span.function = lane.function(self._store.stages[bundle.stage].name)
         span.stage, span.first = bundle.stage, bundle.at
@@ -114,8 +119,8 @@ class WorkerTracer:
             )
             task.state, task.error, task.peak_bytes = trace.RAISED, headline(report), peak_bytes
             lane.add_task(task)
-            seen.current = None
-        for index in [index for index in seen.ended if index < end]:
+            seen.current, span.failed = None, 1
+        for index in [index for index in seen.ended if index < end] if seen.ended else ():
             task = seen.ended.pop(index)
             task.state = trace.FAILED if task.error else trace.DONE
             span.failed += bool(task.error)

@@ -71,6 +71,8 @@ from grid.replication.state.events import (
     Output,
     RangeDone,
     SegmentsCut,
+    StageClosed,
+    StageOpened,
     Told,
 )
 from grid.replication.state.job_state import OUTPUT_KEPT_BYTES
@@ -207,19 +209,18 @@ class HostedJobs:
 
     def applied(self, replica: Replica, event: JobEvent) -> None:
         """Apply a committed event of the job's log to the job's output, blobs or outcome."""
+        if _is_routine(event):
+            return
         held = self.jobs.hosted.get(replica.job)
         if held is None or held.history != replica.branch.name:
             return
-        # Nearly all events are of these two types, so they are handled first.
-        if isinstance(event, RangeDone | SegmentsCut):
-            where = event.result if isinstance(event, RangeDone) else event.arguments
-            if isinstance(where, Stored):
-                self._pin_if_stored(replica.job, where.blob)
-            for _, blobs in event.blobs if isinstance(event, RangeDone) else ():
-                for stored in blobs:
-                    self._pin_if_stored(replica.job, stored.blob, stored.is_file)
-            return
         match event:
+            case RangeDone(result=where) | SegmentsCut(arguments=where):
+                if isinstance(where, Stored):
+                    self._pin_if_stored(replica.job, where.blob)
+                for _, blobs in event.blobs if isinstance(event, RangeDone) else ():
+                    for stored in blobs:
+                        self._pin_if_stored(replica.job, stored.blob, stored.is_file)
             case Output(at=at, data=data) | Told(at=at, data=data):
                 fd = event.fd if isinstance(event, Output) else 2
                 try:
@@ -662,3 +663,12 @@ class HostedJobs:
             if run.output.outcome is not None:
                 self.jobs.ended(run, held.shown)
             self.helper.resume(job)
+
+
+def _is_routine(event: JobEvent) -> bool:
+    """Return True for the events of ordinary calls that name no blob, which are nearly all."""
+    if type(event) is RangeDone:
+        return not event.blobs and type(event.result) is not Stored
+    if type(event) is SegmentsCut:
+        return type(event.arguments) is not Stored
+    return type(event) in (StageOpened, StageClosed)

@@ -213,10 +213,7 @@ class JobState:
             total += size
         if event.first < 0 or end > limits.TASKS_MAX:
             return
-        if stage.blobs or stage.left_segments or not stage.segments.is_free(event.first, end):
-            before = stage.weight
-            self._void(stage, event.first, end)
-            self.inline_bytes += stage.weight - before
+        self._void(stage, event.first, end)
         if stage.total is not None and end > stage.total:
             stage.total = None
         given = (
@@ -240,12 +237,17 @@ class JobState:
         stage = self.stages.get(event.stage)
         if stage is None or not 0 <= event.total <= limits.TASKS_MAX:
             return
-        before = stage.weight
         self._void(stage, event.total, limits.TASKS_MAX)
         stage.total = event.total
-        self.inline_bytes += stage.weight - before
 
     def _void(self, stage: StageRecord, lo: int, hi: int) -> None:
+        """Make room for the tasks [lo, hi). That is necessary only during a replay."""
+        if stage.blobs or stage.left_segments or not stage.segments.is_free(lo, hi):
+            before = stage.weight
+            self._invalidate(stage, lo, hi)
+            self.inline_bytes += stage.weight - before
+
+    def _invalidate(self, stage: StageRecord, lo: int, hi: int) -> None:
         """Invalidate all segments that overlap [lo, hi), because these tasks are declared again.
 
         A segment holds the arguments of consecutive tasks, so it may also have tasks outside [lo,
@@ -307,8 +309,8 @@ class JobState:
             return
         parts: list[Range] = [(lo, hi)]
         if (
-            stage.failed
-            or stage.cancelled_ranges
+            stage.failed.count
+            or stage.cancelled_ranges.count
             or not stage.declared.covers(lo, hi)
             or not stage.results.is_free(lo, hi)
         ):

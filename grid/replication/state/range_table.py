@@ -16,6 +16,7 @@ from __future__ import annotations
 from array import array
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterator
+from itertools import repeat
 from typing import Final, NamedTuple, TypeAlias
 
 from grid.ipc.ranges import Range
@@ -87,15 +88,12 @@ class RangeTable:
         for at in range(max(0, bisect_right(self._starts, lo) - 1), bisect_left(self._starts, hi)):
             block = self._blocks[at]
             first, last = _span(block, lo, hi)
-            found.extend(_row(block, position) for position in range(first, last))
+            found += _rows(block, first, last)
         return found
 
     def between(self, lo: int, hi: int) -> list[Row]:
         """Return the rows that overlap [lo, hi), trimmed to that range."""
-        return [
-            Row(max(lo, row.lo), min(hi, row.hi), row.columns, row.payload)
-            for row in self.overlapping(lo, hi)
-        ]
+        return _trimmed(self.overlapping(lo, hi), lo, hi)
 
     def gaps(self, lo: int, hi: int) -> list[Range]:
         """Return the parts of [lo, hi) that no row covers."""
@@ -110,8 +108,7 @@ class RangeTable:
 
     def __iter__(self) -> Iterator[Row]:
         for block in self._blocks:
-            for position in range(len(block.lows)):
-                yield _row(block, position)
+            yield from _rows(block, 0, len(block.lows))
 
     # ---- changes ----
 
@@ -182,9 +179,7 @@ class RangeTable:
             self.put(head.lo, lo, head.columns, head.payload)
         if tail.hi > hi:
             self.put(hi, tail.hi, tail.columns, tail.payload)
-        rows[0] = Row(max(lo, head.lo), *rows[0][1:])
-        rows[-1] = Row(rows[-1].lo, min(hi, tail.hi), tail.columns, tail.payload)
-        return rows
+        return _trimmed(rows, lo, hi)
 
     def copy_to(self, twin: RangeTable) -> None:
         """Copy all rows into the empty table `twin`."""
@@ -211,6 +206,19 @@ def _span(block: _Block, lo: int, hi: int) -> tuple[int, int]:
     return first, max(first, bisect_left(block.lows, hi))
 
 
-def _row(block: _Block, position: int) -> Row:
-    hi, a, b, c, d, e, f, g = block.rest[WIDTH * position : WIDTH * (position + 1)]
-    return Row(block.lows[position], hi, (a, b, c, d, e, f, g), block.payloads[position])
+def _rows(block: _Block, first: int, last: int) -> Iterator[Row]:
+    """Return the rows at the positions [first, last). No Python code runs for each of them."""
+    numbers = iter(block.rest[WIDTH * first : WIDTH * last])
+    # Each row takes its `hi` from `numbers`, and then its seven columns.
+    columns = zip(*[numbers] * (WIDTH - 1), strict=False)
+    fields = zip(block.lows[first:last], numbers, columns, block.payloads[first:last], strict=False)
+    return map(tuple.__new__, repeat(Row), fields)
+
+
+def _trimmed(rows: list[Row], lo: int, hi: int) -> list[Row]:
+    """Trim the first and the last of `rows` to [lo, hi), which all of them overlap."""
+    if rows and rows[0].lo < lo:
+        rows[0] = rows[0]._replace(lo=lo)
+    if rows and rows[-1].hi > hi:
+        rows[-1] = rows[-1]._replace(hi=hi)
+    return rows

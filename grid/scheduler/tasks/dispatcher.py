@@ -347,7 +347,7 @@ class Dispatcher:
                 )
         self.tracer.changed(stage)
         # If the local workers have taken every task, there is no point in waking the helpers.
-        if self.runner.queue or self.runner.fetches:
+        if self.runner.queue.total or self.runner.fetches:
             self._worked()
         self.changed()
 
@@ -427,33 +427,17 @@ class Dispatcher:
             return 0
         if isinstance(body, FileSlice):
             body.file.owners += len(new) - 1
-        # Delivering results before recording them lets the script continue sooner. That works only
-        # for results in memory. If `body` is a file, delivery gives the file away to the script's
-        # process, so the results must be recorded first.
-        deliver_first = isinstance(body, bytes)
-        if deliver_first:
-            self._deliver(stage, new, first, body)
+        # All results are recorded first, because delivery gives a file away to the owner's process.
         for a, b in new:
             share_us = elapsed_us * (b - a) // (hi - lo)
             self.recorder.done(stage, a, b, first, body, peer, share_us, stored)
-        if not deliver_first:
-            self._deliver(stage, new, first, body)
         count = 0
         for a, b in new:
+            self._owners[index].settle(stage, a, b, Item(body, a - first))
             self._settled(stage, a, b, peer)
             count += b - a
         tally.done += count
-        self.changed()
         return count
-
-    def _deliver(
-        self, stage: StageState, new: list[tuple[int, int]], first: int, body: Payload
-    ) -> None:
-        """Give results to the stage's owner. Any calls that the owner makes in response will enter
-        the log after these results.
-        """
-        for a, b in new:
-            self._owners[stage.index].settle(stage, a, b, Item(body, a - first))
 
     def recorded(
         self, stage: StageState, lo: int, hi: int, skip: int, body: Payload, peer: bytes
@@ -472,7 +456,6 @@ class Dispatcher:
             self.tallies[PeerId(peer)].done += b - a
             self._owners[stage.index].settle(stage, a, b, Item(body, skip + a - lo))
             self._settled(stage, a, b)
-        self.changed()
 
     def recorded_failure(
         self, stage: StageState, failure: wire.Failed, exception: bytes, peer: bytes
@@ -486,7 +469,6 @@ class Dispatcher:
         self.tracer.failed(peer, stage, failure, again=False)
         self._owners[stage.index].settle(stage, index, index + 1, Item(None, 0, failure, exception))
         self._settled(stage, index, index + 1)
-        self.changed()
 
     def compare(
         self, number: int, stage: StageState, first: int, count: int, old: bytes, new: bytes
@@ -533,7 +515,6 @@ class Dispatcher:
             stage, failure.index, failure.index + 1, Item(None, 0, failure, exception)
         )
         self._settled(stage, failure.index, failure.index + 1, peer)
-        self.changed()
 
     def cancel(self, index: int, lo: int, hi: int, record: bool = False) -> None:
         """Cancel tasks [lo, hi), or the whole rest of the stage if `hi` is -1.
@@ -561,10 +542,10 @@ class Dispatcher:
         for segment in known.segments.overlapping(lo, hi):
             if stage.settled.covers(segment.first, segment.end):
                 self.argument_bytes -= segment.size
-                self._argument_memory -= payloads.memory_of(known.held[segment.first].body or b"")
-                self.runner.store.forget(stage.index, segment.first, segment.end)
+                self._argument_memory -= known.release(segment)
         for owner in list(self.throttled):
             owner.relax()
+        self.changed()
 
     # ---- housekeeping ----
 

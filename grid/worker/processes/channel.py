@@ -28,7 +28,7 @@ from grid.platform.memory import anonymous_file
 
 RECEIVE_BYTES = 256 << 10
 """The maximum number of bytes that one read takes from the socket."""
-_INPUT = bytearray(RECEIVE_BYTES)
+_INPUT = memoryview(bytearray(RECEIVE_BYTES))
 """The read buffer that all channels share. Allocating a buffer for each read would cost more than
 handling a small frame.
 """
@@ -85,21 +85,21 @@ class ChildChannel:
 
         The send buffer has no limit, so the caller must limit how much it sends.
         """
-        head = frames.encode(message, frames.size_of(bodies))
+        body = b"".join(bodies)
+        frame, sent = frames.encode(message, len(body)) + body, 0
         if type(message) is wire.Run:
             self._stages[message.bundle] = message.stage
         if self.exited.is_set() or self._socket.fileno() < 0:
             raise ChildGone
-        rest = memoryview(b"".join((head, *bodies)))
         if not self._out:
             try:
-                rest = rest[self._socket.send(rest) :]
+                sent = self._socket.send(frame)
             except BlockingIOError:
                 pass
             except OSError:
                 raise ChildGone from None
-        if rest:
-            self._out.append(rest)
+        if sent < len(frame):
+            self._out.append(memoryview(frame)[sent:])
             self._out_waiting.set()
 
     async def write(self) -> None:
@@ -143,26 +143,20 @@ class ChildChannel:
                     await self._stderr_closed.wait()
                 self.close()
                 raise StopAsyncIteration
-            await self._read()
+            # Each read yields to trio once. It waits for data if the last one emptied the socket.
+            try:
+                if self._drained:
+                    await trio.lowlevel.wait_readable(self._socket)
+                else:
+                    await trio.lowlevel.checkpoint()
+            except trio.ClosedResourceError:
+                self._ended = True
+            else:
+                self._receive()
         message, body = self._frames.popleft()
         if type(message) in _ENDS and message.final:
             self._finished = message.bundle, self._stages.pop(message.bundle, -1)
         return message, body
-
-    async def _read(self) -> None:
-        """Read from the socket, first waiting for data if the previous read emptied the socket.
-
-        This always yields to trio once.
-        """
-        try:
-            if self._drained:
-                await trio.lowlevel.wait_readable(self._socket)
-            else:
-                await trio.lowlevel.checkpoint()
-        except trio.ClosedResourceError:
-            self._ended = True
-        else:
-            self._receive()
 
     def _receive(self) -> None:
         try:
@@ -178,7 +172,7 @@ class ChildChannel:
             self._ended = True
             return
         try:
-            self._frames.extend(self._reader.feed(memoryview(_INPUT)[:size]))
+            self._frames.extend(self._reader.feed(_INPUT[:size]))
         except frames.FrameError:
             self.kill("protocol")
             self._ended = True
