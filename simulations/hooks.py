@@ -31,6 +31,7 @@ from grid.storage.job_output import JobOutput
 from grid.transport.channel import SecureChannel, Way
 from grid.transport.link import Link
 from simulations.checks import Checks
+from simulations.doubles import plain_links
 from simulations.doubles.sources import here
 from simulations.scene import Scene
 from simulations.trace import digest
@@ -99,15 +100,20 @@ def installed(scene: Scene, checks: Checks) -> Iterator[None]:
         host: Any = here.get()
         kind, by = _name(message), name_of(peer)
         scene.trace.add("message", by, host.name, kind, len(message), digest(message))
-        scene.meter.add(by, host.name, kind, False)
+        scene.meter.add(by, host.name, kind, len(message))
         await on_message(self, peer, message)
 
     async def traced_request(self: MessageRouter, peer: PeerId, message: bytes) -> bytes:
         host: Any = here.get()
         kind, by = _name(message), name_of(peer)
         scene.trace.add("request", by, host.name, kind, len(message), digest(message))
-        scene.meter.add(by, host.name, kind, True)
-        return await on_request(self, peer, message)
+        scene.meter.add(by, host.name, kind, len(message))
+        answer = b""
+        try:
+            answer = await on_request(self, peer, message)
+            return answer
+        finally:
+            scene.meter.add(host.name, by, f"answer to {kind}", len(answer))
 
     def released(output: JobOutput, fd: int, at: int, data: bytes) -> None:
         host: Any = here.get()
@@ -140,6 +146,7 @@ def installed(scene: Scene, checks: Checks) -> Iterator[None]:
         (input_copies, "SMALL_INPUTS_BYTES_MAX", 0),
         *_ledger(scene),
         *_paths(scene, name_of),
+        *(plain_links.replacements(scene) if scene.scenario.plain_links else []),
         *(SMALL if scene.scenario.small_batches else []),
         *(SMALL_VOLUMES if scene.scenario.small_volumes else []),
     ]

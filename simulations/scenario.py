@@ -92,6 +92,7 @@ class Scenario(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     - `ends_despite_faults` means that the jobs must become final within `faults_s`.
     - `small_volumes` moves a job's history to disk after a few calls, in small pieces. A short
       world then meets what a real job meets after hours.
+    - `plain_links` leaves out handshakes, encryption and pings, which large worlds can't afford.
     - `site` puts hosts behind NATs, and `without_udp` has the numbers of hosts that can't use UDP.
       Both need `dht`, because the directory knows nothing of tunnels.
     - `gpus` is the number of GPUs that each machine offers.
@@ -113,6 +114,7 @@ class Scenario(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     leaderships_max: float = inf
     ends_despite_faults: bool = False
     small_volumes: bool = False
+    plain_links: bool = False
     gpus: int = 0
     expects: tuple[str, ...] = ()
     without_udp: tuple[int, ...] = ()

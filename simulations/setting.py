@@ -28,21 +28,24 @@ class Meter:
 
     sent: Counter[str] = field(default_factory=Counter)
     received: Counter[str] = field(default_factory=Counter)
-    kinds: Counter[str] = field(default_factory=Counter)
+    sent_bytes: Counter[str] = field(default_factory=Counter)
+    received_bytes: Counter[str] = field(default_factory=Counter)
+    kinds: Counter[tuple[str, str]] = field(default_factory=Counter)
+    """The messages that a host has sent or received, by host and type."""
 
     def reset(self) -> None:
         """Set all counts to zero."""
-        for counter in (self.sent, self.received, self.kinds):
+        for counter in vars(self).values():
             counter.clear()
 
-    def add(self, by: str, to: str, kind: str, answered: bool) -> None:
-        """Count one message from the host `by` to the host `to`."""
+    def add(self, by: str, to: str, kind: str, size: int) -> None:
+        """Count one message of `size` bytes from the host `by` to the host `to`."""
         self.sent[by] += 1
         self.received[to] += 1
-        self.kinds[kind] += 1
-        if answered:
-            self.sent[to] += 1
-            self.received[by] += 1
+        self.sent_bytes[by] += size
+        self.received_bytes[to] += size
+        self.kinds[by, kind] += 1
+        self.kinds[to, kind] += 1
 
 
 class Setting:

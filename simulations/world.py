@@ -44,6 +44,8 @@ RETRY_S = 1.0
 AGREE_S = 30.0
 """The time that all members have to report a job as final, once all jobs are final."""
 READY_S = 30.0
+STARTING_S = 10.0
+"""All machines are switched on within this time, however many they are."""
 MEMORY = Path("/dev/shm")
 """The in-memory file system that holds the peers' data folders, if it exists."""
 
@@ -130,7 +132,7 @@ class World(Scene):
     async def _begin(self) -> None:
         for host in self.hosts:
             host.start(self.nursery)
-            await trio.sleep(self.rng.random() * 0.2)
+            await trio.sleep(self.rng.random() * min(0.2, STARTING_S / len(self.hosts)))
         with trio.move_on_after(READY_S) as patience:
             for host in self.hosts:
                 await host.ready.wait()

@@ -85,6 +85,8 @@ class DirectoryNode:
         self._seen_s: dict[PeerId, float] = {}
         self._chosen: list[PeerId] = []
         self._chosen_s = float("-inf")
+        self._listed: list[Contact] = []
+        self._listed_s = float("-inf")
         self._me = membership.identity.id
 
     async def run(
@@ -110,8 +112,10 @@ class DirectoryNode:
                         node.left.add(self._me)
 
     def contacts(self) -> list[Contact]:
-        """See `Node.contacts`."""
+        """See `Node.contacts`. In a large grid, the list is up to `NOTICED_S` old."""
         now_s = trio.current_time()
+        if len(self._directory.nodes) > CONTACTS_MAX // 2 and now_s < self._listed_s + NOTICED_S:
+            return list(self._listed)
         found = []
         for peer, node in self._known(now_s):
             if node is self:
@@ -120,7 +124,8 @@ class DirectoryNode:
                 self._seen_s[peer] = now_s
             if now_s - self._seen_s.get(peer, float("-inf")) <= NOTICED_S:
                 found.append(node.contact)
-        return found
+        self._listed, self._listed_s = found, now_s
+        return list(found)
 
     def _known(self, now_s: float) -> list[tuple[PeerId, DirectoryNode]]:
         """Return the known nodes with their ids. In a large grid, these are only the nearest nodes

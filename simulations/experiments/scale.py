@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 import msgspec
 import trio
@@ -50,7 +50,9 @@ class Figures:
     replica_received: float = 0.0
     leader_sent: float = 0.0
     leader_received: float = 0.0
-    completions: float = 0.0
+    leader_sent_bytes: float = 0.0
+    leader_received_bytes: float = 0.0
+    leader_kinds: dict[str, float] = field(default_factory=dict)
     busy_s: float = math.nan
     job_s: float = 0.0
 
@@ -136,7 +138,6 @@ def measure(peers: int, tasks: int, seed: int) -> Figures:
         return figures
     job = this.jobs[0]
     figures.job_s = job.final_s - job.submitted_s
-    figures.completions = this.meter.kinds["Completed"] / figures.job_s
     figures.busy_s = this.busy_s
     _rates(figures, this)
     return figures
@@ -186,6 +187,13 @@ def _rates(figures: Figures, this: ScaleWorld) -> None:
             rate(sent, [leader]),
             rate(received, [leader]),
         )
+        figures.leader_sent_bytes = rate(this.meter.sent_bytes, [leader])
+        figures.leader_received_bytes = rate(this.meter.received_bytes, [leader])
+        figures.leader_kinds = {
+            kind: count / (samples([leader]) * SAMPLE_S)
+            for (name, kind), count in this.meter.kinds.most_common()
+            if name == leader
+        }
 
 
 def compare(seed: int, sizes: tuple[int, int] = (100, 1000)) -> list[Figures]:
