@@ -14,6 +14,7 @@ from grid.ipc.ranges import TaskRange
 from grid.peer.jobs.hosted_jobs import HostedJobs
 from grid.peer.router import MessageRouter
 from grid.peer.takeover import input_copies
+from grid.protocol import codec
 from grid.protocol.messages import AnyMessage
 from grid.replication.journal.journal import Journal
 from grid.replication.raft import base, log
@@ -53,7 +54,7 @@ SMALL_VOLUMES: list[tuple[Any, str, Any]] = [
 ]
 """The lower limits that apply if the scenario sets `small_volumes`."""
 NAMES: dict[bytes, str] = {
-    bytes((kind.__struct_config__.tag,)): kind.__name__ for kind in get_args(AnyMessage)
+    codec.encode(kind.__struct_config__.tag): kind.__name__ for kind in get_args(AnyMessage)
 }
 ARRAY_16 = b"\xdc"
 """The first byte of a msgpack array whose length follows in two bytes. A shorter array encodes its
@@ -64,7 +65,7 @@ length within the first byte.
 def _name(message: bytes) -> str:
     """Return the name of an encoded message's type, from the tag in the first item of its array."""
     at = 1 if message[:1] < ARRAY_16 else 3
-    return NAMES.get(message[at : at + 1], "?")
+    return NAMES.get(message[at : at + 1]) or NAMES.get(message[at : at + 2], "?")
 
 
 class Faults(logging.Handler):

@@ -67,8 +67,10 @@ class Function:
 
     def seconds(self, argument: int) -> float:
         """Return a task's duration, which is exponentially distributed up to five times the
-        mean.
+        mean. Each task of the function "nap" takes exactly the mean.
         """
+        if self.name == "nap":
+            return self.mean_s
         chance = (self._hash(argument, "time") + 1) / (1 << 48)
         return min(-math.log(chance), 5.0) * self.mean_s
 
@@ -196,6 +198,12 @@ async def sums(script: Script) -> None:
         if at % max(1, script.tasks // 8) == 0:
             script.say(f"{at} done, sum {total}")
     script.say(f"total {total}")
+
+
+async def naps(script: Script) -> None:
+    """A map of tasks that all take the same time."""
+    values = script.map(Function("nap", script.mean_s), range(script.tasks))
+    script.say(f"total {sum([value or 0 async for value in values])}")
 
 
 async def bulk(script: Script) -> None:
@@ -410,6 +418,7 @@ async def optimiser(script: Script) -> None:
 
 PROGRAMS: dict[str, Callable[[Script], Awaitable[None]]] = {
     "sums": sums,
+    "naps": naps,
     "bulk": bulk,
     "chain": chain,
     "arrivals": arrivals,

@@ -8,6 +8,7 @@ three files:
 - `messages.py` defines every message between peers.
 - `signed.py` defines the signed statements with which tasks are handed out and reported.
 - `grant_chain.py` proves that a peer received its tasks, directly or indirectly, from a leader.
+- `detour.py` keeps messages in order while some of them go through a third peer.
 - `branches.py` proves who leads a job, and chooses between two histories of one job.
 - `lineage.py` proves that a peer was chosen to store a copy of a job's log.
 - `reports/` defines what machines report about their work.

@@ -119,6 +119,9 @@ even if it is not a replica of the job. See `grid.scheduler.output.output_files`
 WARNINGS: Final = "warnings"
 """The peer's workers return the warnings of tasks. See `grid.api.settings.warning_hooks`."""
 
+HUBS: Final = "hubs"
+"""The peer sends and passes on combined messages. See `grid.peer.jobs.hubs`."""
+
 ABILITIES: Final[dict[str, str]] = {
     PREPARE: "prepare a job's packages ahead of a takeover",
     FORGET: "remove a job when its owner types `grid forget`",
@@ -148,6 +151,7 @@ ABILITIES: Final[dict[str, str]] = {
     DETACH: "continue a job without delay when the only other machine is switched off",
     OUTPUTS: "take part in jobs whose large output files stay where they were written",
     WARNINGS: "pass the warnings of tasks to a script that records or shows them itself",
+    HUBS: "combine its messages to a job's leader with those of other machines",
 }
 """Each feature of this release, with a phrase that completes "this machine can't ..." in messages.
 In a takeover, another machine starts to run a job's script, for example after a crash.

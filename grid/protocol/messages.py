@@ -485,6 +485,55 @@ class TaskSaved(Message, tag=152, frozen=True):
     """The reason why the task's checkpoints can't be kept."""
 
 
+# ---- combined messages, which need the feature `HUBS` (see `grid.peer.jobs.hubs`) ----
+
+LETTER_BYTES_MAX = 8 << 10
+LETTERS_MAX = 128
+"""A full bundle of the largest letters just fits into one frame."""
+Awaited: TypeAlias = Needs | Relay | RelayClosed | TaskResume | TaskCheckpoint | TaskSaved
+"""A task or the script waits for these messages, so they never go through a hub."""
+Ordered: TypeAlias = (
+    Accepted | Beat | Claims | Completed | Drop | GrantChain | GrantTaken | Have | Printed | Awaited
+)
+"""The one-way messages between a job's leader and its helpers, whose order matters."""
+
+
+class UseHub(Message, tag=100, frozen=True):
+    """A leader's offer to a helper to exchange their messages through the peer `hub`."""
+
+    session: int
+    key: codec.Bytes32
+    """The key that encrypts their letters. It and `session` last as long as the connection."""
+    hub: codec.Bytes20
+
+
+class Numbered(Message, tag=101, frozen=True):
+    """Consecutive messages between the two ends of a `UseHub`, sent directly or in a `Letter`."""
+
+    session: int
+    before: Position
+    """The number of messages that the sender has sent before these."""
+    received: Position
+    """The number of the receiver's messages that the sender has handled."""
+    hub: Annotated[bytes, msgspec.Meta(max_length=20)]
+    """The hub that the sender is using, or b""."""
+    messages: tuple[Ordered, ...]
+
+
+class Letter(msgspec.Struct, array_like=True, frozen=True):
+    """An encrypted `Numbered`. That it opens with the key of `sender` proves who has written it."""
+
+    sender: codec.Bytes20
+    to: codec.Bytes20
+    sealed: Annotated[bytes, msgspec.Meta(max_length=LETTER_BYTES_MAX)]
+
+
+class Bundle(Message, tag=102, frozen=True):
+    """Carries letters to a hub, or from a hub to their addressee."""
+
+    letters: Annotated[tuple[Letter, ...], msgspec.Meta(max_length=LETTERS_MAX)]
+
+
 # ---- questions about jobs ----
 
 
@@ -930,6 +979,9 @@ AnyMessage: TypeAlias = (
     | TaskResume
     | TaskCheckpoint
     | TaskSaved
+    | UseHub
+    | Numbered
+    | Bundle
     | Ask
     | Answer
     | Renew

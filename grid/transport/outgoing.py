@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import logging
 from collections import deque
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable
 from typing import TYPE_CHECKING, Final
 
 import trio
@@ -48,6 +48,8 @@ class OutgoingQueue:
     ) -> None:
         self.name = name
         """A function that returns a machine's name for a message to the user."""
+        self.divert: Callable[[PeerId, Message], Iterable[Message]] = lambda peer, each: (each,)
+        """A hook that gets each message when its turn has come, and returns what to send for it."""
         self._mesh = mesh
         self._nursery = nursery
         self._lost = lost
@@ -79,8 +81,9 @@ class OutgoingQueue:
                 item = queue.popleft()
                 try:
                     message = item if isinstance(item, Message) else await item()
-                    with trio.fail_after(SEND_TIMEOUT_S):
-                        await self._mesh.send(peer, encode(message))
+                    for each in self.divert(peer, message):
+                        with trio.fail_after(SEND_TIMEOUT_S):
+                            await self._mesh.send(peer, encode(each))
                 except (TransportError, PeerError, OSError, trio.TooSlowError) as error:
                     log.debug("peer %s can't be reached: %s", peer.hex()[:8], error)
                     queue.clear()

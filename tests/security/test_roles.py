@@ -61,6 +61,9 @@ REPLIES = {
 }
 REPLIES |= {"Prepared", "Described", "Usage", "Wheels", "TracePart", "MachineStacks"}
 FOR_ALL = {
+    "Bundle",
+    "Numbered",
+    "UseHub",
     "Announcement",
     "JobsWanted",
     "PolicyChanged",

@@ -14,6 +14,7 @@ from grid.peer.commands.file_commands import FileCommands
 from grid.peer.commands.grid_commands import GridCommands
 from grid.peer.commands.job_commands import Commands
 from grid.peer.commands.settings import Settings
+from grid.peer.jobs.hubs import Hubs
 from grid.peer.jobs.job_messages import JobMessages, LogMessages
 from grid.peer.leaving import Leaving
 from grid.peer.members.newcomers import Newcomers
@@ -96,13 +97,22 @@ class Parts:
         """
         local, net, work, lead = self._local, self._net, self._work, self._lead
         home, profile, jobs, mesh = local.home, local.profile, local.jobs, net.mesh
+        hubs = Hubs(
+            mesh,
+            net.outgoing,
+            net.overseer,
+            net.access.check,
+            helps=lambda peer: any(job.leader == peer for job in work.helper.jobs.values()),
+            has_idle_slots=lambda: local.slots.free > 0,
+        )
         return [
             net.access,
             net.members,
             AsideBlobs(home.path, local.store),
             work,
             lead.gossip,
-            JobMessages(jobs, work.helper, net.outgoing, lead.hosted),
+            hubs,
+            JobMessages(jobs, work.helper, net.outgoing, lead.hosted, hubs),
             LogMessages(lead.replicas, work.files.node.group),
             net.presence,
             lead.led,

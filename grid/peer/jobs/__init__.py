@@ -11,6 +11,7 @@ The life of a job:
 - `led_jobs.py` handles the communication with other peers for each job that this peer leads. It
   uses `verification.py` for `--verify`, and `need_gate.py` when a job needs a feature that older
   peers lack.
+- `hubs.py` combines the messages between a leader and its helpers, once the helpers are many.
 - `gossip.py` spreads announcements of jobs through the grid, and `leader_check.py` checks a peer's
   claim to be a job's leader.
 - `held_files.py` keeps this machine's share of a job's output files after the job has ended.

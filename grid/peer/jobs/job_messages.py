@@ -7,7 +7,7 @@ therefore make the declarations for them.
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, get_args
 
 from msgspec.structs import replace
 
@@ -15,62 +15,34 @@ from dht.core.identity import PeerId
 from grid.filesystem.group import CATALOGUE, Group
 from grid.peer.job_registry import JobRegistry
 from grid.peer.jobs.hosted_jobs import HostedJobs
+from grid.peer.jobs.hubs import Hubs
 from grid.peer.wiring import Wiring
 from grid.protocol import codec
 from grid.protocol.job import JobId
 from grid.protocol.messages import (
-    Accepted,
-    Beat,
     Claims,
     Completed,
     Discard,
     Dismissed,
-    Drop,
     Endorse,
     Enlist,
     FindBlob,
     Give,
-    GrantChain,
-    GrantTaken,
     Have,
     Holders,
     Mail,
     Message,
     Needs,
     Nothing,
+    Ordered,
     Poke,
-    Printed,
-    Relay,
-    RelayClosed,
     Steal,
     Survey,
-    TaskCheckpoint,
-    TaskResume,
-    TaskSaved,
 )
 from grid.protocol.signed import Completion
 from grid.replication.replicas import ReplicaManager
 from grid.transport.outgoing import OutgoingQueue
 from grid.worker.stealing.helper import Helper
-
-ABOUT_JOBS = (
-    Accepted,
-    Beat,
-    Claims,
-    Completed,
-    Drop,
-    GrantChain,
-    GrantTaken,
-    Have,
-    Needs,
-    Printed,
-    Relay,
-    RelayClosed,
-    TaskCheckpoint,
-    TaskResume,
-    TaskSaved,
-)
-"""The types of the messages that `JobMessages.deliver` handles."""
 
 
 @dataclass
@@ -85,10 +57,11 @@ class JobMessages:
     helper: Helper
     outgoing: OutgoingQueue
     hosted: HostedJobs
+    hubs: Hubs
 
     def declare(self, wiring: Wiring) -> None:
         """Handle the messages about tasks, and tell the helper of connections."""
-        for kind in ABOUT_JOBS:
+        for kind in get_args(Ordered):
             wiring.message(kind, self.deliver)
         wiring.message(Discard, self._discard)
         wiring.message(Poke, lambda peer, poke: self.helper.poked(JobId(poke.job), peer))
@@ -116,6 +89,9 @@ class JobMessages:
                 run.copies.have(peer, message.blobs, message.refused, message.sizes)
             if run.helpers is not None:
                 run.helpers.handle(peer, message)
+                claims = run.helpers.scheduler.claims
+                if isinstance(message, Claims) and claims.is_crowded:
+                    self.hubs.offer(peer, claims.peers)
             else:
                 run.hold(peer, message)
             return

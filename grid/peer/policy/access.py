@@ -70,6 +70,8 @@ RULES: Final[dict[type[messages.Message], Who]] = {
     # An `Ask` is a request about a job, and most kinds change nothing. The three kinds that do
     # ("cancel", "forget" and "fetched") are checked by their handlers.
     messages.Ask: Who.MEMBER,
+    # The handler checks that the sender leads a job that runs here.
+    messages.UseHub: Who.MEMBER,
     # Any member may need to check a peer's claim to lead a job.
     messages.Survey: Who.MEMBER,
     messages.Renew: Who.MEMBER,
@@ -116,6 +118,9 @@ RULES: Final[dict[type[messages.Message], Who]] = {
     messages.Keep: Who.WORKER,
     messages.Discard: Who.WORKER,
     messages.Release: Who.WORKER,
+    # These only carry other messages, each of which is checked when it is unpacked.
+    messages.Numbered: Who.MEMBER,
+    messages.Bundle: Who.MEMBER,
     # The peers that store a job's log send these.
     messages.Enlist: Who.WORKER,
     messages.Mail: Who.WORKER,

@@ -11,6 +11,7 @@ This module does no I/O, and takes the time as an argument.
 from __future__ import annotations
 
 import heapq
+from bisect import bisect
 from collections.abc import Callable
 from typing import Final
 
@@ -24,6 +25,10 @@ factor (see `Referrals`). This is the largest such factor.
 With this value, `_favour` gives about one holder in ten a factor above 8, and half of the holders a
 factor below 2. Among 100 holders, a peer therefore mostly asks the same ten.
 """
+CANDIDATES_MAX: Final = 100
+"""An idle peer is referred to the best of this many holders, whose ids follow its own. Ranking all
+holders for each idle peer would take a time that grows with the square of the number of peers.
+"""
 MIX: Final = 0x9E3779B97F4A7C15
 MASK: Final = (1 << 64) - 1
 """The constants of Fibonacci hashing (Knuth, The Art of Computer Programming 3, section 6.4), which
@@ -36,8 +41,8 @@ class Referrals:
 
     Every pair of peers has a fixed factor between 1 and `FAVOUR_MAX`, which is derived from their
     ids. A holder's rank is its number of spare tasks times that factor. An idle peer therefore
-    keeps asking the same few holders and needs few connections, but it still finds any holder that
-    has far more tasks.
+    keeps asking the same few holders and needs few connections, but it still finds any candidate
+    that has far more tasks.
 
     The number of spare tasks comes from the holder's last heartbeat. That number is halved each
     time the holder is an idle peer's top recommendation, as if the idle peer had taken half of the
@@ -68,8 +73,10 @@ class Referrals:
         """Return the holders that the idle peer `thief` should ask, best first, then fallbacks."""
         own = int.from_bytes(thief[-8:], "big")
         found: list[tuple[float, PeerId]] = []
-        for peer, place in list(self._holders.items()):
-            left = self._left(peer, now_s)
+        ring = sorted(self._holders)
+        at = bisect(ring, thief)
+        for peer in (ring[at:] + ring[:at])[:CANDIDATES_MAX]:
+            place, left = self._holders[peer], self._left(peer, now_s)
             if left > 0 and peer != thief and allowed(peer):
                 found.append((left * _favour(own ^ place), peer))
         best = heapq.nlargest(limits.HINTS_MAX, found)

@@ -51,6 +51,11 @@ class ClaimTable:
             self.interval_s *= 2
         return self.interval_s
 
+    @property
+    def is_crowded(self) -> bool:
+        """True once the job has had more than `limits.CLAIMANTS_MAX` helpers at a time."""
+        return self.interval_s > limits.HEARTBEAT_S
+
     def peers(self) -> list[PeerId]:
         """Return the peers that have recently sent a heartbeat or received a grant."""
         return list(self._heard_s)
@@ -90,9 +95,15 @@ class ClaimTable:
             table.setdefault(stage, RangeSet()).add(lo, hi)
         self._heard_s[peer] = now_s
 
-    def settle(self, stage: int, lo: int, hi: int) -> None:
-        """Remove the finished or cancelled tasks [lo, hi) from all claims."""
-        for table in self._held.values():
+    def settle(self, stage: int, lo: int, hi: int, by: PeerId | None = None) -> None:
+        """Remove the finished or cancelled tasks [lo, hi) from the claims.
+
+        Among many peers, only the claims of `by`, which ran the tasks, are searched. A peer with a
+        second copy keeps claiming it until it is told to drop it, as its heartbeats would anyway.
+        """
+        for table in (
+            [self._held[by]] if self.is_crowded and by in self._held else self._held.values()
+        ):
             if stage in table:
                 table[stage].remove(lo, hi)
 

@@ -1,0 +1,115 @@
+"""Keeps the messages between two peers in order while some of them take a detour through a hub.
+
+A *hub* is a third peer that passes messages on (see `grid.peer.jobs.hubs`). It may die, and it may
+drop, delay or repeat what it carries. The two ends also have a direct connection, which does none
+of these. Together they give the same guarantee as that connection alone: while it lasts, each
+message is handled once, and in the order of sending.
+
+- Each end numbers its messages. The receiver drops those that it has handled, and keeps an early
+  one until its predecessors have come.
+- A message that went through a hub is kept until the other end acknowledges it. Whatever is sent
+  directly is preceded by all such messages, so it never has to wait for a hub.
+- Letters are encrypted with a key that only the two ends have. A hub can't read or forge them.
+
+For example, messages 5 and 6 go to a hub, which dies. Message 7 is sent directly, behind second
+copies of 5 and 6. If the hub has passed 5 on before it died, the receiver drops the second copy.
+
+This module does no I/O, and takes the time and each nonce as arguments.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from typing import Final
+
+from cryptography.exceptions import InvalidTag
+from cryptography.hazmat.primitives.ciphers.aead import AESGCM
+
+from grid.protocol import codec
+from grid.protocol.errors import RefusedError
+from grid.protocol.messages import LETTER_BYTES_MAX, Letter, Numbered, Ordered
+
+NONCE_BYTES: Final = 12
+UNACKNOWLEDGED_BYTES_MAX: Final = LETTER_BYTES_MAX - 256
+"""The total size of the messages that may be on a detour. The rest of a letter is its header."""
+EARLY_MAX: Final = 256
+"""The most messages that wait for their predecessors. The sender repeats any further ones."""
+
+
+class Detour:
+    """One end's state. The leader has chosen `session` and `key`, and sent them in `UseHub`."""
+
+    def __init__(self, session: int, key: bytes, is_leader: bool) -> None:
+        self.session, self.key, self.is_leader = session, key, is_leader
+        self.offered_s = -math.inf
+        self.hub = b""
+        """The hub to use, if any. The helper decides, and the leader follows its letters."""
+        self.sent = self.received = 0
+        self.owes_receipt = False
+        self._cipher = AESGCM(key)
+        self._unacknowledged: deque[tuple[Ordered, int, float]] = deque()
+        """The latest messages, each with its size and the time at which it went to a hub."""
+        self._early: dict[int, Ordered] = {}
+
+    def waited_s(self, now_s: float) -> float:
+        """Return how long the oldest unacknowledged message has been on its way."""
+        return now_s - self._unacknowledged[0][2] if self._unacknowledged else 0.0
+
+    def admits(self, size: int) -> bool:
+        """Return True if a message of this size may go through a hub.
+
+        The first one may not, because it could overtake messages from before the detour.
+        """
+        kept = sum(each[1] for each in self._unacknowledged)
+        return self.sent > 0 and kept + size <= UNACKNOWLEDGED_BYTES_MAX
+
+    def by_hub(self, messages: list[Ordered], size: int, hub: bytes, now_s: float) -> Numbered:
+        """Number at most one message, and keep it until it is acknowledged."""
+        self._unacknowledged.extend((message, size, now_s) for message in messages)
+        return self._number(messages, hub)
+
+    def directly(self, messages: list[Ordered], size: int, hub: bytes) -> list[Numbered]:
+        """Return what to send directly: the unacknowledged messages, and then `messages`."""
+        repeated = [each[0] for each in self._unacknowledged]
+        self._unacknowledged.clear()
+        self.sent -= len(repeated)
+        # A large message may fill a frame by itself.
+        is_large = repeated and size > LETTER_BYTES_MAX
+        parts = [repeated, messages] if is_large else [repeated + messages]
+        return [self._number(part, hub) for part in parts]
+
+    def _number(self, messages: list[Ordered], hub: bytes) -> Numbered:
+        before, self.sent, self.owes_receipt = self.sent, self.sent + len(messages), False
+        return Numbered(self.session, before, self.received, hub, tuple(messages))
+
+    def take(self, numbered: Numbered, is_direct: bool) -> list[Ordered]:
+        """Take in the other end's messages, and return those whose turn has come."""
+        while self._unacknowledged and self.sent - len(self._unacknowledged) < numbered.received:
+            self._unacknowledged.popleft()
+        if self.is_leader:
+            self.hub = numbered.hub
+        if is_direct and numbered.before > self.received:
+            # The sender's queue was discarded, so the missing messages will never come.
+            self.received, self._early = numbered.before, {}
+        for number, message in enumerate(numbered.messages, numbered.before + 1):
+            self.owes_receipt = True
+            if number > self.received and (is_direct or number <= self.received + EARLY_MAX):
+                self._early[number] = message
+        due = []
+        while self.received + 1 in self._early:
+            self.received += 1
+            due.append(self._early.pop(self.received))
+        return due
+
+    def seal(self, sender: bytes, to: bytes, numbered: Numbered, nonce: bytes) -> Letter:
+        """Encrypt `numbered`. The letter opens only for `to`, so a hub can't send it back."""
+        return Letter(sender, to, nonce + self._cipher.encrypt(nonce, codec.encode(numbered), to))
+
+    def open(self, letter: Letter) -> Numbered:
+        """Decrypt a letter. Raises RefusedError if it is forged, or CodecError if malformed."""
+        nonce, sealed = letter.sealed[:NONCE_BYTES], letter.sealed[NONCE_BYTES:]
+        try:
+            return codec.decode(self._cipher.decrypt(nonce, sealed, letter.to), Numbered)
+        except (InvalidTag, ValueError):
+            raise RefusedError("a letter was not sealed with its sender's key") from None
