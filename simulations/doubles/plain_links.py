@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import math
 from collections import deque
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import trio
 
@@ -31,9 +31,6 @@ from grid.transport.link import Link
 from grid.transport.paths.paths import Paths
 from simulations.doubles.sources import here
 from simulations.doubles.timers import Alarm
-
-if TYPE_CHECKING:
-    from simulations.scene import Scene
 
 
 class End(FrameQueue):
@@ -94,7 +91,7 @@ class PlainLink(Link):
                 await self._take(frame)
 
 
-def replacements(scene: Scene) -> list[tuple[Any, str, Any]]:
+def replacements(scene: Any) -> list[tuple[Any, str, Any]]:
     """Return the patches that give a world's peers plain links."""
     hosts: dict[PeerId, Any] = {}
 
