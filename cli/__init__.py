@@ -3,12 +3,13 @@
 Most commands are thin clients. They send a request over a local socket to the peer, which is the
 daemon that `grid join` runs on each machine, and they print the answer.
 
-- `main.py` is the entry point and lists all commands. Start there.
-- `commands/` implements the commands.
+- `main.py` is the entry point. Start there.
+- `commands/` lists and implements the commands.
 - `display/` formats and prints all output.
 - `peer_process/` starts peers and prepares their data folders.
 - `trace/` reads the traces of jobs, and `ui/` is the page of `grid ui` with its server.
-- `options.py` declares shared options, and `option_types.py` makes parsing them fast.
+- `parameters.py` reads plain command lines, and `application.py` gives all others to typer.
+- `options.py` declares shared options.
 - `submit_options.py` declares the options of `grid submit`, and `command_jobs.py` has its parts
   for programs and shell scripts.
 - `records.py` declares the keys of `--json` that are not part of the peer's answers. Those answers

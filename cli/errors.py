@@ -22,6 +22,13 @@ DETACHED = 130
 JOB_COMMANDS = frozenset({"submit", "wait", "result"})
 
 
+class Exit(Exception):
+    """Ends the command with an exit status, and without a message."""
+
+    def __init__(self, status: int = 0) -> None:
+        self.status = status
+
+
 class Failure(ControlError):
     """An error that specifies the command's exit status, instead of leaving it to `status_of`."""
 

@@ -6,15 +6,13 @@ It also connects commands to this machine's peer.
 from __future__ import annotations
 
 import contextlib
-import inspect
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Annotated, Any, TypeVar
-
-import typer
 
 from cli.display.console import console
 from cli.display.text import clean, short
-from cli.errors import UsageError
+from cli.errors import Exit, UsageError
+from cli.parameters import Argument, Option
 from grid.ipc.answers.jobs import JobRow, Resolved
 from grid.ipc.answers.values import NAME_CHARS_MAX
 from grid.ipc.control_client import Client, ControlError, typed
@@ -23,41 +21,9 @@ from grid.peer.home import Home
 Record = TypeVar("Record")
 
 
-def collected_in(
-    record: type[Record],
-) -> Callable[[Callable[[Record], None]], Callable[..., None]]:
-    """Return a decorator for a command that takes all its options as one `record`, a struct.
-
-    Typer reads a command's options from its signature, so the command is given the record's.
-    """
-
-    def decorate(function: Callable[[Record], None]) -> Callable[..., None]:
-        def command(**values: Any) -> None:
-            function(record(**values))
-
-        signature = vars(command)["__signature__"] = inspect.signature(record)
-        command.__annotations__ = {
-            name: each.annotation for name, each in signature.parameters.items()
-        }
-        command.__doc__ = function.__doc__
-        return command
-
-    return decorate
-
-
-def _set_json(value: bool) -> bool:
-    console.json = console.json or value
-    return value
-
-
-def _set_debug(value: bool) -> bool:
-    console.debug = console.debug or value
-    return value
-
-
 def requirements_option(panel: str | None = None) -> Any:
     """Return the option `-r`. `panel` is the heading under which the help lists it."""
-    return typer.Option(
+    return Option(
         "--requirements",
         "-r",
         metavar="FILE",
@@ -66,27 +32,19 @@ def requirements_option(panel: str | None = None) -> Any:
     )
 
 
-Json = Annotated[
-    bool,
-    typer.Option("--json", help="Print the output as JSON.", callback=_set_json, is_eager=True),
-]
+Json = Annotated[bool, Option("--json", help="Print the output as JSON.")]
 Module = Annotated[
     bool,
-    typer.Option("--module", "-m", help="Run the named module in place of a file, like python -m."),
+    Option("--module", "-m", help="Run the named module in place of a file, like python -m."),
 ]
 """This is a flag, and the name takes the script's place. Options after it thus go to the module."""
 Overwrite = Annotated[
-    bool, typer.Option("--overwrite", help="Replace existing files. This is the default.")
+    bool, Option("--overwrite", help="Replace existing files. This is the default.")
 ]
 """A flag that has no effect. Programs written for the first release still pass this flag, so it is
 accepted. It does not disable the safety checks in `cli.destination`.
 """
-Debug = Annotated[
-    bool,
-    typer.Option(
-        "--debug", help="Show tracebacks.", callback=_set_debug, is_eager=True, hidden=True
-    ),
-]
+Debug = Annotated[bool, Option("--debug", help="Show tracebacks.", hidden=True)]
 
 
 def _complete_job(incomplete: str) -> list[tuple[str, str]]:
@@ -110,12 +68,10 @@ JOB_HELP = (
 )
 JobArgument = Annotated[
     str,
-    typer.Argument(metavar="JOB", help=JOB_HELP, show_default=False, autocompletion=_complete_job),
+    Argument(metavar="JOB", help=JOB_HELP, show_default=False, autocompletion=_complete_job),
 ]
 _LAST_HELP = f"{JOB_HELP.rstrip('.')}, or the grid's newest job if this machine submitted none."
-LastJob = Annotated[
-    str, typer.Argument(metavar="JOB", help=_LAST_HELP, autocompletion=_complete_job)
-]
+LastJob = Annotated[str, Argument(metavar="JOB", help=_LAST_HELP, autocompletion=_complete_job)]
 """A job argument for commands in which it is optional and defaults to "last"."""
 
 
@@ -143,7 +99,7 @@ def unless_json(kind: type[Record], answer: Any) -> Record:
     """Return the peer's answer as a `kind`. With `--json`, print it instead and end the command."""
     if console.json:
         console.record(answer)
-        raise typer.Exit
+        raise Exit
     return typed(kind, answer)
 
 

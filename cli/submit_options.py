@@ -8,10 +8,10 @@ from pathlib import Path
 from typing import Annotated, Any
 
 import msgspec
-import typer
 
 from cli.errors import UsageError
 from cli.options import Debug, Json, Module, Overwrite, requirements_option
+from cli.parameters import Argument, Option
 from cli.reuse import check_options
 from grid.ipc.units import GPUS_MAX, PRIORITY_MAX, checked_gpus
 from grid.ipc.verification import parse_mode
@@ -20,28 +20,27 @@ from grid.peer.home import parse_duration, parse_size
 SEED_MAX = (1 << 63) - 1
 ENVIRONMENT = "What it needs"
 # Each of these declares an option that the help lists under the given heading.
-_need = partial(typer.Option, rich_help_panel=ENVIRONMENT)
-_limit = partial(typer.Option, rich_help_panel="Limits and retries")
-_place = partial(typer.Option, rich_help_panel="Where and how it runs")
+_need = partial(Option, rich_help_panel=ENVIRONMENT)
+_limit = partial(Option, rich_help_panel="Limits and retries")
+_place = partial(Option, rich_help_panel="Where and how it runs")
 _items = partial(
-    typer.Option, rich_help_panel="Run a command for each item (in it: {} {.} {/} {//} {/.} {#})"
+    Option, rich_help_panel="Run a command for each item (in it: {} {.} {/} {//} {/.} {#})"
 )
 
 
 class SubmitFlags(msgspec.Struct, frozen=True):
     """The command line of `grid submit`, with the fields in the order of the help."""
 
-    context: typer.Context
     script: Annotated[
         Path,
-        typer.Argument(
+        Argument(
             metavar="JOB.py",
             help="A Python script, a shell script, or a program (after --).",
             show_default=False,
         ),
     ]
     arguments: Annotated[
-        list[str] | None, typer.Argument(metavar="ARGS", help="Arguments for the script.")
+        list[str] | None, Argument(metavar="ARGS", help="Arguments for the script.")
     ] = None
     module: Module = False
     file: Annotated[
@@ -175,7 +174,7 @@ class SubmitFlags(msgspec.Struct, frozen=True):
     ] = None
     output: Annotated[
         Path | None,
-        typer.Option(
+        Option(
             metavar="DIR",
             help="Save the job's files in DIR, and not at the paths where the script wrote them.",
             rich_help_panel="Output",

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import os
-import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 from typing import BinaryIO
@@ -17,6 +16,9 @@ def replacing(path: Path, mode: int = 0o600) -> Iterator[BinaryIO]:
     If anything fails, `path` stays as it was and the temporary file is removed. Its name starts
     with a dot. The content survives a power cut only if the block syncs it. Raises OSError.
     """
+    # Every command imports this module, but few of them write a file.
+    import tempfile
+
     descriptor, temporary = tempfile.mkstemp(prefix=f".{path.name}-", dir=path.parent)
     try:
         with os.fdopen(descriptor, "wb") as file:

@@ -22,7 +22,7 @@ from pathlib import Path
 from typing import Any
 
 import grid
-from cli.main import _command
+from cli import application
 from docs import generate_json
 
 FOLDER = Path(__file__).with_name("reference")
@@ -75,7 +75,7 @@ def link(name: str, kind: str = "") -> str:
 
 def commands_page() -> Iterator[str]:
     """Yield the paragraphs of the command reference."""
-    root = _command("")
+    root = application.build()
     yield from ("# Commands", NOTICE, COMMANDS_INTRODUCTION)
     for panel, group in groupby(root.commands.items(), lambda item: item[1].rich_help_panel):
         rows = [(link(f"grid {name}"), escaped(each.help.split("\n\n")[0])) for name, each in group]

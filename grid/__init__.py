@@ -24,7 +24,6 @@ from typing import TYPE_CHECKING, Any
 # On Windows, this import prints advice and exits. It must come first, because the other imports
 # could fail there.
 from grid import platform  # noqa: F401
-from grid.api.settings.modules import watch
 
 __version__ = "0.8.0"
 
@@ -169,7 +168,11 @@ def _imported(module: Any) -> None:
 
 
 atexit.register(_finish)
-watch(_imported)
+# The program `grid` runs no script in its own process, and starts sooner without the import hook.
+if not hasattr(sys, "is_grid_program"):
+    from grid.api.settings.modules import watch
+
+    watch(_imported)
 
 
 def __dir__() -> list[str]:

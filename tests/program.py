@@ -232,12 +232,13 @@ def shell(path: str = str(ROOT), **more: str) -> dict[str, str]:
 def serve(descriptor: int) -> None:
     """Fork a process for each requested command, until the test process closes the socket."""
     clocks.stop(is_peer=True)
-    from cli.main import COMMANDS
+    from cli.commands import COMMANDS
 
     for module in [
         *(command.module for command in COMMANDS.values()),
         "cli.download",
-        "cli.option_types",
+        "cli.main",
+        "cli.application",
         "cli.peer_process.foreground",
         "grid.packing.pack",
         "grid.peer.peer",

@@ -1,8 +1,8 @@
-"""The commands of the program `grid`. `cli.main.COMMANDS` maps each name to its function.
+"""The commands of the program `grid`. `COMMANDS` maps each name to its function.
 
-Typer builds a command's options from its function's signature, and shows the function's docstring
-to users as help. `submit` and `join` have so many options that they declare them as the fields of a
-record instead (see `cli.options.collected_in`).
+A command's options are the parameters of its function (see `cli.parameters`), and users see the
+function's docstring as help. `submit` and `join` have so many options that they declare them as the
+fields of a struct instead.
 
 - Machines: `join.py`, `members.py` (invite, revoke, leave), `admit.py`, `keys.py`, `trust.py`,
   `status.py` and `doctor.py`.
@@ -12,3 +12,74 @@ record instead (see `cli.options.collected_in`).
 - SQL: `sql.py`, `sql_views.py`, `secrets.py`, and their helper `sql_tables.py`.
 - The shared file system, grid://: `fs.py` (ls, mv, rm, fsck) and `fs_transfer.py` (put, get, cat).
 """
+
+import importlib
+from typing import Any, NamedTuple
+
+
+class Command(NamedTuple):
+    """The location of a command's function. `panel` is its heading in the help."""
+
+    module: str
+    function: str
+    panel: str
+    epilog: str = ""
+    verbatim: bool = False
+    """True if every word after the script's name is passed to the script."""
+
+    def load(self) -> Any:
+        """Import the command's module, and return its function."""
+        return getattr(importlib.import_module(self.module), self.function)
+
+
+GRID, JOBS, MACHINE = "The grid", "Jobs", "This machine"
+FILES = "Files in grid://"
+EXIT_STATUS = (
+    "Exit status: 0 done, 1 failed, 2 incorrect usage, 3 this machine isn't on a grid or its peer "
+    "isn't running. submit, wait and result exit with the script's status: see grid submit --help."
+)
+SCRIPT_EXIT_STATUS = (
+    "Exit status: the script's own (128+N if signal N ended it), or 2 incorrect usage, "
+    "120 work was lost after the script's last line, 124 timed out, 125 the grid failed or this "
+    "machine's peer isn't running, 130 Ctrl-C or cancelled."
+)
+
+COMMANDS = {
+    "join": Command("cli.commands.join", "join", GRID),
+    "invite": Command("cli.commands.members", "invite", GRID),
+    "admit": Command("cli.commands.admit", "admit", GRID),
+    "status": Command("cli.commands.status", "status", GRID),
+    "ui": Command("cli.commands.watching.ui", "ui", GRID),
+    "usage": Command("cli.commands.sharing.usage", "usage", GRID),
+    "leave": Command("cli.commands.members", "leave", GRID),
+    "revoke": Command("cli.commands.members", "revoke", GRID),
+    "keys": Command("cli.commands.keys", "keys", GRID),
+    "submit": Command("cli.commands.submit", "submit", JOBS, SCRIPT_EXIT_STATUS, verbatim=True),
+    "run": Command("cli.commands.run", "run", JOBS, verbatim=True),
+    "sql": Command("cli.commands.sql", "sql", JOBS),
+    "view": Command("cli.commands.sql_views", "view", JOBS),
+    "secret": Command("cli.commands.secrets", "secret", JOBS),
+    "jobs": Command("cli.commands.jobs", "jobs", JOBS),
+    "show": Command("cli.commands.jobs", "show", JOBS),
+    "logs": Command("cli.commands.results", "logs", JOBS),
+    "wait": Command("cli.commands.results", "wait", JOBS, SCRIPT_EXIT_STATUS),
+    "result": Command("cli.commands.results", "result", JOBS, SCRIPT_EXIT_STATUS),
+    "cancel": Command("cli.commands.jobs", "cancel", JOBS),
+    "forget": Command("cli.commands.forget", "forget", JOBS),
+    "explain": Command("cli.commands.jobs", "explain", JOBS),
+    "tasks": Command("cli.commands.watching.tasks", "tasks", JOBS),
+    "stack": Command("cli.commands.watching.stack", "stack", JOBS),
+    "report": Command("cli.commands.watching.report", "report", JOBS),
+    "put": Command("cli.commands.fs_transfer", "put", FILES),
+    "get": Command("cli.commands.fs_transfer", "get", FILES),
+    "cat": Command("cli.commands.fs_transfer", "cat", FILES),
+    "ls": Command("cli.commands.fs", "ls", FILES),
+    "mv": Command("cli.commands.fs", "mv", FILES),
+    "rm": Command("cli.commands.fs", "rm", FILES),
+    "fsck": Command("cli.commands.fs", "fsck", FILES),
+    "pause": Command("cli.commands.pause", "pause", MACHINE),
+    "resume": Command("cli.commands.pause", "resume", MACHINE),
+    "set": Command("cli.commands.sharing.settings", "set_", MACHINE),
+    "trust": Command("cli.commands.trust", "trust", MACHINE),
+    "doctor": Command("cli.commands.doctor", "doctor", MACHINE),
+}

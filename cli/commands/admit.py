@@ -4,11 +4,10 @@ from __future__ import annotations
 
 from typing import Annotated
 
-import typer
-
 from cli.display.console import console
 from cli.display.text import clean, short
 from cli.options import Debug, Json, connect, unless_json
+from cli.parameters import Argument
 from grid.ipc.answers.following import Note
 from grid.ipc.answers.members import Newcomer
 from grid.ipc.control_client import typed
@@ -18,7 +17,7 @@ from grid.peer.home import parse_remote
 def admit(
     address: Annotated[
         str,
-        typer.Argument(
+        Argument(
             metavar="HOST[:PORT]",
             help="An address of the machine on which grid join waits.",
             show_default=False,

@@ -16,10 +16,9 @@ import time
 from collections.abc import Iterator
 
 import msgspec
-import typer
 
 from cli.display.console import console
-from cli.errors import FAILED
+from cli.errors import FAILED, Exit
 from cli.options import Debug, Json
 from cli.records import Diagnosis
 from grid.ipc import release
@@ -49,7 +48,7 @@ def doctor(json: Json = False, debug: Debug = False) -> None:
     if json:
         console.record(Diagnosis(checks, ok=not failed))
     if failed:
-        raise typer.Exit(FAILED)
+        raise Exit(FAILED)
 
 
 def _show(check: Check) -> None:

@@ -8,19 +8,18 @@ from __future__ import annotations
 
 from typing import Annotated
 
-import typer
-
 from cli.display.console import console
 from cli.display.text import clean, listed, short
-from cli.errors import FAILED
+from cli.errors import FAILED, Exit
 from cli.options import JOB_HELP, Debug, Json, open_client, resolve_job
+from cli.parameters import Argument
 from cli.records import Refusal, Removals
 from grid.ipc.answers.jobs import Forgotten
 from grid.ipc.control_client import ConnectionLost, ControlError, typed
 
 
 def forget(
-    jobs: Annotated[list[str], typer.Argument(metavar="JOB...", help=JOB_HELP, show_default=False)],
+    jobs: Annotated[list[str], Argument(metavar="JOB...", help=JOB_HELP, show_default=False)],
     json: Json = False,
     debug: Debug = False,
 ) -> None:
@@ -46,7 +45,7 @@ def forget(
     if refused or any(
         each.kept_on and not each.removed_from for each in typed(list[Forgotten], done)
     ):
-        raise typer.Exit(FAILED)
+        raise Exit(FAILED)
 
 
 def _report(result: Forgotten) -> None:

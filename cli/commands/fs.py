@@ -12,13 +12,13 @@ import posixpath
 from contextlib import suppress
 from typing import Annotated
 
-import typer
 from msgspec import UNSET
 
 from cli.display.console import console
 from cli.display.text import clean, format_age, listed, table
-from cli.errors import FAILED, UsageError
+from cli.errors import FAILED, Exit, UsageError
 from cli.options import Debug, Json
+from cli.parameters import Argument, Option
 from cli.records import Changed, Entries, Entry
 from grid.api.remote_files import fs, fs_link
 from grid.ipc import file_requests
@@ -29,12 +29,10 @@ from grid.ipc.phrases import format_size, plural
 
 Urls = Annotated[
     list[str],
-    typer.Argument(
-        metavar="grid://PATH...", help="Paths or patterns, such as 'grid://logs/*.txt'."
-    ),
+    Argument(metavar="grid://PATH...", help="Paths or patterns, such as 'grid://logs/*.txt'."),
 ]
 NoClobber = Annotated[
-    bool, typer.Option("--no-clobber", "--if-absent", "-n", help="Fail rather than replace a file.")
+    bool, Option("--no-clobber", "--if-absent", "-n", help="Fail rather than replace a file.")
 ]
 
 
@@ -106,13 +104,13 @@ def _say_unreachable(machines: list[CutOff]) -> None:
 
 def ls(
     url: Annotated[
-        str, typer.Argument(metavar="[grid://PATH]", help="A folder, a file or a pattern.")
+        str, Argument(metavar="[grid://PATH]", help="A folder, a file or a pattern.")
     ] = "grid://",
     recursive: Annotated[
-        bool, typer.Option("--recursive", "-r", "-R", help="List the files in all subfolders.")
+        bool, Option("--recursive", "-r", "-R", help="List the files in all subfolders.")
     ] = False,
     long: Annotated[
-        bool, typer.Option("--long", "-l", help="Show each file's size, number of copies and age.")
+        bool, Option("--long", "-l", help="Show each file's size, number of copies and age.")
     ] = False,
     json: Json = False,
     debug: Debug = False,
@@ -166,11 +164,9 @@ def _cells(info: fs.Info) -> tuple[str, ...]:
 def rm(
     urls: Urls,
     recursive: Annotated[
-        bool, typer.Option("--recursive", "-r", "-R", help="Remove folders, too.")
+        bool, Option("--recursive", "-r", "-R", help="Remove folders, too.")
     ] = False,
-    force: Annotated[
-        bool, typer.Option("--force", "-f", help="Ignore paths that don't exist.")
-    ] = False,
+    force: Annotated[bool, Option("--force", "-f", help="Ignore paths that don't exist.")] = False,
     json: Json = False,
     debug: Debug = False,
 ) -> None:
@@ -198,7 +194,7 @@ def rm(
 def mv(
     urls: Annotated[
         list[str],
-        typer.Argument(
+        Argument(
             metavar="grid://FROM... grid://TO",
             help=(
                 "The sources and the new name. If TO ends with /, "
@@ -209,7 +205,7 @@ def mv(
     no_clobber: NoClobber = False,
     replace: Annotated[
         bool,
-        typer.Option(
+        Option(
             "--replace", help="When moving a folder, replace the folder TO and everything in it."
         ),
     ] = False,
@@ -244,11 +240,11 @@ def _report(files: int, what: str) -> None:
 def fsck(
     scrub: Annotated[
         bool,
-        typer.Option("--scrub", help="First read every copy, and repair the damaged ones."),
+        Option("--scrub", help="First read every copy, and repair the damaged ones."),
     ] = False,
     accept_loss: Annotated[
         bool,
-        typer.Option(
+        Option(
             "--accept-loss",
             help="Use this if most machines that kept the list of files in grid:// are lost for "
             "good. The list on the remaining machines then becomes the valid one.",
@@ -256,7 +252,7 @@ def fsck(
     ] = False,
     create: Annotated[
         bool,
-        typer.Option(
+        Option(
             "--create",
             help="Use this to store the grid's first file while most machines are switched off. "
             "Any files that they have are merged in when they return.",
@@ -300,7 +296,7 @@ def fsck(
             )
         _explain_absence(report)
     if report.unavailable:
-        raise typer.Exit(FAILED)
+        raise Exit(FAILED)
 
 
 def _cache_use(peer: Store) -> str:

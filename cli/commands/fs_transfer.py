@@ -18,7 +18,6 @@ from contextlib import closing, suppress
 from pathlib import Path
 from typing import IO, Annotated
 
-import typer
 from blake3 import blake3
 from msgspec import UNSET, UnsetType
 
@@ -28,6 +27,7 @@ from cli.display.console import console
 from cli.display.text import clean
 from cli.errors import UsageError
 from cli.options import Debug, Json
+from cli.parameters import Argument
 from cli.records import Transferred
 from grid.api.remote_files import fs, fs_link
 from grid.ipc import file_requests
@@ -81,7 +81,7 @@ class _Progress:
 def put(
     paths: Annotated[
         list[str],
-        typer.Argument(
+        Argument(
             metavar="PATH... grid://DIR/",
             help="Local files or folders (- for stdin), followed by the destination.",
         ),
@@ -257,7 +257,7 @@ def _walk(local: str, path: str, above: tuple[str, ...]) -> Iterator[tuple[str, 
 def get(
     paths: Annotated[
         list[str],
-        typer.Argument(
+        Argument(
             metavar="grid://PATH... [DEST]",
             help="Paths or patterns on the grid, followed by the local destination.",
         ),

@@ -9,17 +9,14 @@ import sys
 import time
 from typing import Annotated
 
-import typer
-
 from cli.commands.results import ending_lines, time_taken
 from cli.display.console import console, is_terminal, size
 from cli.display.overview import LIVE_STATES, in_order, job_lines, owner_of, plain_jobs
 from cli.display.text import Cell, Line, format_age, listed, one_line, short, table, wrap_line
 from cli.display.verify import checks_of, name_in
 from cli.options import Debug, JobArgument, Json, LastJob, job_rows, open_client, open_job
+from cli.parameters import Option
 from cli.records import Findings, JobList, JobState, OfJob, UnreadableItem
-from cli.trace.advice import advice
-from cli.trace.reading import TraceReader
 from grid.ipc.answers.jobs import Cancelled, Description, Explanation
 from grid.ipc.control_client import Client, ControlError, typed
 from grid.ipc.phrases import format_size
@@ -168,7 +165,7 @@ def _finished_tasks(job: Description) -> list[Line]:
 def cancel(
     job: JobArgument,
     force: Annotated[
-        bool, typer.Option("--force", help="Cancel another owner's job (needs the admin role).")
+        bool, Option("--force", help="Cancel another owner's job (needs the admin role).")
     ] = False,
     json: Json = False,
     debug: Debug = False,
@@ -207,6 +204,9 @@ def explain(job: LastJob = "last", json: Json = False, debug: Debug = False) -> 
 
 def _findings(client: Client, job: str) -> tuple[Findings, list[Line]]:
     """Return the findings from a job's trace and their lines, which are empty without a trace."""
+    from cli.trace.advice import advice
+    from cli.trace.reading import TraceReader
+
     try:
         trace = TraceReader(job).read(client, TRACE_WAIT_S)
     except ControlError:

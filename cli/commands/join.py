@@ -18,12 +18,12 @@ from pathlib import Path
 from typing import Annotated
 
 import msgspec
-import typer
 
 from cli.display.console import console, is_terminal
 from cli.display.ready import announce
 from cli.errors import UsageError
-from cli.options import Debug, Json, collected_in
+from cli.options import Debug, Json
+from cli.parameters import Argument, Option
 from cli.peer_process.join_options import (
     as_arguments,
     check_metrics_port,
@@ -54,7 +54,7 @@ class JoinFlags(msgspec.Struct, frozen=True):
 
     words: Annotated[
         list[str] | None,
-        typer.Argument(
+        Argument(
             metavar="INVITE",
             help=(
                 "The text that grid invite prints on a member, or the words from grid invite "
@@ -65,7 +65,7 @@ class JoinFlags(msgspec.Struct, frozen=True):
     ] = None
     via: Annotated[
         list[str] | None,
-        typer.Option(
+        Option(
             metavar="HOST[:PORT]",
             help=(
                 "Also look for the grid at this member's address, such as a cloud VM's public one. "
@@ -75,14 +75,14 @@ class JoinFlags(msgspec.Struct, frozen=True):
     ] = None
     wait: Annotated[
         bool,
-        typer.Option(
+        Option(
             "--wait",
             help="If no member answers, wait for one to dial this machine with grid admit.",
         ),
     ] = False
     listen: Annotated[
         str | None,
-        typer.Option(
+        Option(
             metavar="HOST:PORT",
             help=(
                 "Listen on this address "
@@ -92,7 +92,7 @@ class JoinFlags(msgspec.Struct, frozen=True):
     ] = None
     advertise: Annotated[
         list[str] | None,
-        typer.Option(
+        Option(
             metavar="HOST[:PORT]",
             help=(
                 "Tell other machines to also try this address, such as a forwarded port. "
@@ -102,21 +102,21 @@ class JoinFlags(msgspec.Struct, frozen=True):
     ] = None
     relay: Annotated[
         bool | None,
-        typer.Option(
+        Option(
             "--relay/--no-relay",
             help="Forward traffic between members that can't reach each other (default: on).",
         ),
     ] = None
     relay_rate: Annotated[
         str | None,
-        typer.Option(
+        Option(
             metavar="SIZE",
             help="Bytes per second to forward for others, e.g. 5M (default: 0, which is no limit).",
         ),
     ] = None
     metrics: Annotated[
         str | None,
-        typer.Option(
+        Option(
             metavar="HOST:PORT",
             help=(
                 "Serve Prometheus metrics, without authentication, e.g. at 127.0.0.1:9743 "
@@ -126,7 +126,7 @@ class JoinFlags(msgspec.Struct, frozen=True):
     ] = None
     slots: Annotated[
         int | None,
-        typer.Option(
+        Option(
             metavar="N",
             min=1,
             max=4096,
@@ -135,28 +135,28 @@ class JoinFlags(msgspec.Struct, frozen=True):
     ] = None
     memory: Annotated[
         str | None,
-        typer.Option(metavar="SIZE", help="Memory that all tasks together may use, e.g. 8G."),
+        Option(metavar="SIZE", help="Memory that all tasks together may use, e.g. 8G."),
     ] = None
     gpus: Annotated[
         str | None,
-        typer.Option(
+        Option(
             metavar="LIST|all|none",
             help="Offer these GPUs to tasks, by number or UUID, e.g. 0,1 (default: none).",
         ),
     ] = None
     cores: Annotated[
-        int | None, typer.Option(metavar="N", min=1, help="Limit all jobs together to N CPU cores.")
+        int | None, Option(metavar="N", min=1, help="Limit all jobs together to N CPU cores.")
     ] = None
     scratch: Annotated[
         str | None,
-        typer.Option(
+        Option(
             metavar="SIZE",
             help="Disk space for each job's working files (default: 90% of the free space).",
         ),
     ] = None
     processes: Annotated[
         int | None,
-        typer.Option(
+        Option(
             metavar="N",
             min=16,
             help="Limit on each job's processes and threads (default: 4096, plus 128 per core).",
@@ -164,27 +164,27 @@ class JoinFlags(msgspec.Struct, frozen=True):
     ] = None
     storage: Annotated[
         str | None,
-        typer.Option(
+        Option(
             metavar="SIZE",
             help="Disk space for grid://, e.g. 500G or 0 (default: 40% of the free space).",
         ),
     ] = None
     keep: Annotated[
         str | None,
-        typer.Option(
+        Option(
             metavar="TIME",
             help="How long to keep ended jobs and their files, e.g. 90d (default: 30d).",
         ),
     ] = None
     tag: Annotated[
         list[str] | None,
-        typer.Option(
+        Option(
             metavar="T", help="Tag this machine, so that jobs can select it with --tag. Repeatable."
         ),
     ] = None
     share: Annotated[
         list[str] | None,
-        typer.Option(
+        Option(
             metavar="PATH[:rw]",
             help=(
                 "Let jobs read this folder, or also write it with :rw. Repeatable. "
@@ -194,63 +194,59 @@ class JoinFlags(msgspec.Struct, frozen=True):
     ] = None
     name: Annotated[
         str | None,
-        typer.Option(
-            metavar="NAME", help="This machine's name in the grid (default: its host name)."
-        ),
+        Option(metavar="NAME", help="This machine's name in the grid (default: its host name)."),
     ] = None
     home: Annotated[
         Path | None,
-        typer.Option(metavar="DIR", help="Folder for this peer's data (default: $GRID_HOME)."),
+        Option(metavar="DIR", help="Folder for this peer's data (default: $GRID_HOME)."),
     ] = None
-    detach: Annotated[bool, typer.Option("--detach", "-d", help="Run in the background.")] = False
+    detach: Annotated[bool, Option("--detach", "-d", help="Run in the background.")] = False
     no_work: Annotated[
         bool | None,
-        typer.Option("--no-work/--work", help="Only submit and follow jobs; run no tasks here."),
+        Option("--no-work/--work", help="Only submit and follow jobs; run no tasks here."),
     ] = None
     when_idle: Annotated[
         bool | None,
-        typer.Option(
+        Option(
             "--when-idle/--no-when-idle",
             help="Run tasks only while nobody uses this machine and it isn't on battery.",
         ),
     ] = None
     hours: Annotated[
         str | None,
-        typer.Option(
+        Option(
             metavar="FROM-TO",
             help="Run tasks only at these local times, e.g. 19:00-07:00 (default: off).",
         ),
     ] = None
     until: Annotated[
         str | None,
-        typer.Option(
+        Option(
             metavar="TIME",
             help="Hand everything over and leave by then, e.g. 4h, 17:30 or 2030-01-31T17:30.",
         ),
     ] = None
     discovery: Annotated[
         bool | None,
-        typer.Option(
+        Option(
             "--discovery/--no-discovery",
             help="Find the grid's machines on the local network by mDNS.",
         ),
     ] = None
     allow_network: Annotated[
         bool | None,
-        typer.Option(
-            "--allow-network/--no-network", help="Also run jobs that ask for the network."
-        ),
+        Option("--allow-network/--no-network", help="Also run jobs that ask for the network."),
     ] = None
     trust: Annotated[
         list[str] | None,
-        typer.Option(
+        Option(
             metavar="PEER|all",
             help="Run this member's jobs even if there is no sandbox here. Repeatable.",
         ),
     ] = None
     new_identity: Annotated[
         bool,
-        typer.Option(
+        Option(
             "--new-identity",
             help=(
                 "Give this machine a new identity. "
@@ -260,13 +256,13 @@ class JoinFlags(msgspec.Struct, frozen=True):
     ] = False
     service: Annotated[
         bool,
-        typer.Option(
+        Option(
             "--service",
             help="Run in the background, now and whenever this machine starts (systemd).",
         ),
     ] = False
-    as_service: Annotated[bool, typer.Option("--as-service", hidden=True)] = False
-    throwaway: Annotated[bool, typer.Option("--throwaway", hidden=True)] = False
+    as_service: Annotated[bool, Option("--as-service", hidden=True)] = False
+    throwaway: Annotated[bool, Option("--throwaway", hidden=True)] = False
     json: Json = False
     debug: Debug = False
 
@@ -304,7 +300,6 @@ class JoinFlags(msgspec.Struct, frozen=True):
         )
 
 
-@collected_in(JoinFlags)
 def join(flags: JoinFlags) -> None:
     """Add this machine to a grid.
 

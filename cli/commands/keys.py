@@ -13,13 +13,13 @@ import sys
 from pathlib import Path
 from typing import Annotated
 
-import typer
 from msgspec import UNSET
 
 from cli.display.console import console
 from cli.display.text import short
 from cli.errors import UsageError
 from cli.options import Debug, Json, connect
+from cli.parameters import Argument
 from cli.peer_process.migrating import open_migrated
 from cli.records import Imported, KeyFile
 from grid.ipc.answers.members import RecoveryKey
@@ -41,14 +41,14 @@ class Action(enum.StrEnum):
 def keys(
     action: Annotated[
         Action,
-        typer.Argument(
+        Argument(
             metavar="export|import",
             help="Create a recovery key, or use an existing one.",
             show_default=False,
         ),
     ],
     file: Annotated[
-        str, typer.Argument(metavar="FILE", help="The key file, or - for stdout or stdin.")
+        str, Argument(metavar="FILE", help="The key file, or - for stdout or stdin.")
     ] = "-",
     json: Json = False,
     debug: Debug = False,

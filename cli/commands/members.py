@@ -12,13 +12,13 @@ import sys
 import time
 from typing import Annotated
 
-import typer
 from msgspec import UNSET, UnsetType
 
 from cli.display.console import console, is_terminal
 from cli.display.text import clean, listed, short, table
-from cli.errors import UsageError
+from cli.errors import DETACHED, Exit, UsageError
 from cli.options import Debug, Json, call_peer, connect, unless_json
+from cli.parameters import Argument, Option
 from cli.records import CodeStep, InviteTerms, Left
 from grid.ipc.answers.following import Note
 from grid.ipc.answers.members import (
@@ -53,7 +53,7 @@ class RoleName(enum.StrEnum):
 def invite(
     uses: Annotated[
         int,
-        typer.Option(
+        Option(
             "--uses",
             min=1,
             max=10_000,
@@ -62,33 +62,29 @@ def invite(
     ] = 1,
     expires: Annotated[
         str,
-        typer.Option(
-            "--expires", metavar="TIME", help="How long the invite is valid (at most 30d)."
-        ),
+        Option("--expires", metavar="TIME", help="How long the invite is valid (at most 30d)."),
     ] = EXPIRES,
     role: Annotated[
         RoleName,
-        typer.Option("--role", help="The role of the machines that join with this invite."),
+        Option("--role", help="The role of the machines that join with this invite."),
     ] = RoleName.member,
     same_owner: Annotated[
         bool,
-        typer.Option(
-            "--same-owner", help="Treat the machines that join, and their jobs, as your own."
-        ),
+        Option("--same-owner", help="Treat the machines that join, and their jobs, as your own."),
     ] = False,
     short_: Annotated[
         bool,
-        typer.Option(
+        Option(
             "--short",
             help="Print a code of a few words to type, and wait for one machine (at most 10m).",
         ),
     ] = False,
     list_: Annotated[
-        bool, typer.Option("--list", help="List this machine's invites that can still be used.")
+        bool, Option("--list", help="List this machine's invites that can still be used.")
     ] = False,
     revoke: Annotated[
         str | None,
-        typer.Option(
+        Option(
             "--revoke",
             metavar="ID",
             help="Revoke the invite with this id. Use - to read the invite itself from stdin.",
@@ -242,15 +238,15 @@ def _revoke_invite(text: str) -> None:
 
 def revoke(
     peer: Annotated[
-        str, typer.Argument(metavar="PEER", help="A machine's name, or its id.", show_default=False)
+        str, Argument(metavar="PEER", help="A machine's name, or its id.", show_default=False)
     ],
     with_invited: Annotated[
         bool,
-        typer.Option("--with-invited", help="Also revoke all machines that joined through PEER."),
+        Option("--with-invited", help="Also revoke all machines that joined through PEER."),
     ] = False,
     keep: Annotated[
         list[str] | None,
-        typer.Option(
+        Option(
             "--keep",
             metavar="PEER",
             help="Keep the named machine, although it joined through a revoked one. Repeatable.",
@@ -273,7 +269,7 @@ def revoke(
             "(use --keep PEER to keep one): "
             f"{_machines(done.revoked[1:])}"
         )
-        typer.confirm("Revoke them all?", abort=True, err=True)
+        _confirm("Revoke them all?")
         done = typed(Revoked, call_peer("revoke", **params))
     console.say(f"Revoked {_machines(done.revoked)}. {_confirmations(done.told)}")
     if done.kept:
@@ -304,13 +300,13 @@ def _confirmations(count: int | UnsetType) -> str:
 def leave(
     forget: Annotated[
         bool,
-        typer.Option(
+        Option(
             "--forget", help="Also give up the membership, so that rejoining needs a new invite."
         ),
     ] = False,
     force: Annotated[
         bool,
-        typer.Option(
+        Option(
             "--force",
             help=(
                 "With --forget, leave even if jobs or files that only this machine keeps are lost."
@@ -376,3 +372,13 @@ def _wait_until_free(home: Home) -> None:
         with contextlib.suppress(ConfigError), home.lock():
             return
         time.sleep(0.02)
+
+
+def _confirm(question: str) -> None:
+    """Ask a question, and end the command unless the user answers yes."""
+    from typer import Abort, confirm
+
+    try:
+        confirm(question, abort=True, err=True)
+    except Abort:
+        raise Exit(DETACHED) from None

@@ -8,10 +8,9 @@ from __future__ import annotations
 import time
 from typing import Annotated
 
-import typer
-
 from cli.display.console import console
 from cli.options import Debug, Json, call_peer, unless_json
+from cli.parameters import Argument, Option
 from grid.ipc.answers.machines import Rest
 from grid.ipc.phrases import plural
 from grid.peer.rest.times import in_words, parse_end
@@ -20,14 +19,14 @@ from grid.peer.rest.times import in_words, parse_end
 def pause(
     until: Annotated[
         str | None,
-        typer.Argument(
+        Argument(
             metavar="[TIME]",
             help="How long to pause or until when, e.g. 2h or 17:30 (default: until grid resume).",
             show_default=False,
         ),
     ] = None,
     finish: Annotated[
-        bool, typer.Option("--finish", help="Let the running tasks end, but start no others.")
+        bool, Option("--finish", help="Let the running tasks end, but start no others.")
     ] = False,
     json: Json = False,
     debug: Debug = False,

@@ -11,13 +11,10 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Annotated, Any
 
-import typer
-
 from cli.display.console import console
-from cli.display.progress import Progress
 from cli.display.text import Line, files_line, short
 from cli.display.verify import checks_of
-from cli.errors import DETACHED, TIMED_OUT, Failure, status_of_outcome
+from cli.errors import DETACHED, TIMED_OUT, Exit, Failure, status_of_outcome
 from cli.options import (
     Debug,
     Json,
@@ -26,6 +23,7 @@ from cli.options import (
     open_job,
     parse_task,
 )
+from cli.parameters import Option
 from cli.records import LogPiece, NamedFile, OfJob, Output
 from cli.reuse import offer
 from grid.ipc.answers.following import Ending, Logs, Piece, Result
@@ -44,13 +42,11 @@ STAGES_MAX = 5
 def logs(
     job: LastJob = "last",
     follow: Annotated[
-        bool, typer.Option("--follow", "-f", help="Keep printing new output until the job ends.")
+        bool, Option("--follow", "-f", help="Keep printing new output until the job ends.")
     ] = False,
     task: Annotated[
         str | None,
-        typer.Option(
-            metavar="S:I", help="Print only the output of task I in stage S (see: grid show)."
-        ),
+        Option(metavar="S:I", help="Print only the output of task I in stage S (see: grid show)."),
     ] = None,
     json: Json = False,
     debug: Debug = False,
@@ -71,6 +67,8 @@ def _watch(stream: Stream, job: str, text: bytearray | None = None) -> Any:
 
     If `text` is given, the output is appended to it instead of being printed.
     """
+    from cli.display.progress import Progress
+
     progress = Progress(console, lasting=False)
     try:
         for name, data, body in stream:
@@ -81,7 +79,7 @@ def _watch(stream: Stream, job: str, text: bytearray | None = None) -> Any:
     except KeyboardInterrupt:
         progress.close()
         console.say(f"The job keeps running. To cancel it: grid cancel {short(job)}")
-        raise typer.Exit(DETACHED) from None
+        raise Exit(DETACHED) from None
     finally:
         progress.close()
     return stream.result
@@ -101,7 +99,7 @@ def _log(name: str, piece: Piece, body: bytes, text: bytearray | None) -> None:
 def wait(
     job: LastJob = "last",
     timeout: Annotated[
-        str | None, typer.Option(metavar="TIME", help="Give up after this long (exit status 124).")
+        str | None, Option(metavar="TIME", help="Give up after this long (exit status 124).")
     ] = None,
     json: Json = False,
     debug: Debug = False,
@@ -122,14 +120,14 @@ def wait(
             report_end(client, full, outcome, output=True)
             if status_of_outcome(outcome):
                 offer(home, client, full)
-    raise typer.Exit(status_of_outcome(outcome))
+    raise Exit(status_of_outcome(outcome))
 
 
 def result(
     job: LastJob = "last",
     output: Annotated[
         Path | None,
-        typer.Option("--output", "-o", metavar="DIR", help="Download the job's files into DIR."),
+        Option("--output", "-o", metavar="DIR", help="Download the job's files into DIR."),
     ] = None,
     overwrite: Overwrite = False,
     json: Json = False,
@@ -145,7 +143,7 @@ def result(
         text = bytearray() if json else None
         try:
             answer = _watch(client.stream("result", job=full, stdout=True), full, text)
-        except typer.Exit:
+        except Exit:
             if staging:
                 staging.mention()
             raise
@@ -171,7 +169,7 @@ def result(
                 console.say("The job left no files.", "dim")
         if status and not json:
             offer(home, client, full)
-    raise typer.Exit(status)
+    raise Exit(status)
 
 
 # ---- reporting how a job ended ----

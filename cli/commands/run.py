@@ -24,11 +24,10 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
-import typer
-
 from cli.display.console import console
 from cli.errors import FAILED, Failure
 from cli.options import Debug, Module, requirements_option
+from cli.parameters import Argument, Option
 from grid.api.session.launch import OWN_PYTHON
 from grid.ipc.errors import PackError
 
@@ -39,16 +38,14 @@ if TYPE_CHECKING:
 
 
 def run(
-    script: Annotated[
-        Path, typer.Argument(metavar="JOB.py", help="The script.", show_default=False)
-    ],
+    script: Annotated[Path, Argument(metavar="JOB.py", help="The script.", show_default=False)],
     arguments: Annotated[
-        list[str] | None, typer.Argument(metavar="ARGS", help="Arguments for the script.")
+        list[str] | None, Argument(metavar="ARGS", help="Arguments for the script.")
     ] = None,
     module: Module = False,
     requirement: Annotated[
         list[str] | None,
-        typer.Option(
+        Option(
             "--with", metavar="REQUIREMENT", help="Install this package for the script. Repeatable."
         ),
     ] = None,

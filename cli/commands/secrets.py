@@ -15,11 +15,10 @@ import sys
 from collections.abc import Iterator
 from typing import Annotated
 
-import typer
-
 from cli.display.console import console
 from cli.errors import UsageError
 from cli.options import Debug
+from cli.parameters import Argument, Option
 from dht.atomic import replacing
 from grid.ipc import secrets
 from grid.ipc.control_client import Client, NoPeer
@@ -32,10 +31,8 @@ NAME = (
 
 
 def secret(
-    name: Annotated[
-        str | None, typer.Argument(metavar="[NAME]", help=NAME, show_default=False)
-    ] = None,
-    drop: Annotated[bool, typer.Option("--drop", help="Delete the secret.")] = False,
+    name: Annotated[str | None, Argument(metavar="[NAME]", help=NAME, show_default=False)] = None,
+    drop: Annotated[bool, Option("--drop", help="Delete the secret.")] = False,
     debug: Debug = False,
 ) -> None:
     """Store a password on this machine, for a table's URL that ends in ?secret=NAME.

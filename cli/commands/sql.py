@@ -21,14 +21,13 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Annotated, Any
 
-import typer
-
 from cli.commands.sql_tables import Tables
 from cli.destination import written_whole
 from cli.display.console import console, is_terminal
-from cli.errors import DETACHED, FAILED, Failure, UsageError, status_of_outcome
+from cli.errors import DETACHED, FAILED, Exit, Failure, UsageError, status_of_outcome
 from cli.interrupts import termination_raises
 from cli.options import Debug
+from cli.parameters import Argument, Option
 from grid.api.remote_files import fs
 from grid.data.sql import PARTITIONS_VARIABLE, formats, text
 from grid.data.sql.errors import SqlError
@@ -54,9 +53,7 @@ QUERY = "A SELECT, such as \"SELECT count(*) FROM 'sales/*.parquet'\"; a .sql fi
 TABLE = """Give a table a name. PATH is a file, folder or pattern on this machine, in grid:// \
 or at s3:// or https:// (Parquet, CSV, JSON, Excel, Delta or Iceberg), or FILE.db/TABLE, \
 or postgresql://USER@HOST/DB/TABLE. Repeatable."""
-NamedTables = Annotated[
-    list[str] | None, typer.Option("--table", "-t", metavar="NAME=PATH", help=TABLE)
-]
+NamedTables = Annotated[list[str] | None, Option("--table", "-t", metavar="NAME=PATH", help=TABLE)]
 FORMAT = (
     "One of table, csv, json, parquet or xlsx. The default follows the suffix of -o. "
     "Without -o, it is table on a terminal and csv otherwise."
@@ -74,22 +71,20 @@ class Format(enum.StrEnum):
 
 
 def sql(
-    query: Annotated[str, typer.Argument(metavar="QUERY", help=QUERY, show_default=False)],
+    query: Annotated[str, Argument(metavar="QUERY", help=QUERY, show_default=False)],
     table: NamedTables = None,
-    form: Annotated[Format | None, typer.Option("--format", metavar="FORMAT", help=FORMAT)] = None,
+    form: Annotated[Format | None, Option("--format", metavar="FORMAT", help=FORMAT)] = None,
     output: Annotated[
         str | None,
-        typer.Option("--output", "-o", metavar="FILE", help="Write the result to this file."),
+        Option("--output", "-o", metavar="FILE", help="Write the result to this file."),
     ] = None,
     explain: Annotated[
-        bool, typer.Option("--explain", help="Show the query's plan instead of running it.")
+        bool, Option("--explain", help="Show the query's plan instead of running it.")
     ] = False,
-    memory: Annotated[
-        str | None, typer.Option(metavar="SIZE", help="Memory per task, e.g. 1G.")
-    ] = None,
+    memory: Annotated[str | None, Option(metavar="SIZE", help="Memory per task, e.g. 1G.")] = None,
     partitions: Annotated[
         int | None,
-        typer.Option(
+        Option(
             metavar="N",
             min=1,
             max=512,
@@ -108,7 +103,7 @@ def sql(
     with termination_raises(), contextlib.ExitStack() as stack:
         tables = Tables(query, table or [], stack, has_stdin=has_stdin)
         status = run(query, tables, chosen, output, memory, partitions)
-    raise typer.Exit(status)
+    raise Exit(status)
 
 
 def run(
@@ -172,7 +167,7 @@ def query_text(query: str) -> str:
         text.sources(query)
     except SqlError as error:
         console.say(f"error: {error}")
-        raise typer.Exit(FAILED) from None
+        raise Exit(FAILED) from None
     if not text.tokens(query):
         raise UsageError("the query is empty", "grid sql \"SELECT count(*) FROM 'sales.csv'\"")
     return query

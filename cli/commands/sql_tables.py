@@ -17,11 +17,9 @@ import sys
 from dataclasses import replace
 from pathlib import Path
 
-import typer
-
 from cli.commands.secrets import temporary_secret
 from cli.display.console import console
-from cli.errors import FAILED, UsageError
+from cli.errors import FAILED, Exit, UsageError
 from grid.api.remote_files import fs
 from grid.data.sql import REQUIREMENTS, errors, text
 from grid.data.sql.files.listing import TYPED
@@ -230,5 +228,5 @@ def _absolute(place: str, query: str) -> str:
         console.say(f"warning: {note}", "yellow")
     if not count:
         console.say(f"error: {errors.at_word(f'no file matches {place!r}', query, place)}")
-        raise typer.Exit(FAILED)
+        raise Exit(FAILED)
     return path

@@ -13,14 +13,13 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Annotated
 
-import typer
-
 from cli.commands import sql
 from cli.commands.sql_tables import Tables
 from cli.display.console import console
-from cli.errors import FAILED, Failure, UsageError
+from cli.errors import FAILED, Exit, Failure, UsageError
 from cli.interrupts import termination_raises
 from cli.options import Debug, Json
+from cli.parameters import Argument, Option
 from cli.records import DroppedView, NamedView, ViewList
 from grid.api.remote_files import fs
 from grid.data.sql import text
@@ -37,14 +36,12 @@ QUERY = "A SELECT, a .sql file, or - for stdin. Omit it to show the view."
 
 
 def view(
-    name: Annotated[
-        str | None, typer.Argument(metavar="[NAME]", help=NAME, show_default=False)
-    ] = None,
+    name: Annotated[str | None, Argument(metavar="[NAME]", help=NAME, show_default=False)] = None,
     query: Annotated[
-        str | None, typer.Argument(metavar="[QUERY]", help=QUERY, show_default=False)
+        str | None, Argument(metavar="[QUERY]", help=QUERY, show_default=False)
     ] = None,
     table: sql.NamedTables = None,
-    drop: Annotated[bool, typer.Option("--drop", help="Remove the view.")] = False,
+    drop: Annotated[bool, Option("--drop", help="Remove the view.")] = False,
     json: Json = False,
     debug: Debug = False,
 ) -> None:
@@ -122,7 +119,7 @@ def _define(kept: Views, name: str, query: str, given: list[str]) -> None:
         tables = Tables(query, given, stack, lasting=True)
         kept.closure(views.named(query, tables.places), within=(name,))
         if status := sql.run(query, tables, "explain", os.devnull):
-            raise typer.Exit(status)
+            raise Exit(status)
         before = None
         with contextlib.suppress(SqlError):
             before = kept.get(name)

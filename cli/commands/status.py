@@ -8,13 +8,11 @@ import time
 from collections.abc import Callable
 from typing import Annotated, Any
 
-import typer
-
 from cli.display.console import console, is_terminal, size
-from cli.display.keys import closed_by_q
 from cli.display.links import alone_warning
 from cli.display.overview import in_order, overview, plain_jobs, plain_machines
 from cli.options import Debug, Json, connect, job_rows
+from cli.parameters import Option
 from grid.ipc.answers.status import Status
 from grid.ipc.control_client import Client, typed
 
@@ -24,7 +22,7 @@ WATCH_FOOTER = "q closes this view; everything keeps running"
 
 def status(
     watch: Annotated[
-        bool, typer.Option("--watch", "-w", help="Keep updating the display until q or Ctrl-C.")
+        bool, Option("--watch", "-w", help="Keep updating the display until q or Ctrl-C.")
     ] = False,
     json: Json = False,
     debug: Debug = False,
@@ -34,6 +32,8 @@ def status(
         if not watch:
             show(client.call("status"))
             return
+        from cli.display.keys import closed_by_q
+
         with closed_by_q() as sleep:
             if not json and is_terminal(sys.stdout):
                 _watch_on_screen(client, sleep)

@@ -27,8 +27,6 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-import typer
-
 from cli import command_jobs
 from cli import reuse as reusing
 from cli.command_jobs import Command, CommandFollower
@@ -36,13 +34,11 @@ from cli.commands.results import report_end
 from cli.display.console import console, is_terminal
 from cli.display.progress import Transfer
 from cli.display.text import listed, short
-from cli.errors import DETACHED, GRID_FAILED, Failure, UsageError, status_of_outcome
+from cli.errors import DETACHED, GRID_FAILED, Exit, Failure, UsageError, status_of_outcome
 from cli.follow import Detached, Follower
 from cli.interrupts import termination_raises
-from cli.options import (
-    collected_in,
-    resolve_job,
-)
+from cli.options import resolve_job
+from cli.parameters import options_of
 from cli.records import Submitted
 from cli.submit_options import SubmitFlags
 from grid.ipc.answers.following import Accepted, Copying, Note, PackageIndex, Result
@@ -71,8 +67,7 @@ ON_CTRL_C = {
 HEADER_STDIN = re.compile(r"^#\s*stdin\s*=", re.MULTILINE)
 
 
-@collected_in(SubmitFlags)
-def submit(flags: SubmitFlags) -> None:
+def submit(flags: SubmitFlags, line: Sequence[str]) -> None:
     """Run a Python script or a command on the grid.
 
     Put options before the script. Everything after the script is passed to it.
@@ -89,13 +84,13 @@ def submit(flags: SubmitFlags) -> None:
         raise UsageError("--stdin and --each-line can't both read stdin", "give one of them a file")
     try:
         with termination_raises():
-            job = _job_of(flags, options)
+            job = _job_of(flags, options, line)
             reusing.check_programs(job.command, job.kept)
             status = _submit(job, flags.local)
     except KeyboardInterrupt:
         console.say("Interrupted before the job was accepted: nothing runs")
         status = DETACHED
-    raise typer.Exit(status)
+    raise Exit(status)
 
 
 @dataclass(frozen=True, slots=True)
@@ -137,12 +132,11 @@ class Job:
             console.say(note, "yellow" if note.startswith("warning:") else "dim")
 
 
-def _job_of(flags: SubmitFlags, options: dict[str, Any]) -> Job:
+def _job_of(flags: SubmitFlags, options: dict[str, Any], line: Sequence[str]) -> Job:
     """Return the script, module or command that the user has named. Raises as `command_of`."""
-    line, items = flags.context.obj, (flags.each, flags.each_line, flags.array)
+    items = flags.each, flags.each_line, flags.array
     # `flags.script` can't serve as the first word, because a Path drops the "./" of "./program".
     before, *words = line[-2 - len(flags.arguments or ()) :]
-    names = [name for each in flags.context.command.params for name in each.opts]
     job = Job(
         Path(words[0]),
         words[1:],
@@ -150,7 +144,7 @@ def _job_of(flags: SubmitFlags, options: dict[str, Any]) -> Job:
         flags.stdin,
         flags.detach,
         flags.output,
-        option_names=[name for name in names if name.startswith("-")],
+        option_names=list(options_of(submit)),
         reuse=flags.reuse,
         kept=flags.keep_results_of or (),
         typed=line,

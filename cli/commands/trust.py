@@ -8,11 +8,10 @@ from __future__ import annotations
 
 from typing import Annotated
 
-import typer
-
 from cli.display.console import console
 from cli.errors import UsageError
 from cli.options import Debug, Json, call_peer, unless_json
+from cli.parameters import Argument, Option
 from grid.ipc.answers.machines import Trust
 
 PEERS = (
@@ -23,11 +22,11 @@ PEERS = (
 
 def trust(
     peers: Annotated[
-        list[str] | None, typer.Argument(metavar="[PEER]...", help=PEERS, show_default=False)
+        list[str] | None, Argument(metavar="[PEER]...", help=PEERS, show_default=False)
     ] = None,
     drop: Annotated[
         bool,
-        typer.Option("--drop", help="Stop trusting these machines. With 'all', clear the list."),
+        Option("--drop", help="Stop trusting these machines. With 'all', clear the list."),
     ] = False,
     json: Json = False,
     debug: Debug = False,

@@ -14,7 +14,6 @@ from __future__ import annotations
 import contextlib
 import json
 import os
-import shutil
 import sys
 import threading
 import time
@@ -257,6 +256,8 @@ console = Console()
 
 def size() -> tuple[int, int]:
     """Return the terminal's width and height in characters."""
+    import shutil
+
     return shutil.get_terminal_size()
 
 

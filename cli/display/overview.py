@@ -15,7 +15,6 @@ from collections import Counter
 from collections.abc import Sequence
 
 from msgspec import UNSET
-from rich.cells import cell_len, set_cell_size
 
 from cli.display import links, offers
 from cli.display.text import (
@@ -23,12 +22,14 @@ from cli.display.text import (
     COLUMN_LEAST,
     Cell,
     Line,
+    cell_len,
     clean,
     fit,
     fit_line,
     format_age,
     listed,
     one_line,
+    set_cell_size,
     short,
     table,
     wrap_line,

@@ -14,7 +14,8 @@ from __future__ import annotations
 import codecs
 import re
 
-_TOKEN = re.compile(
+# These patterns are compiled on first use, because most commands never need them.
+_TOKEN = (
     r"\x1b\[(?P<numbers>[0-?]{0,128})(?P<command>[ -/]{0,4}[@-~])"
     # Control strings, which set titles and hyperlinks, for example.
     r"|\x1b[\]PX^_][^\x07\x1b\n]{0,4096}(?:\x07|\x1b\\)"
@@ -27,14 +28,14 @@ _CONTROLS = "\x00-\x07\x0b\x0c\x0e-\x1f\x7f-\x9f\udc80-\udc9f\u202a-\u202e\u2066
 """The unsafe characters: C0 controls except backspace, tab, CR and LF; C1 controls, both as UTF-8
 and as single bytes; and the Unicode controls for text direction.
 """
-_UNSAFE = re.compile(f"[{_CONTROLS}]")
-_NOT_TEXT = re.compile(f"[{_CONTROLS}\b]|\r(?!\n)")
-_COLOUR = re.compile(r"[0-9;:]*")
+_UNSAFE = f"[{_CONTROLS}]"
+_NOT_TEXT = f"[{_CONTROLS}\b]|\r(?!\n)"
+_COLOUR = r"[0-9;:]*"
 
 
 def visible(text: str) -> str:
     """Replace every control character, except tabs and line endings, with a visible mark."""
-    return _NOT_TEXT.sub("�", text)
+    return re.sub(_NOT_TEXT, "�", text)
 
 
 class Screen:
@@ -51,7 +52,7 @@ class Screen:
     def control(self, numbers: str, command: str) -> str:
         """Return the safe form of the sequence `ESC [ numbers command`, or "" to drop it."""
         count = int(numbers or 1) if numbers.isdigit() or not numbers else None
-        if command == "m" and _COLOUR.fullmatch(numbers):
+        if command == "m" and re.fullmatch(_COLOUR, numbers):
             self._coloured = bool(numbers.strip("0"))
         elif numbers == "?25" and command in ("h", "l"):
             self._cursor_hidden = command == "l"
@@ -99,7 +100,7 @@ class Filter:
 
     def _filtered(self, text: str) -> str:
         parts, at = [], 0
-        for token in _TOKEN.finditer(text):
+        for token in re.finditer(_TOKEN, text):
             parts.append(self._text(text[at : token.start()]))
             if token["command"]:
                 parts.append(self._screen.control(token["numbers"], token["command"]))
@@ -108,4 +109,4 @@ class Filter:
 
     def _text(self, text: str) -> str:
         self._screen.rows += text.count("\n")
-        return _UNSAFE.sub("�", text)
+        return re.sub(_UNSAFE, "�", text)

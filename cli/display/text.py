@@ -12,10 +12,9 @@ from __future__ import annotations
 import re
 import time
 from collections.abc import Iterable, Iterator, Sequence
+from importlib import import_module
 from itertools import pairwise
 from typing import TypeAlias
-
-from rich.cells import cell_len, set_cell_size
 
 from grid.ipc.phrases import format_size, plural, series
 
@@ -120,7 +119,7 @@ def table(
     ]
     cells.insert(0, [(title, "title") for title in titles])
     widths = [
-        min(max(_width(row[index][0]) for row in cells), CELL_CHARS_MAX)
+        min(max(cell_len(row[index][0]) for row in cells), CELL_CHARS_MAX)
         for index in range(len(titles))
     ]
     if width:
@@ -137,21 +136,24 @@ def table(
     return lines
 
 
-def _width(text: str) -> int:
+def cell_len(text: str) -> int:
     """Return the display width of text that has no control characters.
 
-    ASCII text has a fast path, because a table may have 10,000 rows.
+    ASCII text does without rich, whose import would delay every command.
     """
-    return len(text) if text.isascii() else cell_len(text)
+    return len(text) if text.isascii() else int(import_module("rich.cells").cell_len(text))
+
+
+def set_cell_size(text: str, width: int) -> str:
+    """Return the text, truncated or padded with spaces to the display width `width`."""
+    if text.isascii():
+        return text[:width].ljust(width)
+    return str(import_module("rich.cells").set_cell_size(text, width))
 
 
 def _padded(text: str, room: int) -> str:
     """Return cleaned text, truncated to `room` and padded up to the start of the next column."""
-    return (
-        text.ljust(room + GAP)
-        if text.isascii() and len(text) <= room
-        else set_cell_size(fit(text, room), room + GAP)
-    )
+    return set_cell_size(fit(text, room), room + GAP)
 
 
 def short(id_: str) -> str:

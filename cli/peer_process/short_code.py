@@ -7,9 +7,8 @@ inviting machine is therefore checked first.
 
 from __future__ import annotations
 
-import dataclasses
-
 import trio
+from msgspec.structs import replace
 
 from cli.display.console import console
 from cli.peer_process.join_options import checked_invite
@@ -49,4 +48,4 @@ def with_invite(
         invite, address = trio.run(redeem, RealNetwork(), code, options.via)
     except JoinError as error:
         raise ControlError(error.code, error.text) from None
-    return dataclasses.replace(options, invite=checked_invite(invite), via=(address,))
+    return replace(options, invite=checked_invite(invite), via=(address,))

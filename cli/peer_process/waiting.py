@@ -8,10 +8,10 @@ from __future__ import annotations
 
 import math
 from contextlib import aclosing
-from dataclasses import replace
 from typing import Final
 
 import trio
+from msgspec.structs import replace
 
 from cli.display.console import console
 from cli.display.text import clean

@@ -24,7 +24,6 @@ import re
 import socket
 import stat
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
@@ -144,15 +143,14 @@ def parse_advertised(text: str, listening_port: int, own_host: str = "0.0.0.0") 
 # ---- settings ----
 
 
-@dataclass(frozen=True, slots=True)
-class JoinOptions:
+class JoinOptions(msgspec.Struct, frozen=True):
     """The options of `grid join`.
 
     An option that the user did not give is None until `Home.settle` fills in its value.
     """
 
     home: Path | None = None
-    invite: str | None = field(default=None, repr=False)
+    invite: str | None = None
     via: tuple[tuple[str, int], ...] = ()
     """The addresses of members that the user knows, in addition to those in the invite."""
     wait: bool = False
@@ -206,6 +204,10 @@ class JoinOptions:
     """
     throwaway: bool = False
     """True for a temporary peer, which ends with the command that started it and keeps nothing."""
+
+    def __repr__(self) -> str:
+        """Leave out the invite, which is a secret."""
+        return f"JoinOptions({msgspec.structs.asdict(self) | {'invite': ...}})"
 
 
 SAVED = (
@@ -430,7 +432,7 @@ class Home:
         known.setdefault("name", socket.gethostname().split(".")[0] or "peer")
         known.setdefault("no_work", False)
         known.setdefault("discovery", True)
-        return replace(options, home=self.path, **known)
+        return msgspec.structs.replace(options, home=self.path, **known)
 
     def damaged_json(self) -> list[Path]:
         """Check settings.json and machine.json, and return the paths of those that exist but are

@@ -30,7 +30,7 @@ def test_version(grid: Grid) -> None:
 
 
 def test_help_names_every_command(grid: Grid) -> None:
-    from cli.main import COMMANDS
+    from cli.commands import COMMANDS
 
     text = grid("--help").stdout
     assert all(f" {name} " in text for name in COMMANDS)

@@ -22,7 +22,7 @@ from itertools import pairwise
 
 import pytest
 
-from cli.main import _command
+from cli import application
 from tests import PATIENCE_S
 from tests.docs import markdown
 
@@ -72,7 +72,7 @@ def grid_commands(block: markdown.Block) -> Iterator[list[str]]:
 
 @functools.cache
 def command_line():
-    return _command("")
+    return application.build()
 
 
 def mistake(arguments: list[str]) -> str:

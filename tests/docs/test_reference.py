@@ -7,8 +7,7 @@ import re
 import msgspec.inspect
 import pytest
 
-from cli import errors
-from cli.main import _command
+from cli import application, errors
 from docs import generate, generate_json
 from grid.ipc import script_header
 from grid.ipc.answers.values import Named
@@ -81,7 +80,7 @@ def test_a_printed_field_without_a_docstring_is_refused():
 
 
 def test_every_command_with_json_has_a_section():
-    commands = _command("").commands.items()
+    commands = application.build().commands.items()
     with_json = {name for name, each in commands if any("--json" in p.opts for p in each.params)}
     assert set(re.findall(r"`grid (\w+)", " ".join(sections("json.md")))) == with_json
 

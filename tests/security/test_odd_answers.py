@@ -17,11 +17,11 @@ from typing import Any
 
 import pytest
 import trio
-import typer
 
 from cli import options
 from cli.commands import jobs, results
 from cli.display import overview
+from cli.errors import Exit
 from grid.filesystem.events import Content, Event, Write
 from grid.filesystem.messages import Commit, List, Page
 from grid.filesystem.peers import NoAnswer
@@ -122,7 +122,7 @@ def run(command: Callable[[], None]) -> None:
     """Run a command. It may report an error, but not that it can't read its peer's answer."""
     try:
         command()
-    except typer.Exit:
+    except Exit:
         pass
     except ControlError as error:
         if error.code == "protocol":

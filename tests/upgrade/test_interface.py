@@ -2,7 +2,7 @@
 
 import pytest
 
-from cli.main import COMMANDS
+from cli.commands import COMMANDS
 from tests.upgrade import snapshot, tour
 from tests.upgrade.probes import interface
 

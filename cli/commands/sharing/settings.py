@@ -9,12 +9,12 @@ from contextlib import suppress
 from typing import Annotated
 
 import msgspec
-import typer
 
 from cli.display.console import console
 from cli.display.offers import quoted_tag
 from cli.display.text import clean
 from cli.options import Debug, Json, unless_json
+from cli.parameters import Option
 from cli.peer_process.join_options import checked_memory
 from grid.ipc.answers.machines import Offer
 from grid.ipc.control_client import Client, ControlError, NoPeer
@@ -26,7 +26,7 @@ from grid.peer.offered import SLOTS_MAX, Change, describe
 def set_(
     slots: Annotated[
         int | None,
-        typer.Option(
+        Option(
             metavar="N",
             min=0,
             max=SLOTS_MAX,
@@ -35,25 +35,21 @@ def set_(
     ] = None,
     memory: Annotated[
         str | None,
-        typer.Option(metavar="SIZE|all", help="Memory that all tasks together may use, e.g. 8G."),
+        Option(metavar="SIZE|all", help="Memory that all tasks together may use, e.g. 8G."),
     ] = None,
     gpus: Annotated[
         str | None,
-        typer.Option(
+        Option(
             metavar="LIST|all|none", help="Offer these GPUs to tasks, by number or UUID, e.g. 0,1."
         ),
     ] = None,
     tag: Annotated[
         list[str] | None,
-        typer.Option(
-            metavar="T", help='Replace this machine\'s tags. Repeatable. Use "" to have none.'
-        ),
+        Option(metavar="T", help='Replace this machine\'s tags. Repeatable. Use "" to have none.'),
     ] = None,
-    add_tag: Annotated[
-        list[str] | None, typer.Option(metavar="T", help="Add a tag. Repeatable.")
-    ] = None,
+    add_tag: Annotated[list[str] | None, Option(metavar="T", help="Add a tag. Repeatable.")] = None,
     drop_tag: Annotated[
-        list[str] | None, typer.Option(metavar="T", help="Remove a tag. Repeatable.")
+        list[str] | None, Option(metavar="T", help="Remove a tag. Repeatable.")
     ] = None,
     json: Json = False,
     debug: Debug = False,

@@ -6,13 +6,12 @@ import time
 from collections.abc import Sequence
 from typing import Annotated
 
-import typer
-
 from cli.display.console import console
 from cli.display.overview import owner_names, owner_of
 from cli.display.text import clean, listed, table
 from cli.errors import UsageError
 from cli.options import Debug, Json, call_peer, unless_json
+from cli.parameters import Option
 from grid.ipc.answers.usage import OwnerUsage, Uncounted, Usage
 from grid.peer.home import parse_duration
 
@@ -21,7 +20,7 @@ TITLES = "owner", "core-hours given", "core-hours used", "GPU-hours given", "GPU
 
 def usage(
     since: Annotated[
-        str, typer.Option(metavar="TIME", help="How far to look back, e.g. 12h, 7d or 52w.")
+        str, Option(metavar="TIME", help="How far to look back, e.g. 12h, 7d or 52w.")
     ] = "30d",
     json: Json = False,
     debug: Debug = False,

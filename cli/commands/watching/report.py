@@ -6,12 +6,11 @@ import os
 from pathlib import Path
 from typing import Annotated
 
-import typer
-
 from cli.display.console import console
 from cli.display.text import clean, short
 from cli.errors import UsageError
 from cli.options import Debug, Json, LastJob, open_job
+from cli.parameters import Option
 from cli.records import Written
 from grid.ipc import umask
 from grid.ipc.control_client import ControlError
@@ -24,7 +23,7 @@ def report(
     job: LastJob = "last",
     output: Annotated[
         str | None,
-        typer.Option(
+        Option(
             "--output",
             "-o",
             metavar="FILE",

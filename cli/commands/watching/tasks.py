@@ -7,14 +7,13 @@ import sys
 from contextlib import suppress
 from typing import Annotated, Final
 
-import typer
 from msgspec import UNSET
-from rich.cells import cell_len
 
 from cli.display.console import console, is_terminal, size
-from cli.display.text import Cell, Line, fit, fit_line, one_line, short, table
+from cli.display.text import Cell, Line, cell_len, fit, fit_line, one_line, short, table
 from cli.errors import UsageError
 from cli.options import Debug, Json, LastJob, open_job
+from cli.parameters import Option
 from cli.records import TaskList, TaskRun
 from cli.trace.reading import JobTrace, TraceReader
 from grid.ipc.control_client import Client, ControlError
@@ -35,14 +34,12 @@ _STYLES: Final = {FAILED: "red", RAISED: "yellow", RETRIED: "yellow", RUNNING: "
 def tasks(
     job: LastJob = "last",
     failed: Annotated[
-        bool, typer.Option("--failed", help="List the tasks that failed after all retries.")
+        bool, Option("--failed", help="List the tasks that failed after all retries.")
     ] = False,
     running: Annotated[
-        bool, typer.Option("--running", help="List the tasks that are running now.")
+        bool, Option("--running", help="List the tasks that are running now.")
     ] = False,
-    slowest: Annotated[
-        bool, typer.Option("--slowest", help="List the slowest tasks first.")
-    ] = False,
+    slowest: Annotated[bool, Option("--slowest", help="List the slowest tasks first.")] = False,
     json: Json = False,
     debug: Debug = False,
 ) -> None:

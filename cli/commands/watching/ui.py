@@ -9,11 +9,10 @@ import threading
 from contextlib import suppress
 from typing import Annotated
 
-import typer
-
 from cli.display.console import console, is_terminal
 from cli.interrupts import handled, termination_raises
 from cli.options import Debug, Json, open_client
+from cli.parameters import Option
 from cli.records import PageLink
 from grid.platform.host import has_screen
 
@@ -21,7 +20,7 @@ from grid.platform.host import has_screen
 def ui(
     port: Annotated[
         int,
-        typer.Option(
+        Option(
             "--port",
             min=0,
             max=65_535,
@@ -31,7 +30,7 @@ def ui(
         ),
     ] = 0,
     no_open: Annotated[
-        bool, typer.Option("--no-open", "--no-browser", help="Only print the page's link.")
+        bool, Option("--no-open", "--no-browser", help="Only print the page's link.")
     ] = False,
     json: Json = False,
     debug: Debug = False,

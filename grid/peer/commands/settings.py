@@ -75,7 +75,7 @@ class Settings:
         services, slots = self.services, self.services.slots
         changed = change.applied_to(self.profile.options)
         self.home.settle(JoinOptions(**changed))
-        options = self.profile.options = replace(self.profile.options, **changed)
+        options = self.profile.options = msgspec.structs.replace(self.profile.options, **changed)
         services.limits = replace(services.limits, memory_bytes=options.memory_bytes or None)
         services.worker_bytes_max = worker_bytes_of(options)
         total, memory_bytes = slots_of(options), options.memory_bytes or 0

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dis
 import enum
+import importlib
 import inspect
 import json
 import re
@@ -130,7 +131,9 @@ def parts(hint: Any) -> list[Any]:
 
 def commands() -> Facts:
     """Yield the facts of each command's options and arguments."""
-    group = main._command("")
+    # Earlier releases build the application in `cli.main`.
+    is_earlier = hasattr(main, "_command")
+    group = main._command("") if is_earlier else importlib.import_module("cli.application").build()
     for option in group.params:
         for flag in option.opts:
             yield f"grid {flag}", "accepted"

@@ -1,0 +1,104 @@
+"""Builds the typer application, which prints help, completions and the errors of command lines.
+
+It also runs the commands whose lines `cli.parameters.read` declines.
+"""
+
+from __future__ import annotations
+
+import importlib.util
+import inspect
+from collections.abc import Container, Sequence
+from typing import Annotated, Any, cast
+
+import typer
+
+from cli import parameters
+from cli.commands import COMMANDS, EXIT_STATUS, Command
+from cli.errors import DETACHED, UsageError
+
+
+def build(loaded: Container[str] = COMMANDS, line: Sequence[str] = ()) -> Any:
+    """Return the click group. `line` is the command line that it will parse.
+
+    Importing all commands takes a tenth of a second. Only those in `loaded` can therefore run, and
+    the others are merely listed with their docstrings.
+    """
+    app = typer.Typer(
+        help="Run a Python script on all your machines. Start with: grid join",
+        epilog=EXIT_STATUS,
+        pretty_exceptions_enable=False,
+        context_settings={"help_option_names": ["-h", "--help"]},
+    )
+
+    @app.callback()
+    def root(
+        version: bool = typer.Option(False, "--version", "-V", help="Print the version."),
+    ) -> None:
+        if version:
+            parameters.print_version()
+
+    # A line that begins with a command's name has no use for the list of all commands.
+    for name in line[:1] if line and line[0] in COMMANDS else COMMANDS:
+        command = COMMANDS[name]
+        app.command(
+            name,
+            help=_docstring(command),
+            rich_help_panel=command.panel,
+            context_settings={"allow_interspersed_args": not command.verbatim},
+            epilog=command.epilog,
+        )(_for_typer(command.load(), line) if name in loaded else lambda: None)
+    group: Any = typer.main.get_command(app)
+    context = typer.Context(group, **group.context_settings)
+    for each in (group, *group.commands.values()):
+        for option in each.get_params(context):
+            # A blank metavar hides a flag's type in the help.
+            if getattr(option, "is_flag", False):
+                option.metavar = " "
+    return group
+
+
+def run(name: str, argv: list[str], loaded: Container[str]) -> int:
+    """Run a command line, and return its exit status. Raises UsageError if it is invalid."""
+    try:
+        return int(build(loaded, argv).main(argv, prog_name="grid", standalone_mode=False) or 0)
+    except typer.Abort:
+        return DETACHED
+    # This is the class `ClickException`. It can't be imported from click, because typer bundles its
+    # own copy of click.
+    except cast(Any, typer.BadParameter.__mro__[2]) as error:
+        message = str(error.format_message()).strip().rstrip(".")
+        raise UsageError(
+            message[:1].lower() + message[1:],
+            f"see: grid {name} --help" if name in COMMANDS else "see: grid --help",
+        ) from None
+
+
+def _docstring(command: Command) -> str | None:
+    """Return the docstring of a command's function, without running its module."""
+    loader = cast(Any, importlib.util.find_spec(command.module)).loader
+    codes = filter(inspect.iscode, loader.get_code(command.module).co_consts)
+    first = next(code for code in codes if code.co_name == command.function).co_consts[0]
+    return first if isinstance(first, str) else None
+
+
+def _for_typer(function: parameters.Function, line: Sequence[str]) -> parameters.Function:
+    """Return a function that runs the command, and whose signature has typer's declarations."""
+
+    def command(**values: Any) -> None:
+        parameters.call(function, values, line)
+
+    signature = []
+    for name, annotation, declared, default in parameters.parameters_of(function):
+        declare = typer.Argument if isinstance(declared, parameters.Argument) else typer.Option
+        hint = Annotated[annotation, declare(*declared.names, **declared.settings)]  # type: ignore[valid-type]
+        command.__annotations__[name] = hint
+        signature.append(
+            inspect.Parameter(
+                name,
+                inspect.Parameter.KEYWORD_ONLY,
+                default=inspect.Parameter.empty if default is parameters.REQUIRED else default,
+                annotation=hint,
+            )
+        )
+    vars(command)["__signature__"] = inspect.Signature(signature)
+    return command
