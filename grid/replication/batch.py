@@ -8,7 +8,7 @@ This module does no I/O.
 - An ordinary event is due at once if no earlier entry is waiting to be committed. Otherwise it is
   due after `BATCH_DELAY_S`.
 - A patient event is one that no caller is waiting for. It is sent with the next ordinary event, or
-  after `PATIENCE_S`.
+  after `PATIENCE_S`. A steady stream of such events is sent only once in `PAUSE_S`.
 - All queued events are due at once when they reach `BATCH_BYTES`.
 
 When the leadership ends, all uncommitted events are marked as lost. The next leader may or may not
@@ -34,20 +34,23 @@ BATCH_DELAY_S: Final = 0.02
 long as an fsync plus a network round trip.
 """
 PATIENCE_S: Final = 0.1
-"""The maximum delay of a patient event, such as a task's result.
+"""The delay of a patient event, such as a task's result, after a quiet time.
 
 The delay has a cost: if the leader dies, the queued results from its own workers are lost. The
 benefit is that there are fewer entries. The other members therefore spend less time on messages and
 fsyncs, and more on their tasks.
+"""
+PAUSE_S: Final = 0.5
+"""After a proposal, patient events stay queued for this long, unless a caller starts to wait for
+them. Each proposal wakes several threads on every member, and so delays the calls of a busy job.
 """
 BATCH_BYTES: Final = 256 << 10
 """The maximum total size of the events that share one entry. An event that exceeds this size gets
 an entry of its own.
 """
 BATCH_EVENTS: Final = 64
-"""The maximum number of events in one entry. It is limited because a member applies a whole entry
-without yielding to its event loop. A full entry blocks the member's process for a few tenths of a
-millisecond.
+"""The maximum number of events in one entry. The catalogue of `grid://` derives the versions of
+files from this number, so all releases must agree on it.
 """
 EVENT_BYTES_MAX: Final = ENTRY_BYTES_MAX - 5
 """The size of the largest event. The header of the array around it takes up to 5 bytes."""
@@ -78,7 +81,7 @@ class Batch:
         self._due_s = math.inf
         self._urgent = False
         """True if a caller is waiting for one of the queued events."""
-        self._quick_until_s = -math.inf
+        self._quick_until_s = self._added_s = self._paused_until_s = -math.inf
 
     def add(self, events: Sequence[object], now_s: float, patient: bool = False) -> int:
         """Queue `events`, and return the sequence number of the last one.
@@ -93,17 +96,20 @@ class Batch:
         self._waiting += encoded
         self._waiting_bytes += size
         self.pending_bytes += size
+        self._added_s = now_s
         if self._waiting and patient and now_s >= self._quick_until_s:
             self._due_s = min(self._due_s, now_s + PATIENCE_S)
         else:
             self.hurry(now_s)
         return self.issued
 
-    def hurry(self, now_s: float) -> None:
-        """Treat all queued events as ordinary ones, because a caller has started to wait for
-        them.
+    def hurry(self, now_s: float, patient: bool = False) -> None:
+        """Treat all queued events as ordinary ones, because a caller has started to wait for them.
+
+        A `patient` caller only ends the pause, and lets the events wait for `PATIENCE_S`.
         """
-        if self._waiting:
+        self._paused_until_s = -math.inf
+        if self._waiting and not patient:
             self._urgent = True
             self._due_s = min(self._due_s, now_s + BATCH_DELAY_S)
 
@@ -125,7 +131,7 @@ class Batch:
         return (
             -math.inf
             if (self._urgent and not self._in_flight) or self._waiting_bytes >= BATCH_BYTES
-            else self._due_s
+            else max(self._due_s, self._paused_until_s)
         )
 
     def entries(self) -> list[tuple[bytes, int]]:
@@ -149,6 +155,7 @@ class Batch:
         for index, (payload, last) in enumerate(entries, first_index):
             self._in_flight.append((index, last, len(payload)))
         self._forget_waiting()
+        self._paused_until_s = self._added_s + PAUSE_S
         self.pending_bytes = sum(size for _, _, size in self._in_flight)
 
     def applied(self, index: int) -> None:

@@ -60,6 +60,10 @@ FUTILE_TAKEOVERS: Final = 3
 """This many takeovers in a row without progress suggest that the takeover itself, such as the
 replay, silences each new leader. Every further one doubles the election timeout until it suffices.
 """
+TURN_ENTRIES: Final = 64
+"""A replica lets other trio tasks run after applying this many entries. Each such turn delays a
+call that is under way, so one long delay is better than a short one for each of many calls.
+"""
 log = logging.getLogger(__name__)
 
 
@@ -345,11 +349,11 @@ class Replica:
     async def committed(self, sequence: int, patient: bool = False) -> None:
         """Wait until the event with the number `sequence` is committed and applied.
 
-        Unless `patient` is set, this shortens the event's batching delay. Raises NotLeadingError if
-        the leadership ends first. The next leader may or may not commit the event in that case.
+        This shortens the event's batching delay (see `Batch.hurry`). Raises NotLeadingError if the
+        leadership ends first. The next leader may or may not commit the event in that case.
         """
-        if not patient and self._batch.waits(sequence):
-            self._batch.hurry(self._clock())
+        if self._batch.waits(sequence):
+            self._batch.hurry(self._clock(), patient)
             self.loop.wake()
         while True:
             if self._batch.is_lost(sequence):
@@ -446,8 +450,8 @@ class Replica:
 
     async def _apply(self, entries: tuple[Entry, ...]) -> None:
         """Apply committed entries. Other tasks may run between entries, but never within one."""
-        for number, entry in enumerate(entries):
-            if number:
+        for number, entry in enumerate(entries, 1):
+            if number % TURN_ENTRIES == 0:
                 await trio.lowlevel.checkpoint()
             if entry.kind is Kind.DATA:
                 for event in events_of(entry):

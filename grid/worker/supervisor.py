@@ -274,6 +274,8 @@ class WorkerSupervisor:
         )
         if message.final:
             self._runner.slots.fill()
+        # The trace comes last, so that neither the caller nor the worker waits for it.
+        self._runner.tracer.reported(worker, bundle, message.lo, message)
 
     def _failed(self, worker: WorkerHandle, message: wire.Failed, data: bytes) -> None:
         """Pass a task's failure to the scheduler, or rerun the task if a leak may be the cause."""
@@ -283,6 +285,7 @@ class WorkerSupervisor:
             return
         message = self._runner.tracer.noted(worker, bundle, message)
         self._progress(worker, bundle, message.index + 1, message)
+        self._runner.tracer.reported(worker, bundle, message.index, message)
         if not worker.may_blame_leak(bundle, message.index, message):
             self._fail(worker, bundle.stage, message, data)
         # A retired worker is already being killed, but it ran this task before the signal arrived.
@@ -334,7 +337,6 @@ class WorkerSupervisor:
         """Record that the bundle's tasks before index `at` are reported, and how long they took."""
         stage = self._runner.store.stages[bundle.stage]
         stage.pace.record(at - bundle.at, max(0, report.elapsed_us) / 1e6)
-        self._runner.tracer.reported(worker, bundle, at, report)
         if stage.attempts:
             stage.forget_attempts(bundle.at, at)
         self._start_failures = 0

@@ -96,27 +96,19 @@ class WorkerTracer:
         )
 
     def reported(
-        self, worker: WorkerHandle, bundle: Bundle, end: int, report: wire.Done | wire.Failed
+        self, worker: WorkerHandle, bundle: Bundle, first: int, report: wire.Done | wire.Failed
     ) -> None:
-        """Record the tasks from `bundle.at` to `end`, which have succeeded or failed."""
+        """Record the tasks from `first` to `bundle.at`, which have succeeded or failed."""
         seen, lane, now_us = self._seen[worker], self.lane, self.lane.now_us()
-        elapsed_us, cpu_us, peak_bytes = numbers = (
-            report.elapsed_us,
-            report.cpu_us,
-            report.peak_bytes,
-        )
-        if min(numbers) < 0 or max(numbers) > NUMBER_MAX:
-            elapsed_us, cpu_us, peak_bytes = map(_limited, numbers)
-        peak_bytes = max(seen.peak_bytes, seen.last_bytes, peak_bytes)
+        elapsed_us, end = _limited(report.elapsed_us), bundle.at
+        peak_bytes = max(seen.peak_bytes, seen.last_bytes, _limited(report.peak_bytes))
         span = Span(trace.TASKS, seen.row % ROWS_MAX, now_us - elapsed_us, now_us, elapsed_us)
-        span.count, span.size, span.cpu_us = end - bundle.at, peak_bytes, cpu_us
+        span.count, span.size, span.cpu_us = end - first, peak_bytes, _limited(report.cpu_us)
         span.wait_us = _limited(int((time.monotonic() - bundle.arrived_s) * 1e6) - elapsed_us)
         span.function = lane.function(self._store.stages[bundle.stage].name)
-        span.stage, span.first = bundle.stage, bundle.at
+        span.stage, span.first = bundle.stage, first
         if isinstance(report, wire.Failed):
-            task = seen.ended.pop(bundle.at, None) or self._task(
-                seen, bundle, bundle.at, elapsed_us
-            )
+            task = seen.ended.pop(first, None) or self._task(seen, bundle, first, elapsed_us)
             task.state, task.error, task.peak_bytes = trace.RAISED, headline(report), peak_bytes
             lane.add_task(task)
             seen.current, span.failed = None, 1

@@ -537,7 +537,7 @@ class Dispatcher:
         self.tracer.changed(stage)
         if by != self.me:
             self.runner.drop(stage.index, lo, hi)
-        self.claims.settle(stage.index, lo, hi)
+        self.claims.settle(stage.index, lo, hi, by)
         known = self.runner.store.stages[stage.index]
         for segment in known.segments.overlapping(lo, hi):
             if stage.settled.covers(segment.first, segment.end):

@@ -8,7 +8,14 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from grid.replication.batch import BATCH_BYTES, BATCH_DELAY_S, BATCH_EVENTS, PATIENCE_S, Batch
+from grid.replication.batch import (
+    BATCH_BYTES,
+    BATCH_DELAY_S,
+    BATCH_EVENTS,
+    PATIENCE_S,
+    PAUSE_S,
+    Batch,
+)
 from grid.replication.raft.limits import ENTRY_BYTES_MAX
 from grid.replication.state import events
 from grid.replication.state.events import JobEvent, Output, Told
@@ -42,6 +49,19 @@ def test_events_that_nobody_waits_for_wait_for_company() -> None:
     batch.proposed(2, batch.entries())
     batch.add(told(1), 20.0, patient=True)
     assert batch.due_s() == 20.0 + PATIENCE_S
+
+
+def test_a_stream_of_patient_events_pauses_between_proposals_unless_somebody_waits() -> None:
+    batch = Batch()
+    batch.add(told(1), 10.0, patient=True)
+    batch.proposed(2, batch.entries())
+    batch.add(told(1), 10.125, patient=True)
+    assert batch.due_s() == 10.0 + PAUSE_S
+    batch.hurry(10.15, patient=True)
+    assert batch.due_s() == 10.125 + PATIENCE_S
+    batch.proposed(3, batch.entries())
+    batch.add(told(1), 10.25)
+    assert batch.due_s() == 10.25 + BATCH_DELAY_S
 
 
 def test_who_waits_for_a_fact_hurries_it() -> None:
