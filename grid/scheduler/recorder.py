@@ -103,6 +103,11 @@ COPY_BYTES_PER_S: Final = 100e6
 """The assumed speed of copying a result, which is that of a gigabit network. A pure task's result
 is not stored if the task took less than `COPY_S` plus the time to copy the result.
 """
+SAVED_S_MAX: Final = 0.1
+"""The time that was saved by not storing results is credited to the next ones, up to this amount.
+A quick task that had to wait for a core thus still counts as quick. Storing its result would make
+further tasks wait, until all results were stored.
+"""
 CHEAP_BYTES_MAX: Final = 2 << 20
 """A job stores this many bytes of such cheap results anyway, so that `--reuse` repeats none of the
 tasks of a typical job. That takes a few milliseconds.
@@ -304,6 +309,7 @@ class EventRecorder(Recorder):
         self._storing = trio.Lock()
         self.exposure = Exposure(self._append)
         self._lone_bytes = self._cheap_bytes = 0
+        self._saved_s = 0.0
         self._sequence = 0
         self.appended = 0
         """The number of events that this leader has recorded."""
@@ -437,10 +443,12 @@ class EventRecorder(Recorder):
         def event(where: Where) -> RangeDone:
             return RangeDone(index, lo, hi, first, where, peer, elapsed_us, blobs=blobs)
 
-        is_cheap = stage.options.pure and made_s < COPY_S + size / COPY_BYTES_PER_S
+        saved_s = self._saved_s + COPY_S + size / COPY_BYTES_PER_S - made_s
+        is_cheap = stage.options.pure and saved_s > 0
         if is_cheap and self._cheap_bytes + size <= CHEAP_BYTES_MAX:
             self._cheap_bytes, is_cheap = self._cheap_bytes + size, False
         if is_cheap:
+            self._saved_s = min(saved_s, SAVED_S_MAX)
             self._append(event(None))
         elif stored is not None:
             self._store.pin(self.owner, stored.blob)  # type: ignore[arg-type]

@@ -26,6 +26,7 @@ from grid.scheduler.recorder import (
     INLINE_JOB_BYTES,
     INLINE_RANGE_BYTES,
     PACK_BYTES,
+    SAVED_S_MAX,
     EventRecorder,
 )
 from grid.storage import payload as payloads
@@ -231,6 +232,17 @@ async def test_small_results_quicker_made_than_kept_are_not_kept(
     assert await world.stored(world.replica.events[0].result) == bytes(CHEAP_BYTES_MAX)
     assert world.replica.events[1].result is None
     assert await world.stored(world.replica.events[2].result) == data
+
+
+async def test_one_delayed_task_among_quick_ones_is_not_kept_but_a_slow_one_is(
+    world: World, nursery: trio.Nursery
+) -> None:
+    data = bytes(CHEAP_BYTES_MAX + 1)
+    for number, elapsed_s in enumerate([*[0] * 20, SAVED_S_MAX, 2 * SAVED_S_MAX]):
+        world.done(number, data, elapsed_us=int(elapsed_s * 1e6))
+    nursery.start_soon(world.recorder.run)
+    await settled(world, 22)
+    assert [event.result is None for event in world.replica.events] == [True] * 21 + [False]
 
 
 async def test_impure_results_are_kept_however_cheap(world: World, nursery: trio.Nursery) -> None:
