@@ -20,7 +20,6 @@ import contextvars
 import threading
 import types
 import weakref
-from collections import OrderedDict
 from collections.abc import Callable, Iterable, Iterator
 from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
 
@@ -286,7 +285,7 @@ class Options:
         """Do the same as `submit`, but with a `future` that the caller has created."""
         known = session.open_functions
         if known is None:
-            with _making:
+            with session.stages.lock:
                 known = session.open_functions = session.open_functions or OpenFunctions()
         known.submit(session, future, function, self._tagged(), args, kwargs)
 
@@ -342,10 +341,12 @@ class _Entry:
     Where possible, it keeps neither the function nor the function's captured values alive.
     """
 
-    __slots__ = ("captures", "function", "stage", "states")
+    __slots__ = ("captures", "function", "stage", "states", "used")
 
     def __init__(self, stage: SubmitStage, function: Callable[..., Any]) -> None:
         self.stage = stage
+        self.used = -1
+        """The number of the latest call that was added to the stage."""
         self.captures: Captures | None = Captures(function)
         self.states = process_state.capture()
         # Python creates a new bound method at each access, so we track the method's object.
@@ -369,16 +370,15 @@ class _Entry:
         since this stage was opened. A change to the process counts too, if a task could observe it.
         """
         captures, stage = self.captures, self.stage
-        if captures is None or stage.over or stage.total is not None or stage.classes_changed():
+        # A stage keeps its first pickle of each class among the arguments, which may be outdated.
+        if captures is None or stage.over or stage.total is not None or stage.classes.changed():
             return True
         # Here `closed` describes the function, not the stage. Given only scalar arguments, a closed
         # function uses nothing but those arguments and its captured values. Less of the process's
         # state then has to be checked.
         closed = captures.closed and not kwargs
-        if closed:
-            for value in args:
-                if type(value) not in SCALARS:
-                    closed = False
+        for value in args:
+            closed = closed and type(value) in SCALARS
         return captures.changed(function) or process_state.changed(self.states, closed)
 
 
@@ -388,9 +388,9 @@ class OpenFunctions:
     def __init__(self) -> None:
         # The lock is reentrant, because pickling a function runs user code that may make calls.
         self._lock = threading.RLock()
-        self._entries: OrderedDict[Any, _Entry] = OrderedDict()
+        self._entries: dict[Any, _Entry] = {}
+        """The open stages. They are looked up without the lock, which guards only changes."""
         self._kinds: dict[Any, int] = {}
-        self._last: tuple[int, wire.Options, tuple[int, int, int], _Entry] | None = None
 
     def submit(
         self,
@@ -400,86 +400,59 @@ class OpenFunctions:
         options: wire.Options,
         args: tuple[Any, ...],
         kwargs: dict[str, Any],
-    ) -> None:
-        """Add the call to the open stage of its function, or to a new stage."""
-        # The fast path is for a call with the same function and options as the previous call.
-        last = self._last
-        if (
-            last is not None
-            and last[0] == id(function)
-            and last[1] is options
-            and last[2] == session.task
-        ):
-            entry = last[3]
-            if not entry.stale(function, args, kwargs) and entry.stage.submit(future, args, kwargs):
-                return
-        if not callable(function):
-            raise TypeError(
-                f"submit needs a callable as its first argument, not {type(function).__name__}"
-            )
-        while True:
-            with self._lock:
-                found = self._entry(session, function, options, args, kwargs)
-                if found is None:
-                    function, args, name = _apply, (function, *args), function_name(function)
-                    found = self._entry(session, function, options, args, kwargs, name)
-                    assert found is not None
-                elif function is not _apply and not isinstance(function, types.MethodType):
-                    self._last = (id(function), options, session.task, found)
-            # This fails if another thread has just closed the stage, and then we try again.
-            if found.stage.submit(future, args, kwargs):
-                return
-
-    def _entry(
-        self,
-        session: Session,
-        function: Callable[..., Any],
-        options: wire.Options,
-        args: tuple[Any, ...],
-        kwargs: dict[str, Any],
         name: str = "",
-    ) -> _Entry | None:
-        """Return the entry of an open stage for `function`, and open a stage if necessary.
+    ) -> None:
+        """Add the call to the open stage of its function, or to a new stage.
 
-        Return None if the function should be passed to `_apply` instead.
+        If `function` is `_apply`, `name` is the name of the function that it calls.
         """
-        key = (_identity(function), options, session.task, name)
-        entry = self._entries.get(key)
-        if entry is not None and not entry.stale(function, args, kwargs):
-            self._entries.move_to_end(key)
-            return entry
-        if entry is not None:
-            del self._entries[key]
-            entry.stage.close()
+        # Python creates a new object at each access to a bound method.
+        identity = (
+            (id(function.__self__), id(function.__func__))
+            if type(function) is types.MethodType
+            else id(function)
+        )
+        key, entries = (identity, options, session.task, name), self._entries
+        # Another thread may replace or close the stage at any time, and then we try again.
+        while True:
+            entry = entries.get(key)
+            if entry is None or entry.stale(function, args, kwargs):
+                if not callable(function):
+                    raise TypeError(
+                        "submit needs a callable as its first argument, "
+                        f"not {type(function).__name__}"
+                    )
+                with self._lock:
+                    if entries.get(key) is not entry:
+                        continue
+                    if entry is not None:
+                        entries.pop(key).stage.close()
+                    if self._is_fresh(session, function, entry):
+                        break
+                    given, shown = (*args, *kwargs.values()), name or function_name(function)
+                    entry = _Entry(SubmitStage(session, function, given, shown, options), function)
+                    if len(entries) >= OPEN_STAGES_MAX:
+                        oldest, _ = min(entries.items(), key=lambda each: each[1].used)
+                        entries.pop(oldest).stage.close()
+                    entries[key] = entry
+            if entry.stage.submit(future, args, kwargs):
+                entry.used = future.call
+                return
+        name = function_name(function)
+        self.submit(session, future, _apply, options, (function, *args), kwargs, name)
+
+    def _is_fresh(self, session: Session, function: Callable[..., Any], old: _Entry | None) -> bool:
+        """Count a function that needs a new stage. Return True if it should go to `_apply`."""
         # Passing the function to `_apply` doesn't help if the process's state has changed, because
         # `_apply` would then need a new stage too. A stage that is opened for that reason therefore
         # doesn't count towards `FRESH_CALLABLES_MAX`.
-        state_changed = entry is not None and process_state.changed(entry.states)
-        if function is not _apply and not state_changed:
-            kind = (_kind(function), session.task)
-            count = self._kinds[kind] = self._kinds.get(kind, 0) + 1
-            if len(self._kinds) > 16 * OPEN_STAGES_MAX:
-                self._kinds.clear()
-            if count > FRESH_CALLABLES_MAX:
-                return None
-        stage = SubmitStage(
-            session, function, (*args, *kwargs.values()), name or function_name(function), options
-        )
-        entry = self._entries[key] = _Entry(stage, function)
-        if len(self._entries) > OPEN_STAGES_MAX:
-            self._entries.popitem(last=False)[1].stage.close()
-        return entry
-
-
-def _identity(function: Callable[..., Any]) -> Any:
-    """Return a key that identifies a callable.
-
-    Python creates a new object at each access to a bound method. All those objects get the same
-    key.
-    """
-    if isinstance(function, types.MethodType):
-        return id(function.__self__), id(function.__func__)
-    return id(function)
+        if function is _apply or (old is not None and process_state.changed(old.states)):
+            return False
+        kind = (_kind(function), session.task)
+        count = self._kinds[kind] = self._kinds.get(kind, 0) + 1
+        if len(self._kinds) > 16 * OPEN_STAGES_MAX:
+            self._kinds.clear()
+        return count > FRESH_CALLABLES_MAX
 
 
 def _kind(function: Callable[..., Any]) -> Any:
@@ -490,6 +463,3 @@ def _kind(function: Callable[..., Any]) -> Any:
         return function.__func__
     inner = getattr(function, "func", None)
     return type(function), getattr(inner, "__code__", None)
-
-
-_making = threading.Lock()

@@ -280,7 +280,6 @@ class Loop:
 
         session.until_quiet(finish_some)
         session.open_functions = None
-        session.stages.forget_read()
         task_output.show_all()
         for stream in (sys.stdout, sys.stderr, sys.__stdout__, sys.__stderr__):
             # The script may have replaced or closed the stream.

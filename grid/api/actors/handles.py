@@ -125,7 +125,15 @@ def create(
     blobs = (*defined.blobs, *parcel.blobs)
     reply = session.requests.ask(
         lambda number: wire.ActorCreate(
-            number, caller, position, defined.number, options, stateless, digest, arguments, blobs
+            number,
+            caller,
+            position,
+            defined.lease.number,
+            options,
+            stateless,
+            digest,
+            arguments,
+            blobs,
         )
     )
     return Actor(bytes.fromhex(reply.text), name, methods)

@@ -5,15 +5,9 @@ from __future__ import annotations
 import dis
 import functools
 import types
-from collections.abc import Iterable
 from typing import Any
 
-from grid.api.pickling.definitions import nested
-
-
-def mentioned(codes: Iterable[types.CodeType]) -> set[str]:
-    """Return the globals, attributes and modules that the code and its nested code name."""
-    return {name for code in codes for part in nested(code) for name in part.co_names}
+from grid.api.pickling.definitions import mentioned as mentioned
 
 
 @functools.lru_cache(1024)

@@ -22,7 +22,7 @@ import sys
 import types
 from collections.abc import Iterator
 from itertools import repeat
-from operator import is_
+from operator import attrgetter, is_
 from typing import Any
 
 from cloudpickle import cloudpickle
@@ -59,6 +59,8 @@ _WRAPPERS = (
     types.GetSetDescriptorType,
     FIELD,
 )
+_parts = attrgetter("__code__", "__defaults__", "__kwdefaults__")
+"""Returns the attributes of a function that can be reassigned and that affect its calls."""
 _MISSING = object()
 _NOTHING = repeat(_MISSING)
 
@@ -247,11 +249,6 @@ def _same_bytes(now: bytes | memoryview, before: bytes) -> bool:
         now[at : at + CHUNK_BYTES].tobytes() == before[at : at + CHUNK_BYTES]
         for at in range(0, len(before), CHUNK_BYTES)
     )
-
-
-def _parts(function: types.FunctionType) -> tuple[Any, Any, Any]:
-    """Return the attributes of a function that can be reassigned and that affect its calls."""
-    return function.__code__, function.__defaults__, function.__kwdefaults__
 
 
 def _replaced(function: types.FunctionType, parts: tuple[Any, Any, Any]) -> bool:

@@ -36,11 +36,10 @@ class Flusher:
 
     def start(self) -> None:
         """Start the thread, unless that has been done already."""
-        if not self._started:
-            with self._lock:
-                if not self._started:
-                    self._started = True
-                    self._start_thread("grid-flusher", self._run)
+        with self._lock:
+            if not self._started:
+                self._started = True
+                self._start_thread("grid-flusher", self._run)
 
     def soon(self, stage: Stage) -> None:
         """Flush `stage` in about `FLUSH_S`. This is safe in a finalizer once the thread runs."""

@@ -93,14 +93,6 @@ class OpenStages:
         self.ended = 0
         """The number of result and failure messages so far. Each covers at least one task."""
 
-    def add(self, stage: Stage) -> int:
-        """Add a new stage, and return its number."""
-        with self.lock:
-            number = self.count
-            self.count += 1
-            self.by_number[number] = stage
-            return number
-
     def all(self) -> list[Stage]:
         """Return the unfinished stages."""
         with self.lock:
@@ -129,11 +121,6 @@ class OpenStages:
         """Drop a stage that `remember` may have kept, because the caller has begun to read it."""
         with self.lock:
             self._unread.pop(stage, None)
-
-    def forget_read(self) -> None:
-        """Drop each stage that `remember` kept, if the caller has begun to read its results."""
-        with self.lock:
-            self._unread = {stage: None for stage in self._unread if not stage.reading}
 
     def finish_some(self) -> bool:
         """Finish all open stages and those kept by `remember`. Return whether there were any."""

@@ -66,7 +66,7 @@ class _Snapshot:
         ]
         known = before if before is not None and before.same_definitions(self) else None
         self._used: set[str] = (
-            _names_in(code for value in self.definitions.values() for code in _codes(value, 0))
+            mentioned(code for value in self.definitions.values() for code in _codes(value, 0))
             if known is None
             else known._used
         )
@@ -275,11 +275,10 @@ def _codes(value: Any, depth: int) -> Iterator[types.CodeType]:
                 yield from _codes(part, depth + 1)
 
 
-def _names_in(codes: Iterable[types.CodeType]) -> set[str]:
-    """Return the names of all globals and attributes that the code mentions.
+def mentioned(codes: Iterable[types.CodeType]) -> set[str]:
+    """Return the globals, attributes and modules that the code and its nested code name.
 
-    Only the globals are of interest. But telling them apart from the attributes would make this
-    function a thousand times slower.
+    Telling the globals apart from the attributes would make this a thousand times slower.
     """
     return {name for code in codes for part in nested(code) for name in part.co_names}
 
@@ -301,7 +300,7 @@ def _users_of(missing: Iterable[str], definitions: Mapping[str, Any]) -> set[str
     """
     found = set(missing)
     if found:
-        used = {name: _names_in(_codes(value, 0)) for name, value in definitions.items()}
+        used = {name: mentioned(_codes(value, 0)) for name, value in definitions.items()}
         while more := {
             name
             for name, names in used.items()

@@ -68,11 +68,6 @@ class Defined(NamedTuple):
     described: Any = None
     """The function's `grid.api.reuse.keys.Described`, if the peer logs keys for later jobs."""
 
-    @property
-    def number(self) -> int:
-        """The number by which messages refer to the function."""
-        return self.lease.number
-
 
 class Functions:
     """The functions that one session has sent."""
@@ -110,9 +105,7 @@ class Functions:
         pickled = data
         refs: tuple[str, ...] = ()
         name = function_name(function)
-        # Hashing a large function would cost more than asking for its features again.
-        is_known = len(data) <= inline_bytes_max and data in self._sent
-        for feature in () if is_known else process_state.features(states):
+        for feature in process_state.features(states):
             self._requests.need(feature)
         if len(data) > CAPTURED_BYTES_WARN:
             warn(

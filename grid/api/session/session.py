@@ -310,12 +310,11 @@ class Session:
         `wire.Stage.key`. Raises GridError if the session has failed.
         """
         with self.stages.lock:
-            if self.error is not None:
-                raise self.error
-            number = self.stages.add(stage)
+            stage.number = number = self.stages.count
+            self.enlist(stage)
+            self.stages.count += 1
             place = (self.caller.call, self.caller.stages) if self.worker else None
             self.caller.stages += 1
-        self.nested = self.worker
         parent = self.begin_call()[:2]
         self.channel.defer(
             wire.Stage(number, fn, name, ordered, options, *parent, kind, place, key)
@@ -323,7 +322,7 @@ class Session:
         return number
 
     def enlist(self, calls: Stage) -> None:
-        """Treat the calls to actors like an open stage. Raises GridError if the session failed."""
+        """Add a stage, or the calls to actors, to the table. Raises GridError after a failure."""
         with self.stages.lock:
             if self.error is not None:
                 raise self.error

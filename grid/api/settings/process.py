@@ -64,8 +64,8 @@ Snapshot = tuple[Values, Overridden]
 """A process's settings without the effects of its set-ups, as `Effects.without` returns them."""
 
 
-class _Reading:
-    """The settings as one thread last read them.
+class _Reading(threading.local):
+    """The settings as the current thread last read them.
 
     Each thread has its own reading, because some settings live in context variables.
     """
@@ -135,7 +135,7 @@ class Process:
         """
         self._base: dict[str, Any] = {}
         """The baseline: the value of each setting in a fresh process of the job."""
-        self._local = threading.local()
+        self._seen = _Reading()
         self._target: dict[str, Any] = {}
         """The value that each setting must have at the start of a worker's next task."""
         self._effects = Effects()
@@ -263,15 +263,13 @@ class Process:
 
     def changed(self, state: bytes | None) -> bool:
         """Return True if the settings no longer match `state`, an earlier result of `capture`."""
-        seen: _Reading | None = getattr(self._local, "seen", None)
+        seen = self._seen
         if (
-            seen is None
-            or seen.state is _UNKNOWN
+            seen.state is _UNKNOWN
             or not seen.is_current(self._version)
             or (self._assigned and self._assigns(seen))
+            or (self._switches and SWITCHES.read() != seen.values["switches"])
         ):
-            return self._state() != state
-        if self._switches and SWITCHES.read() != seen.values["switches"]:
             return self._state() != state
         return seen.state != state
 
@@ -343,19 +341,14 @@ class Process:
 
     def _refresh(self) -> _Reading:
         """Return this thread's reading, after updating any settings that may have changed."""
-        try:
-            seen: _Reading = self._local.seen
-        except AttributeError:
-            seen = self._local.seen = _Reading()
-        if not seen.is_current(self._version):
-            self._read(seen)
-        return seen
+        if not self._seen.is_current(self._version):
+            self._read(self._seen)
+        return self._seen
 
     def _sample(self) -> None:
         """Read the sampled settings, and mark the changed ones for the next `_refresh`."""
-        seen: _Reading | None = getattr(self._local, "seen", None)
         for name in self._sampled:
-            if seen is not None and self._table[name].read() != seen.values.get(name):
+            if self._table[name].read() != self._seen.values.get(name):
                 self._changed(name)
 
     def _read(self, seen: _Reading) -> None:

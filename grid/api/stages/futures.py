@@ -22,7 +22,7 @@ from typing import Any
 
 from grid.api.channel.condition import Condition
 from grid.api.errors import TaskError
-from grid.api.pickling import placeholders
+from grid.api.pickling import exceptions, placeholders
 from grid.api.session import task_output
 from grid.api.stages.outcomes import CANCELLED, Outcome
 
@@ -77,12 +77,6 @@ class OrderedFuture(concurrent.futures.Future[Any]):
         self._exception = None
         self._waiters = []
         self._done_callbacks: list[Any] = []
-
-    def __eq__(self, other: object) -> bool:
-        return self is other
-
-    def __hash__(self) -> int:
-        raise NotImplementedError
 
     def __repr__(self) -> str:
         self.load()
@@ -182,8 +176,15 @@ class OrderedFuture(concurrent.futures.Future[Any]):
 
     def result(self, timeout: float | None = None) -> Any:
         """Wait for the call and return its result, like `concurrent.futures.Future.result`."""
-        self.exception(timeout)
-        return super().result()
+        error = self.exception(timeout)
+        if error is None:
+            return self._result
+        try:
+            exceptions.throw(exceptions.adopt(error))
+        finally:
+            # The error's traceback refers to this frame. Delete these variables, because they would
+            # otherwise form a reference cycle.
+            del self, error
 
     def exception(self, timeout: float | None = None) -> BaseException | None:
         """Wait for the call and return its exception, like `concurrent.futures.Future.exception`.

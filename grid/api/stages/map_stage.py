@@ -245,7 +245,7 @@ class MapStage(Stage):
     def _send_page(self, final: bool = False, cut: bool = True) -> None:
         """Send a page, unless it is a whole map whose results a preview can supply."""
         session, previews = self.session, self.session.stages.previews
-        if self._flushed or session.worker or not session.setup.replay:
+        if self.flushed or session.worker or not session.setup.replay:
             super()._send_page(final, cut)
             return
         preview = previews.get(self.name) or previews.setdefault(self.name, Preview())
@@ -351,8 +351,7 @@ class MapStage(Stage):
             self._send_page(final=True)
         with self.changed:
             self._check_over()
-            if self.over:
-                self.changed.notify_all()
+            self.changed.notify_all()
 
     # ---- reading ----
 
@@ -389,8 +388,7 @@ class MapStage(Stage):
         """Yield one iterable for each batch of results. `Results` chains them together."""
         with self.changed:
             self.reading = True
-        if self.over:
-            self.session.stages.forget(self)
+        self.session.stages.forget(self)
         try:
             while True:
                 arrived = self._take(deadline)

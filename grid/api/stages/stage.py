@@ -87,7 +87,7 @@ class Stage(open_stages.Stage):
         self.session = session
         self.name = name
         self.sent = 0
-        """The number of tasks that were added, including buffered ones. `_flushed` counts the tasks
+        """The number of tasks that were added, including buffered ones. `flushed` counts the tasks
         that have really been sent.
         """
         self.total: int | None = None
@@ -97,10 +97,10 @@ class Stage(open_stages.Stage):
         self.over = False
         """True once the stage has finished, failed or been cancelled."""
         self._kind = kind
-        self._table = ClassTable(script)
+        self.classes = ClassTable(script)
         self._lock = RLock()
         self.changed = Condition()
-        self._writer = serialize.SegmentWriter(kind, self._table)
+        self._writer = serialize.SegmentWriter(kind, self.classes)
         self._segments: list[tuple[list[wire.Buffer], int, int, tuple[str, ...]]] = []
         self._segment_bytes = 0
         self._reads: list[wire.Read] = []
@@ -114,13 +114,11 @@ class Stage(open_stages.Stage):
             from grid.api.stages.input_reads import InputReads
 
             self._inputs = InputReads(session)
-        self._flushed = 0
+        self.flushed = 0
         self._flushed_at = 0.0
         self._settled = 0
         self._credit = 0
-        # Credit has its own lock. If it used `_lock`, reading each result would delay any thread
-        # that is submitting calls.
-        self._credit_lock = RLock()
+        """The result bytes that were read but not reported yet. `changed` guards this count."""
         self._cuts: deque[int] = deque()
         """In a replay, the number of tasks that each upcoming segment must have to match the
         earlier run. It is empty if no earlier run was recorded.
@@ -140,14 +138,14 @@ class Stage(open_stages.Stage):
         if writer.count:
             parts, length = writer.finish()
             if writer.reads and len(self._reads) < PAGE_READS_MAX:
-                first = self._flushed + sum(count for _, _, count, _ in self._segments)
+                first = self.flushed + sum(count for _, _, count, _ in self._segments)
                 self._reads += [
                     (first + read[0], *read[1:])
                     for read in writer.reads[: PAGE_READS_MAX - len(self._reads)]
                 ]
             self._segments.append((parts, length, writer.count, writer.refs))
             self._segment_bytes += length
-            self._writer = serialize.SegmentWriter(self._kind, self._table)
+            self._writer = serialize.SegmentWriter(self._kind, self.classes)
             cuts, count = self._cuts, writer.count
             while cuts and count >= cuts[0]:
                 count -= cuts.popleft()
@@ -173,16 +171,15 @@ class Stage(open_stages.Stage):
             zip(*segments, strict=True) if segments else ((), (), (), ())
         )
         parts = [*chain.from_iterable(buffers)]
-        refs: tuple[tuple[str, ...], ...] = ()
-        if self._function_refs or any(named):
-            refs = tuple((*self._function_refs, *each) for each in named)
+        common = self._function_refs
+        refs = tuple((*common, *each) for each in named) if common or any(named) else ()
         reads = (*self._reads, *self._input_reads[:PAGE_INPUT_READS_MAX])
         self._reads, self._input_reads = [], []
-        first = self._flushed
+        first = self.flushed
         if self._pairing:
             verdict = self._pairing.verdict(first, zip(buffers, counts, strict=True))
             self.session.send(wire.Reusable(self.number), verdict)
-        self._flushed += sum(counts)
+        self.flushed += sum(counts)
         self._flushed_at = time.monotonic()
         if size > wire.INLINE_BYTES_MAX:
             path = self.session.shared_memory.write(parts, size)
@@ -204,7 +201,7 @@ class Stage(open_stages.Stage):
                 *parts,
             )
         if final:
-            self.total = self._flushed
+            self.total = self.flushed
 
     def flush(self) -> None:
         """Send the buffered calls, unless the peer has asked for a pause."""
@@ -225,7 +222,7 @@ class Stage(open_stages.Stage):
 
     def _give_credit(self, size: int) -> None:
         """Count `size` bytes of results as read, and report them once they reach `CREDIT_BYTES`."""
-        with self._credit_lock:
+        with self.changed:
             self._credit += size
             if self._credit < CREDIT_BYTES or self.session.error is not None:
                 return

@@ -32,7 +32,7 @@ from grid.api.analysis.captures import Captures
 from grid.api.channel.flusher import FLUSH_S
 from grid.api.errors import GridError
 from grid.api.folders import folder
-from grid.api.pickling import exceptions, placeholders, serialize
+from grid.api.pickling import placeholders, serialize
 from grid.api.pickling.values import Pickled, pickle_call
 from grid.api.session import task_output
 from grid.api.session.session import Session
@@ -80,7 +80,7 @@ class SubmitStage(Stage):
             options,
             segment_format.CALL,
         )
-        self._table.watch(Captures)
+        self.classes.watch(Captures)
         self._first_at = 0.0
         session.flusher.start()
 
@@ -89,17 +89,6 @@ class SubmitStage(Stage):
         """True if all calls so far are done."""
         return not self._futures
 
-    def has_unsent(self) -> bool:
-        """Return whether any call is still buffered, other than a dependent call."""
-        return self.sent > self._flushed
-
-    def classes_changed(self) -> bool:
-        """Return whether the script has modified a class since this stage pickled it with a call's
-        arguments. The stage keeps the first pickle of each class. After a modification, further
-        calls therefore need a new stage.
-        """
-        return self._table.changed()
-
     def submit(self, future: GridFuture, args: tuple[Any, ...], kwargs: dict[str, Any]) -> bool:
         """Copy the arguments, and send or buffer the call that belongs to `future`.
 
@@ -107,7 +96,7 @@ class SubmitStage(Stage):
         """
         if self.session.callers is not None:
             self.session.callers.note(self.number)
-        item = pickle_call(args, kwargs, self._table)
+        item = pickle_call(args, kwargs, self.classes)
         large = False
         if type(item) is not bytes:
             assert isinstance(item, Pickled)
@@ -179,7 +168,7 @@ class SubmitStage(Stage):
             self._send_page()
             future.index = index = self.sent
             future.stage, future.call = self, next(folder.calls)
-            self.sent = self._flushed = self._reserved_until = index + 1
+            self.sent = self.flushed = self._reserved_until = index + 1
             self._futures[index] = future
             # In a replay, the peer numbers a stage when its first page arrives.
             if not index:
@@ -191,8 +180,8 @@ class SubmitStage(Stage):
     def _announce(self) -> None:
         """Tell the peer of the reserved calls, with an empty page that skips them."""
         if self._announced < self._reserved_until and self.total is None and not self.over:
-            self._announced = self._flushed
-            self.session.send(wire.Page(self.number, self._flushed, (), ()))
+            self._announced = self.flushed
+            self.session.send(wire.Page(self.number, self.flushed, (), ()))
 
     def release(self, index: int, item: Pickled) -> None:
         """Take the arguments of a reserved call. The next `flush` sends them."""
@@ -225,11 +214,11 @@ class SubmitStage(Stage):
             if index != first + writer.count or index not in self._futures or item.refs:
                 break
             writer.add_pickled(heapq.heappop(released)[1])
-        self._flushed = first
+        self.flushed = first
         try:
             self._send_page()
         finally:
-            self._flushed = self.sent
+            self.flushed = self.sent
 
     # ---- what arrives ----
 
@@ -378,25 +367,13 @@ class GridFuture(OrderedFuture):
         assert self.stage is not None
         return hash((self.stage.number, self.index))
 
-    def result(self, timeout: float | None = None) -> Any:
-        """Wait for the call and return its result, like `concurrent.futures.Future.result`."""
-        error = self.exception(timeout)
-        if error is None:
-            return self._result
-        try:
-            exceptions.throw(exceptions.adopt(error))
-        finally:
-            # The error's traceback refers to this frame. Delete these variables, because they would
-            # otherwise form a reference cycle.
-            del self, error
-
     def exception(self, timeout: float | None = None) -> BaseException | None:
         """Send the call if it is buffered, wait for it, and return its exception or None."""
         if self.settled < 0:
             if self._session.dependents is not None:
                 # The call may depend on buffered calls of any stage.
                 flush_all(self._session)
-            elif self.stage is not None and self.stage.has_unsent():
+            elif self.stage is not None and self.stage.sent > self.stage.flushed:
                 # If sending fails, the session sets the error on this future too.
                 with contextlib.suppress(GridError):
                     self.stage.flush()
