@@ -398,6 +398,13 @@ def test_submit_same_function_is_one_stage(peer: FakePeer) -> None:
     assert len(peer.of(wire.Define)) == 1
 
 
+def test_least_recently_used_stage_is_closed(peer: FakePeer, monkeypatch) -> None:
+    monkeypatch.setattr("grid.api.calls.OPEN_STAGES_MAX", 2)
+    futures = [grid.submit(function, 2) for function in (abs, square, abs, hex, abs, square)]
+    assert [future.result(PATIENCE_S) for future in futures] == [2, 4, 2, "0x2", 2, 4]
+    assert [stage.name for stage in peer.of(wire.Stage)] == ["abs", "square", "hex", "square"]
+
+
 def test_submit_fresh_callables_share_a_stage(peer: FakePeer) -> None:
     futures = [grid.submit(lambda x=x: x * 2) for x in range(100)]  # type: ignore[misc]
     assert [future.result(PATIENCE_S) for future in futures] == [x * 2 for x in range(100)]
