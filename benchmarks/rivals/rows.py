@@ -120,10 +120,16 @@ FLAT = 1.2
 by at most this factor.
 """
 EFFICIENCY = (Metric("map", "map", "high", 3), Metric("submit", "submit", "high", 3))
-AS_QUICK_AS_THE_POOL = tuple(
-    Bar(f"seconds: {engine} / pool", "<=", 1.5, ratio(engine, "s", "pool"))
-    for engine in ("grid", "grid-3", "embedded")
-)
+
+
+def as_quick_as_the_pool(limit: float) -> tuple[Bar, ...]:
+    """Return the targets for a row's seconds. `limit` applies to `grid submit` with two workers."""
+    return tuple(
+        Bar(f"seconds: {engine} / pool", "<=", most, ratio(engine, "s", "pool"))
+        for engine, most in (("grid", limit), ("grid-3", 1.5), ("embedded", 1.5))
+    )
+
+
 QUICKER_THAN_RAY_AND_DASK = tuple(
     Bar(f"seconds: grid / {rival}", "<=", 1.0, ratio("grid", "s", rival))
     for rival in ("ray", "dask")
@@ -135,7 +141,7 @@ ROWS = (
         {"count": 1000, "budget_s": 3.0}, {"count": 50, "budget_s": 0.3},
         (Metric("p50_ms", "p50 ms", "low", 3), Metric("p99_ms", "p99 ms", "low", 3)),
         (
-            Bar("p50: grid / pool", "<=", 1.5, ratio("grid", "p50_ms", "pool")),
+            Bar("p50: grid / pool", "<=", 1.3, ratio("grid", "p50_ms", "pool")),
             Bar("p50: grid / ray", "<=", 0.25, ratio("grid", "p50_ms", "ray")),
             Bar("grid: p99 / p50", "<=", 4.0, ratio("grid", "p99_ms", "grid", "p50_ms")),
         ), "calls",
@@ -152,17 +158,17 @@ ROWS = (
     Row(
         "executor", "50,000 trivial tasks through Executor.submit", "executor_submits",
         {"count": 50_000, "max_workers": None}, {"count": 500, "max_workers": None},
-        (Metric("s", "seconds", "low", 2), Metric("per_s", "tasks/s", "high", 0)), AS_QUICK_AS_THE_POOL, "calls",
+        (Metric("s", "seconds", "low", 2), Metric("per_s", "tasks/s", "high", 0)), as_quick_as_the_pool(1.5), "calls",
     ),
     Row(
         "max_workers", "30,000 trivial tasks through Executor(max_workers=4)", "executor_submits",
         {"count": 30_000, "max_workers": 4}, {"count": 300, "max_workers": 4},
-        (Metric("s", "seconds", "low", 2), Metric("per_s", "tasks/s", "high", 0)), AS_QUICK_AS_THE_POOL, "calls",
+        (Metric("s", "seconds", "low", 2), Metric("per_s", "tasks/s", "high", 0)), as_quick_as_the_pool(1.2), "calls",
     ),
     Row(
         "small_maps", "5,000 maps of four items, one after the other", "small_maps",
         {"count": 5000, "items": 4}, {"count": 50, "items": 4},
-        (Metric("s", "seconds", "low", 2),), AS_QUICK_AS_THE_POOL, "calls",
+        (Metric("s", "seconds", "low", 2),), as_quick_as_the_pool(1.2), "calls",
     ),
     Row(
         "chain", "a chain of 1,000 dependent calls", "chain", {"count": 1000}, {"count": 20},
@@ -186,13 +192,13 @@ ROWS = (
         "map", "map over 1,000,000 small integers", "map_integers",
         {"count": 1_000_000}, {"count": 20_000},
         (Metric("per_s", "items/s", "high", 0), Metric("best", "best way", "")),
-        (Bar("grid / best of all", ">=", 1.0, against_best("grid", "per_s", "high")),), "calls",
+        (Bar("grid / best of all", ">=", 1.5, against_best("grid", "per_s", "high")),), "calls",
         notes=("rivals: the best of several chunk sizes chosen by hand; ours: no chunk size given",),
     ),
     Row(
         "eff_1ms", "efficiency, tasks of 1 ms", "efficiency",
         {"task_s": 0.001, "total_s": 4.0}, {"task_s": 0.001, "total_s": 0.2}, EFFICIENCY,
-        (Bar("grid, map", ">=", 0.96, of("grid", "map")), Bar("grid, submit", ">=", 0.90, of("grid", "submit"))), "calls",
+        (Bar("grid, map", ">=", 0.97, of("grid", "map")), Bar("grid, submit", ">=", 0.97, of("grid", "submit"))), "calls",
         notes=("bare: forked processes that each spin through their half, no engine at all",),
     ),
     Row(
@@ -208,7 +214,7 @@ ROWS = (
             Metric("checksum_alone_mb_s", "the sum alone, MB/s", "", 0),
         ),
         (
-            Bar("first: grid / ray", ">=", 1.0, ratio("grid", "first_mb_s", "ray")),
+            Bar("first: grid / best of all", ">=", 1.0, against_best("grid", "first_mb_s", "high")),
             Bar("then: grid / ray", ">=", 1.0, ratio("grid", "mb_s", "ray")),
         ), "bytes", 600.0,
         notes=("contents are new each time; `then` is the median of the following ones",),

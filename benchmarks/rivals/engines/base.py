@@ -27,8 +27,8 @@ IDLE_S = 3.0
 """The time for which an engine is left idle before its memory is measured."""
 CALLS = frozenset({"round_trip", "submits", "map_integers", "efficiency"})
 SHAPES = frozenset({"executor_submits", "small_maps"})
-"""The workloads that use the interface of the standard library's process pool. They are measured
-only for the comparison with that pool.
+"""The workloads that use the interface of the standard library's process pool. Their targets
+compare with that pool.
 """
 GRAPHS = frozenset({"chain", "tree", "actor"})
 """The workloads in which calls build on earlier calls, through their handles or an actor."""

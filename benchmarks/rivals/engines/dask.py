@@ -25,7 +25,7 @@ class Dask(Engine):
     name = "dask"
     modules = ("dask", "distributed")
     packages = ("dask", "distributed")
-    rows = ALL | {"chain", "tree", "many_workers"}
+    rows = ALL | {"chain", "tree", "small_maps", "many_workers"}
 
     def start(self) -> None:
         self._cluster(self.workers, 1)

@@ -1,16 +1,17 @@
 """The benchmark engine for joblib and its process pool, loky.
 
 Maps and arrays use `joblib.Parallel`, which batches calls and memory-maps arrays automatically.
-Single calls use loky's executor.
+Single calls and small maps use loky's executor.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
+from concurrent.futures import Executor
 from typing import Any
 
 from benchmarks.rivals import work
-from benchmarks.rivals.engines.base import Engine
+from benchmarks.rivals.engines.base import ALL, SHAPES, Engine
 
 CHUNK = 10_000
 IN_PART = 0.2
@@ -23,6 +24,7 @@ class Loky(Engine):
     name = "loky"
     modules = ("joblib", "loky")
     packages = ("joblib", "loky")
+    rows = ALL | SHAPES
 
     def start(self) -> None:
         self._executor: Any = None
@@ -60,6 +62,18 @@ class Loky(Engine):
 
         results: Iterable[Any] = self.parallel(delayed(function)(item) for item in items)
         return results
+
+    def standard_executor(self, max_workers: int | None) -> Executor:
+        from loky import ProcessPoolExecutor
+
+        return ProcessPoolExecutor(max_workers or self.workers)
+
+    def measure_small_maps(self, **params: Any) -> work.Values:
+        """Use the executor's `map`, because `Parallel` polls for its results."""
+        self.ensure()
+        calls = work.Calls()
+        calls.workers, calls.map = self.workers, self.executor.map
+        return work.small_maps(calls, **params)
 
     def map_integers(self, count: int) -> dict[str, tuple[int, Callable[[], Iterable[int]]]]:
         some = max(1, int(count * IN_PART))

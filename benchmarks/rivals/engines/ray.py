@@ -26,7 +26,7 @@ class Ray(Engine):
     name = "ray"
     modules = ("ray",)
     packages = ("ray",)
-    rows = ALL | GRAPHS | {"many_workers"}
+    rows = ALL | GRAPHS | {"small_maps", "many_workers"}
 
     def start(self) -> None:
         ray = self._import()
