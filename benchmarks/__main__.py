@@ -11,6 +11,7 @@ import sys
 PROGRAMS = {
     "rivals": "benchmarks.rivals.program",
     "counts": "benchmarks.counts.program",
+    "bounds": "benchmarks.counts.bounds",
     "start": "benchmarks.start",
     "files": "benchmarks.files",
     "many-files": "benchmarks.many_files",

@@ -4,4 +4,6 @@
 - `engines.py` runs a workload on the grid or on the pool, and names the processes that take part.
 - `meters.py` takes the counts, from outside those processes.
 - `probe.py` runs inside them, for the counts that can't be taken from outside.
+- `bounds.py` is the command `python -m benchmarks bounds`, whose counts CI checks. It gets them
+  from `lockstep.py` with `gates.py`, and from `simulated.py`.
 """

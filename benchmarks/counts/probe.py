@@ -1,6 +1,6 @@
 """Runs a Python program with a counter in it, and in every process that it forks.
 
-    python probe.py calls|callgrind FOLDER ARGUMENT…
+    python probe.py calls|callgrind|lockstep FOLDER ARGUMENT…
 
 The arguments are those of the interpreter: a script, or `-c CODE`. A peer that runs under the probe
 starts its fork servers under it too, so the product needs no hook. They can reach FOLDER only if
@@ -9,7 +9,7 @@ the sandbox is off.
 Each process announces itself by creating the file FOLDER/PID. When it receives `REPORT`, it writes
 FOLDER/PID.calls, which maps each Python function to its calls since the last report. The resumption
 of a generator or coroutine counts as a call. With `callgrind`, no calls are counted, and the signal
-makes valgrind write its own counts instead.
+makes valgrind write its own counts instead. With `lockstep`, the fork servers run `gates.py`.
 
 This file imports only the standard library, because a fork server runs it.
 """
@@ -18,6 +18,7 @@ from __future__ import annotations
 
 import marshal
 import os
+import runpy
 import signal
 import sys
 import threading
@@ -104,6 +105,8 @@ def main() -> None:
         # The clocks must be stopped before the product derives other limits from them.
         __import__("tests.clocks").clocks.stop(is_peer=True)
         follow_fork_servers(mode, folder)
+    elif mode == "lockstep":
+        runpy.run_path(os.path.join(os.path.dirname(PROBE), "gates.py"))["install"](folder)
     if mode == "calls":
         threading.setprofile(count)
         sys.setprofile(count)

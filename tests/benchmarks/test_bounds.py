@@ -1,0 +1,27 @@
+"""Keeps a change from adding work to the path of every call without anyone noticing."""
+
+from __future__ import annotations
+
+import json
+from collections import Counter
+from collections.abc import Callable
+
+import pytest
+
+from benchmarks.counts import bounds, lockstep, simulated
+
+
+@pytest.mark.parametrize(
+    ("count", "roles"),
+    [
+        pytest.param(lockstep.count, ("script", "worker"), id="script", marks=pytest.mark.real),
+        pytest.param(simulated.count, ("leader", "replicas"), id="peers", marks=pytest.mark.long),
+    ],
+)
+def test_python_calls_for_one_task_stay_within_their_bounds(
+    count: Callable[[], dict[str, Counter[str]]], roles: tuple[str, ...]
+) -> None:
+    counts = count()
+    recorded = {name for name in json.loads(bounds.RECORDED.read_text()) if name.endswith(roles)}
+    assert {name for name, calls in counts.items() if calls} == recorded
+    assert not bounds.exceeded(counts)
