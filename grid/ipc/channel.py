@@ -42,7 +42,6 @@ class Channel:
         self._deferred = b""
         self._send_lock = threading.Lock()
         self._receive_lock = threading.Lock()
-        self._closed = False
 
     def fileno(self) -> int:
         """Return the socket's file descriptor, for use with `select`."""
@@ -127,10 +126,8 @@ class Channel:
 
         A second call does nothing.
         """
-        if not self._closed:
-            self._closed = True
-            with contextlib.suppress(OSError):
-                self._socket.shutdown(socket.SHUT_RDWR)
-            # The user's script may already have closed the file descriptor.
-            with contextlib.suppress(OSError):
-                self._socket.close()
+        with contextlib.suppress(OSError):
+            self._socket.shutdown(socket.SHUT_RDWR)
+        # The user's script may already have closed the file descriptor.
+        with contextlib.suppress(OSError):
+            self._socket.close()

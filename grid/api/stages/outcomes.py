@@ -230,7 +230,6 @@ class Values(Outcome):
         super().__init__()
         self.kept = kept
         self._data = data
-        self._offset = kept.offset
         self._lo = lo
         self._hi = hi
         self._values: list[Any] | None = None
@@ -248,7 +247,7 @@ class Values(Outcome):
             try:
                 self._values = list(
                     serialize.load_results(
-                        self._data, self._lo + self._offset, self._hi + self._offset
+                        self._data, self._lo + self.kept.offset, self._hi + self.kept.offset
                     )
                 )
                 self._data = b""
@@ -261,7 +260,7 @@ class Values(Outcome):
             return self._values[index - self._lo], None
         try:
             return serialize.load_results(
-                self._data, index + self._offset, index + self._offset + 1
+                self._data, index + self.kept.offset, index + self.kept.offset + 1
             )[0], None
         except Exception as error:
             return None, error

@@ -96,7 +96,6 @@ class Stage(open_stages.Stage):
         """True while the peer has asked for a pause in sending."""
         self.over = False
         """True once the stage has finished, failed or been cancelled."""
-        self._kind = kind
         self.classes = ClassTable(script)
         self._lock = RLock()
         self.changed = Condition()
@@ -145,7 +144,7 @@ class Stage(open_stages.Stage):
                 ]
             self._segments.append((parts, length, writer.count, writer.refs))
             self._segment_bytes += length
-            self._writer = serialize.SegmentWriter(self._kind, self.classes)
+            self._writer = serialize.SegmentWriter(writer.kind, self.classes)
             cuts, count = self._cuts, writer.count
             while cuts and count >= cuts[0]:
                 count -= cuts.popleft()
