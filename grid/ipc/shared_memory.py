@@ -34,8 +34,12 @@ needs only one or two.
 """
 SPARE_S = 5.0
 """The time after which an unused block is freed."""
-STEP_BYTES = 16 << 20
-"""The number of bytes that are copied at a time, so that other threads can run in between."""
+STEP_BYTES = 1 << 20
+"""The number of bytes that are copied at a time. New pages then stay in the processor's cache
+between their allocation and the copy.
+"""
+TWO_THREADS_BYTES_MIN = 16 << 20
+"""The size from which a new block is filled by two threads. Less takes a few milliseconds."""
 
 
 class SharedMemory:
@@ -69,8 +73,8 @@ class SharedMemory:
             block.write(parts)
         except BaseException as error:
             self.released(block.path, False)
-            # Either memory has run out, or the system doesn't support the operation.
-            if isinstance(error, OSError | ValueError):
+            # Memory has run out.
+            if isinstance(error, OSError):
                 return ""
             raise
         return block.path
@@ -127,53 +131,60 @@ class SharedMemory:
 class _Block:
     """One piece of shared memory.
 
-    The first use fills it with write(2). This process maps the block only when the block is reused.
+    Most of the time that it takes to fill a new block is spent on allocating its pages, which two
+    threads do faster than one. The kernel runs only one write(2) on a file at a time, though. The
+    calling thread therefore writes from the start, while a second thread copies from the end
+    through a mapping, until they meet. A reused block is filled through the mapping alone.
     """
 
     def __init__(self) -> None:
         self.size = 0
         self.since_s = 0.0
-        self._is_new = True
         self._map: mmap.mmap | None = None
         self._fd = memory.anonymous_file("grid-page")
         self.path = memory.shared_path(self._fd)
 
     def write(self, parts: list[Buffer]) -> None:
-        """Fill the block with `parts`, which total `size` bytes. Raises OSError or ValueError."""
-        # Fresh memory is filled with write(2). Writing through a mapping would be slower, because
-        # the kernel would first fill the memory with zeros.
-        if self._is_new:
-            self._is_new = False
+        """Fill the block with `parts`, which total `size` bytes. Raises OSError."""
+        is_reused = os.fstat(self._fd).st_size > 0
+        os.ftruncate(self._fd, self.size)
+        views = [memoryview(part).cast("B") for part in filter(len, parts)]
+        pieces = [
+            view[at : at + STEP_BYTES] for view in views for at in range(0, len(view), STEP_BYTES)
+        ]
+        helper = threading.Thread(target=self._copy_from_end, args=(pieces,), name="grid-copy")
+        try:
+            if is_reused:
+                self._copy_from_end(pieces)
+            elif self.size >= TWO_THREADS_BYTES_MIN:
+                with contextlib.suppress(RuntimeError):
+                    helper.start()
             with open(self._fd, "wb", closefd=False) as file:
-                file.writelines(parts)
-            return
-        at = 0
-        with memoryview(self._fit()) as target:
-            for part in filter(len, parts):
-                source = memoryview(part).cast("B")
-                for start in range(0, len(source), STEP_BYTES):
-                    with source[start : start + STEP_BYTES] as piece:
-                        target[at + start : at + start + len(piece)] = piece
-                at += len(source)
+                file.seek(0)
+                file.writelines(pieces)
+        finally:
+            pieces.clear()
+            if helper.is_alive():
+                helper.join()
 
-    def _fit(self) -> mmap.mmap:
-        """Return a mapping of exactly `size` bytes, with all of its memory already allocated."""
-        there = 0
-        if self._map is None:
-            os.ftruncate(self._fd, self.size)
-            self._map = mmap.mmap(self._fd, self.size)
-        elif len(self._map) != self.size:
-            there = min(len(self._map), self.size) // mmap.PAGESIZE * mmap.PAGESIZE
-            self._map.resize(self.size)
-        else:
-            return self._map
-        for at in range(there, self.size, STEP_BYTES):
-            memory.populate(self._map, at, min(STEP_BYTES, self.size - at), writable=True)
-        return self._map
+    def _copy_from_end(self, pieces: list[memoryview]) -> None:
+        """Copy the last of `pieces` into the block and remove it, until none is left.
+
+        A piece stays in the list until it has been copied. After any failure here, `write`
+        therefore writes the rest. Where two threads meet, both may write the same bytes.
+        """
+        with contextlib.suppress(IndexError, OSError, ValueError):
+            mapping = self._map = self._map or mmap.mmap(self._fd, self.size)
+            mapping.resize(end := self.size)
+            while True:
+                piece = pieces[-1]
+                start = end - len(piece)
+                memory.populate(mapping, start, end)
+                mapping[start:end], end = piece, start
+                pieces.pop()
 
     def close(self) -> None:
         """Close the block. The kernel frees its memory once no other process maps it."""
-        if self._map is not None:
-            self._map.close()
+        self._map = None
         with contextlib.suppress(OSError):
             os.close(self._fd)

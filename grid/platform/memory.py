@@ -21,7 +21,6 @@ from grid.platform.features import HAS_PROC, c_function
 # every architecture.
 _MFD_CLOEXEC, _MFD_ALLOW_SEALING = 0x1, 0x2
 _F_ADD_SEALS, _F_SEAL_SHRINK, _F_SEAL_GROW = 1033, 0x2, 0x4
-_MADV_POPULATE_READ: Final = 22
 _MADV_POPULATE_WRITE: Final = 23
 
 
@@ -97,14 +96,29 @@ def open_shared(path: str, bytes_max: int, pid: int | None = None) -> int:
     raise OSError(errno.EINVAL, f"{path} is not a memory file of at most {bytes_max} bytes")
 
 
-def populate(mapping: mmap.mmap, start: int, length: int, *, writable: bool) -> None:
-    """Fault in a range of a mapped memfd at once, which is faster than one fault per page.
+def populate(mapping: mmap.mmap, start: int, end: int) -> None:
+    """Allocate the pages [start, end) of a mapped memfd for writing, without holding the GIL.
 
     Raise OSError on Linux before 5.14, or if there isn't enough memory. Faulting the pages in by
     accessing them would be unsafe, because a lack of memory would kill the process instead of
     raising an error.
     """
-    mapping.madvise(_MADV_POPULATE_WRITE if writable else _MADV_POPULATE_READ, start, length)
+    import ctypes
+
+    start -= start % mmap.PAGESIZE
+    address = ctypes.byref(ctypes.c_char.from_buffer(mapping, start))
+    if c_function("madvise")(address, ctypes.c_size_t(end - start), _MADV_POPULATE_WRITE):
+        raise _last_error()
+
+
+@functools.cache
+def keep_freed_memory(size: int) -> None:
+    """Have the allocator keep about `size` bytes of freed memory, so that reusing them is quick.
+
+    glibc keeps twice the size of the largest mapped block that was freed so far, and returns the
+    rest to the system. Freeing a block that was never touched raises that limit at no cost.
+    """
+    bytes(size // 2)
 
 
 def release_freed_memory() -> None:

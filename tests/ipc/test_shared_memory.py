@@ -5,6 +5,7 @@ limit.
 from __future__ import annotations
 
 import errno
+import itertools
 import os
 from collections.abc import Iterator
 from pathlib import Path
@@ -16,7 +17,8 @@ import trio
 import grid
 from grid.api.pickling import serialize
 from grid.ipc import shared_memory, wire
-from grid.ipc.shared_memory import STEP_BYTES, SharedMemory
+from grid.ipc.shared_memory import STEP_BYTES, TWO_THREADS_BYTES_MIN, SharedMemory
+from grid.platform.memory import populate
 from tests import PATIENCE_S
 from tests.api.fake_peer import driving
 from tests.api.test_embedded import run
@@ -53,6 +55,23 @@ def test_large_parts_writable_or_not_arrive_whole(memory: SharedMemory) -> None:
     data = os.urandom(STEP_BYTES + 12_345)
     for _ in range(2):
         path = write(memory, b"x", bytearray(data), data, memoryview(bytearray(data))[1:])
+        assert path, "nothing was written, so nothing was compared"
+        memory.released(path, True)
+
+
+@pytest.mark.parametrize("steps", [0, 3, 1000])
+def test_block_is_whole_however_far_the_copy_from_its_end_gets(
+    memory: SharedMemory, monkeypatch: pytest.MonkeyPatch, steps: int
+) -> None:
+    def populate_some(*args: Any) -> None:
+        if next(calls) >= steps:
+            raise OSError(errno.ENOMEM, "Cannot allocate memory")
+        populate(*args)
+
+    monkeypatch.setattr("grid.platform.memory.populate", populate_some)
+    for extra in (4097, 1):
+        calls = itertools.count()
+        path = write(memory, b"head", os.urandom(TWO_THREADS_BYTES_MIN + extra), b"tail")
         assert path, "nothing was written, so nothing was compared"
         memory.released(path, True)
 

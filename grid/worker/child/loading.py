@@ -7,7 +7,6 @@ consecutive tasks. A bundle may cover only a part of its segment.
 
 from __future__ import annotations
 
-import contextlib
 import mmap
 import os
 from collections import deque
@@ -23,7 +22,6 @@ from grid.api.pickling.functions import States, load_function, load_states, unwr
 from grid.api.session import function_table, process_state
 from grid.api.settings import threads
 from grid.ipc import wire
-from grid.platform import memory
 
 SEGMENTS_KEPT: Final = 2
 """The number of partly used segments to cache. The next bundle often needs the remaining arguments
@@ -141,10 +139,7 @@ class Loader:
         return None
 
     def _map(self, run: wire.Run) -> memoryview:
-        """Map the file with the bundle's arguments.
-
-        Shared memory is paged in all at once, because taking page faults one by one is slower.
-        """
+        """Map the file with the bundle's arguments."""
         try:
             view = serialize.map_file(run.path)
         except (FileNotFoundError, PermissionError, ProcessLookupError):
@@ -155,8 +150,6 @@ class Loader:
             raise
         if run.shared and isinstance(view.obj, mmap.mmap):
             self._mapped = view.obj
-            with contextlib.suppress(OSError):
-                memory.populate(view.obj, 0, len(view.obj), writable=False)
         return view
 
     def unmap(self) -> bool:
