@@ -13,7 +13,7 @@ object from `current()` instead.
 from __future__ import annotations
 
 import contextlib
-import errno
+import io
 import os
 import threading
 from collections.abc import Callable, Sequence
@@ -109,15 +109,15 @@ class Requests:
             self._send(wire.Arrived(name, bytes.fromhex(blob)))
 
     def unlink(self, path: str) -> None:
-        """Remove the file in which a task's result arrived. If this process's sandbox has mounted
-        the file read-only, ask the peer to remove it.
+        """Remove the file in which a task's result arrived.
+
+        A sandbox has mounted the peer's files read-only, so the peer is asked to remove them.
         """
-        try:
-            os.unlink(path)
-        except OSError as error:
-            if error.errno == errno.EROFS:
-                with contextlib.suppress(GridError):
-                    self._send(wire.Unlink(path))
+        with contextlib.suppress(GridError, OSError):
+            if self._setup.sandbox is None or path.startswith(self._setup.spool):
+                os.unlink(path)
+            else:
+                self._send(wire.Unlink(path))
 
     def spool_path(self) -> str:
         """Return an unused path in the spool folder."""
@@ -134,7 +134,8 @@ class Requests:
         """
         path = self.spool_path()
         try:
-            with open(path, "wb") as file:
+            # We avoid `open`, whose hooks would treat the file as one that a task has written.
+            with io.BufferedWriter(io.FileIO(path, "w")) as file:
                 file.writelines(parts)
         except OSError as error:
             with contextlib.suppress(OSError):

@@ -23,6 +23,7 @@ import pickle
 import struct
 import types
 from collections.abc import Callable, Iterable, Sequence
+from io import FileIO
 from typing import Any, NamedTuple
 
 from grid.api.errors import UnpicklableResult
@@ -53,6 +54,7 @@ from grid.ipc.segment_format import (
     STORED,
 )
 from grid.ipc.wire import Buffer, Read
+from grid.platform.memory import keep_freed_memory
 
 EXCEPTION_BYTES_MAX = 1 << 20
 """The size limit for a pickled exception, which has to fit into a single message. If an exception
@@ -61,6 +63,10 @@ can't be reduced to this size, the caller receives only its text.
 READ_BYTES_MIN = 64 << 10
 """The smallest read of a blob that is reported to the scheduler. The scheduler uses these reports
 to run a task on a machine that already has the blob.
+"""
+GATHERED_BYTES_MAX = 4 << 20
+"""Large results share a segment up to this size. Passing a segment from a worker to the script
+costs as much as copying a few megabytes.
 """
 
 GENERATORS = (types.GeneratorType, types.AsyncGeneratorType, types.CoroutineType)
@@ -124,8 +130,9 @@ class SegmentWriter:
         self.add_pickled(self._pickle(value))
 
     def _pickle(self, value: Any) -> bytes | Pickled:
-        # A large value ends its segment, so in a series of large values each one comes first.
-        return pickle_value(value, self._table, not self.count or is_large(value))
+        # The first value may be large, and so may any that follows a large one.
+        may_be_large = not self.count or self.size >= OUT_OF_BAND_BYTES or is_large(value)
+        return pickle_value(value, self._table, may_be_large)
 
     def add_scalars(self, values: list[Any]) -> None:
         """Add a list of numbers. They are pickled with the scalars before and after them."""
@@ -326,6 +333,8 @@ def load_segment(
                 items if lo == 0 and hi in (None, len(items)) else items[lo:hi],
                 bool(flags & HAS_REFS),
             )
+        if len(rows) > 1 and len(view) > 2 * OUT_OF_BAND_BYTES:
+            keep_freed_memory(2 * GATHERED_BYTES_MAX)
         items = _load_chunks(view, start, rows, out_of_band, lo, hi, is_result and kind != STORED)
         return Segment(kind, items, bool(flags & HAS_REFS))
     finally:
@@ -383,7 +392,7 @@ def map_file(path: str, private: bool = True) -> memoryview:
     If `private` is true, the memory is writable, but writes never reach the file. Otherwise the
     memory is read-only.
     """
-    with open(path, "rb") as file:
+    with FileIO(path) as file:
         if not os.fstat(file.fileno()).st_size:
             return memoryview(b"")
         return memoryview(
@@ -396,6 +405,24 @@ def map_file(path: str, private: bool = True) -> memoryview:
 
 class ResultWriter(SegmentWriter):
     """Collects the values that tasks returned into one segment."""
+
+    _held_bytes = 0
+
+    def hold(self) -> bool:
+        """Prepare the segment to wait for another large result, and return True.
+
+        Return False if the latest result is small, or if another of its size would not fit. Buffers
+        that a later task could change are copied.
+        """
+        latest, self._held_bytes = self.size - self._held_bytes, self.size
+        if not OUT_OF_BAND_BYTES <= latest <= GATHERED_BYTES_MAX - self.size:
+            return False
+        keep_freed_memory(2 * GATHERED_BYTES_MAX)
+        self._parts = list(map(bytes, self._parts))
+        self._buffers = [
+            view if type(view.obj) is bytes else memoryview(bytes(view)) for view in self._buffers
+        ]
+        return True
 
     def add(self, value: Any) -> None:
         """Add a task's result. Raise TypeError if it is a generator or coroutine. Errors from

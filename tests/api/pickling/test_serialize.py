@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ast
 import dataclasses
+import pickle
 import sqlite3
 import sys
 import threading
@@ -21,6 +22,7 @@ from grid.api.pickling import paths, serialize
 from grid.api.pickling.class_table import ClassTable
 from grid.api.pickling.classes import set_namespace
 from grid.api.pickling.functions import dump_function, load_function
+from grid.api.pickling.serialize import ResultWriter
 from grid.api.pickling.values import Pickled, pickle_value
 from grid.api.refs import Ref
 from grid.ipc import segment_format
@@ -291,6 +293,24 @@ def test_classes_and_secrets_are_found_beside_large_bytes(
     item = pickle_value((content, script.Point(1), content + b"x"), ClassTable(), large=True)
     assert isinstance(item, Pickled)
     assert item.classes
+
+
+def test_held_results_keep_their_values_when_their_buffer_is_reused() -> None:
+    buffer, writer, is_held = bytearray(serialize.GATHERED_BYTES_MAX // 7), ResultWriter(), []
+    for number in (1, 2, 3):
+        buffer[:] = bytes([number]) * len(buffer)
+        writer.add((buffer, pickle.PickleBuffer(buffer)))
+        is_held.append(writer.hold())
+    assert is_held == [True, True, False]
+    loaded = serialize.load_results(bytearray().join(writer.finish()[0]))
+    assert [set(each) for pair in loaded for each in pair] == [{1}, {1}, {2}, {2}, {3}, {3}]
+    assert not any(memoryview(each).readonly for pair in loaded for each in pair)
+
+
+def test_small_result_is_not_held() -> None:
+    writer = ResultWriter()
+    writer.add(bytes(50_000))
+    assert not writer.hold()
 
 
 def test_unpicklable_value_adds_nothing() -> None:
