@@ -118,33 +118,20 @@ class RangeTable:
         self.count += hi - lo
         if payload is not None:
             self.weight += len(payload)
-        at = bisect_right(starts, lo) - 1
-        if at < 0:
-            if not starts or len(self._blocks[0].lows) >= BLOCK_ROWS_MAX:
-                starts.insert(0, lo)
-                self._blocks.insert(
-                    0, _Block(array("q", (lo,)), array("q", (hi, *columns)), [payload])
-                )
-                return
-            starts[0] = lo
-            at = 0
-        block = self._blocks[at]
-        lows = block.lows
-        if lo > lows[-1]:
-            if len(lows) >= BLOCK_ROWS_MAX:
-                starts.insert(at + 1, lo)
-                self._blocks.insert(
-                    at + 1, _Block(array("q", (lo,)), array("q", (hi, *columns)), [payload])
-                )
-                return
-            lows.append(lo)
-            block.rest.extend((hi, *columns))
-            block.payloads.append(payload)
-            return
+        at = max(0, bisect_right(starts, lo) - 1)
+        # Rows mostly arrive in order. Splitting a full block for them would leave it half empty.
+        if not starts or (
+            len(lows := self._blocks[at].lows) >= BLOCK_ROWS_MAX and not lows[0] < lo < lows[-1]
+        ):
+            at = bisect_right(starts, lo)
+            starts.insert(at, lo)
+            self._blocks.insert(at, _Block(array("q"), array("q"), []))
+        lows, rest, payloads = self._blocks[at]
         position = bisect_right(lows, lo)
         lows.insert(position, lo)
-        block.rest[WIDTH * position : WIDTH * position] = array("q", (hi, *columns))
-        block.payloads.insert(position, payload)
+        rest[WIDTH * position : WIDTH * position] = array("q", (hi, *columns))
+        payloads.insert(position, payload)
+        starts[at] = lows[0]
         if len(lows) > BLOCK_ROWS_MAX:
             self._split(at)
 

@@ -322,29 +322,23 @@ class Dispatcher:
             )
             at += count
             offset += length
+        works = [TaskRange(stage.index, lo, hi)]
         if digests and declare is not None:
-            works = declare(stage, lo, _table(pieces, digests), data)
+            wanted = declare(stage, lo, _table(pieces, digests), data)
             # During a replay, a helper may have sent results before the script declared their tasks
             # again. Those results can be used from here on.
             self.hooks.redeclared(stage.index)
-            parts = [
+            works = [
                 TaskRange(stage.index, *part)
-                for work in works
+                for work in wanted
                 for part in stage.runnable(work.lo, work.hi)
             ]
-            if parts:
-                self.runner.push(parts, head=stage.parent is not None)
-        else:
-            self.runner.push([TaskRange(stage.index, lo, hi)], head=stage.parent is not None)
-            # The tasks are queued before they are logged, so that a worker starts at once. The
-            # worker's result can't enter the log first, because it is handled only after this call
-            # returns.
-            if digests:
-                self.recorder.segments(stage.index, lo, _table(pieces, digests), data)
-            elif self.recorder.keeps and isinstance(body, FileSlice):
-                self.recorder.large_segment(
-                    stage.index, self.runner.store.stages[stage.index].held[lo]
-                )
+        elif digests:
+            self.recorder.segments(stage.index, lo, _table(pieces, digests), data)
+        elif self.recorder.keeps and isinstance(body, FileSlice):
+            self.recorder.large_segment(stage.index, self.runner.store.stages[stage.index].held[lo])
+        if works:
+            self.runner.push(works, head=stage.parent is not None)
         self.tracer.changed(stage)
         # If the local workers have taken every task, there is no point in waking the helpers.
         if self.runner.queue.total or self.runner.fetches:
