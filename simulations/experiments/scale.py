@@ -1,15 +1,15 @@
 """Measures how load grows with the number of peers, by simulating one job on 100 and on 1,000.
 
 The work per machine is the same in both runs, and machines come and go as in an office. The traffic
-and the state of an ordinary peer may grow no faster than log n. The load on the job's leader, and
-on the few peers with a replica of its log, may grow with the number of completed tasks but not with
-the number of peers.
+and the state of an ordinary peer may grow no faster than log n. The messages of the job's leader
+may grow at most threefold. Its bytes grow with the number of completed tasks.
 
 - The simulations are checked and replayable, like all others.
 - Figures cover the time from the job's submission to its end.
 - A request and its answer count as two messages.
 - Rates, and the mean numbers of connections and table entries, cover only a peer's uptime.
-- A peer is ordinary if no sample found it leading the job or holding a replica.
+- A bundle of combined messages counts as one, and pings don't count.
+- A peer is ordinary if no sample found it leading the job or holding a replica. Hubs are ordinary.
 """
 
 from __future__ import annotations
@@ -26,6 +26,7 @@ from simulations import scenario, world
 
 SAMPLE_S = 0.5
 BUSY_SHARE = 0.9
+KINDS_SHOWN = 8
 UP_SHARE_MIN = 0.25
 """A machine that was up for less than this share of the job's time is left out of the maxima."""
 
@@ -198,8 +199,8 @@ def _rates(figures: Figures, this: ScaleWorld) -> None:
 
 def compare(seed: int, sizes: tuple[int, int] = (100, 1000)) -> list[Figures]:
     """Run a small and a large simulation, with the same work per machine."""
-    tasks = scenario.load("scale").job[0].tasks
-    return [measure(size, tasks * size // sizes[-1], seed) for size in sizes]
+    of = scenario.load("scale")
+    return [measure(size, of.job[0].tasks * size // of.peers, seed) for size in sizes]
 
 
 def table(found: list[Figures]) -> str:
@@ -221,10 +222,13 @@ def table(found: list[Figures]) -> str:
         "a replica receives, messages/s": "replica_received",
         "the leader sends, messages/s": "leader_sent",
         "the leader receives, messages/s": "leader_received",
-        "completion messages/s": "completions",
+        "the leader sends, bytes/s": "leader_sent_bytes",
+        "the leader receives, bytes/s": "leader_received_bytes",
     }
-    for text, name in rows.items():
-        values = [float(getattr(figures, name)) for figures in found]
+    columns = {text: [getattr(each, name) for each in found] for text, name in rows.items()}
+    for kind in list(large.leader_kinds)[:KINDS_SHOWN]:
+        columns[f"{kind}/s at the leader"] = [each.leader_kinds.get(kind, 0.0) for each in found]
+    for text, values in columns.items():
         growth = values[-1] / values[0] if values[0] else math.nan
         lines.append(
             f"{text:34}" + "".join(f"{value:12.2f}" for value in values) + f"{growth:10.2f}"

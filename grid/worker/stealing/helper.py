@@ -365,7 +365,10 @@ class Helper:
         if helped is None or helped.remote is None:
             return wanted
         runner = helped.remote.runner
-        wanted += runner.busy
+        # Among many helpers, the last queued tasks would keep moving between busy machines, faster
+        # than the leader can refer idle ones to them. Tasks are thus fetched ahead only once timed.
+        is_timed = any(stage.pace.per_task_s for stage in runner.store.stages.values())
+        wanted += runner.busy if is_timed or not helped.remote.is_crowded else 0
         return wanted if runner.remaining_s() < limits.STEAL_LOW_WATER_S * wanted else 0
 
     async def run(self) -> None:

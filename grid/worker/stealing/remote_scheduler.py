@@ -141,6 +141,11 @@ class RemoteScheduler:
         runner.room.data = self._data
         runner.checkpoints.connect(self._data, self._about_checkpoint)
 
+    @property
+    def is_crowded(self) -> bool:
+        """True if the leader has so many helpers that it has asked for fewer heartbeats."""
+        return self._interval_s > limits.HEARTBEAT_S
+
     def _post(self, message: Message) -> None:
         self._outgoing.post(self.leader, message)
 
@@ -267,7 +272,7 @@ class RemoteScheduler:
 
     def began(self) -> None:
         """Send a heartbeat early, unless the leader has asked for fewer of them."""
-        if self._interval_s == limits.HEARTBEAT_S:
+        if not self.is_crowded:
             self._claim()
 
     def result(self, stage: int, lo: int, hi: int, body: Payload, elapsed_us: int) -> None:
