@@ -26,8 +26,8 @@ With this value, `_favour` gives about one holder in ten a factor above 8, and h
 factor below 2. Among 100 holders, a peer therefore mostly asks the same ten.
 """
 CANDIDATES_MAX: Final = 100
-"""An idle peer is referred to the best of this many holders, whose ids follow its own. Ranking all
-holders for each idle peer would take a time that grows with the square of the number of peers.
+"""An idle peer is referred to the best of this many holders whose ids follow its own, and of the
+few with the most tasks. Ranking all holders would take a leader milliseconds for each request.
 """
 MIX: Final = 0x9E3779B97F4A7C15
 MASK: Final = (1 << 64) - 1
@@ -41,8 +41,8 @@ class Referrals:
 
     Every pair of peers has a fixed factor between 1 and `FAVOUR_MAX`, which is derived from their
     ids. A holder's rank is its number of spare tasks times that factor. An idle peer therefore
-    keeps asking the same few holders and needs few connections, but it still finds any candidate
-    that has far more tasks.
+    keeps asking the same few holders and needs few connections, but it still finds any holder that
+    has far more tasks.
 
     The number of spare tasks comes from the holder's last heartbeat. That number is halved each
     time the holder is an idle peer's top recommendation, as if the idle peer had taken half of the
@@ -53,7 +53,7 @@ class Referrals:
         """`surplus` returns the number of tasks that a peer can spare."""
         self._surplus = surplus
         self._holders: dict[PeerId, int] = {}
-        """The holders, each with the last 64 bits of its id."""
+        """The holders, each with its number of spare tasks when it was last heard."""
         self._named: dict[PeerId, tuple[float, int]] = {}
         """The holders that were recently a top recommendation. Each entry has the time of the first
         such recommendation, and the number of them.
@@ -62,8 +62,8 @@ class Referrals:
     def heard(self, peer: PeerId) -> None:
         """Update a peer's entry after its tasks have changed or it has disconnected."""
         self._named.pop(peer, None)
-        if self._surplus(peer) > 0:
-            self._holders[peer] = int.from_bytes(peer[-8:], "big")
+        if (surplus := self._surplus(peer)) > 0:
+            self._holders[peer] = surplus
         else:
             self._holders.pop(peer, None)
 
@@ -75,8 +75,9 @@ class Referrals:
         found: list[tuple[float, PeerId]] = []
         ring = sorted(self._holders)
         at = bisect(ring, thief)
-        for peer in (ring[at:] + ring[:at])[:CANDIDATES_MAX]:
-            place, left = self._holders[peer], self._left(peer, now_s)
+        richest = heapq.nlargest(limits.HINTS_MAX, ring, key=self._holders.__getitem__)
+        for peer in dict.fromkeys((ring[at:] + ring[:at])[:CANDIDATES_MAX] + richest):
+            place, left = int.from_bytes(peer[-8:], "big"), self._left(peer, now_s)
             if left > 0 and peer != thief and allowed(peer):
                 found.append((left * _favour(own ^ place), peer))
         best = heapq.nlargest(limits.HINTS_MAX, found)
