@@ -20,7 +20,7 @@ import pickle
 import threading
 import time
 import traceback
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
 from types import TracebackType
@@ -122,7 +122,10 @@ class Reporter:
         self._run = wire.Run(-1, -1, -1, 0, 0, 0)
         self._lo = 0
         self._hi = 0
-        self._begun = 0
+        self.end = 0
+        """The index after the last task that was taken, and not given back."""
+        self.unstarted: Iterator[int] = iter(())
+        """The indexes from the last `take` that the main thread has not reached yet."""
         self._began_ns = 0
         self._since_ns = 0
         self._writer = serialize.ResultWriter()
@@ -136,7 +139,7 @@ class Reporter:
         """Start reporting a new bundle, from its first task."""
         with self._lock:
             self._run = run
-            self._lo = self._begun = run.lo
+            self._lo = self.end = run.lo
             self._hi = run.hi
             self._began_ns = self._since_ns = time.monotonic_ns()
             self.flush_at_ns = self._since_ns + FLUSH_NS
@@ -148,15 +151,15 @@ class Reporter:
         """
         return call
 
-    def take(self, count: int) -> int:
-        """Mark up to `count` more tasks as started, so that `give_back` does not return them to the
-        daemon. Return the number of tasks marked.
+    def take(self, count: int) -> range:
+        """Return the indexes of up to `count` more tasks. Run only those that `unstarted` yields,
+        because `give_back` may still return the others to the daemon.
         """
         with self._lock:
-            self._files_taken_until = self._begun
-            count = min(count, self._hi - self._begun)
-            self._begun += count
-            return count
+            self._files_taken_until = self.end
+            group = range(self.end, min(self.end + count, self._hi))
+            self.end, self.unstarted = group.stop, iter(group)
+            return group
 
     def give_back(self) -> None:
         """Return the bundle's unstarted tasks to the daemon if the bundle is taking too long.
@@ -165,16 +168,17 @@ class Reporter:
         """
         with self._lock:
             now_ns = time.monotonic_ns()
-            if self._run.lo < self._begun < self._hi and now_ns - self._began_ns > GIVE_BACK_NS:
-                # Time spent on loading objects from `grid.put` does not mean that the tasks are
-                # slow.
-                if cache.is_warming_up or cache.overhead_s:
-                    return
-                self._hi = self._begun
-                returned = wire.Returned(
-                    self._run.bundle, self._hi, (now_ns - self._since_ns) // 1000
-                )
-                self._session.channel.send(returned)
+            # Time spent on loading objects from `grid.put` does not mean that the tasks are slow.
+            if now_ns - self._began_ns <= GIVE_BACK_NS or cache.is_warming_up or cache.overhead_s:
+                return
+            # `list` empties the iterator without releasing the GIL, so each index goes to exactly
+            # one thread. The first task is a group by itself, and always stays.
+            if self.end > self._run.lo + 1:
+                self.end -= len(list(self.unstarted))
+            if self._run.lo < self.end < self._hi:
+                self._hi = self.end
+                elapsed_us = (now_ns - self._since_ns) // 1000
+                self._session.channel.send(wire.Returned(self._run.bundle, self._hi, elapsed_us))
 
     def keep(self, index: int, value: Any) -> None:
         """Pickle and add the result of task `index`. If that fails, report the task as failed."""

@@ -18,7 +18,6 @@ import os
 import sys
 from collections.abc import Callable, Sequence
 from functools import partial
-from itertools import islice
 from typing import Any, Final, NoReturn
 
 from grid.api.folders import folder, outside_writes
@@ -170,7 +169,8 @@ class TaskLoop:
         self.stopwatch.open(
             run, lambda at: self._text.of_task(loaded.function, kind, items[at - run.lo])
         )
-        self._cell[3] = last = self._run_all(run, call, items)
+        self._run_all(run, call, items)
+        self._cell[3] = last = reporter.end - 1
         self.session.task = (run.stage, last, run.attempt)
         self._cell[0] = -1
         reporter.flush(printed=False)
@@ -181,20 +181,19 @@ class TaskLoop:
         if self._must_exit:
             self._end()
 
-    def _run_all(self, run: wire.Run, call: Callable[[Any], Any], items: Sequence[Any]) -> int:
-        """Run the bundle's tasks in groups, and return the index of the last one that has run."""
+    def _run_all(self, run: wire.Run, call: Callable[[Any], Any], items: Sequence[Any]) -> None:
+        """Run the bundle's tasks in groups, and do the periodic work between the groups."""
         cell, seeder, reporter, stopwatch = self._cell, self._seeder, self.reporter, self.stopwatch
         files, cleanup_reasons = self._files, self._cleanup_reasons
-        tiny, tiny_types, tasks = reporter.tiny, reporter.tiny_types, enumerate(items, run.lo)
+        tiny, tiny_types, arguments = reporter.tiny, reporter.tiny_types, iter(items)
         one_at_a_time = run.timed or (files is not None and files.has_deferred_files)
-        step, end = 1, run.lo
-        while not self._must_exit and (count := reporter.take(step)):
-            first, end = end, end + count
+        step = 1
+        while not self._must_exit and (group := reporter.take(step)):
             # Write the start time before the index. If the daemon reads between the two writes, it
             # then underestimates the task's age, and never kills a task too early.
-            cell[1] = began_ns = stopwatch.start(first, count)
+            cell[1] = began_ns = stopwatch.start(group.start, len(group))
             # This is the hot loop, so every line adds to each task's cost.
-            for index, item in islice(tasks, count):
+            for index, item in zip(reporter.unstarted, arguments, strict=False):
                 cell[0] = index
                 if seeder.active:
                     self._before(index)
@@ -213,14 +212,14 @@ class TaskLoop:
                     self._take_files(index)
                     reporter.keep(index, value)
                     del value
-            now_ns = stopwatch.ended(end)
+            now_ns = stopwatch.ended(group.stop)
             # After a file or some text, the next tasks will probably write too. Run them one at a
             # time, so that each task's output is sent with its own result.
-            if self._take_files(first):
+            if self._take_files(group.start):
                 one_at_a_time = True
-            if not self.prints.is_quiet() and reporter.take_prints(first):
+            if not self.prints.is_quiet() and reporter.take_prints(group.start):
                 one_at_a_time = True
-            if end == run.hi:
+            if group.stop == run.hi:
                 break
             step = 1 if one_at_a_time else _next_step(step, now_ns - began_ns)
             if self._tidy.due:
@@ -229,7 +228,6 @@ class TaskLoop:
                 step = 1
             if now_ns >= reporter.flush_at_ns or len(tiny) + step > TINY_MAX:
                 reporter.flush(printed=False)
-        return end - 1
 
     def _take_files(self, index: int) -> bool:
         """Attach any changed files to the result of task `index`. Return True if there were any."""
