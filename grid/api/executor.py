@@ -13,6 +13,10 @@ a backlog, where they can still be cancelled. When a call ends, some thread must
 
 A backlog therefore has a thread of its own for as long as it is not empty.
 
+For trivial calls, the round trip for every `max_workers` calls would be nearly all of the cost.
+During a long run of quick calls of one function, up to `AHEAD_MAX` more calls therefore leave the
+backlog. The leader then keeps to the limit (see `grid.scheduler.tasks.call_limits`).
+
 The grid's workers are shared and may start at any time, so an `initializer` can't be run up front.
 Each function is instead wrapped in `_Prepared`, which runs the initializer on its first call in
 each worker.
@@ -32,6 +36,8 @@ from concurrent.futures import BrokenExecutor, Future
 from functools import partial
 from typing import Any, NamedTuple, ParamSpec, TypedDict, TypeVar, Unpack
 
+import msgspec
+
 from grid.api.calls import DEFAULT, Options, slots
 from grid.api.session import task_output
 from grid.api.session.current import current
@@ -49,11 +55,20 @@ PREPARED_MAX = 64
 """The number of `_Prepared` wrappers that an executor caches. Reusing a function's wrapper avoids
 sending the function to the workers again.
 """
-QUICK_S = 0.002
+QUICK_S = 0.003
 """A call is quick if it ends within this time of being sent. Such a call costs less than its
 messages, so the next calls wait this long for all of the room, in order to share one page.
 """
+STREAK_MIN = 32
+AHEAD_MAX = 12
+"""After `STREAK_MIN` quick calls in a row, each further one lets one more call be sent ahead, up to
+this many. These calls can't be cancelled, so the number is small in case they turn out to be slow.
+"""
 _calls = itertools.count()
+_limited: dict[int, object] = {}
+"""The numbers by which the leader knows the executors with `max_workers`. `shutdown` frees its
+executor's number, so that a later executor's calls can continue the same stages.
+"""
 
 
 class LimitedFuture(GridFuture):
@@ -153,6 +168,13 @@ class Executor(concurrent.futures.Executor):
             raise TypeError("initializer must be a callable")
         self._limit = max_workers
         self._calls = options or call_options or DEFAULT
+        self._limit_number = -1
+        if max_workers is not None:
+            mine = object()
+            free = (each for each in itertools.count() if _limited.setdefault(each, mine) is mine)
+            self._limit_number = next(free)
+            limit = self._limit_number, int(min(max_workers, 1 << 30))
+            self._calls = Options(msgspec.structs.replace(self._calls._options, limit=limit))
         self._initializer = initializer
         self._initargs = initargs
         # Workers use this key to remember that they have run the initializer.
@@ -178,8 +200,8 @@ class Executor(concurrent.futures.Executor):
         self._feeding = False
         # With `max_workers`, this counts the calls that have been sent and have not ended.
         self._running = 0
-        self._was_quick = False
-        """True if the call that ended last took less than `QUICK_S`."""
+        self._streak = 0
+        """The number of the backlog's latest calls that have all taken less than `QUICK_S`."""
 
     @property
     def _max_workers(self) -> int:
@@ -282,6 +304,9 @@ class Executor(concurrent.futures.Executor):
                 task_output.show((call, 0))
             for stage in stages:
                 stage.absorb()
+            with self._lock:
+                _limited.pop(self._limit_number, None)
+                self._limit_number = -1
 
     def _check(self) -> None:
         if self._broken:
@@ -322,7 +347,8 @@ class Executor(concurrent.futures.Executor):
                 self._printed.append(future.call)
             if isinstance(future, LimitedFuture) and future.begun:
                 self._running -= 1
-                self._was_quick = time.monotonic() - future.begun_s < QUICK_S
+                is_quick = time.monotonic() - future.begun_s < QUICK_S
+                self._streak = self._streak + 1 if is_quick else 0
                 self._room.notify()
             if not self._futures:
                 self._idle.notify_all()
@@ -353,19 +379,40 @@ class Executor(concurrent.futures.Executor):
 
     def _feed(self, session: Session) -> None:
         """Send the calls of the backlog as the limit allows, until the backlog is empty."""
-        limit, last = self._limit, None
+        limit, setup, last, function = self._limit, session.setup, None, None
         assert limit is not None
+        # A single worker promises the order of the calls even if one is retried. In a replay, calls
+        # that have been answered quickly say nothing about the next ones.
+        may_send_ahead = (
+            setup.limits_calls
+            and limit > 1
+            and not (session.worker or setup.verify or setup.replay)
+        )
+        is_uniform = False
+
+        def has_room() -> bool:
+            # The leader knows the order of the unfinished calls only if they have one function, and
+            # none of them waits for futures.
+            if may_send_ahead and is_uniform and session.dependents is None:
+                return self._running < limit + min(AHEAD_MAX, max(0, self._streak - STREAK_MIN))
+            return self._running < limit
+
         try:
             while True:
-                if self._running >= limit:
+                if not has_room():
                     flush_all(session)
-                    session.wait(self._room, lambda: self._running < limit)
-                    if self._was_quick and last is not None:
+                    session.wait(self._room, has_room)
+                    if self._streak and last is not None:
                         session.wait(self._room, last.is_settled, QUICK_S)
                 with self._lock:
                     if not self._backlog:
                         self._feeding = False
                         break
+                    if self._backlog[0].function is not function:
+                        function, is_uniform, self._streak = self._backlog[0].function, False, 0
+                    is_uniform |= not self._running
+                    if not has_room():
+                        continue
                     call = self._backlog.popleft()
                     self._running += 1
                 last = call.future

@@ -127,11 +127,14 @@ class Options(Message, frozen=True):
     pure: bool = True
     """True if the tasks have no side effects, so that running extra copies of them is harmless."""
     gpus: float | None = None
+    limit: tuple[int, int] | None = None
+    """For the calls of an executor with `max_workers`, the executor's number and that limit."""
 
     def __reduce__(self) -> tuple[Any, ...]:
         # A task's function may refer to the result of `grid.options`, and be unpickled by a release
-        # that has no field `gpus`. The field is therefore left out unless it is used.
-        fields = msgspec.structs.astuple(self)
+        # that has no field `gpus`. The field is therefore left out unless it is used. Only an
+        # executor's private options have a `limit`.
+        fields = msgspec.structs.astuple(self)[:-1]
         return Options, fields if self.gpus is not None else fields[:-1]
 
 
@@ -270,6 +273,8 @@ class Setup(ToChild, tag=1, frozen=True):
     """True if the child may create placeholders (see `grid.platform.placeholders`)."""
     defers_inputs: bool = False
     """True if the job's input files begin as placeholders."""
+    limits_calls: bool = False
+    """True if the peer enforces `Options.limit` for a driver, unless `verify` is set."""
 
 
 class Function(ToChild, tag=2, frozen=True):
