@@ -44,10 +44,11 @@ def run(
     name: Annotated[str, typer.Argument(metavar="SCENARIO")],
     seed: Annotated[int, typer.Option()] = 1,
     trace: Annotated[bool, typer.Option("--trace", help="Print every event.")] = False,
+    tasks_each: Annotated[int, typer.Option(help="The tasks per machine in `scale`.")] = 100,
 ) -> None:
     """Run one world and print its violations. The scenario `scale` compares the load of two."""
     if name == "scale":
-        found = scale.compare(seed)
+        found = scale.compare(seed, tasks_each)
         for figures in found:
             for text in figures.report.violations:
                 print(text, file=sys.stderr)

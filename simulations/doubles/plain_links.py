@@ -91,6 +91,11 @@ class PlainLink(Link):
                 await self._take(frame)
 
 
+def _is_running(mesh: Any) -> bool:
+    overseer = mesh._nursery
+    return overseer is not None and not overseer._nursery._cancel_status.effectively_cancelled
+
+
 def replacements(scene: Any) -> list[tuple[Any, str, Any]]:
     """Return the patches that give a world's peers plain links."""
     hosts: dict[PeerId, Any] = {}
@@ -103,7 +108,7 @@ def replacements(scene: Any) -> list[tuple[Any, str, Any]]:
         delay_s = scene.network.delay_s(near.name, far.name)
         await trio.sleep(CONNECT_S if far.network.silent else 6 * delay_s)
         mesh = getattr(far.peer, "mesh", None)
-        if near.killed or far.killed or mesh is None or mesh._nursery is None:
+        if near.killed or far.killed or mesh is None or not _is_running(mesh):
             raise PeerUnreachable(peer, "nothing listens there")
         ours, theirs = (
             End(

@@ -197,10 +197,11 @@ def _rates(figures: Figures, this: ScaleWorld) -> None:
         }
 
 
-def compare(seed: int, sizes: tuple[int, int] = (100, 1000)) -> list[Figures]:
+def compare(
+    seed: int, tasks_each: int = 100, sizes: tuple[int, int] = (100, 1000)
+) -> list[Figures]:
     """Run a small and a large simulation, with the same work per machine."""
-    of = scenario.load("scale")
-    return [measure(size, of.job[0].tasks * size // of.peers, seed) for size in sizes]
+    return [measure(size, tasks_each * size, seed) for size in sizes]
 
 
 def table(found: list[Figures]) -> str:
