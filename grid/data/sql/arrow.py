@@ -16,7 +16,9 @@ class _LazyModule:
         self._name = name
 
     def __getattr__(self, attribute: str) -> Any:
-        return getattr(importlib.import_module(self._name), attribute)
+        # Python looks in the instance first, so each attribute comes through here only once.
+        value = vars(self)[attribute] = getattr(importlib.import_module(self._name), attribute)
+        return value
 
 
 pa = _LazyModule("pyarrow")

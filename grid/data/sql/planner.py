@@ -33,8 +33,8 @@ PARTITION_BYTES = 1 << 30
 """The maximum amount of table data in one partition. A partition is the share of a stage that one
 task processes.
 
-The amount is the in-memory size of the data, counting all of the table's columns. With partitions
-this small, losing a task wastes only seconds of work.
+The amount is the in-memory size of the columns that the query reads. With partitions this
+small, losing a task wastes only seconds of work.
 """
 SPLIT_BYTES_MIN = 1 << 20
 """The size below which a file is not divided among tasks."""

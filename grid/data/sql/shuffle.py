@@ -1,7 +1,8 @@
 """Writes and reads the files through which one stage of a SQL query passes rows to the next.
 
 A task writes each of its output partitions as one or more pieces. A piece is a file in Arrow's IPC
-format, with columns named "0", "1" and so on.
+format, with columns named "0", "1" and so on. On a grid, pieces are compressed, because hashing,
+copying and sending a byte cost the peers several times as much as compressing it.
 
 A shuffle between n tasks has n² pieces, and storing each separately would be slow. Only a large
 piece is therefore stored on the grid as a file of its own. A task's small pieces are concatenated
@@ -17,11 +18,12 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 import grid
+from grid.api.session.current import current
 from grid.data.sql.arrow import pa
 
 INLINE_BYTES_MAX = 64 << 10
 """The total size up to which a task's small pieces are returned in its result."""
-PACKED_BYTES_MAX = 1 << 20
+PACKED_BYTES_MAX = 8 << 20
 """The largest piece that goes into the pack. A larger piece would take too long to copy into the
 pack and out of it again.
 """
@@ -45,7 +47,9 @@ def write(partitions: Iterable[Iterable[Any]], folder: Path) -> list[list[Piece]
     written = [
         list(_files(batches, folder / f"out{index}")) for index, batches in enumerate(partitions)
     ]
-    small = {path: size for path, size, _ in itertools.chain(*written) if size <= PACKED_BYTES_MAX}
+    # A lone piece would gain nothing from being copied into a pack.
+    limit = PACKED_BYTES_MAX if len(written) > 1 else INLINE_BYTES_MAX
+    small = {path: size for path, size, _ in itertools.chain(*written) if size <= limit}
     offsets = dict(zip(small, itertools.accumulate(small.values(), initial=0), strict=False))
     pack = None
     if sum(small.values()) > INLINE_BYTES_MAX:
@@ -65,11 +69,17 @@ def write(partitions: Iterable[Iterable[Any]], folder: Path) -> list[list[Piece]
 
 def _files(batches: Iterable[Any], stem: Path) -> Iterator[tuple[Path, int, int]]:
     """Write `batches` to files of about `PIECE_BYTES`. Yield each file's path, size and rows."""
+    # `setup.logged` is false when there is no grid, so the files stay on this machine.
+    codec = pa.Codec("zstd", 1) if current().setup.logged else None
+    options = pa.ipc.IpcWriteOptions(compression=codec, use_threads=False)
     filled = (batch for batch in batches if batch.num_rows)
     for number, first in enumerate(filled):
         path, rows = stem.with_suffix(f".{number}"), 0
         schema = pa.schema((str(index), kind) for index, kind in enumerate(first.schema.types))
-        with pa.OSFile(str(path), "wb") as out, pa.ipc.new_file(out, schema) as writer:
+        with (
+            pa.OSFile(str(path), "wb") as out,
+            pa.ipc.new_file(out, schema, options=options) as writer,
+        ):
             for batch in itertools.chain([first], filled):
                 writer.write_batch(
                     pa.record_batch(batch.columns, schema=schema) if len(schema) else batch

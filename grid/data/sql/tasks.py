@@ -122,7 +122,7 @@ def whole_query(query: str, tables: Mapping[str, Table], frugal: bool, cores: in
         external = [file for file in dict.fromkeys(files) if local.is_external(file)]
         sparse = dict(zip(external, local.footers(external, folder), strict=True))
         paths = [sparse.get(file) or os.path.abspath(file) for file in files]
-        _, huge, check = catalog.register(context, tables, paths, folder, query, cores > 1)
+        _, huge, check = catalog.register(context, tables, paths, folder, query)
         frame = session.frame_of(context, query, tables, huge, check, frugal)
         physical = frame.execution_plan()
         scans = physical.display_indent() if sparse else ""

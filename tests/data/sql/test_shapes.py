@@ -9,12 +9,13 @@ import re
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
 import grid
 from benchmarks.data.tpch import same
-from grid.data.sql import plan, planner, query, runtime_filters, stages, tasks
+from grid.data.sql import plan, planner, query, runtime_filters, shuffle, stages, tasks
 
 SHAPES = Path(__file__).with_name("shapes.sql").read_text().splitlines()
 ROWS = """SELECT i id, nullif(i * 7 % 11 + {shift}, 6) k, i * 5 % 9 v, 's' || nullif(i % 4, 3) s,
@@ -48,6 +49,8 @@ def test_rows_are_those_of_duckdb(
     if joins == "shuffled":
         monkeypatch.setattr(planner, "BROADCAST_BYTES_MAX", 0)
         monkeypatch.setattr(stages, "MERGED_MAX", 2)
+        # Compress the pieces, as on a grid.
+        monkeypatch.setattr(shuffle, "current", Mock(**{"return_value.setup.logged": True}))
     if joins == "frugal":
         monkeypatch.setenv("GRID_SQL_PARTITIONS", "1")
     ours, theirs = (

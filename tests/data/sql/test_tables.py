@@ -197,6 +197,14 @@ def test_of_a_distant_file_only_what_is_read_is_fetched(
     )
 
 
+def test_field_of_a_struct_is_read_beside_text_and_partition_columns() -> None:
+    write("t/k=1/a.parquet", {"n": [1, 2], "o": [{"x": 3}, {"x": 4}]})
+    write("b.parquet", {"n": [1, 2], "s": ["a", "b"]})
+    assert rows("SELECT o.x, k FROM 't' WHERE n > 1") == [(4, 1)]
+    pairs = "SELECT {'a': n, 'b': s} r, n, s FROM 'b.parquet'"
+    assert rows(f"SELECT r.a, s FROM ({pairs}) WHERE n > 1 AND r.b > 'a'") == [(2, "b")]
+
+
 def test_frames_and_results_are_tables() -> None:
     import pandas as pd
     import polars as pl

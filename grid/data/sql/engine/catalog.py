@@ -35,7 +35,7 @@ class Registered(NamedTuple):
     """The facts that `register` learned from the footers of a query's Parquet files."""
 
     size: int
-    """The estimated size of all tables in memory, in bytes."""
+    """The estimated memory for the columns that the query reads, in bytes."""
     huge: set[str]
     """The names of the integer columns whose sums might overflow 64 bits."""
     check: Callable[..., None]
@@ -48,7 +48,6 @@ def register(
     paths: Sequence[str],
     folder: Path,
     query: str = "",
-    uses_views: bool = False,
 ) -> Registered:
     """Register `tables` in the session, and return what their files' footers reveal.
 
@@ -56,8 +55,8 @@ def register(
     would treat special characters in a path as patterns or escapes, so it is given symbolic links
     in `folder` instead. Each link is named after the file's index in `paths`.
 
-    With `uses_views`, text is scanned as Arrow's string views, which filters read faster. The query
-    still sees ordinary strings.
+    If `query` is given, text is scanned as Arrow's string views, which filters read faster. The
+    query still sees ordinary strings.
 
     Raises SqlError if a file is not valid Parquet, a view is invalid, or `query` uses a column
     whose types in different files are incompatible. Raises `refit.Needed` if `query` can't read
@@ -93,7 +92,7 @@ def register(
             links.append(place / f"{number:08}.parquet")
             links[at].symlink_to(path)
             footer = _footer(table, links, at)
-            size += footers.memory_bytes(footer)
+            size += footers.memory_bytes(footer, read)
             bounds.update(footers.sum_bounds(footer, summed))
             may_hide_nan = may_hide_nan or footers.has_constant_floats(footer, read)
             schemas.setdefault(_stored(footer, forms, table), []).append(at)
@@ -110,7 +109,7 @@ def register(
         # DataFusion infers the same schema from such files, except that it takes ENUM for bytes.
         is_plain = list(schemas) == [found.schema] and not absent and not keys
         is_plain = is_plain and all(each.converted_type != "ENUM" for each in forms[0][0])
-        frame = _scan(session, root, table, found.schema, keys, absent, is_plain, uses_views)
+        frame = _scan(session, root, table, found.schema, keys, absent, is_plain, bool(query))
         session.register_view(text.quoted(name), frame)
     # If statistics show one value for a column, DataFusion repeats that value instead of reading
     # the column. That would lose NaNs, which statistics ignore.
@@ -230,6 +229,8 @@ def _scan(
     """
     from datafusion import column, functions, literal
 
+    # For a table with structs, reading only the needed fields (see below) saves more than views do.
+    uses_views = uses_views and not any(map(pa.types.is_nested, schema.types))
     texts = {each.name for each in schema if uses_views and each.type == pa.string()} - {*absent}
     scanned = pa.schema(
         pa.field(absent[each.name], each.type)
@@ -247,6 +248,9 @@ def _scan(
     )
     if not keys and not absent and not texts:
         return frame
+    # DataFusion moves the access to a struct's field down to the scan. In doing so, it confuses the
+    # columns of the following projection with the scan's own, and rejects the query.
+    configure(session, {"optimizer.enable_leaf_expression_pushdown": False})
 
     def value(name: str) -> Any:
         if name not in keys:

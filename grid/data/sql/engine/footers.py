@@ -10,11 +10,22 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator
 from typing import Any
 
+ENTRY_BYTES = 32
+"""The memory that a hash table or a sort needs for each row, in addition to the row's values."""
 
-def memory_bytes(footer: Any) -> int:
-    """Estimate the number of bytes that the file's rows take in memory."""
-    encoded = sum(footer.row_group(group).total_byte_size for group in range(footer.num_row_groups))
-    return int(max(encoded, 8 * footer.num_rows * footer.num_columns))
+
+def memory_bytes(footer: Any, names: Collection[str]) -> int:
+    """Estimate the memory that a join, a grouping or a sort of the file's rows takes.
+
+    Only the columns in `names` (in lower case) are counted, or all columns if `names` is empty.
+    """
+    groups = list(map(footer.row_group, range(footer.num_row_groups)))
+    sizes = (
+        max(8 * footer.num_rows, sum(each.column(index).total_uncompressed_size for each in groups))
+        for index, column in enumerate(footer.schema)
+        if not names or column.path.partition(".")[0].lower() in names
+    )
+    return int(ENTRY_BYTES * footer.num_rows + sum(sizes))
 
 
 def sum_bounds(footer: Any, names: Collection[str]) -> dict[str, int]:

@@ -8,6 +8,7 @@ memory the worker really uses, so the task's limit still holds.
 
 from __future__ import annotations
 
+import functools
 import os
 import resource
 import sys
@@ -29,9 +30,15 @@ def limit_bytes() -> int:
     return 0 if limit == resource.RLIM_INFINITY else limit % RESERVED_BYTES
 
 
+@functools.cache
+def _core_bytes() -> int:
+    """Return one core's share of the memory. Reading it takes a third of a small task's time."""
+    return capacity.memory_bytes() // capacity.cpus()
+
+
 def pool_bytes() -> int:
     """Return the memory that DataFusion's operators may use on one core before spilling to disk."""
-    limit = limit_bytes() or capacity.memory_bytes() // capacity.cpus()
+    limit = limit_bytes() or _core_bytes()
     # Allow only a third of the remaining memory, because DataFusion's accounting omits the batches
     # that pass between operators and the allocator's overhead.
     return max(POOL_BYTES_MIN, (limit - OVERHEAD_BYTES) // 3)
@@ -51,9 +58,12 @@ def prepare_worker() -> None:
         return
     # This is the delay in milliseconds before freed memory is returned to the system. Getting fresh
     # pages is slow, so the delay is long unless memory is limited.
-    variables = {"MIMALLOC_PURGE_DELAY": "10" if limit else "2000"}
+    variables = {"MIMALLOC_PURGE_DELAY": "100" if limit else "2000"}
+    # DataFusion reads files in helper threads, and frees the buffers in another thread. Its
+    # allocator lets each helper thread keep up to 100 freed buffers, which soon exceeds a small
+    # limit. A target of two segments caps that at about 64 MB.
     if limit:
-        variables["MIMALLOC_ALLOW_THP"] = "0"
+        variables |= {"MIMALLOC_ALLOW_THP": "0", "MIMALLOC_TARGET_SEGMENTS_PER_THREAD": "2"}
     # Normally a task uses one thread. It may use all cores if there is no memory limit and the
     # script runs without a grid. `setup.logged` is false when there is no grid.
     if limit or session.setup.logged:

@@ -23,10 +23,13 @@ from grid.data.sql.table import Table
 
 SETTINGS = {
     **PARSER_SETTINGS,
-    # Scans don't use Arrow's string view types either.
+    # Scans use Arrow's string view types only where `catalog.register` asks for them.
     "execution.parquet.schema_force_view_types": False,
     # With DataFusion's work stealing, a task would read files that are assigned to other tasks.
     "execution.enable_file_stream_work_stealing": False,
+    # Footers are local files. Reading them at once would only start threads, each of which then
+    # keeps freed memory (see `resources.prepare_worker`).
+    "execution.meta_fetch_concurrency": 1,
     # This shortcut for GROUP BY with ORDER BY and LIMIT makes a group of each NaN.
     "optimizer.enable_topk_aggregation": False,
     "optimizer.enable_round_robin_repartition": False,

@@ -98,7 +98,7 @@ class Checker:
             elif not is_constant and len(columns := [*{*node.find_all(exp.Column)}]) == 1:
                 texts = self._values(columns[0]) if is_a(columns[0], "text") else []
                 found += evaluated(node, texts) if texts else []
-        return [*filter(None, found)]
+        return [*filter(None, dict.fromkeys(found))]
 
 
 def _operands(tree: exp.Expr) -> Iterator[tuple[exp.Expr, exp.Expr, list[exp.Expr]]]:
