@@ -56,8 +56,8 @@ FLUSH_BYTES: Final = 48 << 10
 
 Peers can send up to 64 KiB of results inside a message. A segment of `FLUSH_BYTES` plus one more
 small result still fits. `FLUSH_BYTES` is also small enough that a result with a large buffer is
-sent at once. That matters because pickle refers to such a buffer without copying it. If the result
-had to wait, a later task could modify the buffer.
+sent at once, unless `ResultWriter.hold` copies that buffer. Pickle only refers to such a buffer, so
+a later task could otherwise modify it.
 """
 INLINE_BYTES_MAX: Final = 128 << 10
 """The largest segment that is sent through the socket. A larger one is written to a file, and only
@@ -97,6 +97,10 @@ class Reporter:
     """Reports the outcome of every task that this worker runs."""
 
     tiny_types: frozenset[object] = TINY
+    gathers = False
+    """True if the bundle's large results may share a segment. Those of submitted calls don't,
+    because a call that depends on one of them needs its whole segment.
+    """
     stores = False
     """True if the bundle's large results are stored as blobs, and only their names are sent. See
     `grid.api.stages.stored_results`.
@@ -208,7 +212,9 @@ class Reporter:
                 return
             if large is not None:
                 self._store(large)
-            elif self._writer.size >= FLUSH_BYTES:
+            elif self._writer.size >= FLUSH_BYTES and not (
+                self.gathers and index + 1 < self._hi and self._writer.hold()
+            ):
                 self.flush()
 
     def _store(self, large: serialize.ResultWriter) -> None:

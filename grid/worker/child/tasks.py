@@ -144,6 +144,7 @@ class TaskLoop:
             reporter.fail_all("raised", error, f"the arguments can't be loaded: {error}")
             return
         del body
+        reporter.gathers = kind != wire.CALLS
         reporter.stores = run.stores_results and kind == wire.CALLS
         self._is_probed = run.probe
         if run.probe:
