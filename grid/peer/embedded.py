@@ -215,6 +215,7 @@ def _setup(
         logged=False,
         traces=True,
         counts_ended=True,
+        limits_calls=True,
         resumes_tasks=True,
     )
 

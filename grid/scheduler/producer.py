@@ -21,6 +21,7 @@ import base64
 from collections.abc import Callable, Sequence
 from itertools import accumulate
 from typing import TYPE_CHECKING
+from weakref import WeakValueDictionary
 
 import msgspec
 from blake3 import blake3
@@ -34,6 +35,7 @@ from grid.scheduler.actors.callers import Link
 from grid.scheduler.actors.service import Actors
 from grid.scheduler.delivery import Delivery
 from grid.scheduler.ledger import StageState
+from grid.scheduler.tasks.call_limits import CallLimit
 from grid.scheduler.tasks.dispatcher import Declare, Dispatcher, Function, Item, StageOwner
 from grid.storage import payload as payloads
 from grid.storage.payload import FileSlice, Payload, SpoolFile
@@ -81,6 +83,7 @@ class Producer(StageOwner):
         self._numbers: dict[int, int] = {}
         """Maps a stage's index in the job to the stage number that the process uses."""
         self._deliveries: dict[int, Delivery[Item]] = {}
+        self._limits = WeakValueDictionary[tuple[int, int], CallLimit]()
         self._throttled: set[int] = set()
         self._result_bytes = 0
         self.closed = False
@@ -173,6 +176,7 @@ class Producer(StageOwner):
     def remove(self, index: int) -> None:
         """Remove a stage that has ended. Later frames about it are ignored."""
         self._abandon(index)
+        self._scheduler.runner.queue.limits.pop(index, None)
         number = self._numbers.pop(index)
         del self._stages[number]
         self._removed = max(self._removed, number)
@@ -234,6 +238,10 @@ class Producer(StageOwner):
         )
         if self._replayer is not None and index is None:
             self._replayer.opened(stage)
+        if (key := message.options.limit) and not self._nested:
+            queue = self._scheduler.runner.queue
+            limit = CallLimit(self._scheduler.ledger, queue, key[1])
+            queue.limits[stage.index] = self._limits.setdefault(key, limit)
         stage.place = place
         self._actors.opened(stage)
         self._stages[message.stage] = stage

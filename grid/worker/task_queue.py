@@ -16,6 +16,7 @@ The queue does no I/O. Callers supply task durations and split points as functio
 
 from __future__ import annotations
 
+import math
 from collections import OrderedDict
 from collections.abc import Callable, Iterable
 
@@ -47,6 +48,10 @@ class TaskQueue:
         `steal_tail` skips these stages. `take_head` calls `placed[stage](stage, queued, count)`,
         which returns the range to run next on this machine, or None.
         """
+        self.limits: dict[int, Callable[[int], float]] = {}
+        """For some stages, a function that returns their `room`. While that is finite, the stage's
+        tasks leave the queue in their order, even if they are `placed` or stolen.
+        """
         self._stages: OrderedDict[int, RangeSet] = OrderedDict()
 
     def push(self, work: TaskRange, first: bool = False) -> None:
@@ -61,6 +66,10 @@ class TaskQueue:
             self._stages[work.stage] = ranges
             self._stages.move_to_end(work.stage, last=not first)
 
+    def room(self, stage: int) -> float:
+        """Return how many more tasks of a stage may start. It is usually infinite."""
+        return self.limits[stage](stage) if stage in self.limits else math.inf
+
     def take_head(self, count_of: Callable[[int], int]) -> TaskRange | None:
         """Remove and return a range of the first stage that can run, or None if no stage can.
 
@@ -68,8 +77,9 @@ class TaskQueue:
         the stage, for example because its function has not arrived yet.
         """
         for stage, ranges in self._stages.items():
-            count = count_of(stage)
-            if count > 0 and stage in self.placed:
+            room = self.room(stage) if self.limits else math.inf
+            count = count_of(stage) if room > 0 else 0
+            if count > 0 and stage in self.placed and room == math.inf:
                 if chosen := self.placed[stage](stage, ranges, count):
                     self.remove(stage, *chosen)
                     return TaskRange(stage, *chosen)
@@ -98,7 +108,9 @@ class TaskQueue:
           split point `index` to a nearby edge of a segment (a block of pickled arguments). The
           moved point is used only if it lies inside the range.
         """
-        stages = (stage for stage in self._stages if stage not in self.placed)
+        stages = (
+            each for each in self._stages if each not in self.placed or self.room(each) < math.inf
+        )
         seconds = {
             stage: max(SECONDS_MIN, each_s)
             for stage in stages
@@ -119,6 +131,11 @@ class TaskQueue:
                     at = max(lo, hi - count)
                     rounded = boundary(stage, at)
                     at = rounded if lo < rounded < hi else at
+                if (room := self.room(stage)) <= 0:
+                    break
+                if room < math.inf:
+                    lo, end = next(iter(ranges))
+                    at, hi, left_s = lo, min(end, lo + hi - at, lo + int(room)), 0
                 left_s -= (hi - lo) * each_s
                 if at < hi:
                     taken.append(TaskRange(stage, at, hi))

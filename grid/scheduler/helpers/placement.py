@@ -153,7 +153,7 @@ class Placement:
         stay_s = 0.0
         for stage in filter(queue.count, self.locality.stages()):
             known = self._runner.store.stages[stage]
-            if works or not steal.offer.covers(known.needs):
+            if works or not steal.offer.covers(known.needs) or queue.room(stage) < math.inf:
                 continue
             each = limits.STEAL_LOW_WATER_S / (self._task_s(stage) or math.inf)
             count = max(1, int(min(steal.slots * max(1.0, each), queue.count(stage) / 2)))

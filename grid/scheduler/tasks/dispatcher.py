@@ -537,6 +537,9 @@ class Dispatcher:
             if stage.settled.covers(segment.first, segment.end):
                 self.argument_bytes -= segment.size
                 self._argument_memory -= known.release(segment)
+        if stage.index in self.runner.queue.limits and self.runner.queue:
+            self.runner.slots.fill()
+            self._worked()
         for owner in list(self.throttled):
             owner.relax()
         self.changed()
