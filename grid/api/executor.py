@@ -3,7 +3,7 @@
 It lets existing code and libraries use the grid in place of a process pool, and follows the
 standard documentation of executors. It makes its calls through `grid.api.calls`.
 
-If `max_workers` is set, at most that many calls are on the grid at a time. The other calls wait in
+If `max_workers` is set, at most that many calls run at a time. The other calls wait in
 a backlog, where they can still be cancelled. When a call ends, some thread must send the next one:
 
 - The reader, which is the thread that receives all results, can't do it. To send a call, a thread
@@ -383,11 +383,7 @@ class Executor(concurrent.futures.Executor):
         assert limit is not None
         # A single worker promises the order of the calls even if one is retried. In a replay, calls
         # that have been answered quickly say nothing about the next ones.
-        may_send_ahead = (
-            setup.limits_calls
-            and limit > 1
-            and not (session.worker or setup.verify or setup.replay)
-        )
+        may_send_ahead = setup.limits_calls and limit > 1 and not (session.worker or setup.replay)
         is_uniform = False
 
         def has_room() -> bool:

@@ -274,7 +274,7 @@ class Setup(ToChild, tag=1, frozen=True):
     defers_inputs: bool = False
     """True if the job's input files begin as placeholders."""
     limits_calls: bool = False
-    """True if the peer enforces `Options.limit` for a driver, unless `verify` is set."""
+    """True if the peer enforces `Options.limit` for this job's driver."""
 
 
 class Function(ToChild, tag=2, frozen=True):
