@@ -427,7 +427,7 @@ class OpenFunctions:
                         continue
                     if entry is not None:
                         entries.pop(key).stage.close()
-                    if self._is_fresh(session, function, entry):
+                    if self._is_fresh(function, (session.task, options.limit), entry):
                         break
                     given, shown = (*args, *kwargs.values()), name or function_name(function)
                     entry = _Entry(SubmitStage(session, function, given, shown, options), function)
@@ -441,14 +441,17 @@ class OpenFunctions:
         name = function_name(function)
         self.submit(session, future, _apply, options, (function, *args), kwargs, name)
 
-    def _is_fresh(self, session: Session, function: Callable[..., Any], old: _Entry | None) -> bool:
-        """Count a function that needs a new stage. Return True if it should go to `_apply`."""
+    def _is_fresh(self, function: Callable[..., Any], caller: object, old: _Entry | None) -> bool:
+        """Count a function that needs a new stage. Return True if it should go to `_apply`.
+
+        Each `caller` has its own count, because tasks and limited executors can't share stages.
+        """
         # Passing the function to `_apply` doesn't help if the process's state has changed, because
         # `_apply` would then need a new stage too. A stage that is opened for that reason therefore
         # doesn't count towards `FRESH_CALLABLES_MAX`.
         if function is _apply or (old is not None and process_state.changed(old.states)):
             return False
-        kind = (_kind(function), session.task)
+        kind = (_kind(function), caller)
         count = self._kinds[kind] = self._kinds.get(kind, 0) + 1
         if len(self._kinds) > 16 * OPEN_STAGES_MAX:
             self._kinds.clear()

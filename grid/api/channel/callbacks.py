@@ -76,10 +76,9 @@ class Callbacks:
 
     def start(self) -> None:
         """Start the thread if it doesn't run yet."""
-        if self._thread is None:
-            with self.changed:
-                if self._thread is None and not self._stopped:
-                    self._thread = self._start_thread("grid-callbacks", self._serve)
+        with self.changed:
+            if self._thread is None and not self._stopped:
+                self._thread = self._start_thread("grid-callbacks", self._serve)
 
     def stop(self) -> None:
         """Have the thread end once its queue is empty."""

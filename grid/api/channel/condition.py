@@ -32,8 +32,7 @@ class Condition(_RLock):
             return sleeper.acquire(True, -1 if timeout is None else max(0.0, timeout))
         finally:
             self._acquire_restore(state)  # type: ignore[attr-defined]
-            if self.sleepers:
-                self.sleepers = tuple(each for each in self.sleepers if each is not sleeper)
+            self.sleepers = tuple(each for each in self.sleepers if each is not sleeper)
 
     def notify_all(self) -> None:
         sleepers, self.sleepers = self.sleepers, ()

@@ -19,7 +19,6 @@ objects that the script defines. Imports are recorded by name only. All other gl
 from __future__ import annotations
 
 import hashlib
-import io
 import pickle
 import sys
 import types
@@ -29,6 +28,7 @@ from typing import Any
 
 from cloudpickle import cloudpickle
 
+from grid.api.bounded_buffer import BoundedBuffer
 from grid.api.errors import warn
 from grid.api.pickling import main_module, paths
 from grid.api.pickling.main_module import Rest, Script
@@ -86,20 +86,24 @@ class _Snapshot:
             if name not in imported and (looks_names_up or name in used)
         }
         self._watched = {**self.definitions, **self.data}
-        missing: dict[str, str] = {}
         # A value that failed to pickle is not tried again until its name is rebound.
-        if before is not None:
-            missing.update(
-                {
-                    name: why
-                    for name, why in before._omitted_data.items()
-                    if self.data.get(name) is before.data[name]
-                }
-            )
+        missing: dict[str, str] = {
+            name: why
+            for name, why in (before._omitted_data if before else {}).items()
+            if before and self.data.get(name) is before.data[name]
+        }
         self._pickled = _dump_values(
             {name: value for name, value in self.data.items() if name not in missing}, missing
         )
         self._omitted_data: dict[str, str] = dict(missing)
+        self._mutable = {
+            name: self.data[name] for name in self._pickled if type(self.data[name]) not in SCALARS
+        }
+        named = [each for each in self.definitions.values() if main_module.name_of(each)]
+        self._memo = {id(each): (index, each) for index, each in enumerate(named)}
+        """A pickler's memo with the definitions to which data refers by name alone."""
+        self._confirmed: object = None
+        """The last result of `_fingerprint` for which the data was found to match `_pickled`."""
         self._dumped: tuple[bytes, dict[str, str], bytes] = (
             known._dumped if known else _dump_definitions(self.definitions)
         )
@@ -142,14 +146,24 @@ class _Snapshot:
             map(is_, map(values.get, self._watched), self._watched.values())
         )
 
+    def _fingerprint(self) -> object:
+        """Pickle the mutable data for a comparison. After an error, the result equals no other.
+
+        Each map does this, so it uses one pickler, whose memo spares it from naming definitions.
+        """
+        size = 2 * VALUE_BYTES_MAX * len(self._mutable)
+        try:
+            return size and _dump(self._mutable, size, main_module.DATA, self._memo)
+        except Exception:
+            return object()
+
     def unchanged(self) -> bool:
         """Return True if neither the pickled data nor a class has been changed in place."""
-        data = {
-            name: self.data[name] for name in self._pickled if type(self.data[name]) not in SCALARS
-        }
-        return _dump_values(data, {}) == {name: self._pickled[name] for name in data} and all(
-            same_objects(_attributes_of(class_), before) for class_, before in self._classes
-        )
+        if (now := self._fingerprint()) != self._confirmed:
+            if _dump_values(self._mutable, {}) != {at: self._pickled[at] for at in self._mutable}:
+                return False
+            self._confirmed = now
+        return all(same_objects(_attributes_of(each), before) for each, before in self._classes)
 
 
 class Definitions:
@@ -322,38 +336,21 @@ def _describe(values: Mapping[str, Any]) -> dict[str, Any]:
 # ---- pickling ----
 
 
-class _LimitedBuffer(io.BytesIO):
-    """An in-memory file that raises OverflowError when more than `size` bytes are written to it."""
-
-    def __init__(self, size: int) -> None:
-        super().__init__()
-        self._bytes_left = size
-
-    def write(self, data: Any) -> int:
-        self.count(len(data))
-        return super().write(data)
-
-    def count(self, size: int) -> None:
-        """Charge `size` bytes against the limit. Raise OverflowError if the limit is exceeded."""
-        self._bytes_left -= size
-        if self._bytes_left < 0:
-            raise OverflowError("it is too large to be sent automatically")
-
-
-def _dump(value: Any, size: int, part: str) -> bytes:
+def _dump(value: Any, size: int, part: str, memo: dict[int, Any] | None = None) -> bytes:
     """Pickle a value in at most `size` bytes.
 
     `part` is `main_module.DATA` or `main_module.DEFINITIONS`. Raise OverflowError if the value is
-    too large. Any error from pickling propagates.
+    too large. Any error from pickling propagates. A pickle that is made with a `memo` can only be
+    compared, and not loaded.
     """
-    out = _LimitedBuffer(size)
+    out = BoundedBuffer(size)
 
     def keep_in(buffer: pickle.PickleBuffer) -> bool:
         out.count(buffer.raw().nbytes)
         return True
 
     pickler = CloudPickler(out, keep_in)
-    pickler.part = part
+    pickler.part, pickler.memo = part, memo or {}
     pickler.dump(paths.portable(value))
     return paths.relocatable(out.getvalue())
 

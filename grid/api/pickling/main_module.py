@@ -461,7 +461,6 @@ LOOKUPS = frozenset({"dir", "eval", "exec", "globals", "locals", "vars"})
 SUBCLASSES = "__subclasses__"
 """The method through which a function can reach classes that its code doesn't name."""
 _WORD = r"[^\W\d]\w*"
-_words = re.compile(_WORD).findall
 
 
 def nested(code: types.CodeType) -> Iterator[types.CodeType]:
@@ -498,7 +497,7 @@ def add_named_in_text(
     values = function.__globals__
     for text in annotations.values():
         if isinstance(text, str):
-            for name in _words(text):
+            for name in re.findall(_WORD, text):
                 if name in values:
                     used.setdefault(name, values[name])
     for text in function.__code__.co_consts:

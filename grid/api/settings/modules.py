@@ -21,7 +21,6 @@ from __future__ import annotations
 
 import builtins
 import copyreg
-import io
 import pickle
 import sys
 import types
@@ -31,6 +30,7 @@ from operator import is_
 from typing import Any, Final
 
 from grid.api import patches
+from grid.api.bounded_buffer import BoundedBuffer
 from grid.api.pickling.module_origin import is_own
 from grid.api.settings import compiled
 from grid.api.settings.prototypes import PROTOTYPES
@@ -144,18 +144,9 @@ def _is_constant(value: Any) -> bool:
     )
 
 
-class _BoundedBuffer(io.BytesIO):
-    """An in-memory file that raises OverflowError if it would exceed `VALUE_BYTES_MAX`."""
-
-    def write(self, data: Any) -> int:
-        if self.tell() + len(data) > VALUE_BYTES_MAX:
-            raise OverflowError
-        return super().write(data)
-
-
 def _dump_bounded(value: Any) -> bytes:
     """Return the pickle of `value`, or b"" if it is too large or can't be pickled."""
-    out = _BoundedBuffer()
+    out = BoundedBuffer(VALUE_BYTES_MAX)
     try:
         pickle.Pickler(out, 5).dump(value)
     except Exception:

@@ -295,8 +295,7 @@ class SubmitStage(Stage):
             self.flush()
             for lo, hi in ranges:
                 self.session.send(wire.Cancel(self.number, lo, hi, "cancelled by the script"))
-        if not self._futures:
-            self._notify_idle()
+        self._notify_idle()
 
     def fail(self, error: GridError) -> None:
         self._end(Outcome(error=error))
@@ -317,8 +316,7 @@ class SubmitStage(Stage):
         with self._lock:
             if self.total is None and not self.over:
                 self._send_page(final=True)
-                if not self._futures:
-                    self._notify_idle()
+                self._notify_idle()
 
     def finish(self) -> None:
         self.session.until_quiet(self._wait_for_calls)

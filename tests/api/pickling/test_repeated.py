@@ -6,6 +6,7 @@ import types
 import pytest
 
 from grid.api.pickling import repeated
+from grid.api.pickling.definitions import Definitions
 from grid.api.pickling.pickler import cloud_dumps
 
 SCRIPT = """
@@ -64,3 +65,13 @@ def test_changed_function_is_pickled_again(script, name, change):
     before = repeated.dumps(script[name])
     exec(change, script)
     assert repeated.dumps(script[name]) == cloud_dumps(script[name]) != before
+
+
+@pytest.mark.parametrize("change", ["table[1] = helper", "table[2].append(1)", "rate = 2"])
+def test_data_that_changes_in_a_loop_of_calls_is_captured_again(script, change):
+    exec("table.update({1: with_data, 2: [], 3: lambda: rate})", script)
+    capture = Definitions().capture
+    before = capture()
+    assert [capture(), capture()] == [before, before]
+    exec(change, script)
+    assert capture().rest != before.rest
