@@ -164,6 +164,19 @@ async def test_large_result_goes_through_the_spool(tasks: Tasks, tmp_path: Path)
     assert first.path.startswith(str(tmp_path / "spool"))
 
 
+async def test_large_results_share_files_and_keep_their_values(tasks: Tasks) -> None:
+    buffer = bytearray(1_000_000)
+
+    def fill(number: int) -> bytearray:
+        buffer[0] = number
+        return buffer
+
+    results = await tasks.run(fill, list(range(10)))
+    assert [results[number][0] for number in range(10)] == list(range(10))
+    counts = [each.hi - each.lo for each in tasks.frames if isinstance(each, wire.Done)]
+    assert 1 < max(counts) <= 4
+
+
 async def test_spool_that_cannot_be_written(tasks: Tasks, tmp_path: Path) -> None:
     await tasks.run(abs, [1])  # it has begun
     tasks.results.clear()
