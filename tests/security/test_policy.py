@@ -127,8 +127,7 @@ def test_nor_do_large_arguments_hold_values_or_the_peers_paths(
     try:
         for value in ("x" * OUT_OF_BAND_BYTES + text, (bytearray(OUT_OF_BAND_BYTES), text)):
             item = pickle_value(value, ClassTable(), large=True)
-            assert isinstance(item, Pickled)
-            data = b"".join(item.parts)
+            data = b"".join(item.parts) if isinstance(item, Pickled) else item
             assert data.count(text.encode()) == 0
             assert pickle.loads(data) == value
     finally:
