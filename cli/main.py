@@ -89,11 +89,10 @@ def _import_msgspec() -> None:
     That module and its imports would take a sixth of a short command's time, and the supported
     versions of Python have everything that msgspec takes from it.
     """
-    hidden = "typing_extensions" not in sys.modules
     sys.modules.setdefault("typing_extensions", None)  # type: ignore[arg-type]
     import msgspec  # noqa: F401
 
-    if hidden:
+    if sys.modules["typing_extensions"] is None:
         del sys.modules["typing_extensions"]
 
 
@@ -146,7 +145,3 @@ def _wants_json(name: str, argv: list[str]) -> bool:
         )
         argv = argv[: next(ends, len(argv))]
     return "--json" in argv
-
-
-if __name__ == "__main__":
-    sys.exit(main())

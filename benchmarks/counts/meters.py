@@ -21,7 +21,6 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 
 from benchmarks.counts import probe
-from benchmarks.rivals.engines.scripted import wait_until
 
 Roles = Mapping[str, Sequence[int]]
 Key = str | tuple[str, str]
@@ -30,6 +29,7 @@ Counts = dict[str, Counter[Key]]
 PERF_EVENTS = {"raw_syscalls:sys_enter": "system_calls", "instructions:u": "instructions"}
 REPORT_S = 60.0
 """The time limit for a probe's report. It only ends hangs."""
+REPEAT_S = 0.05
 
 
 @contextlib.contextmanager
@@ -116,10 +116,16 @@ def _strace(pids: Sequence[int], into: Counter[Key]) -> Iterator[None]:
 def reports(folder: Path, pids: Sequence[int]) -> dict[int, dict[Key, int]]:
     """Ask the probes in those of the processes that have one, and return their counts by pid."""
     paths = {pid: folder / f"{pid}.calls" for pid in pids if (folder / str(pid)).exists()}
-    for pid, path in paths.items():
+    for path in paths.values():
         path.unlink(missing_ok=True)
-        os.kill(pid, probe.REPORT)
-    wait_until(lambda: all(map(Path.exists, paths.values())), REPORT_S, "the probes' reports")
+    deadline = time.monotonic() + REPORT_S
+    while missing := [pid for pid, path in paths.items() if not path.exists()]:
+        if time.monotonic() > deadline:
+            raise TimeoutError(f"the processes {missing} have not reported their counts")
+        # Python misses a signal that arrives just before it blocks, so the request is repeated.
+        for pid in missing:
+            os.kill(pid, probe.REPORT)
+        time.sleep(REPEAT_S)
     return {pid: marshal.loads(path.read_bytes()) for pid, path in paths.items()}
 
 
@@ -142,11 +148,6 @@ def callgrind(folder: Path, roles: Roles) -> Iterator[Counts]:
     """Count the instructions outside the kernel, in processes that run under valgrind."""
     found: Counts = defaultdict(Counter)
     probed = [pid for pids in roles.values() for pid in pids if (folder / str(pid)).exists()]
-    for pid in probed:
-        # Processes start without the instrumentation, which would slow their start a lot.
-        if not any(folder.glob(f"{pid}.callgrind.*")):
-            command = ["vgdb", f"--pid={pid}", "instrumentation", "on"]
-            subprocess.run(command, check=True, capture_output=True)
     reports(folder, probed)
     yield found
     reports(folder, probed)
@@ -154,3 +155,5 @@ def callgrind(folder: Path, roles: Roles) -> Iterator[Counts]:
         for pid in set(pids).intersection(probed):
             last = max(folder.glob(f"{pid}.callgrind.*"), key=lambda path: int(path.suffix[1:]))
             found[role]["instructions"] += int(re.findall(r"\ntotals: (\d+)", last.read_text())[0])
+        if not found[role]["instructions"]:
+            raise RuntimeError(f"valgrind has counted nothing in the {role}, with the pids {pids}")

@@ -32,6 +32,7 @@ calls: dict[int, int] = {}
 """The calls by the id of the code object. Hashing the code object itself would be much slower."""
 codes: list[CodeType] = []
 """The code objects in `calls`, which are kept alive so that their ids stay unique."""
+instrumented = threading.Event()
 
 
 def launcher(mode: str, folder: str, interpreter: list[str]) -> list[str]:
@@ -39,6 +40,7 @@ def launcher(mode: str, folder: str, interpreter: list[str]) -> list[str]:
     valgrind = [
         *("valgrind", "--quiet", "--tool=callgrind", "--instr-atstart=no", "--fair-sched=yes"),
         *("--dump-before=ctermid", f"--callgrind-out-file={folder}/%p.callgrind"),
+        f"--vgdb-prefix={folder}/vgdb",
     ]
     return [*(valgrind if mode == "callgrind" else ()), *interpreter, PROBE, mode, folder]
 
@@ -53,8 +55,28 @@ def count(frame: FrameType, event: str, argument: object) -> None:
             codes.append(frame.f_code)
 
 
+def instrument(folder: str) -> None:
+    """Make valgrind begin to count in this process and its later forks, unless it does already.
+
+    Processes start without the instrumentation, which would slow their imports a lot. It must be on
+    before a fork, because vgdb can't reach a forked process.
+    """
+    if not instrumented.is_set():
+        instrumented.set()
+        words = [f"--vgdb-prefix={folder}/vgdb", f"--pid={os.getpid()}", "--max-invoke-ms=0"]
+        quiet = [(os.POSIX_SPAWN_OPEN, 2, os.devnull, os.O_WRONLY, 0)]
+        command = ["vgdb", *words, "instrumentation", "on"]
+        pid = os.posix_spawnp("vgdb", command, os.environ, file_actions=quiet)
+        # valgrind looks for vgdb's request only while the program runs.
+        while not os.waitpid(pid, os.WNOHANG)[0]:
+            pass
+
+
 def report(folder: str) -> None:
-    """Write the counts since the last report."""
+    """Write the counts since the last report, unless that report has not been taken away yet."""
+    path = f"{folder}/{os.getpid()}"
+    if os.path.exists(f"{path}.calls"):
+        return
     # Nothing else calls this function of the C library, so it can be valgrind's trigger.
     os.ctermid()
     counted, names = calls.copy(), {id(code): code for code in codes.copy()}
@@ -64,16 +86,18 @@ def report(folder: str) -> None:
         if number and (code := names.get(key)) and code.co_filename != PROBE:
             name = code.co_filename, code.co_qualname
             found[name] = found.get(name, 0) + number
-    path = f"{folder}/{os.getpid()}"
     with open(f"{path}.partial", "wb") as file:
         marshal.dump(found, file)
     os.rename(f"{path}.partial", f"{path}.calls")
 
 
 def follow_fork_servers(mode: str, folder: str) -> None:
-    """Make this peer start its fork servers under the probe."""
+    """Make this peer start its fork servers under the probe, and keep their workers."""
+    from grid.protocol import limits
     from grid.worker.processes import fork_server
 
+    # A worker that ended for being idle would take its counts with it.
+    limits.WORKER_IDLE_S = 3600.0
     usual = fork_server.command
 
     def command(*arguments: object) -> list[str]:
@@ -91,8 +115,19 @@ def main() -> None:
     def announce() -> None:
         os.close(os.open(f"{folder}/{os.getpid()}", os.O_CREAT | os.O_WRONLY))
 
-    signal.signal(REPORT, lambda *_: report(folder))
-    os.register_at_fork(after_in_child=announce)
+    def begin() -> None:
+        if mode == "callgrind":
+            instrument(folder)
+
+    def on_signal(*_: object) -> None:
+        # A repeated request must interrupt neither this handler nor valgrind's talk with vgdb.
+        signal.signal(REPORT, signal.SIG_IGN)
+        begin()
+        report(folder)
+        signal.signal(REPORT, on_signal)
+
+    signal.signal(REPORT, on_signal)
+    os.register_at_fork(before=begin, after_in_child=announce)
     announce()
     if "-c" in words:
         source, *arguments = words[words.index("-c") + 1 :]

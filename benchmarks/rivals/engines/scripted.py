@@ -6,6 +6,7 @@ measurements as lines of JSON.
 
 from __future__ import annotations
 
+import contextlib
 import json
 import subprocess
 import tempfile
@@ -75,7 +76,8 @@ class Scripted(Engine):
                 stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=stderr, text=True, env=env, cwd=self.folder.name,
             )  # fmt: skip
             assert process.stdout is not None
-            with process.stdout:
+            with process.stdout, contextlib.ExitStack() as on_failure:
+                on_failure.callback(process.kill)
                 for line in process.stdout:
                     event = json.loads(line)
                     if event["event"] == "values":
@@ -88,6 +90,7 @@ class Scripted(Engine):
                         timer.start()
                     elif on_event is not None:
                         on_event(event)
+                on_failure.pop_all()
             status = process.wait()
         if found is None or status:
             raise RuntimeError(
