@@ -57,7 +57,9 @@ def peer(programs: Path) -> Iterator[Path]:
         folder = Path(name)
         (folder / "job.py").write_text("print('hello')\n")
         command = [programs / "grid", "join", "--json", "--listen", "127.0.0.1:0", "--no-discovery"]
-        with subprocess.Popen(command, stdout=subprocess.PIPE, env=environment(folder)) as process:
+        with subprocess.Popen(
+            command, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, env=environment(folder)
+        ) as process:
             try:
                 next(line for line in process.stdout if b'"ready"' in line)
                 processor_s(programs, LINES[-1], folder)
