@@ -70,8 +70,9 @@ def write(partitions: Iterable[Iterable[Any]], folder: Path) -> list[list[Piece]
 def _files(batches: Iterable[Any], stem: Path) -> Iterator[tuple[Path, int, int]]:
     """Write `batches` to files of about `PIECE_BYTES`. Yield each file's path, size and rows."""
     # `setup.logged` is false when there is no grid, so the files stay on this machine.
-    codec = pa.Codec("zstd", 1) if current().setup.logged else None
-    options = pa.ipc.IpcWriteOptions(compression=codec, use_threads=False)
+    options = pa.ipc.IpcWriteOptions(
+        compression=pa.Codec("zstd", 1) if current().setup.logged else None, use_threads=False
+    )
     filled = (batch for batch in batches if batch.num_rows)
     for number, first in enumerate(filled):
         path, rows = stem.with_suffix(f".{number}"), 0

@@ -73,8 +73,6 @@ def register(
     may_hide_nan = False
     layouts: dict[str, layout.Layout] = {}
     marks: dict[str, tuple[str, str]] = {}
-    # Spark's INT96 timestamps would otherwise be read as nanoseconds, which wrap around in 2262.
-    configure(session, {"execution.parquet.coerce_int96": "us"})
     for index, (name, table) in enumerate(tables.items()):
         if table.view:
             continue
@@ -109,7 +107,9 @@ def register(
         # DataFusion infers the same schema from such files, except that it takes ENUM for bytes.
         is_plain = list(schemas) == [found.schema] and not absent and not keys
         is_plain = is_plain and all(each.converted_type != "ENUM" for each in forms[0][0])
-        frame = _scan(session, root, table, found.schema, keys, absent, is_plain, bool(query))
+        # For a table with structs, reading only the needed fields saves more than views do.
+        uses_views = bool(query) and not any(map(pa.types.is_nested, found.schema.types))
+        frame = _scan(session, root, table, found.schema, keys, absent, is_plain, uses_views)
         session.register_view(text.quoted(name), frame)
     # If statistics show one value for a column, DataFusion repeats that value instead of reading
     # the column. That would lose NaNs, which statistics ignore.
@@ -229,8 +229,6 @@ def _scan(
     """
     from datafusion import column, functions, literal
 
-    # For a table with structs, reading only the needed fields (see below) saves more than views do.
-    uses_views = uses_views and not any(map(pa.types.is_nested, schema.types))
     texts = {each.name for each in schema if uses_views and each.type == pa.string()} - {*absent}
     scanned = pa.schema(
         pa.field(absent[each.name], each.type)

@@ -25,6 +25,8 @@ SETTINGS = {
     **PARSER_SETTINGS,
     # Scans use Arrow's string view types only where `catalog.register` asks for them.
     "execution.parquet.schema_force_view_types": False,
+    # Spark's INT96 timestamps would otherwise be read as nanoseconds, which wrap around in 2262.
+    "execution.parquet.coerce_int96": "us",
     # With DataFusion's work stealing, a task would read files that are assigned to other tasks.
     "execution.enable_file_stream_work_stealing": False,
     # Footers are local files. Reading them at once would only start threads, each of which then
@@ -146,10 +148,7 @@ def frame_of(
     from grid.data.sql.language.translate import translate
 
     options = SQLOptions().with_allow_ddl(False).with_allow_dml(False).with_allow_statements(False)
-
-    def plan(sql: str) -> Any:
-        return session.sql(sql, options)
-
+    plan = functools.partial(session.sql, options=options)
     shown = [name for name, table in tables.items() if not table.hidden]
     translated = translate(query, shown, plan, huge, check)
     if frugal and _breaks_merge_join(plan, translated):
