@@ -36,8 +36,9 @@ class CountedGrid(Durable):
         """`mode` is a mode of `probe.py`, or "" to run the processes as they are."""
         super().__init__(WORKERS)
         if mode:
-            # The probe slows the peers down, which must not cause elections or second copies.
-            stopped = f"{clocks.VARIABLE}=failures,speculation"
+            # The probe slows all processes down. That must not cause elections or second copies,
+            # nor let the peers starve their workers.
+            stopped = f"{clocks.VARIABLE}=failures,speculation,priority"
             launcher = probe.launcher(mode, str(folder), [sys.executable, "-P"])
             self.wrapper = ("env", "GRID_SANDBOX=off", stopped, *launcher)
 
