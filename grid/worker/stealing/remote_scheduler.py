@@ -383,6 +383,9 @@ class RemoteScheduler:
                 self.granter.declined(peer, message.number)
             else:
                 self._release_segments(self.granter.taken(peer, message.number))
+                # Until the next heartbeat, the leader would refer peers to tasks that are gone.
+                if self.is_crowded:
+                    self._claim()
             return
         if peer != self.leader:
             raise RefusedError("only the job's leader may send this message")
