@@ -342,9 +342,9 @@ async def test_last_task_of_a_run_given_back_fails(tasks: Tasks, tmp_path: Path)
         await tasks.until(lambda *_: True)
     (tmp_path / "gate").touch()
     await tasks.finish(bundle)
-    returned_lo = tasks._returned[bundle]
-    assert 1 < returned_lo < 10
-    assert (tasks.results, list(tasks.failures)) == ({0: 1}, list(range(1, returned_lo)))
+    # Task 1 is in a group with the next ones, because task 0 was trivial. They come back too.
+    assert tasks._returned[bundle] == 2
+    assert (tasks.results, list(tasks.failures)) == ({0: 1}, [1])
 
 
 async def test_revoked_while_another_task_runs(tasks: Tasks, tmp_path: Path) -> None:
