@@ -38,9 +38,9 @@ from grid.api.pickling.values import (
     BlobRead,
     Pickled,
     is_large,
-    nbytes,
     pickle_value,
 )
+from grid.ipc.frames import size_of
 from grid.ipc.segment_format import (
     ALIGNMENT,
     BUFFER,
@@ -206,8 +206,8 @@ class SegmentWriter:
             + CHUNK.size * len(self._rows)
             + BUFFER.size * len(self._buffers)
             + len(classes)
+            + size_of(self._parts)
         )
-        end += sum(map(nbytes, self._parts))
         table: list[bytes] = []
         tail: list[Buffer] = []
         for view in self._buffers:
@@ -294,7 +294,7 @@ def read_tables(
 def chunks_of(
     data: Buffer,
 ) -> tuple[int, memoryview, list[tuple[memoryview, int, list[memoryview]]]]:
-    """Split a segment of arguments without loading it. Raise SegmentError if it is invalid.
+    """Split a segment without loading it. Raise SegmentError if it is invalid.
 
     Return its kind, the pickle of its classes, and each chunk's pickle, number of scalars (0 for a
     single item) and buffers.
@@ -478,12 +478,8 @@ def files_in(data: Buffer | mmap.mmap) -> dict[int, list[Any]]:
     view = memoryview(data)
     if not has_files(view[: HEAD.size]):
         return {}
-    _, _, rows, out_of_band, start, classes_length = read_tables(view)
-    start += classes_length + sum(row[0] for row in rows[:-1])
-    length, _, count = rows[-1]
-    return dict(
-        pickle.loads(view[start : start + length], buffers=out_of_band[len(out_of_band) - count :])
-    )
+    chunk, _, buffers = chunks_of(view)[2][-1]
+    return dict(pickle.loads(chunk, buffers=buffers))
 
 
 def dump_exception(error: BaseException | None, files: list[Any] | None = None) -> bytes:

@@ -30,7 +30,7 @@ from grid.api.pickling.paths import needs_rewriting, reduce_path, relocatable
 from grid.api.pickling.pickler import CloudPickler
 from grid.api.pickling.reducers import reduce_constant
 from grid.api.pickling.unsendable import note_argument
-from grid.ipc.wire import Buffer
+from grid.ipc.frames import Buffer, size_of
 
 OUT_OF_BAND_BYTES = 64 << 10
 """The size from which a buffer is kept outside the pickle. A smaller buffer is cheaper to copy."""
@@ -134,7 +134,7 @@ class Pickled:
         self.buffers = buffers
         self.refs = refs
         self.classes = classes
-        self.length = sum(map(nbytes, parts))
+        self.length = size_of(parts)
         self.size = self.length + sum(view.nbytes for view in buffers)
 
     def freeze(self) -> None:
@@ -144,10 +144,6 @@ class Pickled:
             memoryview((bytes if view.readonly else bytearray)(view)) if view.nbytes else view
             for view in self.buffers
         ]
-
-
-def nbytes(part: Buffer) -> int:
-    return len(part) if type(part) is bytes else memoryview(part).nbytes
 
 
 def is_large(value: Any) -> bool:
