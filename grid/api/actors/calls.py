@@ -148,6 +148,10 @@ class ActorCalls(open_stages.Stage):
             not self._futures or self._sent_bytes - self._answered_bytes < UNANSWERED_BYTES_MAX / 2
         )
 
+    def has_unsent(self) -> bool:
+        """Return whether any call is still buffered. A future asks this before it waits."""
+        return bool(self._batch)
+
     def flush(self) -> None:
         if not self._batch:
             return

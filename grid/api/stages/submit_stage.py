@@ -188,6 +188,10 @@ class SubmitStage(Stage):
         with self._lock:
             heapq.heappush(self._released, (index, item))
 
+    def has_unsent(self) -> bool:
+        """Return whether any call is still buffered, other than a dependent call."""
+        return self.sent > self.flushed
+
     def flush(self) -> None:
         super().flush()
         if self._released or self._announced < self._reserved_until:
@@ -371,7 +375,7 @@ class GridFuture(OrderedFuture):
             if self._session.dependents is not None:
                 # The call may depend on buffered calls of any stage.
                 flush_all(self._session)
-            elif self.stage is not None and self.stage.sent > self.stage.flushed:
+            elif self.stage is not None and self.stage.has_unsent():
                 # If sending fails, the session sets the error on this future too.
                 with contextlib.suppress(GridError):
                     self.stage.flush()
