@@ -9,6 +9,7 @@ import importlib
 import sys
 
 PROGRAMS = {
+    "published": "benchmarks.published",
     "rivals": "benchmarks.rivals.program",
     "counts": "benchmarks.counts.program",
     "bounds": "benchmarks.counts.bounds",

@@ -1,0 +1,71 @@
+"""Runs the commands behind the performance page, one after the other and on one commit.
+
+    python -m benchmarks published FOLDER [--only NAME …]
+
+Each command's output goes to FOLDER/NAME.txt, below the commit and the command. A command that
+fails doesn't stop the others. All of them take about an hour, and need root and the programs that
+README.md names.
+"""
+
+from __future__ import annotations
+
+import argparse
+import subprocess
+import sys
+import time
+from collections.abc import Sequence
+from pathlib import Path
+
+COMMANDS = {
+    "goals": "benchmarks rivals --only round_trip small_maps max_workers eff_1ms map array results "
+    "--engines grid pool loky ray --rounds 5",
+    "dask": "benchmarks rivals --only round_trip eff_1ms map array results --engines dask --rounds 1",
+    "others": "benchmarks rivals --only submits chain tree actor cold memory "
+    "--engines grid pool loky ray dask --rounds 1",
+    "counts": "benchmarks counts",
+    "start": "benchmarks start",
+    "sql": "benchmarks data memory",
+    "tpch": "benchmarks data tpch --engines duckdb datafusion grid stages",
+    "terasort": "benchmarks data terasort --gb 1 --engines grid sort",
+    "commands": "benchmarks commands --rounds 2",
+    "sandbox": "benchmarks sandbox --rounds 3",
+    "tracing": "benchmarks tracing --rounds 5",
+    "queued": "benchmarks.envelope --only queued arguments",
+    "inputs": "benchmarks.inputs --rounds 2",
+    "networks": "benchmarks networks --only short results --rivals",
+    "relays": "benchmarks relays --rounds 1",
+    "failover": "benchmarks.failover --only deaths --kills 3 --tasks 1000",
+    "long-tasks": "benchmarks.long_tasks --kills 4",
+    # The rest count instructions or run on a virtual clock, so other load hardly changes them.
+    "instructions": "benchmarks counts --only round_trip small_maps eff_1ms --counts instructions",
+    "scale": "simulations run scale",
+    "envelope": "benchmarks.envelope --only machines running broadcast",
+    "shares": "simulations shares",
+    "saboteurs": "simulations saboteurs --tasks 10000 --seeds 1",
+}
+"""The commands, each of which follows `python -m`."""
+
+
+def main(words: Sequence[str] | None = None) -> None:
+    """Entry point."""
+    form = argparse.RawDescriptionHelpFormatter
+    parser = argparse.ArgumentParser(
+        "python -m benchmarks published", description=__doc__, formatter_class=form
+    )
+    parser.add_argument("folder", type=Path)
+    parser.add_argument("--only", nargs="+", choices=list(COMMANDS), default=list(COMMANDS))
+    options = parser.parse_args(words)
+    commit = subprocess.check_output(["git", "describe", "--always", "--dirty"], text=True).strip()
+    options.folder.mkdir(parents=True, exist_ok=True)
+    failed = []
+    for name in options.only:
+        began_s = time.monotonic()
+        with (options.folder / f"{name}.txt").open("w") as out:
+            print(commit, COMMANDS[name], file=out, flush=True)
+            command = [sys.executable, "-m", *COMMANDS[name].split()]
+            status = subprocess.call(command, stdout=out, stderr=out)
+        print(f"{name}: status {status} after {time.monotonic() - began_s:.0f} s", flush=True)
+        if status:
+            failed.append(name)
+    if failed:
+        raise SystemExit(f"failed: {', '.join(failed)}; their output is in {options.folder}")
