@@ -9,8 +9,8 @@ Before the rerun, the peer saves the earlier boundaries to a file with `write`. 
 path to the script's process (in `wire.Setup.replay`). That process reads the file with `Record`.
 The file has one entry for each `grid.map` of the earlier run. In the rerun, each map takes the next
 unused entry that has its function name and its `ordered` flag. The entries are only hints: a wrong
-or damaged one costs time but changes no result. Calls made with `grid.submit` are matched one by
-one, and have no entries.
+or damaged one changes no result, but finished tasks may run again. Calls made with `grid.submit`
+are matched one by one, and have no entries.
 
 The entries are in the order in which the script started its maps. A long job has millions, so they
 are written and read in batches. A batch is its size in eight bytes, followed by a msgpack list of
