@@ -47,9 +47,9 @@ RELOAD_S_MAX: Final = 0.0005
 """An object that loads within this time is simply loaded again for each task."""
 SHORT_TASK_S: Final = 0.025
 """A task gets an object unchecked only if fewer than this many seconds have passed since the
-previous task got it. Results leave the worker every 50 ms, with a comparison each time. If each
-task takes 25 ms or more, at most two tasks fit into that interval, so sharing a comparison would
-save little.
+previous task got it. Results leave the worker every 150 ms, with a comparison each time. If each
+task takes 25 ms or more, at most six tasks fit into that interval, so sharing a comparison would
+save less than it does for shorter tasks.
 """
 
 _IMMUTABLE: Final = frozenset({bytes, str, int, float, complex, bool, type(None)})
