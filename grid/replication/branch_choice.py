@@ -14,9 +14,9 @@ peer's copy of one history). The module adds these safeguards to the ranking:
 - If a replica still hears from its leader, its group evidently has a majority. Such a replica
   refuses to join another branch. It also does not yield (stop and make way) to a branch that was
   forked from its history.
-- A branch forked from a replica's history may lack entries that may have been committed (see
-  `Replica.final_end`). The replica does not yield to such a branch, because a user may have seen
-  those entries' output.
+- Another branch may lack entries of a replica that may have been committed (see
+  `recovery.may_lack`). The replica neither joins such a branch nor yields to it, because a user may
+  have seen those entries' output.
 - An announcement can outlive its sender. Before a replica yields, it therefore asks the leader of
   the winning history whether that history still exists.
 
@@ -46,7 +46,7 @@ from grid.protocol.errors import RefusedError
 from grid.protocol.job import JobId, first_leader
 from grid.protocol.messages import Survey, Surveyed
 from grid.replication.client import ReplicaClient
-from grid.replication.recovery import SURVEY_TIMEOUT_S, Knowledge, standing
+from grid.replication.recovery import SURVEY_TIMEOUT_S, Knowledge, may_lack, standing
 from grid.replication.replica import Replica
 from grid.replication.survey import RECOVERY_S
 
@@ -140,7 +140,7 @@ class BranchChoice:
             raise RefusedError(
                 "only a member may open a branch, and only when the job has lost its leader"
             )
-        elif branch.lacks(replica.branch.name, *replica.final_end):
+        elif may_lack(branch, replica):
             raise RefusedError("the branch lacks entries that may have been committed")
         elif (
             replica.branch.name not in branch.ancestors
@@ -173,7 +173,7 @@ class BranchChoice:
             # The replica's group still has its majority. The branch will learn this from the
             # announcements of the group's leader, and will yield.
             return False
-        if branch.lacks(replica.branch.name, *replica.final_end) and not final:
+        if may_lack(branch, replica) and not final:
             # A user may have seen the output in the entries that the branch lacks.
             return False
         return wins(announced, standing(replica, self._knowledge))

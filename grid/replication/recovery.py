@@ -34,7 +34,7 @@ import trio
 
 from dht.core.identity import PeerId
 from grid.protocol import codec
-from grid.protocol.branches import Branch, Standing
+from grid.protocol.branches import Branch, Standing, path, precedes
 from grid.protocol.errors import RefusedError
 from grid.protocol.job import JobId
 from grid.protocol.messages import Survey
@@ -248,10 +248,10 @@ class QuorumRecovery:
 
         If so, the job is alive, and this replica was merely replaced or is cut off.
         """
-        replica = self._replica
-        known = self._knowledge.standing(replica.job)
-        lacks = known is not None and known[0][0].lacks(replica.branch.name, *replica.final_end)
-        return known is not None and known[2] < RECOVERY_S and not lacks
+        known = self._knowledge.standing(self._replica.job)
+        return (
+            known is not None and known[2] < RECOVERY_S and not may_lack(known[0][0], self._replica)
+        )
 
     async def _branch(self, survivors: list[PeerId], awaited: tuple[bytes, ...]) -> None:
         """Open a branch from this replica's log, which most of `awaited` must join to confirm."""
@@ -281,6 +281,19 @@ class QuorumRecovery:
             raft_log.last_term,
         )
         await self._open(replica, branch, state, payloads, survivors)
+
+
+def may_lack(branch: Branch, replica: Replica) -> bool:
+    """Return whether `branch` may lack entries of `replica` whose output a user has seen.
+
+    A replica that has joined a branch has deleted its copy of the parent's log, so it must defend
+    the parent's entries against rival branches too. A rival is judged by `precedes`, which prefers
+    the history that is confirmed, and then the one that copied more of the common ancestor's log.
+    """
+    own = replica.standing_branch
+    if own.name in path(branch) or branch.name in own.ancestors:
+        return branch.lacks(own.name, *replica.final_end)
+    return precedes(own, branch)
 
 
 def base(replica: Replica, knowledge: Knowledge) -> tuple[int, int]:

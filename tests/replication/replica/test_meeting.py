@@ -18,6 +18,7 @@ from trio.testing import MockClock
 from grid.protocol.branches import Standing, wins
 from grid.protocol.errors import NotLeadingError
 from grid.protocol.job import JobId
+from grid.replication.state.job_state import JobState
 from grid.replication.state.snapshot import encode_state
 from tests.replication.replica.conftest import Peers
 from tests.replication.replica.world import Host, World, output, world_of
@@ -150,4 +151,38 @@ async def test_shown_output_outlives_a_branch_even_if_its_replica_has_restarted(
 
         await world.until(lambda: len(confirmed()) == 2, 100)
         assert confirmed() == [6, 6]
+        nursery.cancel_scope.cancel()
+
+
+async def test_shown_output_outlives_a_rival_branch_when_only_a_leaderless_branch_has_it(
+    peers: Peers, autojump_clock: object
+) -> None:
+    async with peers(5) as world, trio.open_nursery() as nursery:
+        job = await world.found()
+        nursery.start_soon(Gossip(world, job).run)
+        _, replica = await world.led(job)
+        await world.say(replica, 0, b"a")
+        world.isolate(4, 5)
+        await world.say(replica, 1, b"shown")
+        await world.kill(1)
+
+        def branched(*numbers: int) -> list[JobState]:
+            held = [world[number].replica(job) for number in numbers]
+            return [each.job_state for each in held if each and each.branch.name and not each.empty]
+
+        await world.until(lambda: len(branched(2, 3, 4, 5)) == 4)
+        await trio.sleep(1)
+        # Host 2 is the only survivor with the output, and has it in a branch that has no leader.
+        # If it joined the branch of hosts 4 and 5, three of the five old voters would confirm that.
+        await world.kill(2, 3)
+        world[2].news.clear()
+        world.cut.clear()
+        await world.start(2)
+
+        def confirmed() -> list[int]:
+            states = branched(2, 4, 5)
+            return [state.output_length[1] for state in states if state.provisional is None]
+
+        await world.until(lambda: len(confirmed()) == 3, 200)
+        assert confirmed() == [6, 6, 6]
         nursery.cancel_scope.cancel()
