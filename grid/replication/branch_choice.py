@@ -17,11 +17,13 @@ peer's copy of one history). The module adds these safeguards to the ranking:
 - Another branch may lack entries of a replica that may have been committed (see
   `recovery.may_lack`). The replica neither joins such a branch nor yields to it, because a user may
   have seen those entries' output.
+- A replica without a leader does not yield to an unconfirmed branch. It keeps its log until that
+  branch is confirmed, or has sent this peer a copy of its own log.
 - An announcement can outlive its sender. Before a replica yields, it therefore asks the leader of
   the winning history whether that history still exists.
 
-An announcement may say that the job has already ended in a branch. The first two safeguards then
-don't keep a replica from yielding to that branch. The ranking alone decides.
+An announcement may say that the job has already ended in a branch. The first three safeguards
+then don't keep a replica from yielding to that branch. The ranking alone decides.
 
 The invariant: if this peer has two replicas of one job, one of them is stopped as soon as both have
 data.
@@ -169,12 +171,15 @@ class BranchChoice:
         branch, _, _, final = announced
         if branch.name == replica.branch.name or replica.empty:
             return False
-        if replica.branch.name in branch.ancestors and not final and replica.loop.hears_leader():
-            # The replica's group still has its majority. The branch will learn this from the
-            # announcements of the group's leader, and will yield.
-            return False
-        if may_lack(branch, replica) and not final:
-            # A user may have seen the output in the entries that the branch lacks.
+        if replica.loop.hears_leader():
+            # If the branch was forked from this history, the group still has its majority. The
+            # branch will learn this from the announcements of the group's leader, and will yield.
+            stays = replica.branch.name in branch.ancestors
+        else:
+            # An unconfirmed branch may be lost before it has enlisted this peer. Without its log,
+            # the peer would then help to confirm any other branch.
+            stays = branch.shown < len(branch.ancestors)
+        if not final and (stays or may_lack(branch, replica)):
             return False
         return wins(announced, standing(replica, self._knowledge))
 

@@ -46,10 +46,9 @@ class Gossip:
                 if replica is not None and replica.leads():
                     key = replica.branch.name, replica.term
                     self.version[key] = self.version.get(key, 0) + 1
+                    news = replica.standing_branch, replica.term, self.version[key], False
                     for other in self.world.hosts:
-                        self.hear(
-                            other, host, (replica.branch, replica.term, self.version[key], False)
-                        )
+                        self.hear(other, host, news)
             await trio.sleep(5)
 
     def hear(self, host: Host, leader: Host, news: Standing) -> None:
@@ -154,23 +153,40 @@ async def test_shown_output_outlives_a_branch_even_if_its_replica_has_restarted(
         nursery.cancel_scope.cancel()
 
 
+def _branched(world: World, job: JobId, *numbers: int) -> list[JobState]:
+    """Return the job's state on each of these hosts that holds a branch."""
+    held = [world[number].replica(job) for number in numbers]
+    return [each.job_state for each in held if each and each.branch.name and not each.empty]
+
+
+async def _show_without_4_and_5(world: World, job: JobId) -> None:
+    """Commit one byte of output on all five hosts, and five more on hosts 1 to 3 only."""
+    _, replica = await world.led(job)
+    await world.say(replica, 0, b"a")
+    world.isolate(4, 5)
+    await world.say(replica, 1, b"shown")
+
+
+async def _confirmed_lengths(world: World, job: JobId, *numbers: int) -> list[int]:
+    """Wait until these hosts hold a confirmed branch, and return the length of its output."""
+
+    def lengths() -> list[int]:
+        states = _branched(world, job, *numbers)
+        return [state.output_length[1] for state in states if state.provisional is None]
+
+    await world.until(lambda: len(lengths()) == len(numbers), 200)
+    return lengths()
+
+
 async def test_shown_output_outlives_a_rival_branch_when_only_a_leaderless_branch_has_it(
     peers: Peers, autojump_clock: object
 ) -> None:
     async with peers(5) as world, trio.open_nursery() as nursery:
-        job = await world.found()
+        job = await world.found(alone_after_s=40.0)
         nursery.start_soon(Gossip(world, job).run)
-        _, replica = await world.led(job)
-        await world.say(replica, 0, b"a")
-        world.isolate(4, 5)
-        await world.say(replica, 1, b"shown")
+        await _show_without_4_and_5(world, job)
         await world.kill(1)
-
-        def branched(*numbers: int) -> list[JobState]:
-            held = [world[number].replica(job) for number in numbers]
-            return [each.job_state for each in held if each and each.branch.name and not each.empty]
-
-        await world.until(lambda: len(branched(2, 3, 4, 5)) == 4)
+        await world.until(lambda: len(_branched(world, job, 2, 3, 4, 5)) == 4)
         await trio.sleep(1)
         # Host 2 is the only survivor with the output, and has it in a branch that has no leader.
         # If it joined the branch of hosts 4 and 5, three of the five old voters would confirm that.
@@ -178,11 +194,27 @@ async def test_shown_output_outlives_a_rival_branch_when_only_a_leaderless_branc
         world[2].news.clear()
         world.cut.clear()
         await world.start(2)
+        assert await _confirmed_lengths(world, job, 2, 4, 5) == [6, 6, 6]
+        nursery.cancel_scope.cancel()
 
-        def confirmed() -> list[int]:
-            states = branched(2, 4, 5)
-            return [state.output_length[1] for state in states if state.provisional is None]
 
-        await world.until(lambda: len(confirmed()) == 3, 200)
-        assert confirmed() == [6, 6, 6]
+async def test_shown_output_outlives_a_branch_that_is_lost_just_after_its_announcement(
+    peers: Peers, autojump_clock: object
+) -> None:
+    async with peers(5) as world, trio.open_nursery() as nursery:
+        job = await world.found()
+        gossip = Gossip(world, job)
+        nursery.start_soon(gossip.run)
+        await _show_without_4_and_5(world, job)
+        await world.kill(1, 2)
+        await world.until(lambda: len(_branched(world, job, 3, 4, 5)) == 3)
+        await trio.sleep(1)
+        # Host 1 learns of host 3's branch, which has the output, but never gets a copy of it.
+        world.watch = lambda sender, to, message: sender.number != 3
+        await world.start(1)
+        gossip.hear(world[1], world[3], (world[3].replica(job).standing_branch, 1, 99, False))
+        await trio.sleep(0.1)
+        await world.kill(3)
+        world.cut.clear()
+        assert await _confirmed_lengths(world, job, 1, 4, 5) == [6, 6, 6]
         nursery.cancel_scope.cancel()
