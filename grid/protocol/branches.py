@@ -93,10 +93,9 @@ class Branch(msgspec.Struct, array_like=True, frozen=True):
         """Return whether this history lacks the log entry (term, index) of `ancestor`. That is the
         case if the history split off from `ancestor` before that entry.
         """
-        names = (*self.ancestors, self.name)
         if ancestor not in self.ancestors:
             return False
-        child = names[names.index(ancestor) + 1]
+        child = path(self)[self.ancestors.index(ancestor) + 1]
         return child[:RANK_BYTES] > _rank(term, index)
 
     def child(

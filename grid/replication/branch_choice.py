@@ -235,16 +235,14 @@ def surveyed(held: Collection[Replica], asked: Survey, final: bool, steady: bool
         for each in held
         if branch in (each.branch.name, *each.branch.ancestors) and each.loop.hears_leader()
     ]
-    confirmed = [
-        each
-        for each in of_branch
-        if each is not replica and not each.empty and each.job_state.provisional is None
-    ]
     about = Surveyed(
         0,
         led=any(not each.branch.lacks(branch, asked.term, asked.index) for each in of_branch),
         final=final or any(each.job_state.outcome is not None for each in held),
-        overtaken=bool(confirmed),
+        overtaken=any(
+            each is not replica and not each.empty and each.job_state.provisional is None
+            for each in of_branch
+        ),
     )
     if replica is None:
         return about

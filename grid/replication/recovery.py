@@ -224,12 +224,9 @@ class QuorumRecovery:
             verdict.step.value,
             self.waiting,
         )
-        if verdict.step is Step.FINAL:
-            keepers = [PeerId(node.peer) for node, answer in answers.items() if answer.final]
-            if await self._knowledge.learn_outcome(replica, keepers):
-                replica.stop("final")
-            else:
-                await trio.sleep(SURVEY_S)
+        keepers = [PeerId(node.peer) for node, answer in answers.items() if answer.final]
+        if verdict.step is Step.FINAL and await self._knowledge.learn_outcome(replica, keepers):
+            replica.stop("final")
         elif (
             verdict.step is Step.OPEN
             and self._clock() >= self._open_after_s
