@@ -87,9 +87,13 @@ REQUESTS_WAITING_MAX: Final = 512
 REQUESTS_BYTES_MAX: Final = 32 << 20
 """The limit on the total size of one peer's running and waiting requests."""
 
-CONNECTIONS_MAX: Final = 2048
+LISTED_MAX: Final = 2048
+"""The most members that one `Neighbours` message lists. Earlier releases reject longer lists."""
+CONNECTIONS_MAX: Final = 4096
 """The maximum number of open connections, including those for blobs. At the limit, a new incoming
 connection replaces the longest idle one, or is refused if none is idle.
+
+A job's leader needs one for each of 2,000 helpers, and a second one for each that downloads a blob.
 """
 HALF_OPEN_MAX: Final = 512
 """The maximum number of incoming handshakes in progress.

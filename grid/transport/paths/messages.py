@@ -14,7 +14,7 @@ from dht.address import Address, format_address, parse_address
 from dht.core.datagram import DATAGRAM_BYTES_MAX
 from dht.core.messages import HOST_CHARS_MAX, Host, Port
 from grid.protocol.codec import Bytes20, Bytes32, Struct
-from grid.transport.limits import CONNECTIONS_MAX
+from grid.transport.limits import LISTED_MAX
 
 TICKET_BYTES: Final = 16
 ENDPOINTS_MAX: Final = 4
@@ -90,8 +90,8 @@ class Neighbours(Struct, tag=5, frozen=True):
     """
 
     whole: bool
-    added: Annotated[tuple[tuple[Bytes32, Endpoint], ...], msgspec.Meta(max_length=CONNECTIONS_MAX)]
-    removed: Annotated[tuple[Bytes20, ...], msgspec.Meta(max_length=CONNECTIONS_MAX)]
+    added: Annotated[tuple[tuple[Bytes32, Endpoint], ...], msgspec.Meta(max_length=LISTED_MAX)]
+    removed: Annotated[tuple[Bytes20, ...], msgspec.Meta(max_length=LISTED_MAX)]
 
 
 class Datagram(Struct, tag=6, frozen=True):

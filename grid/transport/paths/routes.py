@@ -21,7 +21,7 @@ from dht.core.rates import Buckets
 from grid.protocol import codec
 from grid.transport.dialling import likely_address
 from grid.transport.frames import PATH_NOTE, Frame
-from grid.transport.limits import CONNECTIONS_MAX
+from grid.transport.limits import LISTED_MAX
 from grid.transport.link import Link
 from grid.transport.paths.messages import Neighbours, is_endpoint
 
@@ -118,7 +118,7 @@ class Routes:
         members = self._beyond.setdefault(sender, {})
         for gone in change.removed:
             members.pop(PeerId(gone), None)
-        for key, address in change.added[: CONNECTIONS_MAX - len(members)]:
+        for key, address in change.added[: LISTED_MAX - len(members)]:
             if is_endpoint(address):
                 peer = peer_id(key)
                 members[peer] = Member(key, address)
@@ -143,11 +143,12 @@ class Routes:
         links = {peer: link for peer in self.links if (link := self.neighbour(peer))}
         before = self._announced
         members = {peer: _member_at(link) for peer, link in links.items()}
-        now = self._announced = {peer: member for peer, member in members.items() if member}
+        listed = [(peer, member) for peer, member in members.items() if member]
+        now = self._announced = dict(listed[:LISTED_MAX])
         added = tuple(member for peer, member in now.items() if before.get(peer) != member)
         removed = tuple(peer for peer in before if peer not in now)
-        whole = codec.encode(Neighbours(True, tuple(now.values())[:CONNECTIONS_MAX], ()))
-        change = codec.encode(Neighbours(False, added[:CONNECTIONS_MAX], removed))
+        whole = codec.encode(Neighbours(True, tuple(now.values()), ()))
+        change = codec.encode(Neighbours(False, added, removed))
         for link in links.values():
             informed = link in self._informed
             if informed and not (added or removed):

@@ -21,7 +21,7 @@ from grid.transport import blob_reader
 from grid.transport.errors import RemoteError, TransportError
 from grid.transport.frames import DIAL_ME
 from grid.transport.hello import Credentials
-from grid.transport.limits import CONNECTIONS_MAX
+from grid.transport.limits import LISTED_MAX
 from grid.transport.paths import direct, paths, routes
 from grid.transport.paths.messages import DialBack, DialledBack, GoDirect, GoingDirect, Neighbours
 from tests.security.network.homes import BYSTANDER, Machine, homes, ticket
@@ -108,7 +108,7 @@ async def test_made_up_neighbours_fill_a_bounded_table_and_few_are_contacted(
             added = tuple((key.to_bytes(32), BYSTANDER) for key in keys)
             await net.mallory.tell(net.relay, Neighbours(False, added, ()))
         await trio.sleep(0.2)
-        assert len(net.relay.mesh.paths.routes._beyond[net.mallory.id]) == CONNECTIONS_MAX
+        assert len(net.relay.mesh.paths.routes._beyond[net.mallory.id]) == LISTED_MAX
         assert 0 < len(contacted) <= routes.REPORTED[1]
         assert len(net.bob.mesh.paths.routes.beyond()) == 3, "the claims are not passed on"
 
