@@ -117,6 +117,7 @@ def main(words: Sequence[str] | None = None) -> None:
     parser.add_argument("--only", nargs="+", choices=list(ROWS), default=list(ROWS))
     parser.add_argument("--small", action="store_true", help="use a tenth of each size")
     options = parser.parse_args(words)
+    world.keep_garbage()
     where = machine()
     print(f"{where['date']}, {where['cores']} cores, {where['cpu']}, Python {where['python']}")
     for row in options.only:

@@ -48,6 +48,7 @@ def run(
 ) -> None:
     """Run one world and print its violations. The scenario `scale` compares the load of two."""
     if name == "scale":
+        world.keep_garbage()
         found = scale.compare(seed, tasks_each)
         for figures in found:
             for text in figures.report.violations:

@@ -11,6 +11,7 @@ its time. The world continues after a violation, so that later ones are reported
 
 from __future__ import annotations
 
+import atexit
 import contextlib
 import gc
 import io
@@ -256,6 +257,15 @@ def _stage_inputs(folder: Path, count: int) -> dict[str, Any]:
 
 
 # ---- running one ----
+
+
+def keep_garbage() -> None:
+    """Never free the finished worlds of this process, which should run only a few large ones.
+
+    A world leaves millions of objects in cycles, and collecting them takes long.
+    """
+    gc.disable()
+    atexit.register(gc.freeze)
 
 
 @contextlib.contextmanager

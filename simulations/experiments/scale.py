@@ -23,6 +23,7 @@ import trio
 
 from grid.peer.peer import Peer
 from simulations import scenario, world
+from simulations.setting import Meter
 
 SAMPLE_S = 0.5
 BUSY_SHARE = 0.9
@@ -85,6 +86,8 @@ class ScaleWorld(world.World):
     def __init__(self, *arguments: object, **options: object) -> None:
         super().__init__(*arguments, **options)  # type: ignore[arg-type]
         self.busy_s = math.nan
+        self.measured = self.meter
+        """The counts of messages up to the first sample after the job's end."""
         self.seen: dict[str, Seen] = {}
         self._dials: dict[str, tuple[Peer, int]] = {}
 
@@ -107,7 +110,8 @@ class ScaleWorld(world.World):
                 }
                 continue
             if self.jobs[0].final_s:
-                continue
+                self.meter = Meter()
+                return
             for name, peer in up.items():
                 seen = self.seen.setdefault(name, Seen())
                 seen.look(peer)
@@ -145,7 +149,7 @@ def measure(peers: int, tasks: int, seed: int) -> Figures:
 
 
 def _rates(figures: Figures, this: ScaleWorld) -> None:
-    sent, received = this.meter.sent, this.meter.received
+    sent, received = this.measured.sent, this.measured.received
     groups: tuple[list[str], ...] = ([], [], [])
     for name, seen in this.seen.items():
         groups[seen.role].append(name)
@@ -188,11 +192,11 @@ def _rates(figures: Figures, this: ScaleWorld) -> None:
             rate(sent, [leader]),
             rate(received, [leader]),
         )
-        figures.leader_sent_bytes = rate(this.meter.sent_bytes, [leader])
-        figures.leader_received_bytes = rate(this.meter.received_bytes, [leader])
+        figures.leader_sent_bytes = rate(this.measured.sent_bytes, [leader])
+        figures.leader_received_bytes = rate(this.measured.received_bytes, [leader])
         figures.leader_kinds = {
             kind: count / (samples([leader]) * SAMPLE_S)
-            for (name, kind), count in this.meter.kinds.most_common()
+            for (name, kind), count in this.measured.kinds.most_common()
             if name == leader
         }
 
