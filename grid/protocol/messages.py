@@ -248,6 +248,8 @@ class Nothing(Message, tag=12, frozen=True):
     """The epoch that the sender knows. If it exceeds the receiver's, the job has a new leader."""
     pause_ms: int = 0
     """The time that a leader wants the receiver to wait between requests, if many are idle."""
+    away_ms: int = 0
+    """The time for which a leader with many helpers wants the receiver to ask its neighbours."""
 
 
 class GrantTaken(Message, tag=13, frozen=True):

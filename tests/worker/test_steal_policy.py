@@ -132,6 +132,25 @@ def test_pace_of_another_than_the_leader_does_not_count() -> None:
         assert victim(made, 10.0 * n + 1.5 * limits.STEAL_BACKOFF_S_MAX) == LEADER
 
 
+@pytest.mark.parametrize("reason", ["time", "poke", "announcement"])
+def test_peer_that_is_sent_away_asks_neighbours_until_it_has_reason_to_return(reason: str) -> None:
+    made = StealPolicy(random.Random(1), lambda: [LEADER, A])
+    made.job_known(J, LEADER, 1, True, 0.0)
+    assert victim(made, 0.0) == LEADER
+    made.sent_away(J, 8.0, 0.0)
+    made.refused(J, (), 0.0)
+    assert victim(made, 1.0) == A
+    made.granted(J, 1.0)
+    assert victim(made, 2.0) == A
+    made.sent_away(J, 1e9, 2.0)  # Only the leader can send a peer away.
+    made.refused(J, (), 2.0)
+    if reason == "poke":
+        made.poked(J, LEADER, 3.0)
+    if reason == "announcement":
+        made.job_known(J, LEADER, 1, True, 3.0)
+    assert victim(made, 12.0 if reason == "time" else 3.0) == LEADER
+
+
 def test_grant_ends_the_backoff() -> None:
     made = thief(J)
     for _ in range(8):

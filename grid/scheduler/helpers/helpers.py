@@ -249,10 +249,24 @@ class Helpers:
             self._idle.remove(thief)
             return give
         self._idle.add(thief)
-        parked, pause_ms = thief in self._idle.parked, self._idle.pause_ms
+        helpers = len(self.scheduler.claims.peers()) if self._sends_away else 0
         return Nothing(
-            self.hints(thief), parked=parked, state="running", fence=self.epoch, pause_ms=pause_ms
+            self.hints(thief),
+            parked=thief in self._idle.parked,
+            state="running",
+            fence=self.epoch,
+            pause_ms=self._idle.pause_ms,
+            away_ms=1000 * helpers // limits.THIEVES_PER_S_MAX,
         )
+
+    @property
+    def _sends_away(self) -> bool:
+        """True if refused peers are told to ask their neighbours for a time.
+
+        Every helper runs out of tasks now and then. If the leader referred it each time, the
+        leader's requests would grow with the number of helpers.
+        """
+        return self.scheduler.claims.is_crowded and self.scheduler.gate.allows_referrals
 
     async def _share(self, thief: PeerId, steal: Steal) -> tuple[Give, list[TaskRange]] | None:
         """Grant a peer its share of the queue, or duplicates of late tasks if it gets no share."""
@@ -400,6 +414,8 @@ class Helpers:
         self._referrals.heard(peer)
         if self._surplus(peer) >= 0:
             self._idle.mark_busy(peer)
+        elif self._sends_away:
+            self._idle.add(peer)
         if interval_ms != before_ms:
             self._outgoing.post(peer, Beat(self.scheduler.job, interval_ms))
         if message.blocked:
@@ -562,3 +578,6 @@ class Helpers:
             self.scheduler.gate.sweep(now_s, bool(expects_more))
             if self.scheduler.runner.queue:
                 self.poke()
+            # Peers that were sent away may not find the last spare tasks among their neighbours.
+            for peer in self._idle.recall(self._referrals.spare if self._sends_away else 0):
+                self._poke_peer(peer)

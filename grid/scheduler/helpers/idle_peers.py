@@ -59,6 +59,13 @@ class IdlePeers:
         """Unpark and return up to `count` peers, starting with the one that has waited longest."""
         return [self.parked.popitem(last=False)[0] for _ in range(min(len(self.parked), count))]
 
+    def recall(self, count: int) -> list[PeerId]:
+        """Forget and return up to `count` of the peers that have looked for tasks longest."""
+        peers = list(self._seeking)[: min(count, limits.WAITING_THIEVES_MAX)]
+        for peer in peers:
+            self.remove(peer)
+        return peers
+
     def unpark_if(self, condition: Callable[[PeerId], bool]) -> list[PeerId]:
         """Unpark and return the peers that meet the condition."""
         peers = list(filter(condition, self.parked))

@@ -59,6 +59,11 @@ class Referrals:
         such recommendation, and the number of them.
         """
 
+    @property
+    def spare(self) -> int:
+        """The number of tasks that all holders could spare when they were last heard."""
+        return sum(self._holders.values())
+
     def heard(self, peer: PeerId) -> None:
         """Update a peer's entry after its tasks have changed or it has disconnected."""
         self._named.pop(peer, None)

@@ -190,7 +190,7 @@ class Helper:
         self._retired: set[JobId] = set()
         """The jobs that this peer leads or is about to lead, and therefore does not help with."""
         self._rng = rng
-        self._policy = StealPolicy(rng)
+        self._policy = StealPolicy(rng, lambda: mesh.neighbours())
         self._bids: dict[JobId, Bid] = {}
         """A bid for slots for each job that the policy knows."""
         self._wake = trio.lowlevel.ParkingLot()
@@ -453,6 +453,7 @@ class Helper:
                 self.over(ask.job)
                 return _Answer()
             self._policy.paced(ask.job, answer.pause_ms / 1e3)
+            self._policy.sent_away(ask.job, answer.away_ms / 1e3, trio.current_time())
             # If the other peer knows a newer leader, ask that peer for the latest announcements.
             if answer.fence > steal.epoch:
                 self._outgoing.post(ask.victim, JobsWanted())

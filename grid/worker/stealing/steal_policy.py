@@ -6,6 +6,8 @@ It calls `next` to learn which request to send. The policy follows these rules:
 - Each job has at most one request in flight for its current leader.
 - Requests go to the job's leader. A leader with no tasks left may answer with hints, which name
   other peers that may have some. Those peers are asked before the leader is asked again.
+- A leader with many helpers also sends the peer away for a time. Until then, or until the leader
+  has tasks again, the peer asks a few random neighbours whenever it would have asked the leader.
 - When no peer has tasks, the policy backs off exponentially, with jitter. The backoff ends early if
   the leader announces work, or if a peer sends a poke to say that it has tasks again.
 - Jobs take turns. The policy first asks for the job that has gone longest without providing tasks.
@@ -33,6 +35,8 @@ class _Source:
     epoch: int
     hints: list[PeerId] = field(default_factory=list)
     not_before_s: float = 0.0
+    away_until_s: float = 0.0
+    """Until this time, neighbours are asked in place of the leader."""
     backoff: Backoff = field(
         default_factory=lambda: Backoff(limits.STEAL_BACKOFF_S, limits.STEAL_BACKOFF_S_MAX)
     )
@@ -69,8 +73,9 @@ class Wait:
 class StealPolicy:
     """The state of a peer's search for work."""
 
-    def __init__(self, rng: random.Random) -> None:
+    def __init__(self, rng: random.Random, neighbours: Callable[[], list[PeerId]] = list) -> None:
         self._rng = rng
+        self._neighbours = neighbours
         self._sources: dict[JobId, _Source] = {}
 
     def jobs(self) -> list[JobId]:
@@ -92,7 +97,7 @@ class StealPolicy:
         if source is None or (source.leader, source.epoch) != (leader, epoch):
             self._sources[job] = _Source(leader, epoch, not_before_s=now_s, must_greet=greet)
         elif work:
-            self._reset_backoff(source, now_s)
+            self.poked(job, leader, now_s)
 
     def is_due(self, job: JobId, now_s: float) -> bool:
         """Return True if a request for the job's tasks is in flight, or may be sent now."""
@@ -107,7 +112,9 @@ class StealPolicy:
         """Record that the peer `by` has tasks again, so that it is asked without delay."""
         source = self._sources.get(job)
         if source is not None:
-            if by != source.leader and by not in source.hints:
+            if by == source.leader:
+                source.away_until_s = now_s
+            elif by not in source.hints:
                 source.hints = [by, *source.hints][: limits.HINTS_MAX]
             self._reset_backoff(source, now_s)
 
@@ -122,6 +129,17 @@ class StealPolicy:
         source = self._sources.get(job)
         if source is not None and source.asked_leader:
             source.backoff.max_s = min(max(most_s, limits.STEAL_BACKOFF_S_MAX), limits.JOB_FORGET_S)
+
+    def sent_away(self, job: JobId, for_s: float, now_s: float) -> None:
+        """Record that a refusal asks this peer to turn to its neighbours for about `for_s`.
+
+        Only the leader may ask that. Its refusal is outdated if it has sent a poke meanwhile.
+        """
+        source = self._sources.get(job)
+        if for_s and source is not None and source.asked_leader and not source.again:
+            source.away_until_s = now_s + min(for_s, limits.JOB_FORGET_S) * (
+                0.5 + self._rng.random()
+            )
 
     def granted(self, job: JobId, now_s: float) -> None:
         """Record that the current request was answered with tasks."""
@@ -176,6 +194,9 @@ class StealPolicy:
             if source.not_before_s > now_s:
                 wake_s = source.not_before_s if wake_s is None else min(wake_s, source.not_before_s)
                 continue
+            if not source.hints and now_s < source.away_until_s:
+                others = [peer for peer in self._neighbours() if peer != source.leader]
+                source.hints = self._rng.sample(others, min(len(others), limits.HINTS_MAX))
             source.asking = True
             source.asked_leader = not source.hints
             victim = source.hints.pop(0) if source.hints else source.leader
