@@ -91,6 +91,12 @@ GRANT_AGE_S_MAX = 1.0
 """The longest time that a grant waits for its workspace before it is declined. Other peers can then
 run its tasks while this peer is still downloading files or packages.
 """
+AHEAD_PAUSE_S = 1.0
+"""In a job with many helpers, a peer without a free slot asks for no tasks this soon after a grant.
+
+The shortest tasks finish first, so at first a queue seems much shorter than it is. Without the
+pause, every helper would keep asking the leader, and would get only a few tasks each time.
+"""
 RETRY_LIMIT_S = 4.0
 """The first pause after a job has exceeded a resource limit on this machine.
 
@@ -152,6 +158,7 @@ class HelpedJob:
         self.collected: list[Message] = []
         self.shunned_until_s = -math.inf
         """This peer asks for no tasks of the job before this time. See `TOO_LONG_PAUSE_S`."""
+        self.granted_s = -math.inf
 
     def follow(self, entry: Entry) -> None:
         """Switch to the leader that the job's latest announcement names."""
@@ -368,7 +375,8 @@ class Helper:
         # Among many helpers, the last queued tasks would keep moving between busy machines, faster
         # than the leader can refer idle ones to them. Tasks are thus fetched ahead only once timed.
         is_timed = any(stage.pace.per_task_s for stage in runner.store.stages.values())
-        wanted += runner.busy if is_timed or not helped.remote.is_crowded else 0
+        is_due = is_timed and trio.current_time() > helped.granted_s + AHEAD_PAUSE_S
+        wanted += runner.busy if is_due or not helped.remote.is_crowded else 0
         return wanted if runner.remaining_s() < limits.STEAL_LOW_WATER_S * wanted else 0
 
     async def run(self) -> None:
@@ -491,6 +499,7 @@ class Helper:
         except RefusedError:
             self._decline(ask, answer, steal.epoch)
             raise
+        helped.granted_s = trio.current_time()
         return _Answer(granted=True)
 
     def _decline(self, ask: Ask, give: Give, epoch: int) -> None:
