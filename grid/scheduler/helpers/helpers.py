@@ -149,6 +149,8 @@ class Helpers:
         capacity to run one task.
         """
         self._idle = IdlePeers()
+        self._spare = 0
+        """The tasks that helpers could spare at the last sweep, or 0 unless `_sends_away`."""
         self._declare = lru_cache(DECLARATIONS_CACHED)(partial(self._sign_declaration, identity))
         self._speculator = Speculator(
             scheduler.me, scheduler.ledger, scheduler.claims, scheduler.runner, self._slots_of
@@ -279,7 +281,9 @@ class Helpers:
             found = await self.granter.give(thief, steal, thieves=self._idle.competitors(thief))
             if found is not None:
                 return found
-        copies = self._speculator.copies(thief, steal.offer)
+        # A duplicate would waste a slot while the helpers have plenty of tasks that haven't begun.
+        has_plenty = self._spare > len(self._known)
+        copies = [] if has_plenty else self._speculator.copies(thief, steal.offer)
         return await self.granter.give(thief, steal, copies) if copies else None
 
     def hints(self, thief: PeerId) -> tuple[PeerId, ...]:
@@ -579,5 +583,6 @@ class Helpers:
             if self.scheduler.runner.queue:
                 self.poke()
             # Peers that were sent away may not find the last spare tasks among their neighbours.
-            for peer in self._idle.recall(self._referrals.spare if self._sends_away else 0):
+            self._spare = self._referrals.spare(self._speculator.suspect) if self._sends_away else 0
+            for peer in self._idle.recall(self._spare):
                 self._poke_peer(peer)

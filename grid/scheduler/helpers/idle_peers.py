@@ -21,14 +21,12 @@ class IdlePeers:
     def __init__(self) -> None:
         self.parked = BoundedTable[PeerId, None](limits.WAITING_THIEVES_MAX)
         """The peers that wait for a poke, with the longest waiting first."""
-        self._seeking: dict[PeerId, None] = {}
+        self._seeking = BoundedTable[PeerId, None](limits.SEEKING_MAX)
         """The peers that had nothing to do at their last contact, whether parked or not."""
 
     def add(self, peer: PeerId) -> None:
         """Park a peer that got no tasks. If too many are parked, unpark the longest waiting."""
-        self.parked[peer] = None
-        if len(self._seeking) < limits.SEEKING_MAX:
-            self._seeking[peer] = None
+        self.parked[peer] = self._seeking[peer] = None
 
     def remove(self, peer: PeerId) -> None:
         """Forget a peer that has been granted tasks or has disconnected."""
@@ -61,10 +59,8 @@ class IdlePeers:
 
     def recall(self, count: int) -> list[PeerId]:
         """Forget and return up to `count` of the peers that have looked for tasks longest."""
-        peers = list(self._seeking)[: min(count, limits.WAITING_THIEVES_MAX)]
-        for peer in peers:
-            self.remove(peer)
-        return peers
+        count = min(count, len(self._seeking), limits.WAITING_THIEVES_MAX)
+        return [self._seeking.popitem(last=False)[0] for _ in range(count)]
 
     def unpark_if(self, condition: Callable[[PeerId], bool]) -> list[PeerId]:
         """Unpark and return the peers that meet the condition."""

@@ -59,10 +59,9 @@ class Referrals:
         such recommendation, and the number of them.
         """
 
-    @property
-    def spare(self) -> int:
-        """The number of tasks that all holders could spare when they were last heard."""
-        return sum(self._holders.values())
+    def spare(self, is_suspect: Callable[[PeerId], bool]) -> int:
+        """Return the number of tasks that the holders can spare, apart from suspect holders."""
+        return sum(max(0, self._surplus(peer)) for peer in self._holders if not is_suspect(peer))
 
     def heard(self, peer: PeerId) -> None:
         """Update a peer's entry after its tasks have changed or it has disconnected."""
