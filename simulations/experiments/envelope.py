@@ -19,7 +19,8 @@ from simulations import scenario, world
 from simulations.doubles.sources import here
 from simulations.host import Host
 
-TASK_S: Final = 10.0
+TASK_S: Final = 30.0
+"""No task may end before the last has started. The last few take long to find a free slot."""
 SAMPLE_S: Final = 0.25
 LINK_BYTES_PER_S: Final = 125_000_000
 """The rate at which each machine of a broadcast can send, which is 1 Gbit/s."""
