@@ -30,7 +30,6 @@ from operator import is_
 from typing import Any, Final
 
 from grid.api import patches
-from grid.api.bounded_buffer import BoundedBuffer
 from grid.api.pickling.module_origin import is_own
 from grid.api.settings import compiled
 from grid.api.settings.prototypes import PROTOTYPES
@@ -146,6 +145,9 @@ def _is_constant(value: Any) -> bool:
 
 def _dump_bounded(value: Any) -> bytes:
     """Return the pickle of `value`, or b"" if it is too large or can't be pickled."""
+    # `import grid` loads this module, and must stay light.
+    from grid.api.bounded_buffer import BoundedBuffer
+
     out = BoundedBuffer(VALUE_BYTES_MAX)
     try:
         pickle.Pickler(out, 5).dump(value)
