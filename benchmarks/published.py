@@ -38,7 +38,7 @@ COMMANDS = {
     "long-tasks": "benchmarks.long_tasks --kills 4",
     # The rest count instructions or run on a virtual clock, so other load hardly changes them.
     "instructions": "benchmarks counts --only round_trip small_maps eff_1ms --counts instructions",
-    "scale": "simulations run scale",
+    "scale": "simulations run scale --tasks-each 30",
     "envelope": "benchmarks.envelope --only machines running broadcast",
     "shares": "simulations shares",
     "saboteurs": "simulations saboteurs --tasks 10000 --seeds 1",
