@@ -16,6 +16,8 @@ from cli.parameters import Option
 from cli.records import PageLink
 from grid.platform.host import has_screen
 
+SIGNAL_CHECK_S = 0.5
+
 
 def ui(
     port: Annotated[
@@ -71,7 +73,9 @@ def ui(
         with handled(signal.SIG_IGN, [signal.SIGTTIN]), suppress(OSError):
             for _ in sys.stdin.buffer if sys.stdin else ():
                 _print_link(new_link())
-        serving.join()
+        # Python would never handle a signal that arrives just before an endless wait begins.
+        while serving.is_alive():
+            serving.join(SIGNAL_CHECK_S)
 
 
 def _print_link(link: str) -> None:
