@@ -19,6 +19,7 @@ from pathlib import Path
 COMMANDS = {
     "goals": "benchmarks rivals --only round_trip small_maps max_workers eff_1ms map array results "
     "--engines grid pool loky ray --rounds 5",
+    "map": "benchmarks rivals --only map --engines grid ray --rounds 5",
     "dask": "benchmarks rivals --only round_trip eff_1ms map array results --engines dask --rounds 1",
     "others": "benchmarks rivals --only submits chain tree actor cold memory "
     "--engines grid pool loky ray dask --rounds 1",
@@ -29,7 +30,6 @@ COMMANDS = {
     "terasort": "benchmarks data terasort --gb 1 --engines grid sort",
     "commands": "benchmarks commands --rounds 2",
     "sandbox": "benchmarks sandbox --rounds 3",
-    "tracing": "benchmarks tracing --rounds 5",
     "queued": "benchmarks.envelope --only queued arguments",
     "inputs": "benchmarks.inputs --rounds 2",
     "networks": "benchmarks networks --only short results --rivals",

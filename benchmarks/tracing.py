@@ -35,8 +35,8 @@ print(time.perf_counter() - began)
 NOTHING = "lambda *_, **__: None"
 WITHOUT_TRACING = {
     "grid/worker/child/stopwatch.py": [
-        f"Stopwatch.open = Stopwatch.close = Stopwatch.ended = {NOTHING}",
-        "Stopwatch.start = lambda *_: time.monotonic_ns()",
+        f"Stopwatch.open = Stopwatch.close = {NOTHING}",
+        "Stopwatch.start = Stopwatch.ended = lambda *_: time.monotonic_ns()",
         "Stopwatch.watch = lambda _, seconds: time.sleep(seconds)",
     ],
     "grid/platform/processes.py": ["OwnUsage.take = lambda _: (0, 0)"],
