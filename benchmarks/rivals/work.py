@@ -16,7 +16,6 @@ from __future__ import annotations
 import importlib
 import json
 import os
-import queue
 import re
 import signal
 import statistics
@@ -676,12 +675,15 @@ def steps(calls: Calls, *, measure: str, params: Sequence[dict[str, Any]]) -> Va
 
     `benchmarks counts` reads the counters of all processes during these pauses.
     """
-    signals: queue.SimpleQueue[int] = queue.SimpleQueue()
+    signals: list[int] = []
     for each in params:
         MEASURES[measure](calls, **each)
-        usual = signal.signal(signal.SIGUSR1, lambda number, _: signals.put(number))
+        usual = signal.signal(signal.SIGUSR1, lambda number, _: signals.append(number))
         say(event="pause", pid=os.getpid())
-        signals.get()
+        # Another thread may get the signal, and an endless wait would then never run its handler.
+        while not signals:
+            time.sleep(0.2)
+        signals.clear()
         signal.signal(signal.SIGUSR1, usual)
     return {}
 
