@@ -36,12 +36,9 @@ COMMANDS = {
     "relays": "benchmarks relays --rounds 1",
     "failover": "benchmarks.failover --only deaths --kills 3 --tasks 1000",
     "long-tasks": "benchmarks.long_tasks --kills 4",
-    # The rest count instructions or run on a virtual clock, so other load hardly changes them.
     "instructions": "benchmarks counts --only round_trip small_maps eff_1ms --counts instructions",
     "scale": "simulations run scale --tasks-each 30",
     "envelope": "benchmarks.envelope --only machines running broadcast",
-    "shares": "simulations shares",
-    "saboteurs": "simulations saboteurs --tasks 10000 --seeds 1",
 }
 """The commands, each of which follows `python -m`."""
 
