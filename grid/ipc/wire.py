@@ -128,7 +128,7 @@ class Options(Message, frozen=True):
     """True if the tasks have no side effects, so that running extra copies of them is harmless."""
     gpus: float | None = None
     limit: tuple[int, int] | None = None
-    """For the calls of an executor with `max_workers`, the executor's number and that limit."""
+    """An executor with `max_workers` sets this to its own number and that limit."""
 
     def __reduce__(self) -> tuple[Any, ...]:
         # A task's function may refer to the result of `grid.options`, and be unpickled by a release

@@ -49,8 +49,10 @@ class TaskQueue:
         which returns the range to run next on this machine, or None.
         """
         self.limits: dict[int, Callable[[int], float]] = {}
-        """For some stages, a function that returns their `room`. While that is finite, the stage's
-        tasks leave the queue in their order, even if they are `placed` or stolen.
+        """Maps each stage with a limit on its running tasks to a function that returns its `room`.
+
+        While that room is finite, the stage's tasks leave the queue in their order, even if they
+        are `placed` or stolen.
         """
         self._stages: OrderedDict[int, RangeSet] = OrderedDict()
 

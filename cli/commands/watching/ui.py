@@ -17,6 +17,7 @@ from cli.records import PageLink
 from grid.platform.host import has_screen
 
 SIGNAL_CHECK_S = 0.5
+"""A Ctrl-C that doesn't interrupt the wait for the server is noticed within this time."""
 
 
 def ui(

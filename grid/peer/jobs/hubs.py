@@ -42,6 +42,7 @@ if TYPE_CHECKING:
     from grid.transport.outgoing import OutgoingQueue
 
 HUBS_MAX: Final = 16
+"""More hubs would send the leader more bundles, and fewer would each carry more letters."""
 BUNDLE_S: Final = 0.1
 """The pause after a bundle. A leader thus gets at most 160 bundles a second from its hubs."""
 RECEIPT_S: Final = 0.5
