@@ -2,7 +2,7 @@
 
 A member holds a chain of certificates that leads back to the grid's root key. The *roster* is the
 set of signed statements that admit, extend and revoke members, and every peer has a full copy.
-`dht/core/roster.py` has the roster's rules, and docs/start/members.md explains them for users.
+`dht/core/roster.py` has the roster's rules, and docs/operate/members.md explains them for users.
 
 - `membership.py` joins or founds a grid before the peer starts, and stores the result.
 - `members.py` builds this package's objects for the running peer, and acts on revocations. Read it
