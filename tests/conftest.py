@@ -47,6 +47,17 @@ def shared_folder(tmp_path_factory: pytest.TempPathFactory) -> None:
     os.environ["GRID_SHARE"] = f"{tmp_path_factory.getbasetemp()}:rw"
 
 
+@pytest.fixture(scope="module", autouse=True)
+def no_baseline_of_settings() -> None:
+    """Forget the baseline that an earlier module's embedded grid has left in this process.
+
+    With a baseline, each call sends the settings that have changed since then. A test would thus
+    warn about the logging handlers of whichever libraries the tests before it have imported.
+    """
+    if process := sys.modules.get("grid.api.settings.process"):
+        process.PROCESS._base = {}
+
+
 @pytest.fixture(autouse=True)
 def same_order_of_tasks(request: pytest.FixtureRequest) -> None:
     """In virtual time, seed trio's task order with the test's name, so that failures reproduce."""
