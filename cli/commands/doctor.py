@@ -70,7 +70,7 @@ def _checks() -> Iterator[Check]:
         yield Check(
             "platform",
             None,
-            f"POSIX fallbacks are in use because {reason}: see docs/start/machines.md",
+            f"POSIX fallbacks are in use because {reason}: see docs/operate/peer.md",
         )
     yield _uv()
     try:
