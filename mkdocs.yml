@@ -1,0 +1,97 @@
+# The manual as a site: `uv run mkdocs serve`. It loads nothing from other hosts.
+site_name: peergrid
+site_dir: dist/manual
+strict: true
+use_directory_urls: false  # The built pages also open from a folder, without a server.
+exclude_docs: |
+  *.py
+  *.txt
+  __pycache__/
+validation:
+  omitted_files: warn
+  absolute_links: warn
+  unrecognized_links: warn
+  anchors: warn
+hooks: [docs/mkdocs_hooks.py]
+theme:
+  name: readthedocs
+  highlightjs: false  # It would come from another host. Pygments colours the code instead.
+  navigation_depth: 2
+extra_css: [media/site.css]
+# With these, lists, code blocks and anchors come out as on a Git host.
+markdown_extensions:
+  - mdx_truly_sane_lists
+  - pymdownx.superfences
+  - pymdownx.highlight:
+      noclasses: true
+  - toc:
+      permalink: "#"
+      slugify: !!python/object/apply:pymdownx.slugs.slugify {kwds: {case: lower}}
+
+nav:
+  - The first week:
+      - start/install.md
+      - start/machines.md
+  - Running jobs:
+      - use/jobs.md
+      - use/watching.md
+      - use/commands.md
+      - use/projects.md
+      - use/output-files.md
+      - use/failures.md
+      - use/long-tasks.md
+      - use/reuse.md
+      - use/sharing.md
+      - use/gpus.md
+      - use/models.md
+      - use/sandbox.md
+      - use/verification.md
+  - Writing scripts:
+      - use/scripts.md
+      - use/pipelines.md
+      - use/actors.md
+      - use/changed-objects.md
+      - use/files-between-tasks.md
+      - use/libraries.md
+      - use/from-ray.md
+  - Working with data:
+      - use/filesystem.md
+      - use/sql.md
+      - use/sql-files.md
+      - use/sql-sources.md
+      - use/sql-dialect.md
+      - use/streams.md
+  - Operating machines:
+      - operate/members.md
+      - operate/networks.md
+      - operate/borrowed.md
+      - use/desks.md
+      - use/accounts.md
+  - Reference:
+      - reference/troubleshooting.md
+      - reference/limits.md
+      - reference/commands.md
+      - reference/api.md
+      - reference/json.md
+      - reference/settings.md
+      - reference/metrics.md
+      - reference/home.md
+      - reference/patches.md
+      - reference/performance.md
+      - reference/glossary.md
+  - Design notes:
+      - design/invariants.md
+      - design/network.md
+      - design/replication.md
+      - design/scheduling.md
+      - design/scripts.md
+      - design/call-path.md
+      - design/dependent-calls.md
+      - design/actors.md
+      - design/task-checkpoints.md
+      - design/reuse.md
+      - design/history.md
+      - design/trace.md
+      - design/processes.md
+      - design/data.md
+      - design/sql.md
