@@ -11,10 +11,29 @@ from collections.abc import Container, Sequence
 from typing import Annotated, Any, cast
 
 import typer
+from typer.core import TyperGroup
 
 from cli import parameters
-from cli.commands import COMMANDS, EXIT_STATUS, Command
+from cli.commands import COMMANDS, EXIT_STATUS, FIRST_WEEK, Command
 from cli.errors import DETACHED, UsageError
+
+HELP_ALL = "--help-all"
+
+
+class _BriefGroup(TyperGroup):
+    """The program with a help that fits on one screen.
+
+    The other commands are hidden only while the help is printed, because typer would also leave
+    hidden commands out of completions.
+    """
+
+    def format_help(self, ctx: Any, formatter: Any) -> None:
+        self.commands = {name: self.commands[name] for name in FIRST_WEEK if name in self.commands}
+        for name, command in self.commands.items():
+            vars(command).update(short_help=FIRST_WEEK[name], rich_help_panel=None)
+        self.params = [each for each in self.params if "completion" not in str(each.name)]
+        self.epilog = None
+        super().format_help(ctx, formatter)
 
 
 def build(loaded: Container[str] = COMMANDS, line: Sequence[str] = ()) -> Any:
@@ -24,7 +43,8 @@ def build(loaded: Container[str] = COMMANDS, line: Sequence[str] = ()) -> Any:
     the others are merely listed with their docstrings.
     """
     app = typer.Typer(
-        help="Run a Python script on all your machines. Start with: grid join",
+        cls=TyperGroup if HELP_ALL in line else _BriefGroup,
+        help="Run Python scripts and commands on all your machines. Start with: grid join",
         epilog=EXIT_STATUS,
         pretty_exceptions_enable=False,
         context_settings={"help_option_names": ["-h", "--help"]},
@@ -33,6 +53,9 @@ def build(loaded: Container[str] = COMMANDS, line: Sequence[str] = ()) -> Any:
     @app.callback()
     def root(
         version: bool = typer.Option(False, "--version", "-V", help="Print the version."),
+        _all: bool = typer.Option(
+            False, HELP_ALL, help="List all commands, also for files, SQL and members."
+        ),
     ) -> None:
         if version:
             parameters.print_version()
@@ -54,13 +77,19 @@ def build(loaded: Container[str] = COMMANDS, line: Sequence[str] = ()) -> Any:
             # A blank metavar hides a flag's type in the help.
             if getattr(option, "is_flag", False):
                 option.metavar = " "
+            # Typer has no setting that leaves out a range such as [0<=x<=1000], or an argument's
+            # type such as <list[str]>. The manual has the ranges, and so have the errors.
+            vars(option)["_get_number_range_help_str"] = lambda: None
+            if option.param_type_name == "argument":
+                vars(option)["display_type_rich"] = lambda ctx: None
     return group
 
 
 def run(name: str, argv: list[str], loaded: Container[str]) -> int:
     """Run a command line, and return its exit status. Raises UsageError if it is invalid."""
+    words = ["--help"] if argv[0] == HELP_ALL else argv
     try:
-        return int(build(loaded, argv).main(argv, prog_name="grid", standalone_mode=False) or 0)
+        return int(build(loaded, argv).main(words, prog_name="grid", standalone_mode=False) or 0)
     except typer.Abort:
         return DETACHED
     # This is the class `ClickException`. It can't be imported from click, because typer bundles its

@@ -10,7 +10,7 @@ from typing import Annotated, Any
 import msgspec
 
 from cli.errors import UsageError
-from cli.options import Debug, Json, Module, Overwrite, requirements_option
+from cli.options import Debug, requirements_option
 from cli.parameters import Argument, Option
 from cli.reuse import check_options
 from grid.ipc.units import GPUS_MAX, PRIORITY_MAX, checked_gpus
@@ -19,10 +19,11 @@ from grid.peer.home import parse_duration, parse_size
 
 SEED_MAX = (1 << 63) - 1
 ENVIRONMENT = "What it needs"
-# Each of these declares an option that the help lists under the given heading.
+# Each of these declares an option that the help lists under the given heading. The help begins
+# with the options that have no heading, and the headings follow in the order of the fields.
 _need = partial(Option, rich_help_panel=ENVIRONMENT)
-_limit = partial(Option, rich_help_panel="Limits and retries")
-_place = partial(Option, rich_help_panel="Where and how it runs")
+_limit = partial(Option, rich_help_panel="Time limits and failures")
+_rare = partial(Option, rich_help_panel="Rarely needed")
 _items = partial(
     Option, rich_help_panel="Run a command for each item (in it: {} {.} {/} {//} {/.} {#})"
 )
@@ -42,7 +43,19 @@ class SubmitFlags(msgspec.Struct, frozen=True):
     arguments: Annotated[
         list[str] | None, Argument(metavar="ARGS", help="Arguments for the script.")
     ] = None
-    module: Module = False
+    detach: Annotated[
+        bool, Option("--detach", "-d", help="Return as soon as this machine can be switched off.")
+    ] = False
+    name: Annotated[
+        str | None, Option(metavar="NAME", help="The job's name (default: the script's).")
+    ] = None
+    output: Annotated[
+        Path | None,
+        Option(
+            metavar="DIR",
+            help="Save the job's files in DIR, and not at the paths where the script wrote them.",
+        ),
+    ] = None
     file: Annotated[
         list[str] | None,
         _need(
@@ -64,13 +77,6 @@ class SubmitFlags(msgspec.Struct, frozen=True):
         list[str] | None,
         _need(metavar="NAME[=VALUE]", help="Set an environment variable. Repeatable."),
     ] = None
-    stdin: Annotated[
-        str | None,
-        _need(
-            metavar="FILE|-",
-            help="Use this file as the script's stdin (- for this command's stdin).",
-        ),
-    ] = None
     network: Annotated[
         bool,
         _need(
@@ -78,107 +84,16 @@ class SubmitFlags(msgspec.Struct, frozen=True):
             help="Give the job network access. It then runs only on machines that allow this.",
         ),
     ] = False
-    timeout: Annotated[
-        str | None, _limit(metavar="TIME", help="Stop the job after this long, e.g. 2h.")
-    ] = None
-    task_timeout: Annotated[
-        str | None, _limit(metavar="TIME", help="Stop a task after this long, e.g. 90s.")
-    ] = None
-    retries: Annotated[
-        int | None,
-        _limit(
-            metavar="N",
-            min=0,
-            max=1000,
-            help="Retry a task up to N times if it raises an exception.",
-        ),
-    ] = None
     cpus: Annotated[
-        int | None, _limit(metavar="N", min=1, max=4096, help="CPU cores per task (default 1).")
+        int | None, _need(metavar="N", min=1, max=4096, help="CPU cores per task (default 1).")
     ] = None
-    memory: Annotated[str | None, _limit(metavar="SIZE", help="Memory per task, e.g. 4G.")] = None
+    memory: Annotated[str | None, _need(metavar="SIZE", help="Memory per task, e.g. 4G.")] = None
     gpus: Annotated[
-        str | None, _limit(metavar="N", help="GPUs per task, or a part of one, e.g. 0.5.")
-    ] = None
-    priority: Annotated[
-        int | None,
-        _place(
-            metavar="N",
-            min=-PRIORITY_MAX,
-            max=PRIORITY_MAX,
-            help="Your jobs with a higher priority get slots before your others (default 0).",
-        ),
+        str | None, _need(metavar="N", help="GPUs per task, or a part of one, e.g. 0.5.")
     ] = None
     tag: Annotated[
         list[str] | None,
-        _place(metavar="T", help="Use only machines that joined with this tag. Repeatable."),
-    ] = None
-    replicas: Annotated[
-        int | None,
-        _place(
-            metavar="N",
-            min=1,
-            max=99,
-            help="Number of machines that keep a copy of the job (default 5).",
-        ),
-    ] = None
-    strict: Annotated[
-        bool,
-        _place(
-            "--strict", help="Pause the job while most machines with a copy of it are unreachable."
-        ),
-    ] = False
-    alone_after: Annotated[
-        str | None,
-        _place(
-            metavar="TIME",
-            help=(
-                "If most machines with a copy of the job are unreachable, "
-                "hold back its output for this long (default 2m)."
-            ),
-        ),
-    ] = None
-    verify: Annotated[
-        str | None,
-        _place(
-            metavar="MODE",
-            help="Have other owners' machines check the results: none, spot:P% or quorum:N.",
-        ),
-    ] = None
-    seed: Annotated[
-        int | None, _place(metavar="N", help="Set the job's random seed, to make runs repeatable.")
-    ] = None
-    reuse: Annotated[
-        str | None,
-        _place(
-            metavar="JOB", help="Take the results of unchanged calls from this ended job of yours."
-        ),
-    ] = None
-    keep_results_of: Annotated[
-        list[str] | None,
-        _place(
-            metavar="NAME",
-            help="With --reuse: take this function's or program's finished results even if it has "
-            "changed. Repeatable.",
-        ),
-    ] = None
-    local: Annotated[
-        int | None,
-        _place(metavar="N", min=1, max=64, help="Use a throwaway grid of N peers on this machine."),
-    ] = None
-    detach: Annotated[
-        bool, _place("--detach", "-d", help="Return as soon as this machine can be switched off.")
-    ] = False
-    name: Annotated[
-        str | None, _place(metavar="NAME", help="The job's name (default: the script's).")
-    ] = None
-    output: Annotated[
-        Path | None,
-        Option(
-            metavar="DIR",
-            help="Save the job's files in DIR, and not at the paths where the script wrote them.",
-            rich_help_panel="Output",
-        ),
+        _need(metavar="T", help="Use only machines that joined with this tag. Repeatable."),
     ] = None
     each: Annotated[
         list[str] | None,
@@ -199,8 +114,98 @@ class SubmitFlags(msgspec.Struct, frozen=True):
             metavar="NUMBERS", help="Each of these numbers is an item, e.g. 1-200 or 1,3,10-90:10."
         ),
     ] = None
-    overwrite: Overwrite = False
-    json: Json = False
+    timeout: Annotated[
+        str | None, _limit(metavar="TIME", help="Stop the job after this long, e.g. 2h.")
+    ] = None
+    task_timeout: Annotated[
+        str | None, _limit(metavar="TIME", help="Stop a task after this long, e.g. 90s.")
+    ] = None
+    retries: Annotated[
+        int | None,
+        _limit(
+            metavar="N",
+            min=0,
+            max=1000,
+            help="Retry a task up to N times if it raises an exception.",
+        ),
+    ] = None
+    reuse: Annotated[
+        str | None,
+        _limit(
+            metavar="JOB", help="Take the results of unchanged calls from this ended job of yours."
+        ),
+    ] = None
+    module: Annotated[
+        bool,
+        _rare("--module", "-m", help="Run the named module in place of a file, like python -m."),
+    ] = False
+    stdin: Annotated[
+        str | None,
+        _rare(
+            metavar="FILE|-",
+            help="Use this file as the script's stdin (- for this command's stdin).",
+        ),
+    ] = None
+    local: Annotated[
+        int | None,
+        _rare(metavar="N", min=1, max=64, help="Use a throwaway grid of N peers on this machine."),
+    ] = None
+    priority: Annotated[
+        int | None,
+        _rare(
+            metavar="N",
+            min=-PRIORITY_MAX,
+            max=PRIORITY_MAX,
+            help="Your jobs with a higher priority get slots before your others (default 0).",
+        ),
+    ] = None
+    seed: Annotated[
+        int | None, _rare(metavar="N", help="Set the job's random seed, to make runs repeatable.")
+    ] = None
+    keep_results_of: Annotated[
+        list[str] | None,
+        _rare(
+            metavar="NAME",
+            help="With --reuse: take this function's or program's finished results even if it has "
+            "changed. Repeatable.",
+        ),
+    ] = None
+    verify: Annotated[
+        str | None,
+        _rare(
+            metavar="MODE",
+            help="Have other owners' machines check the results: none, spot:P% or quorum:N.",
+        ),
+    ] = None
+    replicas: Annotated[
+        int | None,
+        _rare(
+            metavar="N",
+            min=1,
+            max=99,
+            help="Number of machines that keep a copy of the job (default 5).",
+        ),
+    ] = None
+    strict: Annotated[
+        bool,
+        _rare(
+            "--strict", help="Pause the job while most machines with a copy of it are unreachable."
+        ),
+    ] = False
+    alone_after: Annotated[
+        str | None,
+        _rare(
+            metavar="TIME",
+            help=(
+                "If most machines with a copy of the job are unreachable, "
+                "hold back its output for this long (default 2m)."
+            ),
+        ),
+    ] = None
+    overwrite: Annotated[
+        bool, _rare("--overwrite", help="Replace existing files. This is the default.")
+    ] = False
+    json: Annotated[bool, _rare("--json", help="With -d: print the job's id as JSON.")] = False
     debug: Debug = False
 
     def check(self) -> None:

@@ -44,6 +44,22 @@ SCRIPT_EXIT_STATUS = (
     "machine's peer isn't running, 130 Ctrl-C or cancelled."
 )
 
+FIRST_WEEK = {
+    "join": "Start a grid, or add this machine to one.",
+    "add": "Install grid on other machines over SSH, and add them.",
+    "invite": "Print the line with which another machine joins.",
+    "submit": "Run a Python script, a Slurm script or a command as a job.",
+    "status": "Show the machines and jobs, or with JOB, how one job is doing.",
+    "logs": "Print the output of a job, or of one of its tasks.",
+    "result": "Print a job's output, and download its files.",
+    "cancel": "Cancel a job.",
+    "ui": "Watch the machines and jobs in a browser.",
+    "doctor": "Check this machine, and say how to mend what is wrong.",
+}
+"""The commands that `grid --help` lists, each with a summary that fits on one line. That help must
+fit on a screen of 24 lines by 80 columns. `grid --help-all` lists every command.
+"""
+
 COMMANDS = {
     "join": Command("cli.commands.join", "join", GRID),
     "invite": Command("cli.commands.members", "invite", GRID),

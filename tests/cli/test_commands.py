@@ -29,11 +29,23 @@ def test_version(grid: Grid) -> None:
     assert grid("--version").stdout.startswith("grid 0.")
 
 
-def test_help_names_every_command(grid: Grid) -> None:
+def test_full_help_names_every_command(grid: Grid) -> None:
     from cli.commands import COMMANDS
 
-    text = grid("--help").stdout
+    text = grid("--help-all").stdout
     assert all(f" {name} " in text for name in COMMANDS)
+    assert "--install-completion" in text
+    assert "Exit status" in text
+
+
+def test_help_fits_on_one_screen(grid: Grid) -> None:
+    from cli.commands import COMMANDS, FIRST_WEEK
+
+    text = grid("--help").stdout
+    assert len(text.splitlines()) < 24
+    assert max(map(len, text.splitlines())) <= 80
+    assert {name for name in COMMANDS if f"│ {name} " in text} == FIRST_WEEK.keys() & COMMANDS
+    assert "--help-all" in text
     alone = grid()
     assert (alone.stdout, alone.stderr, alone.returncode) == (text, "", 0)
 
@@ -43,6 +55,14 @@ def test_help_of_a_command(grid: Grid, command: str) -> None:
     done = grid(command, "--help")
     assert done.returncode == 0
     assert f"Usage: grid {command}" in done.stdout
+
+
+def test_help_of_submit_has_the_common_options_first(grid: Grid) -> None:
+    text = grid("submit", "--help").stdout
+    places = [text.index(f"│ {each} ") for each in ("--detach", "--cpus", "--each", "--replicas")]
+    assert places == sorted(places)
+    assert "<=" not in text
+    assert "list[" not in text
 
 
 def test_status_json(peer: Grid) -> None:
@@ -144,6 +164,7 @@ def test_misspelt_command(grid: Grid) -> None:
         error_line(grid("sumbit"))
         == "error: no such command 'sumbit'. Did you mean 'submit'? See: grid --help"
     )
+    assert "Did you mean 'explain'?" in error_line(grid("explian"))
 
 
 @pytest.mark.parametrize(
