@@ -8,12 +8,10 @@ from __future__ import annotations
 
 import os
 import select
-import shlex
 import shutil
 import stat
 import sys
 from pathlib import Path
-from typing import TYPE_CHECKING, NamedTuple
 
 from cli.display.console import console, is_terminal
 from cli.errors import UsageError
@@ -21,43 +19,12 @@ from cli.follow import Follower
 from grid.ipc.answers.following import Printed
 from grid.ipc.control_client import Client
 from grid.ipc.errors import PackError
+from grid.packing.commands.command import Command
 
-if TYPE_CHECKING:
-    from grid.packing.commands.programs import Program
-
-NAME_CHARS_MAX = 60
-"""A job is named after its command, cut to this length."""
 STDIN_SILENT_S = 3.0
 """A pipe that stays silent for this long is not taken as a command's input. ssh and many other
 programs give their children a pipe that they never write to or close.
 """
-
-
-class Command(NamedTuple):
-    """A command that runs once for each of `items`, or just once if that is None."""
-
-    program: Program
-    items: list[str] | None
-
-    @property
-    def name(self) -> str:
-        """The job's default name: that of the script or program, or else the whole command."""
-        words = [
-            word if word.split() == [word] else shlex.quote(word) for word in self.program.words
-        ]
-        text = os.path.basename(self.program.file) or " ".join(" ".join(words).split())
-        text = os.fsencode(text).decode(errors="replace")
-        return text if len(text) <= NAME_CHARS_MAX else text[: NAME_CHARS_MAX - 1] + "…"
-
-    @property
-    def mentioned(self) -> list[str]:
-        """The texts in which the user has named paths. Output files may go to these paths."""
-        above = (item for item in self.items or () if item.startswith("../"))
-        folders = (
-            item if item.rpartition("/")[0].endswith("..") else os.path.dirname(item)
-            for item in above
-        )
-        return [*self.program.words, *dict.fromkeys(folders)]
 
 
 def command_of(
@@ -75,7 +42,7 @@ def command_of(
 
     Raises UsageError or PackError.
     """
-    from grid.packing.commands import programs
+    from grid.packing.commands import items, programs
 
     first = words[0]
     sources = sum(option is not None for option in (each or None, each_line, array))
@@ -103,7 +70,8 @@ def command_of(
 
         # Only a Python job can make calls on the grid.
         return program.words if imports_grid(program) else Command(program, None)
-    return Command(program, _items(each, each_line, array))
+    array, limit = items.split_limit(array) if array else (array, 0)
+    return Command(program, _items(each, each_line, array), limit)
 
 
 def _must_be_file(word: str) -> bool:

@@ -17,7 +17,7 @@ from grid.ipc.control_client import Client, ControlError
 from grid.storage.disk import write_file
 
 if TYPE_CHECKING:
-    from cli.command_jobs import Command
+    from grid.packing.commands.command import Command
     from grid.peer.home import Home
 
 OFFERS: Final = "offers.json"

@@ -29,7 +29,7 @@ from typing import TYPE_CHECKING, Any
 
 from cli import command_jobs
 from cli import reuse as reusing
-from cli.command_jobs import Command, CommandFollower
+from cli.command_jobs import CommandFollower
 from cli.commands.results import report_end
 from cli.display.console import console, is_terminal
 from cli.display.progress import Transfer
@@ -43,6 +43,7 @@ from cli.records import Submitted
 from cli.submit_options import SubmitFlags
 from grid.ipc.answers.following import Accepted, Copying, Note, PackageIndex, Result
 from grid.ipc.control_client import Client, ControlError, NoPeer, Stream, plain, typed
+from grid.packing.commands.command import Command
 from grid.peer.home import Home
 from grid.protocol import features
 
@@ -435,7 +436,7 @@ def pack_job(job: Job, staging: Path, client: Client | None = None) -> Any:
 
         options["name"] = job.called
         submission = pack_command(
-            *job.command, options, staging, job.option_names, peers_index, recipient
+            job.command, options, staging, job.option_names, peers_index, recipient
         )
     else:
         submission = pack(

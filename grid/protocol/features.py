@@ -44,6 +44,11 @@ COMMANDS: Final = "commands"
 such a job lists the programs that a machine must have in order to take part.
 """
 
+COMMAND_OPTIONS: Final = "command-options"
+"""The peer reads plans that limit how many commands run at once, or that give a command its own
+variables or files for its output. See `grid.api.commands.plan`.
+"""
+
 DESCRIBE: Final = "describe"
 """The peer answers the message `Describe`. See `grid.peer.members.inventory`."""
 
@@ -152,6 +157,7 @@ ABILITIES: Final[dict[str, str]] = {
     OUTPUTS: "take part in jobs whose large output files stay where they were written",
     WARNINGS: "pass the warnings of tasks to a script that records or shows them itself",
     HUBS: "combine its messages to a job's leader with those of other machines",
+    COMMAND_OPTIONS: "run Slurm scripts, or limit how many commands run at once",
 }
 """Each feature of this release, with a phrase that completes "this machine can't ..." in messages.
 In a takeover, another machine starts to run a job's script, for example after a crash.

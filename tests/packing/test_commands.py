@@ -10,12 +10,13 @@ from pathlib import Path
 
 import pytest
 
-from cli.command_jobs import Command, command_of
+from cli.command_jobs import command_of
 from cli.errors import UsageError
 from grid.api.commands.plan import JOB_PYTHON, Call
 from grid.ipc.errors import PackError
 from grid.packing import archive
 from grid.packing.commands import items
+from grid.packing.commands.command import Command
 from grid.packing.commands.pack import pack_command
 from grid.packing.commands.placeholders import Template
 
@@ -40,7 +41,7 @@ def read(*words: str, dashes: bool = True, each: str = "", array: str | None = N
 def packed(command: Command) -> tuple[list[Call], set[str], list[str]]:
     """Return a job's commands, the names in its archive, and its notes."""
     staging = Path("../staging").resolve()
-    submission = pack_command(*command, {"name": command.name}, staging)
+    submission = pack_command(command, {"name": command.name}, staging)
     calls = [Call(*json.loads(line)) for line in (staging / "plan").read_text().splitlines()[1:]]
     with tarfile.open(submission.code) as tar:
         names = {os.path.relpath(name, submission.cwd) for name in tar.getnames()}
@@ -112,7 +113,7 @@ def test_other_placeholders_of_gnu_parallel_are_ordinary_text():
 
 def test_sbatch_lines_are_only_comments():
     write("job.sh", text="#!/bin/sh\n#SBATCH --array=1-3\n#SBATCH --cpus-per-task=8\n")
-    job = pack_command(*read("job.sh"), {"name": "job"}, Path("../staging").resolve())
+    job = pack_command(read("job.sh"), {"name": "job"}, Path("../staging").resolve())
     assert (job.options, job.notes, len(packed(read("job.sh"))[0])) == ({}, [], 1)
 
 

@@ -18,6 +18,7 @@ from cli.destination import Destination
 from grid.ipc.errors import PackError
 from grid.packing import databases
 from grid.packing.commands import programs
+from grid.packing.commands.command import Command
 from grid.packing.commands.pack import pack_command
 from grid.packing.pack import pack
 from grid.packing.submission import ARCHIVE
@@ -68,7 +69,7 @@ def sent(how: str, staging: Path) -> Path:
     options = {"name": "job", "files": [word] if kind == "--file" else []}
     if kind in ("command", "item"):
         words, items = (["cat", "{}"], [word]) if kind == "item" else (["cat", word], None)
-        job = pack_command(programs.program_of(words), items, options, staging)
+        job = pack_command(Command(programs.program_of(words), items), options, staging)
         assert "-wal" not in (staging / "plan").read_text()
     else:
         job = pack("job.py", [], options, staging)

@@ -11,6 +11,7 @@ import pytest
 
 from grid.packing import archive, notebook
 from grid.packing.commands import programs
+from grid.packing.commands.command import Command
 from grid.packing.commands.pack import pack_command
 from grid.packing.pack import Submission
 from grid.worker.archive import unpack
@@ -118,7 +119,7 @@ def test_compiled_command_brings_its_libraries(desk: Path) -> None:
     compile_c(desk / "prog", source, core(desk.parent / "lib"), "-Wl,-rpath,$ORIGIN/../lib")
     staging = desk.parent / "command"
     staging.mkdir()
-    job = pack_command(programs.program_of(["./prog"]), None, {"name": "prog"}, staging)
+    job = pack_command(Command(programs.program_of(["./prog"]), None), {"name": "prog"}, staging)
     assert job.notes == ["sent with the job: ../lib/libcore.so.1"]
     unpack(Path(job.code), folder := desk.parent / "elsewhere")
     assert subprocess.call([folder / job.cwd / "prog"]) == 7

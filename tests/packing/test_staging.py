@@ -18,6 +18,7 @@ from hypothesis import strategies as st
 from grid.ipc.errors import PackError
 from grid.packing import borders, staging
 from grid.packing.commands import programs
+from grid.packing.commands.command import Command
 from grid.packing.commands.pack import pack_command
 from grid.packing.hash_cache import FileState
 from grid.packing.pack import Submission, pack
@@ -46,7 +47,10 @@ class Desk:
         Path("job.py").write_text("import os\nos.listdir('data')" * (how == "mention"))
         if how == "command":
             job = pack_command(
-                programs.program_of(["cat", "{}"]), ["x"], options, folder, recipient=self.recipient
+                Command(programs.program_of(["cat", "{}"]), ["x"]),
+                options,
+                folder,
+                recipient=self.recipient,
             )
         else:
             job = pack("job.py", [], options, folder, recipient=self.recipient)

@@ -19,6 +19,7 @@ from grid.api.errors import TaskTimeout, tell
 from grid.api.folders import folder
 from grid.api.session.current import current
 from grid.api.stages import input_reads
+from grid.ipc import wire
 from grid.ipc.patterns import plain_name
 
 FAILED: Final = 1
@@ -34,7 +35,7 @@ peer kills the task only this much later, which also leaves time to fetch the co
 def main() -> int:
     """Run all commands of the plan, and return the job's exit status."""
     with open(task.fetch(plan.PLAN), encoding="ascii") as file:
-        settings = plan.Settings(*json.loads(file.readline()))
+        settings, pace = plan.read_first_line(file.readline())
         # Some lines are padded (see `grid.packing.borders`), which `--reuse` must not notice.
         lines = [line.lstrip() for line in file]
     assert folder.current is not None, "a job of commands has no copy of its folder"
@@ -43,10 +44,10 @@ def main() -> int:
     if (judge := current().judge) is not None:
         judge.commands = partial(_item, judge.book.kept), lambda result: result.ended.status != 0
     input_reads.paths_in = _own_files
-    options = calls.options(
-        pure=False,
-        task_timeout=settings.timeout_s + TIMEOUT_GRACE_S if settings.timeout_s else None,
-    )
+    timeout_s = settings.timeout_s + TIMEOUT_GRACE_S if settings.timeout_s else None
+    # The job's leader keeps to the limit, as it does for an executor's `max_workers`.
+    limit = (0, pace.limit) if pace.limit else None
+    options = calls.Options(wire.Options(task_timeout_s=timeout_s, pure=False, limit=limit))
     results = options.map(partial(task.run, settings), lines, return_exceptions=True)
     failures: list[str] = []
     status = removed = 0

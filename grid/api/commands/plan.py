@@ -1,7 +1,10 @@
 """Defines the plan of a job of commands, which lists every command with its input files.
 
-The plan is a file with one line of JSON for the `Settings`, and then one for each `Call`. JSON's
-escapes preserve file names that are not valid UTF-8.
+The plan is a file with one line of JSON for the `Settings` and the `Pace`, and then one for each
+`Call`. JSON's escapes preserve file names that are not valid UTF-8.
+
+Only machines with the feature "command-options" can read a `Pace`, or the optional fields of a
+`Call`. These are left out unless they are used, so that other jobs still run on all machines.
 
 The plan, the commands' stdin and the files of single commands are input files of the job. Their
 names in the job's manifest begin with "@/", which means that they have no place in the job's
@@ -10,6 +13,7 @@ folder. A machine therefore fetches one only when a process asks for it by name.
 
 from __future__ import annotations
 
+import json
 import os
 import re
 from collections.abc import Iterable
@@ -34,6 +38,13 @@ class Settings(NamedTuple):
     """The time limit of one attempt, or 0 if there is none."""
 
 
+class Pace(NamedTuple):
+    """The rules by which commands are started. Only the job's script knows them."""
+
+    limit: int = 0
+    """At most this many commands run at once. 0 means that there is no limit."""
+
+
 class Call(NamedTuple):
     """One command. Paths are relative to the working folder."""
 
@@ -43,6 +54,33 @@ class Call(NamedTuple):
     """Maps the path of each file that only this command gets to the file's permissions."""
     folders: list[str]
     """The folders that must exist when the command starts."""
+    env: dict[str, str] | None = None
+    """The environment variables that this command gets in addition to the job's."""
+    stdout: str = ""
+    """The file that gets the command's stdout in place of the job. Its folder is created."""
+    stderr: str = ""
+    """The same for stderr. If it equals `stdout`, both streams share one file, as with `2>&1`."""
+
+    @property
+    def is_extended(self) -> bool:
+        """True if the call uses a field that needs the feature "command-options"."""
+        return bool(self.env or self.stdout or self.stderr)
+
+
+def first_line(settings: Settings, pace: Pace) -> str:
+    """Return the first line of a plan."""
+    return json.dumps([*settings, *(pace if any(pace) else ())]) + "\n"
+
+
+def read_first_line(line: str) -> tuple[Settings, Pace]:
+    """Return what `first_line` was given."""
+    fields, count = json.loads(line), len(Settings._fields)
+    return Settings(*fields[:count]), Pace(*fields[count:])
+
+
+def line_of(call: Call) -> str:
+    """Return a call's line of the plan."""
+    return json.dumps(call if call.is_extended else call[: -len(Call._field_defaults)]) + "\n"
 
 
 def runs(argv: Iterable[str], program: str) -> bool:

@@ -90,11 +90,19 @@ class _Capture:
         return changes.read(self._file.name)
 
 
-def execute(argv: list[str], stdin: str, timeout_s: float) -> Ended:
+def execute(
+    argv: list[str],
+    stdin: str,
+    timeout_s: float,
+    env: dict[str, str] | None = None,
+    *,
+    is_merged: bool = False,
+) -> Ended:
     """Run a command to its end, with the file at the path `stdin` as its input.
 
-    The command is killed after `timeout_s`, unless that is 0. Raises OSError if its output can't be
-    stored.
+    The command is killed after `timeout_s`, unless that is 0. It gets `env` in addition to this
+    process's variables. With `is_merged`, its stderr goes into its stdout. Raises OSError if its
+    output can't be stored.
     """
     processes.adopt_orphans()
     # Scripts often stop their children with `kill 0`, which signals the worker too. A handler is
@@ -104,17 +112,21 @@ def execute(argv: list[str], stdin: str, timeout_s: float) -> Ended:
         source = stack.enter_context(open(stdin, "rb", buffering=0))
         try:
             process = subprocess.Popen(
-                argv, bufsize=0, stdin=source, stdout=subprocess.PIPE, stderr=subprocess.PIPE
+                argv,
+                bufsize=0,
+                stdin=source,
+                stdout=subprocess.PIPE,
+                stderr=subprocess.STDOUT if is_merged else subprocess.PIPE,
+                env=os.environ | env if env else None,
             )
         except OSError as error:
             status = NOT_FOUND if error.errno == errno.ENOENT else NOT_RUNNABLE
             return Ended(status, f"{argv[0]} can't be started: {error.strerror}")
         stack.enter_context(process)
         stack.callback(_kill_all, process)
-        assert process.stdout is not None
-        assert process.stderr is not None
         out, err = _Capture(1, stack), _Capture(2, stack)
-        _read(process, {process.stdout.fileno(): out, process.stderr.fileno(): err}, timeout_s)
+        streams = (process.stdout, out), (process.stderr, err)
+        _read(process, {pipe.fileno(): capture for pipe, capture in streams if pipe}, timeout_s)
         status, why = process.returncode, ""
         if status is None:
             status, why = TIMED_OUT, f"stopped at its time limit of {timeout_s:g} s"

@@ -3,6 +3,7 @@
 `grid.api.commands` runs what is packed here.
 
 - `pack.py` chooses the files and writes the submission. Start there.
+- `command.py` describes the job as the user has typed it.
 - `programs.py` tells commands from Python scripts, and works out how to start a command.
 - `items.py` reads the items of `--each`, `--each-line` and `--array`.
 - `placeholders.py` puts an item into a command's words.

@@ -79,6 +79,12 @@ def numbers(text: str) -> list[str]:
     return found
 
 
+def split_limit(text: str) -> tuple[str, int]:
+    """Split Slurm's "1-100%5" into its numbers and its limit on running commands, or else 0."""
+    match = re.fullmatch(r"(.*)%([0-9]{1,9})", text)
+    return (match[1], int(match[2])) if match else (text, 0)
+
+
 def check_count(count: int) -> None:
     """Raise PackError if a job can't have this many items."""
     if count > ITEMS_MAX:

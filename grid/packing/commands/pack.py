@@ -14,14 +14,12 @@ As for a script, absolute paths and names that begin with a dot are never sent.
 from __future__ import annotations
 
 import dataclasses
-import json
 import os
 import re
 import shlex
 import shutil
 import stat
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
-from itertools import chain
 from pathlib import Path
 from typing import Any, Final
 
@@ -32,6 +30,7 @@ from grid.ipc.phrases import format_size
 from grid.packing import archive, auto_files, borders, checks, databases, imports, inputs, job_path
 from grid.packing.auto_files import FileCollector
 from grid.packing.commands import placeholders, programs
+from grid.packing.commands.command import Command
 from grid.packing.commands.placeholders import PLACEHOLDER, Template
 from grid.packing.commands.programs import Program
 from grid.packing.pack import add_inputs, add_libraries
@@ -59,8 +58,7 @@ def imports_grid(program: Program) -> bool:
 
 
 def pack_command(
-    program: Program,
-    items: Sequence[str] | None,
+    command: Command,
     options: Mapping[str, Any],
     staging: Path,
     option_names: Container[str] = (),
@@ -69,10 +67,10 @@ def pack_command(
 ) -> Submission:
     """Write the files of a job of commands to the folder `staging`, and return its submission.
 
-    The program runs once for each of `items`, or just once if that is None. The other arguments
-    are as for `pack`, and `options` must include the job's "name". Raises PackError.
+    The other arguments are as for `pack`, and `options` must include the job's "name". Raises
+    PackError.
     """
-    cwd = Path.cwd()
+    program, items, cwd = command.program, command.items, Path.cwd()
     script = Path(program.file) if program.file else cwd / SCRIPT.replace("/", "-")
     collector = FileCollector(cwd, script)
     specs = inputs.specs_of(options, cwd)
@@ -100,12 +98,14 @@ def pack_command(
     retries, timeout_s = merged.get("retries") or 0, merged.get("task-timeout") or 0.0
     settings = plan.Settings(bool(template), bool(stdin), retries, timeout_s)
     calls = [*_calls(program, template, items or (), own, copied)]
+    calls = [*map(command.adjust, calls)] if command.adjust else calls
     copies = databases.Copies([*archived, *linked, *map(os.path.abspath, own.files)], staging)
     if copies.superseded:
         for call in calls:
             for path in [each for each in call.files if os.path.abspath(each) in copies.superseded]:
                 del call.files[path]
-    lines = [f"{json.dumps(line)}\n" for line in chain([settings], calls)]
+    pace = plan.Pace(command.limit)
+    lines = [plan.first_line(settings, pace), *map(plan.line_of, calls)]
     borders.write_aligned(staging / "plan", lines, lines)
     own.report([*collector.hidden], program.words[1:])
 
@@ -116,6 +116,7 @@ def pack_command(
     if program.file in archived and (runnable := _runnable_copy(program, staging, notes)):
         snapshot.substitutes[snapshot.name(script)] = runnable
     needs = job_path.add(snapshot, collector, found, staging)
+    needs += [features.COMMAND_OPTIONS] * (any(pace) or any(c.is_extended for c in calls))
     if program.is_python:
         snapshot.hide_header_urls(collector.script, staging)
     snapshot.write(staging / ARCHIVE)
