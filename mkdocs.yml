@@ -62,6 +62,8 @@ nav:
       - use/sql-dialect.md
       - use/streams.md
   - Operating machines:
+      - operate/peer.md
+      - operate/upgrade.md
       - operate/members.md
       - operate/networks.md
       - operate/borrowed.md

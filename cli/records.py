@@ -113,8 +113,8 @@ class Submitted(OfJob):
     """The object of `grid submit --detach`."""
 
     can_close: bool | Later
-    """True if this machine may be switched off. It is absent if the running peer is of release
-    871222d.
+    """True if this machine may be switched off. It is absent if the running peer is too old to
+    tell.
     """
 
 
