@@ -83,6 +83,7 @@ nav:
       - reference/glossary.md
   - Design notes:
       - design/invariants.md
+      - design/glossary.md
       - design/network.md
       - design/replication.md
       - design/scheduling.md

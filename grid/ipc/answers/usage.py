@@ -42,7 +42,7 @@ class Usage(Struct):
     """The answer to "usage"."""
 
     since_s: float
-    """The start of the period, [rounded down](../use/accounts.md#how-far-back)."""
+    """The start of the period, [rounded down](../use/accounts.md)."""
     owners: list[OwnerUsage]
     """The owners who have given or used anything, with the heaviest user first."""
     missing: list[Uncounted]
