@@ -43,6 +43,8 @@ class Pace(NamedTuple):
 
     limit: int = 0
     """At most this many commands run at once. 0 means that there is no limit."""
+    fails_fast: bool = False
+    """True if the first command that fails stops all others."""
 
 
 class Call(NamedTuple):
