@@ -18,6 +18,10 @@ theme:
   highlightjs: false  # It would come from another host. Pygments colours the code instead.
   navigation_depth: 2
 extra_css: [media/site.css]
+extra_javascript: [media/site.js]
+plugins:
+  - search:
+      separator: '\W+'
 # With these, lists, code blocks and anchors come out as on a Git host.
 markdown_extensions:
   - mdx_truly_sane_lists

@@ -47,33 +47,45 @@ def as_markdown(path: Path) -> str:
     return text if path.suffix == ".md" else f"{title}````{path.suffix[1:]}\n{text}\n````\n"
 
 
+def is_code(path: Path) -> bool:
+    return path.is_file() and path.suffix != ".md"
+
+
+def linked(source: Path) -> list[Path]:
+    """Return the paths to which the page of a file or folder links."""
+    links = [] if is_code(source) else LINK.findall(as_markdown(source))
+    return [target(source, link) for link in links if link]
+
+
 def on_files(files, config):
-    """Add a page for each file outside the manual that a page links to, directly or not."""
+    """Add a page for each file outside the manual that a page links to, directly or not.
+
+    The README is always added, so that its links are checked.
+    """
     sources.clear()
     sources.update({each.src_uri: DOCS / each.src_uri for each in files.documentation_pages()})
-    unread = [path for path in sources.values() if path.suffix == ".md" or path.is_dir()]
-    while unread:
-        source = unread.pop()
-        for link in filter(None, LINK.findall(as_markdown(source))):
-            path = target(source, link)
-            name = site_path(path)
-            if path.exists() and name.startswith("repository/") and name not in sources:
-                sources[name] = path
-                content, unlisted = as_markdown(path), InclusionLevel.NOT_IN_NAV
-                files.append(File.generated(config, name, content=content, inclusion=unlisted))
-                if path.suffix == ".md" or path.is_dir():
-                    unread.append(path)
+    wanted = [ROOT / "README.md", *(path for page in sources.values() for path in linked(page))]
+    while wanted:
+        path = wanted.pop()
+        name = site_path(path)
+        if path.exists() and name.startswith("repository/") and name not in sources:
+            sources[name] = path
+            content, unlisted = as_markdown(path), InclusionLevel.NOT_IN_NAV
+            files.append(File.generated(config, name, content=content, inclusion=unlisted))
+            wanted += linked(path)
 
 
 def on_page_markdown(markdown, page, **_):
     """Point a page's links at the site's paths, and drop the word that only the tests read."""
     source, folder = sources[page.file.src_uri], os.path.dirname(page.file.src_uri) or "."
-    if source.is_file() and source.suffix != ".md":
+    if is_code(source):
         return markdown
 
     def moved(found: re.Match[str]) -> str:
         if not found["path"]:
-            return found[0]
+            # In a table's code, a Git host needs `\|` for a bar, but MkDocs shows the backslash.
+            in_table = markdown.startswith("|", markdown.rfind("\n", 0, found.start()) + 1)
+            return found[0].replace("\\|", "|") if in_table else found[0]
         return f"]({os.path.relpath(site_path(target(source, found['path'])), folder)}"
 
     return LINK.sub(moved, markdown).replace("```python fragment", "```python")

@@ -1,10 +1,9 @@
-"""Finds the project's Markdown files, and reads their code blocks, links and headings."""
+"""Finds the project's Markdown files, and reads their code blocks."""
 
 from __future__ import annotations
 
 import re
 import textwrap
-from collections import Counter
 from pathlib import Path
 from typing import NamedTuple
 
@@ -54,20 +53,3 @@ def blocks(text: str) -> list[Block]:
         )
         for found in FENCE.finditer(text)
     ]
-
-
-def links(text: str) -> list[str]:
-    """Return the targets of all links and images that are not inside code."""
-    prose = re.sub(r"`[^`\n]*`", "", FENCE.sub("", text))
-    inline = re.findall(r"\]\(([^)\s]+)", prose)
-    return inline + re.findall(r"^\[[^\]^]+\]: +(\S+)", prose, re.MULTILINE)
-
-
-def anchors(text: str) -> set[str]:
-    """Return the anchors that GitHub gives to the headings. Repeated headings get a number."""
-    counts: Counter[str] = Counter()
-    for heading in re.findall(r"^#{1,6} +(.+)$", FENCE.sub("", text), re.MULTILINE):
-        words = re.sub(r"\]\([^)]*\)", "", heading.strip().lower())
-        counts[re.sub(r"[^\w -]", "", words).replace(" ", "-")] += 1
-    repeated = {f"{anchor}-{n}" for anchor, count in counts.items() for n in range(1, count)}
-    return {*counts, *repeated}
