@@ -16,6 +16,7 @@ daemon that `grid join` runs on each machine, and they print the answer.
   are declared in `grid.ipc.answers`.
 - `errors.py` maps errors to exit statuses, and `interrupts.py` handles signals.
 - `reuse.py` checks `--reuse`, and offers it after a failed job.
+- `notify.py` hands the command of `--notify` to the peer.
 - `follow.py` shows a submitted job until it ends.
 - `download.py` fetches a job's output files, and `destination.py` writes them safely.
   `project_files.py` recognizes those that would choose a later submission's packages.

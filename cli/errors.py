@@ -8,16 +8,16 @@ with 2 for incorrect usage.
 
 from __future__ import annotations
 
-from grid.ipc.answers.following import Ending
+from grid.ipc.answers.following import DETACHED as DETACHED
+from grid.ipc.answers.following import GRID_FAILED as GRID_FAILED
+from grid.ipc.answers.following import TIMED_OUT as TIMED_OUT
+from grid.ipc.answers.following import status_of_outcome as status_of_outcome
 from grid.ipc.control_client import ControlError
 from grid.ipc.errors import CodedError, PackError
 
 FAILED = 1
 WRONG_USE = 2
 NO_PEER = 3
-TIMED_OUT = 124
-GRID_FAILED = 125
-DETACHED = 130
 
 JOB_COMMANDS = frozenset({"submit", "wait", "result"})
 
@@ -53,16 +53,3 @@ def status_of(error: CodedError, command: str) -> int:
     if command in JOB_COMMANDS:
         return GRID_FAILED
     return NO_PEER if error.code in ("no-peer", "peer-lost", "twin", "not-a-member") else FAILED
-
-
-def status_of_outcome(outcome: Ending) -> int:
-    """Return the exit status for a job that has ended."""
-    if outcome.error and outcome.error.code == "timeout":
-        return TIMED_OUT
-    if outcome.state == "cancelled":
-        return DETACHED
-    if outcome.signal:
-        return 128 + outcome.signal
-    if outcome.exit_code is not None:
-        return outcome.exit_code & 0xFF
-    return 0 if outcome.state == "finished" and not outcome.error else GRID_FAILED

@@ -9,6 +9,7 @@ from typing import Annotated, Any
 
 import msgspec
 
+from cli import notify
 from cli.errors import UsageError
 from cli.options import Debug, requirements_option
 from cli.parameters import Argument, Option
@@ -48,6 +49,14 @@ class SubmitFlags(msgspec.Struct, frozen=True):
     ] = False
     name: Annotated[
         str | None, Option(metavar="NAME", help="The job's name (default: the script's).")
+    ] = None
+    notify: Annotated[
+        str | None,
+        Option(
+            metavar="COMMAND",
+            help="Run this shell command on this machine when the job ends. It gets a summary on "
+            "stdin and in $GRID_JOB_SUMMARY.",
+        ),
     ] = None
     output: Annotated[
         Path | None,
@@ -222,6 +231,8 @@ class SubmitFlags(msgspec.Struct, frozen=True):
                 "a throwaway grid ends with this command, so --local can't be detached",
                 "leave out -d or --local",
             )
+        if self.notify is not None:
+            notify.check(self.notify)
         check_options(self.reuse, self.keep_results_of, self.local)
 
     def job_options(self) -> dict[str, Any]:

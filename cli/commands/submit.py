@@ -21,7 +21,7 @@ import shutil
 import stat
 import sys
 import tempfile
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
@@ -37,6 +37,7 @@ from cli.display.text import listed, short
 from cli.errors import DETACHED, GRID_FAILED, Exit, Failure, UsageError, status_of_outcome
 from cli.follow import Detached, Follower
 from cli.interrupts import termination_raises
+from cli.notify import notifying
 from cli.options import resolve_job
 from cli.parameters import options_of
 from cli.records import Submitted
@@ -87,7 +88,7 @@ def submit(flags: SubmitFlags, line: Sequence[str]) -> None:
         with termination_raises():
             job = _job_of(flags, options, line)
             reusing.check_programs(job.command, job.kept)
-            status = _submit(job, flags.local)
+            status = _submit(job, flags.local, flags.notify)
     except KeyboardInterrupt:
         console.say("Interrupted before the job was accepted: nothing runs")
         status = DETACHED
@@ -117,6 +118,8 @@ class Job:
     """The values of `--keep-results-of`."""
     typed: Sequence[str] = ()
     """The words of the command line, after `grid`."""
+    on_accepted: Callable[[str], None] = lambda id_: None
+    """A function that gets the job's id before the user does."""
 
     def remember(self, home: Home, id_: str) -> None:
         """Save the command line, so that it can be offered again if the job fails."""
@@ -172,7 +175,7 @@ def _as_module(job: Job, name: str, has_items: bool) -> Job:
     return replace(job, script=Path(os.path.relpath(module.file)), module=module)
 
 
-def _submit(job: Job, local: int | None) -> int:
+def _submit(job: Job, local: int | None, notify: str | None) -> int:
     home = Home.open()
     if local is None:
         try:
@@ -183,8 +186,12 @@ def _submit(job: Job, local: int | None) -> int:
             job.notes.append("this machine isn't on a grid: the job runs on a throwaway grid here")
             local = 1
         else:
-            with client, staging_folder(home.staging) as staging:
-                return _run(job, home, client, staging)
+            with (
+                client,
+                notifying(notify, job.called, home.path, throwaway=False) as on_accepted,
+                staging_folder(home.staging) as staging,
+            ):
+                return _run(replace(job, on_accepted=on_accepted), home, client, staging)
     from cli.peer_process.local import LocalGrid
 
     with LocalGrid(local) as grid, staging_folder(grid.staging) as staging:
@@ -193,7 +200,11 @@ def _submit(job: Job, local: int | None) -> int:
         console.busy("Starting a throwaway grid")
         _check_local_gpus(submission["options"].get("gpus", 0))
         grid.ready()
-        with Client.open(grid.home) as client:
+        with (
+            Client.open(grid.home) as client,
+            notifying(notify, job.called, grid.home, throwaway=True) as on_accepted,
+        ):
+            job = replace(job, on_accepted=on_accepted)
             return _follow(job, grid.home, client, submission, throwaway=True)
 
 
@@ -263,6 +274,7 @@ def _detached(job: Job, home: Home, stream: Stream) -> int:
             if name == "submitted":
                 console.busy(f"Copying {job.called} to other machines")
                 submitted = typed(Accepted, data).job
+                job.on_accepted(submitted)
                 home.remember_job(submitted)
                 job.remember(home, submitted)
             elif name == "copying":
@@ -349,6 +361,7 @@ def _follow(
     output = Path(chosen) if chosen else None
 
     def accepted(id_: str) -> None:
+        job.on_accepted(id_)
         if is_terminal(sys.stderr):
             console.say_line(
                 [

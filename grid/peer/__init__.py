@@ -19,6 +19,7 @@ also answers the user's commands. A *blob* is a stored file that is named by its
 - `members/` joins a grid, and invites, renews and revokes its members.
 - `usage/` counts the work that this machine does for each owner.
 - `offered.py` describes the settings that can change while the peer runs.
+- `notification.py` is the file that holds the command of `grid submit --notify`.
 - `reuse/` prepares a job that takes an earlier job's results.
 - `metrics_option.py` checks the address at which `watching/metrics/` serves metrics.
 - `policy/` decides whom this peer trusts and what each member may do here.

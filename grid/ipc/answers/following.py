@@ -7,6 +7,9 @@ from msgspec import UNSET, Meta, Struct, UnsetType
 from grid.ipc.answers.jobs import Stage
 from grid.ipc.answers.values import Count, Hash, Later
 
+# These are the exit statuses for a job that did not end with a status of its script.
+TIMED_OUT, GRID_FAILED, DETACHED = 124, 125, 130
+
 
 class PackageIndex(Struct):
     """The answer to "index", which identifies the peer's default package index."""
@@ -104,6 +107,19 @@ class Ending(Struct):
     """
     recovered: bool | Later = UNSET
     """True if the job continued on a branch, after most of its replicas were lost."""
+
+
+def status_of_outcome(outcome: Ending) -> int:
+    """Return the exit status for a job that has ended."""
+    if outcome.error and outcome.error.code == "timeout":
+        return TIMED_OUT
+    if outcome.state == "cancelled":
+        return DETACHED
+    if outcome.signal:
+        return 128 + outcome.signal
+    if outcome.exit_code is not None:
+        return outcome.exit_code & 0xFF
+    return 0 if outcome.state == "finished" and not outcome.error else GRID_FAILED
 
 
 class Logs(Struct):

@@ -4,6 +4,7 @@
   job's output and progress, and `attached.py` to serve `grid.connect()`.
 - `downloads.py` fetches a job's large output files straight to the user's disk.
 - `detaching.py` prepares a job for the loss of the machine whose user detaches from it.
+- `notifications.py` runs the command of `grid submit --notify` when its job has ended.
 - `grid_commands.py` has `grid status`, `trust`, `leave` and `doctor`.
 - `settings.py` has `grid set`.
 - `file_commands.py` starts the shared file system grid:// and passes requests to it.

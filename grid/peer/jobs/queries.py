@@ -258,7 +258,7 @@ class _Question:
         """Return the "removed" error if the job seems to have been removed, else None."""
         if self._jobs.archived.was_removed(self._job):
             return removed_error(self._jobs.archived, self._job, self._jobs.names([self._jobs.me]))
-        if _recently_live(entry):
+        if recently_live(entry):
             return None
         if self._error.code == REMOVED:
             return self._error
@@ -340,7 +340,7 @@ class _Question:
     async def _unannounced(self) -> Reply | None:
         """Ask the connected peers that are not known replicas, unless the job was recently live."""
         entry, known = self._jobs.board.get(self._job), self._queries.replicas(self._job)
-        if _recently_live(entry):
+        if recently_live(entry):
             return None
         return await self._holders(
             [peer for peer in self._queries.holders(self._job) if peer not in known][:HOLDERS_ASKED]
@@ -473,7 +473,7 @@ def _unknown(job: JobId) -> ControlError:
     )
 
 
-def _recently_live(entry: Entry | None) -> bool:
+def recently_live(entry: Entry | None) -> bool:
     """Return True if the job has not ended, and its leader has announced it recently."""
     if entry is None or not entry.live:
         return False

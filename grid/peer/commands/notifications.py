@@ -1,0 +1,205 @@
+"""Runs the command of `grid submit --notify` on this machine when its job has ended.
+
+`grid submit` writes the command into a file in the peer's home, and then names the job to the peer.
+No request or message carries a command, and the sandbox hides the home. Neither another machine nor
+a sandboxed job can therefore make this peer run one. A peer that starts reads all these files, so
+it also catches up on the jobs that have ended while it was away.
+
+A command runs at most once, because it may do something that must not be repeated. The file says
+that the command has started before it does. If the peer stops or dies after that, its next start
+reports the interruption instead of running the command again.
+
+The file is removed if the command succeeds. Otherwise it keeps the failure for `grid status JOB`.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import signal
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass, field
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+import trio
+
+from grid.ipc.answers.following import Ending, Problem, status_of_outcome
+from grid.ipc.answers.jobs import Description
+from grid.ipc.control_client import ControlError
+from grid.ipc.phrases import format_duration, plural
+from grid.peer.archive.archive import REMOVED
+from grid.peer.jobs.queries import JobQueries, recently_live
+from grid.peer.notification import FAILED, FOLDER, RUNNING, WAITING, Notification, load, store
+from grid.protocol.job import JobId
+
+if TYPE_CHECKING:
+    from dht.supervision import Nursery
+    from grid.peer.control import Call
+    from grid.peer.wiring import Wiring
+
+COMMAND_S_MAX: Final = 600.0
+"""The time limit of a command. It is long enough for one that downloads the job's files."""
+COMMANDS_MAX: Final = 32
+"""The most commands that run at once. Many may be due when a machine comes back."""
+DOWNLOAD_S_MAX: Final = 60.0
+"""A command waits at most this long for a `grid submit` that is still saving the job's files."""
+CHECK_S: Final = 0.5
+RETRY_S: Final = 3.0
+"""The pause before asking again about a job that is neither announced nor known to have ended."""
+UNKNOWN_S_MAX: Final = 86_400.0
+"""A job that no machine has known for this long counts as lost, and the user is told that."""
+FAILURES_KEPT_S: Final = 30 * 86_400.0
+STDERR_BYTES_MAX: Final = 300
+"""A failure is described with this much of the end of the command's stderr."""
+SUMMARY_CHARS_MAX: Final = 500
+"""The summary must fit into a mail's subject, however long the job's error is."""
+INTERRUPTED: Final = "was interrupted, because this machine's peer stopped"
+
+
+@dataclass(repr=False)
+class Notifications:
+    """Waits for the jobs that have a notification in `home`, and runs their commands."""
+
+    home: Path
+    queries: JobQueries
+    nursery: Nursery
+    tell: Callable[[str], None]
+    """A function that writes a line to the peer's log and to the events of `grid status`."""
+    _watched: set[str] = field(default_factory=set, init=False)
+    _turns: trio.CapacityLimiter = field(default_factory=lambda: trio.CapacityLimiter(COMMANDS_MAX))
+
+    def declare(self, wiring: Wiring) -> None:
+        """Handle the request "notify", and resume the notifications of earlier runs."""
+        wiring.methods(self.notify)
+        for path in sorted(self.home.glob(f"{FOLDER}/{'?' * 64}")):
+            wiring.task(partial(self._watch, path.name), restart=False)
+
+    async def notify(self, call: Call) -> None:
+        """Watch the job in "job". Without it, only confirm that this peer has the method."""
+        if job := call.params.get("job"):
+            self.nursery.start_soon(self._watch, job)
+
+    async def _watch(self, job: str) -> None:
+        """Bring the notification of a job to its end, unless another task is doing that."""
+        path = self.home / FOLDER / job
+        if job in self._watched or (found := load(path)) is None:
+            return
+        if found.state == FAILED:
+            if path.stat().st_mtime < time.time() - FAILURES_KEPT_S:
+                path.unlink()
+            return
+        self._watched.add(job)
+        try:
+            failure = await self._deliver(path, found) if found.state == WAITING else INTERRUPTED
+        except OSError as error:
+            failure = f"could not start: {error.strerror}"
+        if failure:
+            self.tell(f"--notify of {found.name} failed; see: grid status {job[:8]}")
+            await trio.to_thread.run_sync(store, path, Notification(found.name, FAILED, failure))
+        else:
+            path.unlink(missing_ok=True)
+        self._watched.remove(job)
+
+    async def _deliver(self, path: Path, found: Notification) -> str:
+        """Wait for the job's end and run the command. Return what went wrong, or ""."""
+        ending, shown = await self._ending(JobId(bytes.fromhex(path.name)))
+        # A `grid submit` that shows the job holds this lock until it has saved the job's files.
+        with path.open() as file, trio.move_on_after(DOWNLOAD_S_MAX):
+            lock = partial(fcntl.flock, file.fileno(), fcntl.LOCK_SH)
+            await trio.to_thread.run_sync(
+                lock, abandon_on_cancel=True, limiter=trio.CapacityLimiter(1)
+            )
+        name = shown.name or found.name
+        summary = summary_of(name, ending, shown)
+        env = os.environ | found.env
+        env |= {
+            # The command must find `grid` even if the user typed its whole path.
+            "PATH": f"{env.get('PATH', os.defpath)}:{os.path.dirname(sys.executable)}",
+            "GRID_HOME": str(self.home),
+            "GRID_JOB_ID": path.name,
+            "GRID_JOB_NAME": name,
+            "GRID_JOB_STATE": ending.state,
+            "GRID_JOB_EXIT_STATUS": str(status_of_outcome(ending)),
+            "GRID_JOB_SUMMARY": summary,
+        }
+        # `mail` may take a line that begins with "~" for a command, so no name begins a line.
+        text = f"Job {summary}\n\nFor details, type: grid status {path.name[:8]}\n"
+        async with self._turns:
+            await trio.to_thread.run_sync(store, path, Notification(found.name, RUNNING))
+            return await _run(found, env, text)
+
+    async def _ending(self, job: JobId) -> tuple[Ending, Description]:
+        """Wait until a job has ended. Its state is "unknown" if no machine has its outcome."""
+        known_s = trio.current_time()
+        while True:
+            # Announcements arrive anyway, so a running job costs no requests.
+            while recently_live(self.queries.local.jobs.board.get(job)):
+                await trio.sleep(CHECK_S)
+                known_s = trio.current_time()
+            try:
+                answer, _ = await self.queries.ask(job, "poll", {})
+                if answer.final and answer.outcome:
+                    return answer.outcome, await self.queries.show(job)
+            except ControlError as error:
+                is_lost = (
+                    error.code == "unknown-job" and trio.current_time() - known_s > UNKNOWN_S_MAX
+                )
+                if is_lost or error.code == REMOVED:
+                    problem = Problem(error.code, error.message, "")
+                    return Ending("unknown", None, None, problem), Description()
+            await trio.sleep(RETRY_S)
+
+
+def summary_of(name: str, ending: Ending, shown: Description) -> str:
+    """Return one printable line that says how a job ended."""
+    ways = {"finished": "finished", "cancelled": "was cancelled", "unknown": "is gone"}
+    text = (
+        f"{name} {ways.get(ending.state, f'failed with exit status {status_of_outcome(ending)}')}"
+    )
+    if shown.ended_s:
+        text += f" after {format_duration(shown.ended_s - shown.submitted_s)}"
+    if ending.error:
+        text += f": {ending.error.message}"
+    elif total := sum(stage.total for stage in shown.stages):
+        done = sum(stage.done for stage in shown.stages)
+        failed = sum(stage.failed for stage in shown.stages)
+        text += f": {done:,} of {plural(total, 'task')} done" + f", {failed:,} failed" * (
+            failed > 0
+        )
+    # The error's message may come from another machine.
+    return "".join(filter(str.isprintable, " ".join(text.split())))[:SUMMARY_CHARS_MAX]
+
+
+async def _run(found: Notification, env: dict[str, str], text: str) -> str:
+    """Run a command with `text` on its stdin. Return what went wrong, or "". Raises OSError."""
+
+    async def kill(process: trio.Process) -> None:
+        with suppress(ProcessLookupError):
+            os.killpg(process.pid, signal.SIGKILL)
+
+    # A pipe would keep us waiting for any process that the command leaves in the background.
+    with tempfile.TemporaryFile() as stderr, trio.move_on_after(COMMAND_S_MAX):
+        done = await trio.run_process(
+            found.command,
+            shell=True,
+            stdin=text.encode(),
+            stdout=subprocess.DEVNULL,
+            stderr=stderr,
+            cwd=found.folder if await trio.Path(found.folder).is_dir() else "/",
+            env=env,
+            start_new_session=True,
+            check=False,
+            deliver_cancel=kill,
+        )
+        stderr.seek(max(stderr.seek(0, os.SEEK_END) - STDERR_BYTES_MAX, 0))
+        said = stderr.read(STDERR_BYTES_MAX).decode(errors="replace").strip()
+        status = done.returncode if done.returncode >= 0 else 128 - done.returncode
+        return f"failed with exit status {status}{said and ': '}{said}" if status else ""
+    return f"was killed after {format_duration(COMMAND_S_MAX)}"
