@@ -82,7 +82,7 @@ class Machine(Named):
     gpus_busy: float | None = None
     """The number of those GPUs that running tasks use. It may be a fraction."""
     until_s: float | None = None
-    """The time by which it leaves, if it is [borrowed](../operate/borrowed.md) and has told that."""
+    """The time by which it leaves, if it is [borrowed](../operate/borrowed.md) and says so."""
     leads: list[str] = []
     """The ids of up to eight running jobs that it leads."""
     sandbox: bool | None = None
