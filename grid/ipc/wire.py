@@ -275,6 +275,8 @@ class Setup(ToChild, tag=1, frozen=True):
     """True if the job's input files begin as placeholders."""
     limits_calls: bool = False
     """True if the peer enforces `Options.limit` for this job's driver."""
+    counts_commands: bool = False
+    """True if the peer understands `CommandCounts`."""
 
 
 class Function(ToChild, tag=2, frozen=True):
@@ -795,6 +797,19 @@ class CountEnded(FromChild, tag=70, frozen=True):
 
     id: int
     stage: int
+
+
+class CommandCounts(FromChild, tag=130, frozen=True):
+    """Tells how many commands a job of commands has, and how many of its results describe failures.
+
+    After the first such message, the peer sends the results of ordered stages as they arrive, and
+    the script restores their order. See `grid.api.commands.stage`.
+    """
+
+    total: int
+    failed: int
+    done_max: int
+    """Results that arrive after a failure has stopped the job are ignored, and don't count."""
 
 
 class Preview(FromChild, tag=120, frozen=True):

@@ -130,6 +130,8 @@ class Producer(StageOwner):
             case wire.CountEnded(number, stage):
                 state = self._stage(stage)
                 self._post(wire.Reply(number, text=f"{state.done} {state.failed}"), b"")
+            case wire.CommandCounts() if not self._nested:
+                self._scheduler.count_commands(message)
             case wire.Preview(number, stage, count):
                 self._post(wire.Reply(number, text=self._preview(stage, count)), b"")
             case wire.Repeated(stage, fn, index) if fn in self._functions and not self._nested:
@@ -246,7 +248,7 @@ class Producer(StageOwner):
         self._actors.opened(stage)
         self._stages[message.stage] = stage
         self._numbers[stage.index] = message.stage
-        self._deliveries[stage.index] = Delivery(message.ordered)
+        self._deliveries[stage.index] = Delivery(message.ordered and not self._scheduler.commands)
         return stage
 
     def _page(self, message: wire.Page, body: Payload) -> None:

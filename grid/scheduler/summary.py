@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import json
 import zlib
+from contextlib import suppress
 from itertools import islice
 from typing import TYPE_CHECKING, Final
 
@@ -19,13 +20,14 @@ from dht.core.identity import PeerId
 from grid.ipc.answers.following import Ending, Problem
 from grid.ipc.answers.jobs import Description, JobRow, Stage, Tally, Verification
 from grid.ipc.answers.values import NAME_CHARS_MAX
+from grid.ipc.wire import CommandCounts
 from grid.protocol import answers, codec, listing
 from grid.protocol.codec import CodecError
 from grid.protocol.job import JobId, JobSpec, Outcome
+from grid.scheduler.tasks.dispatcher import COMMANDS_NOTE, Dispatcher
 
 if TYPE_CHECKING:
     from grid.replication.state.job_state import JobState
-    from grid.scheduler.tasks.dispatcher import Dispatcher
 
 ROW_PEERS_MAX: Final = 8
 """The most machines in a job's row of `grid jobs`. Those that ran the most tasks are listed."""
@@ -136,6 +138,24 @@ def _dropped(first: int, done: int, failed: int, has_retired: bool) -> list[Stag
     return [stage] if first >= 0 else []
 
 
+def _with_commands(stages: list[Stage], counts: CommandCounts | None) -> list[Stage]:
+    """Correct the stages of a job of commands by what only its script knows, and return them.
+
+    A failed command is a task that is done, and a command that waits for the job's limit is not a
+    task yet. There are two stages if a part of the job's one stage has been sealed.
+    """
+    if counts and stages and min(counts.failed, counts.done_max) >= 0:
+        failed, done = counts.failed, counts.done_max
+        for stage in stages:
+            moved = min(failed, stage.done)
+            stage.failed += moved
+            stage.done = min(done, stage.done - moved)
+            failed, done = failed - moved, done - stage.done
+        stages[-1].total += max(0, counts.total - sum(stage.total for stage in stages))
+        stages[-1].open = False
+    return stages
+
+
 def logged_progress(job_state: JobState) -> Description:
     """Return a description with only the stages and the peers, computed from a job's log."""
     # The sealed part of a stage is counted among the removed stages.
@@ -154,7 +174,10 @@ def logged_progress(job_state: JobState) -> Description:
         for index, stage in sorted(job_state.stages.items())
     ]
     peers = {peer.hex(): Tally(done, executed=done) for peer, done in job_state.tallies.items()}
-    return Description(stages=stages, peers=peers)
+    counts = None
+    with suppress(KeyError, CodecError):
+        counts = codec.decode(job_state.notes[COMMANDS_NOTE], CommandCounts)
+    return Description(stages=_with_commands(stages, counts), peers=peers)
 
 
 def progress_of(scheduler: Dispatcher, stages_max: int | None = None) -> Description:
@@ -178,7 +201,7 @@ def progress_of(scheduler: Dispatcher, stages_max: int | None = None) -> Descrip
         peer.hex(): Tally(tally.done, tally.executed, tally.stolen)
         for peer, tally in scheduler.tallies.items()
     }
-    return Description(stages=stages, peers=peers)
+    return Description(stages=_with_commands(stages, scheduler.commands), peers=peers)
 
 
 def summary(shown: Description) -> JobRow:

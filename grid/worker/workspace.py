@@ -381,6 +381,7 @@ class _Builder:
             loans_folder=str(self._loans.folder) if self._loans else "",
             models=str(self._models or ""),
             counts_ended=True,
+            counts_commands=True,
             limits_calls=not spec.options.verify,
             resumes_tasks=True,
             fills_placeholders=self._fills_placeholders,

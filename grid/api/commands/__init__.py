@@ -5,6 +5,7 @@ loss of machines in the same way as any other job. `grid.packing.commands` prepa
 
 - `plan.py` defines the list of commands that is sent with the job. Start there.
 - `driver.py` maps the commands over the grid, and prints their output in order.
+- `stage.py` is that map. It counts failures, limits the running commands and stops them.
 - `task.py` runs one command as a task, with its own copies of its input files.
 - `process.py` starts the command's process and captures what it prints.
 

@@ -1,4 +1,4 @@
-"""The script of a job of commands, which runs them with `grid.map` and reports their outcomes.
+"""The script of a job of commands, which maps them over the grid and reports their outcomes.
 
 Everything that it prints follows from the plan and the tasks' results, in the order of the items.
 When another machine takes the job over, its run of this script therefore prints the same bytes.
@@ -13,23 +13,19 @@ import sys
 from functools import partial
 from typing import Final
 
-from grid.api import calls
 from grid.api.commands import plan, process, task
+from grid.api.commands.stage import CommandStage
 from grid.api.errors import TaskTimeout, tell
 from grid.api.folders import folder
 from grid.api.session.current import current
 from grid.api.stages import input_reads
-from grid.ipc import wire
 from grid.ipc.patterns import plain_name
+from grid.ipc.phrases import plural
 
 FAILED: Final = 1
 """The exit status of a job in which some items have failed."""
 GRID_FAILED: Final = 125
 """The status of a command that the grid could not run to its end, as for lack of memory."""
-TIMEOUT_GRACE_S: Final = 60.0
-"""A task stops its command at the time limit by itself, so that the output up to then is kept. The
-peer kills the task only this much later, which also leaves time to fetch the command's inputs.
-"""
 
 
 def main() -> int:
@@ -44,14 +40,12 @@ def main() -> int:
     if (judge := current().judge) is not None:
         judge.commands = partial(_item, judge.book.kept), lambda result: result.ended.status != 0
     input_reads.paths_in = _own_files
-    timeout_s = settings.timeout_s + TIMEOUT_GRACE_S if settings.timeout_s else None
-    # The job's leader keeps to the limit, as it does for an executor's `max_workers`.
-    limit = (0, pace.limit) if pace.limit else None
-    options = calls.Options(wire.Options(task_timeout_s=timeout_s, pure=False, limit=limit))
-    results = options.map(partial(task.run, settings), lines, return_exceptions=True)
+    stage = CommandStage(settings, pace, lines)
     failures: list[str] = []
     status = removed = 0
-    for line, result in zip(lines, results, strict=True):
+    unfinished = len(lines)
+    for position, result in stage.outcomes():
+        unfinished -= 1
         if isinstance(result, Exception):
             status = process.TIMED_OUT if isinstance(result, TaskTimeout) else GRID_FAILED
             result = task.Result(process.Ended(status, str(result).partition("\n")[0]))
@@ -61,13 +55,14 @@ def main() -> int:
             stream.buffer.flush()
         removed += result.removed
         if conflicts and not status:
+            stage.add_failures(1)
             status = FAILED
             why = (
                 f"its change to {_quoted(conflicts[0])} is lost: another command changed that file"
             )
         conflicts.clear()
         if status and settings.has_items:
-            item = plan.Call(*json.loads(line)).item
+            item = plan.Call(*json.loads(lines[position])).item
             failures.append(f"  {_quoted(item)}: {why or f'exit status {status}'}")
         elif why:
             tell(why)
@@ -75,8 +70,9 @@ def main() -> int:
         tell(f"{removed:,} of the input files were removed, but only from the job's copies")
     if failures:
         tell("\n".join([f"{len(failures):,} of {len(lines):,} commands failed:", *failures]))
-        return FAILED
-    return status
+    if unfinished:
+        tell(f"--fail-fast has stopped or skipped {plural(unfinished, 'command')}")
+    return FAILED if failures else status
 
 
 def _own_files(line: str) -> list[str]:

@@ -21,7 +21,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, NamedTuple, Protocol
+from typing import TYPE_CHECKING, Final, NamedTuple, Protocol
 
 import msgspec
 import trio
@@ -30,7 +30,7 @@ from dht.core.identity import PeerId
 from grid.ipc import wire
 from grid.ipc.ranges import TaskRange
 from grid.ipc.watching import task_notes
-from grid.protocol import limits
+from grid.protocol import codec, limits
 from grid.protocol.errors import RefusedError
 from grid.protocol.job import JobId, Stored
 from grid.protocol.resources import GPUS_MAX
@@ -50,6 +50,8 @@ from grid.worker.task_queue import by_stage
 if TYPE_CHECKING:
     from grid.scheduler.tasks.speculation import Speculator
 
+COMMANDS_NOTE: Final = "commands"
+"""The key under which the log of a job of commands has its `CommandCounts`."""
 Declare = Callable[[StageState, int, list[tuple[int, int, bytes]], bytes | None], list[TaskRange]]
 """The signature of `Replayer.declare`, which looks a page up in an earlier leader's record."""
 
@@ -191,6 +193,8 @@ class Dispatcher:
         self.hooks = HelperHooks()
         self.reuser: Reuser | None = None
         """The object that answers calls from an earlier job, if this job has `--reuse`."""
+        self.commands: wire.CommandCounts | None = None
+        """The latest counts of the script, if this is a job of commands."""
         self.gpus_max = GPUS_MAX
         """The number of GPUs that a task gets if it asks for more. See `local_gpus.py`."""
         self.job = job
@@ -231,6 +235,12 @@ class Dispatcher:
         # `unpark_all` takes two microseconds even without waiters.
         if self.progress:
             self.progress.unpark_all()
+
+    def count_commands(self, counts: wire.CommandCounts) -> None:
+        """Take the counts of a job of commands, and note them in the log for the replicas."""
+        self.commands = counts
+        self.recorder.note(COMMANDS_NOTE, codec.encode(counts))
+        self.changed()
 
     # ---- stages ----
 

@@ -66,14 +66,14 @@ def test_failures_do_not_stop_the_other_items(peer: Peer) -> None:
     assert peer.show("last")["name"].startswith("""sh -c 'echo "out $1";""")
 
 
-def test_failed_command_counts_as_done_and_its_large_file_arrives(peer: Peer) -> None:
+def test_failed_command_counts_as_failed_and_its_large_file_arrives(peer: Peer) -> None:
     # The file is larger than a task that raises an error could send.
     script = "head -c 1000000 /dev/urandom > part{}; exit 3"
     assert peer("submit", "--array", "1-2", "sh", "-c", script).status == 1
     assert [(peer.folder / f"part{n}").stat().st_size for n in (1, 2)] == [1_000_000] * 2
     job = peer.show("last")
     (stage,) = job["stages"]
-    assert (job["state"], stage["done"], stage["failed"]) == ("failed", 2, 0)
+    assert (job["state"], stage["done"], stage["failed"]) == ("failed", 0, 2)
     assert "2 of 2 commands failed" in peer("logs").err
 
 

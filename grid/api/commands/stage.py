@@ -1,0 +1,110 @@
+"""The map of a job's commands, which counts their failures and keeps to the job's pace.
+
+The problem: A failed command is an ordinary result, because an exception can't carry all of its
+output and files. The leader never unpickles results, so only the script can tell that a command has
+failed. An ordered map would show it the failure only after all earlier commands have ended.
+
+The approach: The leader sends each result as soon as it has one (see `wire.CommandCounts`). The
+script looks at it, and then holds it until its turn. Output and files thus keep the items' order.
+
+- Under a limit, a command is sent only after another's result has been looked at. The leader and
+  its successors therefore never have more commands than the limit, and none starts after a failure
+  that stops the job.
+- Such a failure makes the job's output depend on the order in which results arrive. The stage is
+  then an unordered one, so that a replay gets the results in the same order.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections import deque
+from collections.abc import Iterator
+from functools import partial
+from typing import Final
+
+from grid.api.commands import plan, task
+from grid.api.pickling import serialize
+from grid.api.session.current import current
+from grid.api.stages import feed
+from grid.api.stages.map_stage import Arrived, MapStage
+from grid.ipc import segment_format, wire
+
+TIMEOUT_GRACE_S: Final = 60.0
+"""A task stops its command at the time limit by itself, so that the output up to then is kept. The
+peer kills the task only this much later, which also leaves time to fetch the command's inputs.
+"""
+HELD_BYTES_MAX: Final = 64 << 20
+"""Results wait for their turn in memory up to this total size, and in files beyond it."""
+
+
+class CommandStage(MapStage):
+    """Runs the commands in the `lines` of a plan."""
+
+    def __init__(self, settings: plan.Settings, pace: plan.Pace, lines: list[str]) -> None:
+        self._fails_fast = pace.fails_fast
+        self._total = len(lines)
+        self._failures = self._returned = 0
+        self._is_stopped = False
+        self._permits = threading.Semaphore(pace.limit)
+        self._held: dict[int, Arrived] = {}
+        """The results that wait for their turn, by their first task."""
+        self._held_bytes = self._next = 0
+        self._positions: deque[int] = deque()
+        timeout_s = settings.timeout_s + TIMEOUT_GRACE_S if settings.timeout_s else None
+        options = wire.Options(task_timeout_s=timeout_s, pure=False)
+        run, is_ordered = partial(task.run, settings), not pace.fails_fast
+        self._report()
+        super().__init__(
+            current(), run, (lines,), "run", is_ordered, options, segment_format.ONE, True
+        )
+        paced = (line for line in lines if self._permits.acquire())
+        feed.start(self, (paced if pace.limit else lines,))
+
+    def outcomes(self) -> Iterator[tuple[int, task.Result | Exception]]:
+        """Yield the position and the outcome of each command that has ended, in order."""
+        return ((self._positions.popleft(), result) for result in self.results())
+
+    def add_failures(self, count: int) -> None:
+        """Count results as failed, and stop all other commands if the job's pace says so."""
+        self._failures += count
+        if self._fails_fast:
+            self._is_stopped = True
+            self.cancel("a command has failed")
+            self.input_error = None
+        self._report()
+
+    def _report(self) -> None:
+        done_max = (self._returned if self._is_stopped else self._total) - self._failures
+        if current().setup.counts_commands:
+            current().send(wire.CommandCounts(self._total, self._failures, done_max))
+
+    def _take(self, deadline: float | None) -> Arrived | None:
+        while self._next not in self._held and not self._is_stopped:
+            if (arrived := super()._take(deadline)) is None:
+                break
+            self._hold(arrived)
+        # After a stop, the commands that never ended leave gaps.
+        while self._held and self._next not in self._held:
+            self._next += 1
+        if (arrived := self._held.pop(self._next, None)) is not None:
+            self._held_bytes -= len(arrived.body)
+            self._next += arrived.tasks
+            self._positions += range(arrived.lo, self._next)
+        return arrived
+
+    def _hold(self, arrived: Arrived) -> None:
+        if arrived.error is not None:
+            # The leader has counted this failure itself.
+            self.add_failures(0)
+        else:
+            self._returned += arrived.tasks
+            data = serialize.map_file(arrived.path) if arrived.path else arrived.body
+            results = serialize.load_results(data, arrived.skip, arrived.skip + arrived.tasks)
+            if failed := sum(result.ended.status != 0 for result in results):
+                self.add_failures(failed)
+            if arrived.body and self._held_bytes > HELD_BYTES_MAX:
+                arrived = arrived._replace(body=b"", path=self.session.requests.spool([data]))
+        self._held[arrived.lo] = arrived
+        self._held_bytes += len(arrived.body)
+        if not self._is_stopped:
+            self._permits.release(arrived.tasks)
