@@ -73,6 +73,9 @@ JobArgument = Annotated[
 _LAST_HELP = f"{JOB_HELP.rstrip('.')}, or the grid's newest job if this machine submitted none."
 LastJob = Annotated[str, Argument(metavar="JOB", help=_LAST_HELP, autocompletion=_complete_job)]
 """A job argument for commands in which it is optional and defaults to "last"."""
+OptionalJob = Annotated[
+    str | None, Argument(metavar="JOB", help=JOB_HELP, autocompletion=_complete_job)
+]
 
 
 def open_client() -> tuple[Home, Client]:

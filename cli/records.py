@@ -296,6 +296,30 @@ class TaskList(OfJob):
     """The machines that worked on the job, but are missing from its trace."""
 
 
+class NotableTasks(Struct):
+    """The keys that `grid status JOB` adds from the job's trace."""
+
+    tasks: list[TaskRun]
+    """The recorded runs that are `running`, `lost` or `failed`, the longest first."""
+    slow_tasks: list[tuple[int, int]]
+    """The stage and index of each running task that has taken three times as long as any finished
+    task of its function.
+    """
+    copied_tasks: list[tuple[int, int]]
+    """The stage and index of each running task that has a second copy on another machine."""
+
+
+class Notified(Struct):
+    """The keys that `grid status JOB` adds about the command of `--notify`."""
+
+    notify: str | None
+    """`waiting`, `running` or `failed`. It is null if the command has succeeded, or if this machine
+    has none for the job.
+    """
+    notify_failure: str
+    """The way in which the command has failed, or `""`."""
+
+
 class Frame(Struct, frozen=True):
     """A `grid.protocol.reports.stacks.Frame` as an object."""
 

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import sys
 import time
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated
 
 from cli.commands.results import ending_lines, time_taken
 from cli.display.console import console, is_terminal, size
@@ -21,6 +21,9 @@ from grid.ipc.answers.jobs import Cancelled, Description, Explanation
 from grid.ipc.control_client import Client, ControlError, typed
 from grid.ipc.phrases import format_size
 from grid.replication import aside
+
+if TYPE_CHECKING:
+    from cli.trace.reading import JobTrace
 
 UNREADABLE_SHOWN_MAX = 5
 """`grid jobs` warns about stored data that this machine can't read. It shows at most this many
@@ -71,7 +74,7 @@ def show(job: LastJob = "last", json: Json = False, debug: Debug = False) -> Non
     """Show a job's progress, the machines that keep it, and the work that each did."""
     with open_job(job) as (_, client, full):
         found = client.call("show", job=full)
-        findings, remarks = _findings(client, full)
+        findings, remarks = findings_in(read_trace(client, full))
     if json:
         console.record(found, findings)
     else:
@@ -185,7 +188,7 @@ def explain(job: LastJob = "last", json: Json = False, debug: Debug = False) -> 
         answer = client.call("explain", job=full)
         shown = client.ask(Description, "show", job=full)
         ending = [] if json or shown.state in LIVE_STATES else ending_lines(client, full, shown)
-        findings, remarks = _findings(client, full)
+        findings, remarks = findings_in(read_trace(client, full))
     if json:
         console.record(JobState(full, shown.state), answer, findings)
         return
@@ -202,14 +205,21 @@ def explain(job: LastJob = "last", json: Json = False, debug: Debug = False) -> 
         console.lines([[(update.text, "yellow")]])
 
 
-def _findings(client: Client, job: str) -> tuple[Findings, list[Line]]:
-    """Return the findings from a job's trace and their lines, which are empty without a trace."""
-    from cli.trace.advice import advice
+def read_trace(client: Client, job: str) -> JobTrace | None:
+    """Return the parts of a job's trace that arrive in time, or None if the peer can't give it."""
     from cli.trace.reading import TraceReader
 
     try:
-        trace = TraceReader(job).read(client, TRACE_WAIT_S)
+        return TraceReader(job).read(client, TRACE_WAIT_S)
     except ControlError:
+        return None
+
+
+def findings_in(trace: JobTrace | None) -> tuple[Findings, list[Line]]:
+    """Return the findings from a job's trace and their lines, which are empty without a trace."""
+    from cli.trace.advice import advice
+
+    if trace is None:
         return Findings(None, []), []
     found = advice(trace)
     lines: list[Line] = [[("advice: ", "yellow"), (found.text, "")]] if found else []

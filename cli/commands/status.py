@@ -1,4 +1,7 @@
-"""Implements `grid status`, which shows the jobs and machines known to this machine's peer."""
+"""Implements `grid status`, which shows the jobs and machines known to this machine's peer.
+
+`watching/job_status.py` builds the answer to `grid status JOB`.
+"""
 
 from __future__ import annotations
 
@@ -11,35 +14,62 @@ from typing import Annotated, Any
 from cli.display.console import console, is_terminal, size
 from cli.display.links import alone_warning
 from cli.display.overview import in_order, overview, plain_jobs, plain_machines
-from cli.options import Debug, Json, connect, job_rows
+from cli.display.text import Line, unfolded
+from cli.options import Debug, Json, OptionalJob, job_rows, open_client, resolve_job
 from cli.parameters import Option
 from grid.ipc.answers.status import Status
 from grid.ipc.control_client import Client, typed
+from grid.peer.home import Home
 
 WATCH_INTERVAL_S = 1.0
 WATCH_FOOTER = "q closes this view; everything keeps running"
 
 
 def status(
+    job: OptionalJob = None,
     watch: Annotated[
         bool, Option("--watch", "-w", help="Keep updating the display until q or Ctrl-C.")
     ] = False,
     json: Json = False,
     debug: Debug = False,
 ) -> None:
-    """Show the grid's jobs and machines."""
-    with connect() as client, contextlib.suppress(KeyboardInterrupt):
+    """Show the grid's jobs and machines, or how one job is doing.
+
+    With JOB, show the job's progress, why it waits, and its failed or hanging tasks.
+    """
+    home, client = open_client()
+    with client, contextlib.suppress(KeyboardInterrupt):
+        full = None if job is None else resolve_job(home, client, job)
         if not watch:
-            show(client.call("status"))
+            _print(home, client, full)
             return
         from cli.display.keys import closed_by_q
 
         with closed_by_q() as sleep:
             if not json and is_terminal(sys.stdout):
-                _watch_on_screen(client, sleep)
+                _watch_on_screen(home, client, full, sleep)
             while True:
-                show(client.call("status"))
+                _print(home, client, full)
                 sleep(WATCH_INTERVAL_S)
+
+
+def _print(home: Home, client: Client, job: str | None) -> None:
+    """Print the status of a job, or of the grid if `job` is None."""
+    if job is None:
+        show(client.call("status"))
+        return
+    parts, lines = _job_status(home, client, job)
+    if console.json:
+        console.record(*parts)
+    else:
+        console.lines(lines)
+
+
+def _job_status(home: Home, client: Client, job: str) -> tuple[list[Any], list[Line]]:
+    # The code that reads traces would slow down the start of a plain `grid status`.
+    from cli.commands.watching.job_status import job_status
+
+    return job_status(home, client, job, size()[0] if is_terminal(sys.stdout) else 0)
 
 
 def show(answer: dict[str, Any]) -> None:
@@ -65,16 +95,19 @@ def _status(answer: dict[str, Any]) -> Status:
     return typed(Status, answer | {"jobs": job_rows(answer["jobs"])})
 
 
-def _watch_on_screen(client: Client, sleep: Callable[[float], None]) -> None:
+def _watch_on_screen(
+    home: Home, client: Client, job: str | None, sleep: Callable[[float], None]
+) -> None:
     """Redraw the status on the whole screen every second, until KeyboardInterrupt is raised."""
     rate = Rate()
     with console.whole_screen():
         while True:
-            found = _status(client.call("status"))
-            width, height = size()
-            console.frame(
-                overview(found, width, height, rate=rate.update(found), footer=WATCH_FOOTER)
-            )
+            if job is None:
+                found = _status(client.call("status"))
+                lines = overview(found, *size(), rate=rate.update(found), footer=WATCH_FOOTER)
+            else:
+                lines = [*unfolded(_job_status(home, client, job)[1]), [], [(WATCH_FOOTER, "dim")]]
+            console.frame(lines)
             sleep(WATCH_INTERVAL_S)
 
 

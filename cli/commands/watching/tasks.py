@@ -51,7 +51,7 @@ def tasks(
     with open_job(job) as (_, client, full):
         trace = TraceReader(full).read(client)
         if not running:
-            _ask_for_errors(client, trace)
+            ask_for_errors(client, trace)
     state = FAILED if failed else RUNNING if running else ""
     rows = [row for row in trace.tasks() if state in ("", row.state)]
     if slowest:
@@ -62,23 +62,24 @@ def tasks(
     width = size()[0] if is_terminal(sys.stdout) else 0
     shown = rows[:TERMINAL_TASKS_MAX] if width else rows
     if shown:
-        console.lines(_lines(shown, width))
+        console.lines(task_lines(shown, width))
     if len(shown) < len(rows):
         console.say(f"and {len(rows) - len(shown):,} more, which a pipe or --json gets too")
     for note in filter(None, (_unlisted(trace, state, rows), trace.missing_text())):
         console.say(note, "dim" if rows else "")
     if first := next((row for row in rows if row.state == FAILED), None):
-        hint = f"a task's output and traceback: grid logs {short(full)} --task {_name(first)}"
+        hint = f"a task's output and traceback: grid logs {short(full)} --task {task_name(first)}"
         if COMMANDS in trace.job.needs:
             hint = f"the commands' output: grid logs {short(full)}"
         console.say(f"to see {hint}", "dim")
 
 
-def _name(row: TaskRun) -> str:
+def task_name(row: TaskRun) -> str:
+    """Return the name by which `grid logs --task` knows a task."""
     return f"{row.stage}:{row.index}"
 
 
-def _ask_for_errors(client: Client, trace: JobTrace) -> None:
+def ask_for_errors(client: Client, trace: JobTrace) -> None:
     """Add the tracebacks of the job's failed tasks to its `errors`, if the trace lacks them.
 
     A trace says that a task raised an exception, but only the leader knows whether that was the
@@ -107,11 +108,11 @@ def _summary(error: str) -> str:
     return fit(one_line(text), TEXT_CHARS_MAX)
 
 
-def _lines(rows: list[TaskRun], width: int) -> list[Line]:
+def task_lines(rows: list[TaskRun], width: int) -> list[Line]:
     """Return the table, with each task's error below its row. A `width` of 0 means no limit."""
     cells: list[list[str | Cell]] = [
         [
-            _name(row),
+            task_name(row),
             (row.state, _STYLES.get(row.state, "")),
             fit(row.machine, MACHINE_WIDTH_MAX) if width else row.machine,
             format_duration(row.seconds) if row.peer else "",

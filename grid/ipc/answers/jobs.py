@@ -9,6 +9,7 @@ from msgspec import UNSET, Meta, Struct, UnsetType
 
 from grid.ipc.answers.machines import Update
 from grid.ipc.answers.values import Count, Hash, Hex, Later, Name, Named, Time, Unprinted
+from grid.ipc.phrases import plural
 
 
 class Stage(Struct, kw_only=True):
@@ -160,6 +161,14 @@ class Description(Struct):
     """
     names: dict[Hex, Name] | Later = UNSET
     """The names of the job's machines, by their ids."""
+
+    @property
+    def progress(self) -> str:
+        """A phrase such as "7 of 10 tasks done, 1 failed", or "" for a job without tasks."""
+        total, done = sum(s.total for s in self.stages), sum(s.done for s in self.stages)
+        failed = sum(stage.failed for stage in self.stages)
+        text = f"{done:,} of {plural(total, 'task')} done" + f", {failed:,} failed" * (failed > 0)
+        return text if total else ""
 
 
 class JobRow(Struct, kw_only=True):

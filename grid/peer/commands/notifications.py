@@ -33,7 +33,7 @@ import trio
 from grid.ipc.answers.following import Ending, Problem, status_of_outcome
 from grid.ipc.answers.jobs import Description
 from grid.ipc.control_client import ControlError
-from grid.ipc.phrases import format_duration, plural
+from grid.ipc.phrases import format_duration
 from grid.peer.archive.archive import REMOVED
 from grid.peer.jobs.queries import JobQueries, recently_live
 from grid.peer.notification import FAILED, FOLDER, RUNNING, WAITING, Notification, load, store
@@ -165,14 +165,8 @@ def summary_of(name: str, ending: Ending, shown: Description) -> str:
     )
     if shown.ended_s:
         text += f" after {format_duration(shown.ended_s - shown.submitted_s)}"
-    if ending.error:
-        text += f": {ending.error.message}"
-    elif total := sum(stage.total for stage in shown.stages):
-        done = sum(stage.done for stage in shown.stages)
-        failed = sum(stage.failed for stage in shown.stages)
-        text += f": {done:,} of {plural(total, 'task')} done" + f", {failed:,} failed" * (
-            failed > 0
-        )
+    if details := ending.error.message if ending.error else shown.progress:
+        text += f": {details}"
     # The error's message may come from another machine.
     return "".join(filter(str.isprintable, " ".join(text.split())))[:SUMMARY_CHARS_MAX]
 

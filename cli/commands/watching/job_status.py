@@ -1,0 +1,136 @@
+"""Implements `grid status JOB`, which says on one screen how a job is doing.
+
+It shows the most important parts of `grid show`, `grid explain` and `grid tasks`, and ends with the
+commands that lead further.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from collections.abc import Iterator
+from typing import Any, Final
+
+from cli.commands.jobs import findings_in, read_trace
+from cli.commands.results import ending_lines
+from cli.commands.watching.tasks import ask_for_errors, task_lines, task_name
+from cli.display.overview import LIVE_STATES
+from cli.display.text import Line, format_age, listed, one_line, short, unfolded, wrap_line
+from cli.records import NotableTasks, Notified, OfJob, TaskRun
+from cli.trace.advice import OUTLIER_RATIO, WAIT_MIN_S
+from cli.trace.reading import LOST, JobTrace
+from grid.ipc.answers.jobs import Description, Explanation
+from grid.ipc.control_client import Client, typed
+from grid.ipc.phrases import plural
+from grid.ipc.wire import ACTOR_PREFIX
+from grid.peer import notification
+from grid.peer.home import Home
+from grid.protocol.reports.trace import DONE, FAILED, RUNNING
+
+REASONS_MAX: Final = 6
+TASKS_MAX: Final = 3
+"""One screen has room for this many reasons, and this many tasks of each kind."""
+NOTIFY_STATES: Final = {notification.WAITING: "has not run yet", notification.RUNNING: "is running"}
+
+
+def job_status(home: Home, client: Client, job: str, width: int) -> tuple[list[Any], list[Line]]:
+    """Return the parts of a job's JSON object, and its lines. A `width` of 0 means no limit."""
+    explained, trace = client.call("explain", job=job), read_trace(client, job)
+    answer = client.call("show", job=job)
+    shown = typed(Description, answer)
+    findings, remarks = findings_in(trace)
+    if trace:
+        ask_for_errors(client, trace)
+    tasks = notable_tasks(trace) if trace else NotableTasks([], [], [])
+    if shown.state in LIVE_STATES:
+        lines = [*_live_lines(shown, typed(Explanation, explained)), *_warnings(tasks)]
+    else:
+        lines = ending_lines(client, job, shown)
+    # The warnings already name a slow task that is still running.
+    if not (tasks.slow_tasks and findings.advice and findings.advice.code == "slow_task"):
+        lines += remarks
+    if found := notification.load(home.path / notification.FOLDER / job):
+        what = one_line(found.failure) or NOTIFY_STATES.get(found.state)
+        lines.append([(f"the command of --notify {what}", "yellow" if found.failure else "dim")])
+    if width:
+        lines = [part for line in unfolded(lines) for part in wrap_line(line, width - 1)]
+    if rows := _table_rows(tasks):
+        lines += [[], *task_lines(rows, width)]
+    steps = [[(f"  {what:<22}", "dim"), (command, "")] for what, command in _steps(shown, rows)]
+    notified = Notified(found and found.state, found.failure if found else "")
+    return [OfJob(job), answer, explained, findings, tasks, notified], [*lines, [], *steps]
+
+
+def notable_tasks(trace: JobTrace) -> NotableTasks:
+    """Return the tasks of a trace that a user would ask about."""
+    # An actor's task is endless, and not slow.
+    rows = [row for row in trace.tasks() if not row.function.startswith(ACTOR_PREFIX)]
+    rows.sort(key=lambda row: -row.seconds)
+    # Tasks that are too short for a row of their own show only in the sums of their function.
+    longest_s = {f.name: 0.0 for lane in trace.lanes for f in lane.lane.functions if f.tasks}
+    longest_s |= {row.function: row.seconds for row in reversed(rows) if row.state == DONE}
+    running = [row for row in rows if row.state == RUNNING]
+    slow = {
+        row.key: None
+        for row in running
+        if row.seconds > max(WAIT_MIN_S, OUTLIER_RATIO * longest_s.get(row.function, math.inf))
+    }
+    # A machine that has gone silent may still be running its copy.
+    places = {(row.key, row.peer) for row in rows if row.state in (RUNNING, LOST)}
+    machines = Counter(key for key, _ in places)
+    copied = {row.key: None for row in running if machines[row.key] > 1}
+    notable = [row for row in rows if row.state in (RUNNING, LOST, FAILED)]
+    return NotableTasks(notable, [*slow], [*copied])
+
+
+def _table_rows(found: NotableTasks) -> list[TaskRun]:
+    """Return the runs of the first slow or copied tasks, or else of the longest-running task, and
+    then the first failures.
+    """
+    longest = [row.key for row in found.tasks if row.state == RUNNING][:1]
+    keys = [*dict.fromkeys(found.slow_tasks + found.copied_tasks)][:TASKS_MAX] or longest
+    failed = sorted((row for row in found.tasks if row.state == FAILED), key=lambda row: row.key)
+    return [row for key in keys for row in found.tasks if row.key == key] + failed[:TASKS_MAX]
+
+
+def _live_lines(shown: Description, explanation: Explanation) -> Iterator[Line]:
+    """Yield the progress of a job that has not ended, and the reasons why its tasks wait."""
+    yield [
+        (f"{shown.name} ({short(shown.id)}) is {shown.state}", "cyan"),
+        (f", submitted {format_age(shown.submitted_s)}", ""),
+        (shown.progress and f": {shown.progress}", ""),
+    ]
+    # A reason without tasks concerns a machine or the whole job, which is the greater surprise.
+    reasons = sorted(explanation.reasons, key=lambda reason: reason.tasks > 0)
+    yield from ([(reason.text or reason.code, "")] for reason in reasons[:REASONS_MAX])
+    if more := reasons[REASONS_MAX:]:
+        yield [(f"and {plural(len(more), 'more reason')}: grid explain {short(shown.id)}", "dim")]
+
+
+def _warnings(found: NotableTasks) -> Iterator[Line]:
+    """Yield a sentence about the slow tasks, and one about the tasks that have a second copy."""
+    for keys, what in (
+        (found.slow_tasks, "run far longer than any finished task, and may be hanging"),
+        (found.copied_tasks, "a second copy on another machine; the first result counts"),
+    ):
+        if names := [f"{stage}:{index}" for stage, index in keys]:
+            who = f"tasks {listed(names)} have" if names[1:] else f"task {names[0]} has"
+            yield [(f"{who} {what}", "yellow")]
+
+
+def _steps(shown: Description, rows: list[TaskRun]) -> Iterator[tuple[str, str]]:
+    """Yield the commands that the user may want next, each after its purpose."""
+    id_ = short(shown.id)
+    running, failed = ([row for row in rows if row.state == each] for each in (RUNNING, FAILED))
+    if shown.state == "running":
+        yield "see where it is now", f"grid stack {id_}"
+    for row in [*running[:1], *failed[:1]]:
+        yield f"output of task {task_name(row)}", f"grid logs {id_} --task {task_name(row)}"
+    if failed or any(stage.failed for stage in shown.stages):
+        yield "list failed tasks", f"grid tasks {id_} --failed"
+    if shown.state in LIVE_STATES:
+        yield "follow it", f"grid logs -f {id_}"
+    elif shown.files:
+        yield f"get {plural(shown.files, 'file')}", f"grid result {id_} -o ."
+    else:
+        yield "get its output", f"grid result {id_}"
