@@ -42,6 +42,7 @@ nav:
       - use/commands.md
       - use/projects.md
       - use/output-files.md
+      - use/notify.md
       - use/failures.md
       - use/long-tasks.md
       - use/reuse.md

@@ -111,7 +111,7 @@ class Notifications:
         """Wait for the job's end and run the command. Return what went wrong, or ""."""
         ending, shown = await self._ending(JobId(bytes.fromhex(path.name)))
         # A `grid submit` that shows the job holds this lock until it has saved the job's files.
-        with path.open() as file, trio.move_on_after(DOWNLOAD_S_MAX):
+        with suppress(OSError), path.open() as file, trio.move_on_after(DOWNLOAD_S_MAX):
             lock = partial(fcntl.flock, file.fileno(), fcntl.LOCK_SH)
             await trio.to_thread.run_sync(
                 lock, abandon_on_cancel=True, limiter=trio.CapacityLimiter(1)
@@ -148,10 +148,9 @@ class Notifications:
                 if answer.final and answer.outcome:
                     return answer.outcome, await self.queries.show(job)
             except ControlError as error:
-                is_lost = (
-                    error.code == "unknown-job" and trio.current_time() - known_s > UNKNOWN_S_MAX
-                )
-                if is_lost or error.code == REMOVED:
+                if error.code != "unknown-job":
+                    known_s = trio.current_time()
+                if error.code == REMOVED or trio.current_time() - known_s > UNKNOWN_S_MAX:
                     problem = Problem(error.code, error.message, "")
                     return Ending("unknown", None, None, problem), Description()
             await trio.sleep(RETRY_S)
