@@ -62,7 +62,9 @@ def test_every_recorded_json_key_is_documented_with_its_type():
         if f"{case}: error.code" not in recorded:
             command = re.split("[ ,]", case)[0]
             for heading in filter(re.compile(rf"`grid {command}\b").search, page):
-                keys |= json_keys(page, heading)
+                # `grid status` and `grid status JOB` print different objects.
+                if ("JOB" in heading) == ("JOB" in case):
+                    keys |= json_keys(page, heading)
         # The row of an array or of a mapping also gives the type of its items.
         described = keys.get(key) or keys.get(key.removesuffix("[]").removesuffix(".*"), "")
         if key != "exit status" and (kind or "null") not in described:

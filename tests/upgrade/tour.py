@@ -102,7 +102,7 @@ def _jobs(tour: Tour, machine: Machine) -> None:
     tour.step("result, exit 7", machine, "result", "last")
     machine.job("import grid\ngrid.submit(int, 'x').result()")
     tour.step("tasks", machine, "tasks", "--failed", "last")
-    tour.step("status of a job", machine, "status", "last")
+    tour.step("status JOB", machine, "status", "last")
     tour.step("submit, no script", machine, "submit", "-d", "missing.py")
     tour.facts["submit, timed out: exit status"] = machine.job(
         "import signal; signal.pause()", "--timeout", "0.1s"
