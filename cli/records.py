@@ -38,6 +38,23 @@ class WaitingToJoin(Struct):
     """Each `HOST:PORT` at which this machine waits for `grid admit`."""
 
 
+class Added(Struct):
+    """The object that `grid add` prints for each host."""
+
+    host: str
+    """The host, as it was named."""
+    outcome: str
+    """`added`, `upgraded`, `started` (it was a member whose peer was stopped), `changed` (only its
+    settings), `current`, `skipped` (it is this machine, or was named before) or `failed`.
+    """
+    peer: str
+    """The host's id in this grid, or `""` if that is unknown."""
+    notes: list[str]
+    """Warnings for people, such as that the host has no sandbox."""
+    problem: Problem | None
+    """The reason why the host failed, or null."""
+
+
 class InviteTerms(Struct):
     """The keys that `grid invite` adds to the invite."""
 
