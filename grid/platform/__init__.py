@@ -20,6 +20,7 @@ daemon.
 - `nvidia.py` asks NVIDIA's driver about the GPUs.
 - `open_filter.py` pauses the calls by which C code and other programs open files, and
   `open_monitor.py` answers them.
+- `pipes.py` reads a child's stdout and stderr in the order in which they were written.
 - `placeholders.py` marks files whose content has not been fetched yet.
 - `priority.py` lowers a process's CPU and disk priority.
 - `processes.py` inspects this process and controls its children.

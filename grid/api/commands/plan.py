@@ -16,8 +16,8 @@ from __future__ import annotations
 import json
 import os
 import re
-from collections.abc import Iterable
-from typing import Final, NamedTuple
+from collections.abc import Iterable, Sequence
+from typing import Any, Final, NamedTuple
 
 from grid.ipc.patterns import manifest_name
 
@@ -56,17 +56,13 @@ class Call(NamedTuple):
     """Maps the path of each file that only this command gets to the file's permissions."""
     folders: list[str]
     """The folders that must exist when the command starts."""
-    env: dict[str, str] | None = None
-    """The environment variables that this command gets in addition to the job's."""
-    stdout: str = ""
-    """The file that gets the command's stdout in place of the job. Its folder is created."""
-    stderr: str = ""
-    """The same for stderr. If it equals `stdout`, both streams share one file, as with `2>&1`."""
+    slurm: Sequence[Any] = ()
+    """The fields of a `slurm.Batch`, if the command is to run as it would under Slurm."""
 
     @property
     def is_extended(self) -> bool:
         """True if the call uses a field that needs the feature "command-options"."""
-        return bool(self.env or self.stdout or self.stderr)
+        return bool(self.slurm)
 
 
 def first_line(settings: Settings, pace: Pace) -> str:

@@ -12,10 +12,10 @@ import contextlib
 import errno
 import math
 import os
-import select
 import signal
 import subprocess
 import time
+from collections.abc import Sequence
 from typing import IO, Any, Final, NamedTuple
 
 from grid.api.folders import changes
@@ -23,8 +23,8 @@ from grid.api.scratch import scratch
 from grid.api.session.current import current
 from grid.ipc import wire
 from grid.platform import processes
+from grid.platform.pipes import READ_BYTES, Pipes
 
-READ_BYTES: Final = 64 << 10
 MEMORY_BYTES_MAX: Final = 1 << 20
 """A stream is kept in memory up to this size, and in a scratch file beyond it. Only the part in
 memory is shown while the command runs.
@@ -58,14 +58,18 @@ class Ended(NamedTuple):
 class _Capture:
     """The bytes that a command has written to its stdout (`fd` 1) or its stderr (`fd` 2)."""
 
-    def __init__(self, fd: int, stack: contextlib.ExitStack) -> None:
+    def __init__(self, fd: int, stack: contextlib.ExitStack, log: IO[bytes] | None) -> None:
         self._fd = fd
+        self._log = log
         self._stack = stack
         self._head = bytearray()
         self._file: IO[bytes] | None = None
         self._shown = 0
 
     def add(self, data: bytes) -> None:
+        if self._log is not None:
+            self._log.write(data)
+            self._log.flush()
         if self._file is None and len(self._head) + len(data) > MEMORY_BYTES_MAX:
             self._file = self._stack.enter_context(scratch("output").open("wb"))
             self._file.write(self._head)
@@ -94,15 +98,14 @@ def execute(
     argv: list[str],
     stdin: str,
     timeout_s: float,
-    env: dict[str, str] | None = None,
-    *,
-    is_merged: bool = False,
+    logs: Sequence[IO[bytes] | None] = (None, None),
+    **options: Any,
 ) -> Ended:
     """Run a command to its end, with the file at the path `stdin` as its input.
 
-    The command is killed after `timeout_s`, unless that is 0. It gets `env` in addition to this
-    process's variables. With `is_merged`, its stderr goes into its stdout. Raises OSError if its
-    output can't be stored.
+    The command is killed after `timeout_s`, unless that is 0. The two `logs` get copies of its
+    stdout and its stderr while it runs, and may be the same file. `options` are for `Popen`. Raises
+    OSError if its output can't be stored.
     """
     processes.adopt_orphans()
     # Scripts often stop their children with `kill 0`, which signals the worker too. A handler is
@@ -110,23 +113,18 @@ def execute(
     signal.signal(signal.SIGTERM, lambda *_: None)
     with contextlib.ExitStack() as stack:
         source = stack.enter_context(open(stdin, "rb", buffering=0))
+        pipes = Pipes(stack, is_ordered=logs[0] is logs[1] is not None)
         try:
-            process = subprocess.Popen(
-                argv,
-                bufsize=0,
-                stdin=source,
-                stdout=subprocess.PIPE,
-                stderr=subprocess.STDOUT if is_merged else subprocess.PIPE,
-                env=os.environ | env if env else None,
-            )
+            with pipes.writers[0] as stdout, pipes.writers[1] as stderr:
+                process = subprocess.Popen(
+                    argv, stdin=source, stdout=stdout, stderr=stderr, **options
+                )
         except OSError as error:
             status = NOT_FOUND if error.errno == errno.ENOENT else NOT_RUNNABLE
             return Ended(status, f"{argv[0]} can't be started: {error.strerror}")
-        stack.enter_context(process)
         stack.callback(_kill_all, process)
-        out, err = _Capture(1, stack), _Capture(2, stack)
-        streams = (process.stdout, out), (process.stderr, err)
-        _read(process, {pipe.fileno(): capture for pipe, capture in streams if pipe}, timeout_s)
+        out, err = _Capture(1, stack, logs[0]), _Capture(2, stack, logs[1])
+        _read(process, pipes, [out, err], timeout_s)
         status, why = process.returncode, ""
         if status is None:
             status, why = TIMED_OUT, f"stopped at its time limit of {timeout_s:g} s"
@@ -135,29 +133,23 @@ def execute(
         return Ended(status, why, out.take(), err.take())
 
 
-def _read(process: subprocess.Popen[bytes], pipes: dict[int, _Capture], timeout_s: float) -> None:
+def _read(
+    process: subprocess.Popen[bytes], pipes: Pipes, captures: list[_Capture], timeout_s: float
+) -> None:
     """Read from the pipes until the command has ended or its time is up."""
     began_s = time.monotonic()
     due_s = began_s + (timeout_s or math.inf)
-    captures = list(pipes.values())
-    poll = select.poll()
-    for pipe in pipes:
-        poll.register(pipe, select.POLLIN)
     while (now_s := time.monotonic()) < due_s:
         if now_s - began_s > LIVE_AFTER_S:
             for capture in captures:
                 capture.show()
-        if not pipes:
+        if not pipes.open:
             with contextlib.suppress(subprocess.TimeoutExpired):
                 process.wait(LOOK_S if timeout_s or now_s - began_s <= LIVE_AFTER_S else None)
                 return
             continue
-        for pipe, _ in poll.poll(LOOK_S * 1e3):
-            if data := os.read(pipe, READ_BYTES):
-                pipes[pipe].add(data)
-            else:
-                poll.unregister(pipe)
-                del pipes[pipe]
+        for stream, data in pipes.read(LOOK_S):
+            captures[stream].add(data)
         if process.poll() is not None:
             due_s = min(due_s, time.monotonic() + LINGER_S)
 

@@ -19,9 +19,9 @@ import shutil
 import sys
 import time
 from functools import partial
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
-from grid.api.commands import plan, process
+from grid.api.commands import plan, process, slurm
 from grid.api.errors import GridError
 from grid.api.session.current import current
 from grid.ipc import wire
@@ -62,12 +62,8 @@ def run(settings: plan.Settings, line: str) -> Result:
             copies[path] = _state(path)
         program = sys.executable if call.argv[0] == plan.JOB_PYTHON else call.argv[0]
         stdin = fetch(plan.STDIN) if settings.has_stdin else os.devnull
-        is_merged = call.stderr == call.stdout != ""
-        argv = [program, *call.argv[1:]]
-        ended = process.execute(argv, stdin, settings.timeout_s, call.env, is_merged=is_merged)
-        ended = ended._replace(
-            err=_divert(ended.err, call.stderr), out=_divert(ended.out, call.stdout)
-        )
+        execute = partial(slurm.execute, call) if call.slurm else process.execute
+        ended = execute([program, *call.argv[1:]], stdin, settings.timeout_s)
     finally:
         for path in call.files:
             state = _state(path)
@@ -99,20 +95,6 @@ def fetch(name: str) -> str:
             return session.requests.ask(request).path
         time.sleep(pause_s)
     return session.requests.ask(request).path
-
-
-def _divert(data: Any, path: str) -> Any:
-    """Write a captured stream to the file at `path`, and return what is left for the job's stream.
-
-    That is all of it if there is no such path, or if the file can't be written.
-    """
-    if path:
-        with contextlib.suppress(OSError):
-            _create(os.path.dirname(path), [])
-            with open(path, "wb") as file:
-                file.write(data)
-            return b""
-    return data
 
 
 def _create(folder: str, created: list[str]) -> None:
