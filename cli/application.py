@@ -13,7 +13,7 @@ from typing import Annotated, Any, cast
 import typer
 from typer.core import TyperGroup
 
-from cli import parameters
+from cli import gnu_parallel, parameters
 from cli.commands import COMMANDS, EXIT_STATUS, FIRST_WEEK, Command
 from cli.errors import DETACHED, UsageError
 
@@ -96,10 +96,11 @@ def run(name: str, argv: list[str], loaded: Container[str]) -> int:
     # own copy of click.
     except cast(Any, typer.BadParameter.__mro__[2]) as error:
         message = str(error.format_message()).strip().rstrip(".")
-        raise UsageError(
-            message[:1].lower() + message[1:],
-            f"see: grid {name} --help" if name in COMMANDS else "see: grid --help",
-        ) from None
+        hint = f"see: grid {name} --help" if name in COMMANDS else "see: grid --help"
+        option = getattr(error, "option_name", "")
+        if name == "submit" and (advice := gnu_parallel.advice(option)):
+            message, hint = f"grid submit has no option {option}", advice
+        raise UsageError(message[:1].lower() + message[1:], hint) from None
 
 
 def _docstring(command: Command) -> str | None:

@@ -1,21 +1,24 @@
 """The part of `grid submit` that deals with commands: programs and shell scripts.
 
-It decides whether a command line is a command or a Python script, lists a command's items, and
-shows a command's output while it runs. `grid.packing.commands` packs the job.
+It decides whether a command line is a command or a Python script, and shows a command's output
+while it runs. `cli.command_items` reads its items, and `grid.packing.commands` packs the job.
 """
 
 from __future__ import annotations
 
 import os
 import select
+import shlex
 import shutil
 import stat
 import sys
+from collections.abc import Sequence
 from pathlib import Path
 
 from cli.display.console import console, is_terminal
 from cli.errors import UsageError
 from cli.follow import Follower
+from cli.submit_options import SubmitFlags
 from grid.ipc.answers.following import Printed
 from grid.ipc.control_client import Client
 from grid.ipc.errors import PackError
@@ -28,13 +31,9 @@ programs give their children a pipe that they never write to or close.
 
 
 def command_of(
-    words: list[str],
-    has_dashes: bool,
-    each: list[str] | None,
-    each_line: str | None,
-    array: str | None,
+    words: list[str], has_dashes: bool, flags: SubmitFlags, line: Sequence[str], notes: list[str]
 ) -> Command | list[str]:
-    """Interpret the words that follow the options of `grid submit`.
+    """Interpret the words that follow the options of `grid submit`, whose whole `line` is given.
 
     Return a command, or else the words of a Python job: its script and the script's arguments.
     `has_dashes` means that `--` precedes the words. A name that is not a file is taken for a
@@ -42,12 +41,14 @@ def command_of(
 
     Raises UsageError or PackError.
     """
-    from grid.packing.commands import items, programs
+    from cli import command_items
+    from grid.packing.commands import programs
 
-    first = words[0]
-    sources = sum(option is not None for option in (each or None, each_line, array))
-    if sources > 1:
-        raise UsageError("--each, --each-line and --array can't be combined", "keep one of them")
+    if (path := flags.commands) is not None:
+        from grid.packing.commands import shell_lines
+
+        return shell_lines.command(command_items.read("--commands", path), path, null=flags.null)
+    first, each, sources = words[0], flags.each, flags.sources
     if each and os.path.exists(each[-1]) and _is_stray_match(each[-1], first):
         raise UsageError(
             f"the shell has expanded the pattern of --each to {each[-1]!r}, {first!r}, …",
@@ -70,16 +71,39 @@ def command_of(
 
         # Only a Python job can make calls on the grid.
         return program.words if imports_grid(program) else Command(program, None)
-    array, limit = items.split_limit(array) if array else (array, 0)
-    return Command(program, _items(each, each_line, array), limit)
+    return command_items.with_items(program, flags, line, notes)
+
+
+def paced(command: Command | None, flags: SubmitFlags) -> Command | None:
+    """Apply `--jobs` and `--fail-fast`. Raises UsageError if the job is a Python job."""
+    if command is not None:
+        limit = command.limit if flags.jobs is None else flags.jobs
+        return command._replace(limit=limit, fails_fast=flags.fail_fast)
+    if flags.jobs is not None or flags.fail_fast:
+        raise UsageError(
+            "--jobs and --fail-fast are for commands, but this is a Python job",
+            "grid.Executor(max_workers=N) limits its calls, and grid.map stops at an exception",
+        )
+    return None
+
+
+def print_commands(command: Command) -> None:
+    """Print a job's commands in the form that a shell reads. Raises PackError before the first."""
+    from grid.packing.commands.pack import calls_of
+
+    lines = [
+        call.item if command.lines_file else shlex.join([call.argv[0] or "python", *call.argv[1:]])
+        for call in calls_of(command)
+    ]
+    console.raw(os.fsencode("\n".join(lines) + "\n"))
 
 
 def _must_be_file(word: str) -> bool:
     """Return whether a command's first word can't be a program that other machines have."""
-    from grid.packing.commands.placeholders import PLACEHOLDER
+    from grid.packing.commands.placeholders import BRACES
     from grid.packing.commands.programs import PYTHON_SUFFIXES, SHELL_SUFFIXES
 
-    if PLACEHOLDER.search(word):
+    if BRACES.search(word):
         return False
     if not word or word.endswith((*PYTHON_SUFFIXES, *SHELL_SUFFIXES)):
         return not shutil.which(word)
@@ -93,23 +117,6 @@ def _is_stray_match(match: str, word: str) -> bool:
     if not os.path.exists(word) or shutil.which(os.path.basename(word)):
         return False
     return not is_marked(word) or Path(word).suffix == Path(match).suffix != ""
-
-
-def _items(each: list[str] | None, each_line: str | None, array: str | None) -> list[str]:
-    from grid.packing.commands import items
-
-    if array is not None:
-        return items.numbers(array)
-    if each_line is None:
-        found = [*dict.fromkeys(path for pattern in each or () for path in items.matching(pattern))]
-    else:
-        try:
-            data = sys.stdin.buffer.read() if each_line == "-" else Path(each_line).read_bytes()
-        except OSError as error:
-            raise UsageError(f"--each-line {each_line} can't be read: {error.strerror}") from None
-        found = items.lines(data, each_line)
-    items.check_count(len(found))
-    return found
 
 
 def is_given_input(command: Command, notes: list[str]) -> bool:

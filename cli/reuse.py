@@ -81,7 +81,8 @@ def remember(
     """
     if "submit" not in typed or (command and command.items is None):
         return
-    first, end = typed.index("submit") + 1, len(typed) - arguments - 1
+    has_script = not (command and command.lines_file)
+    first, end = typed.index("submit") + 1, len(typed) - arguments - has_script
     kept = ["--keep-results-of", _program(command)] if command else []
     options, hidden = _other_options(typed[first:end])
     offers = dict(list(_offers(home).items())[1 - OFFERS_MAX :])

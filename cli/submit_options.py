@@ -26,7 +26,8 @@ _need = partial(Option, rich_help_panel=ENVIRONMENT)
 _limit = partial(Option, rich_help_panel="Time limits and failures")
 _rare = partial(Option, rich_help_panel="Rarely needed")
 _items = partial(
-    Option, rich_help_panel="Run a command for each item (in it: {} {.} {/} {//} {/.} {#})"
+    Option,
+    rich_help_panel="Run a command for each item (in it: {} {.} {/} {//} {/.} {#} {1} {name})",
 )
 
 
@@ -34,13 +35,13 @@ class SubmitFlags(msgspec.Struct, frozen=True):
     """The command line of `grid submit`, with the fields in the order of the help."""
 
     script: Annotated[
-        Path,
+        Path | None,
         Argument(
             metavar="JOB.py",
             help="A Python script, a shell script, or a program (after --).",
             show_default=False,
         ),
-    ]
+    ] = None
     arguments: Annotated[
         list[str] | None, Argument(metavar="ARGS", help="Arguments for the script.")
     ] = None
@@ -112,17 +113,41 @@ class SubmitFlags(msgspec.Struct, frozen=True):
         ),
     ] = None
     each_line: Annotated[
-        str | None,
+        list[str] | None,
         _items(
             metavar="FILE|-", help="Each line of this file is an item (- for this command's stdin)."
         ),
     ] = None
+    each_row: Annotated[
+        list[str] | None,
+        _items(metavar="FILE|-", help="Each row of this CSV or TSV table is an item."),
+    ] = None
+    each_value: Annotated[
+        list[str] | None,
+        _items(
+            metavar="[NAME=]A,B",
+            help="Each of these values is an item. Several lists give every combination.",
+        ),
+    ] = None
     array: Annotated[
-        str | None,
+        list[str] | None,
         _items(
             metavar="NUMBERS", help="Each of these numbers is an item, e.g. 1-200 or 1,3,10-90:10."
         ),
     ] = None
+    commands: Annotated[
+        str | None, _items(metavar="FILE|-", help="Run each line of this file as a shell command.")
+    ] = None
+    jobs: Annotated[
+        int | None,
+        _items("--jobs", "-j", metavar="N", min=0, help="Run at most N at once in the whole grid."),
+    ] = None
+    fail_fast: Annotated[
+        bool, _items("--fail-fast", help="Stop all commands when the first one fails.")
+    ] = False
+    dry_run: Annotated[bool, _items("--dry-run", help="Print the commands, and send nothing.")] = (
+        False
+    )
     timeout: Annotated[
         str | None, _limit(metavar="TIME", help="Stop the job after this long, e.g. 2h.")
     ] = None
@@ -155,6 +180,13 @@ class SubmitFlags(msgspec.Struct, frozen=True):
             help="Use this file as the script's stdin (- for this command's stdin).",
         ),
     ] = None
+    null: Annotated[
+        bool,
+        _rare("--null", "-0", help="The lines of --each-line or --commands end in NUL bytes."),
+    ] = False
+    no_header: Annotated[
+        bool, _rare("--no-header", help="The first row of --each-row is data, and not headings.")
+    ] = False
     local: Annotated[
         int | None,
         _rare(metavar="N", min=1, max=64, help="Use a throwaway grid of N peers on this machine."),
@@ -217,8 +249,21 @@ class SubmitFlags(msgspec.Struct, frozen=True):
     json: Annotated[bool, _rare("--json", help="With -d: print the job's id as JSON.")] = False
     debug: Debug = False
 
+    @property
+    def sources(self) -> dict[str, list[str]]:
+        """The options that list items and were given, with their values."""
+        options = {
+            "--each": self.each,
+            "--each-line": self.each_line,
+            "--each-row": self.each_row,
+            "--each-value": self.each_value,
+            "--array": self.array,
+        }
+        return {option: texts for option, texts in options.items() if texts}
+
     def check(self) -> None:
         """Raise UsageError if the options don't go together, or the seed is out of range."""
+        self._check_commands()
         if self.seed is not None and not 0 <= self.seed <= SEED_MAX:
             raise UsageError(f"--seed {self.seed} is not between 0 and {SEED_MAX}")
         if self.json and not self.detach:
@@ -234,6 +279,27 @@ class SubmitFlags(msgspec.Struct, frozen=True):
         if self.notify is not None:
             notify.check(self.notify)
         check_options(self.reuse, self.keep_results_of, self.local)
+
+    def _check_commands(self) -> None:
+        if self.commands is None and self.script is None:
+            raise UsageError(
+                "missing argument 'JOB.py'",
+                "name a script or a program, or a file of shell commands with --commands FILE",
+            )
+        if self.commands is not None and (self.script is not None or self.sources or self.module):
+            raise UsageError(
+                "--commands runs the lines of its file, so it takes no script, program or items",
+                "to run a program for each line, write --each-line",
+            )
+        if self.null and not self.each_line and self.commands is None:
+            raise UsageError("-0 needs --each-line or --commands", "write: -0 --each-line -")
+        if self.no_header and not self.each_row:
+            raise UsageError("--no-header needs --each-row", "leave it out")
+        if self.dry_run and self.json:
+            raise UsageError("--dry-run prints commands, and no JSON", "leave out --json")
+        inputs = [self.stdin, self.commands, *(self.each_line or ()), *(self.each_row or ())]
+        if inputs.count("-") > 1:
+            raise UsageError("two options can't both read stdin", "give one of them a file")
 
     def job_options(self) -> dict[str, Any]:
         """Return the options that were given for the job, by their names in a script's header."""

@@ -17,6 +17,7 @@ import contextlib
 import os
 import re
 import select
+import shlex
 import shutil
 import stat
 import sys
@@ -27,7 +28,7 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from cli import command_jobs
+from cli import command_jobs, gnu_parallel
 from cli import reuse as reusing
 from cli.command_jobs import CommandFollower
 from cli.commands.results import report_end
@@ -82,13 +83,12 @@ def submit(flags: SubmitFlags, line: Sequence[str]) -> None:
     options = flags.job_options()
     # A `--json` among the script's arguments is not ours.
     console.json = flags.json
-    if flags.stdin == flags.each_line == "-":
-        raise UsageError("--stdin and --each-line can't both read stdin", "give one of them a file")
     try:
         with termination_raises():
             job = _job_of(flags, options, line)
+            job = replace(job, command=command_jobs.paced(job.command, flags))
             reusing.check_programs(job.command, job.kept)
-            status = _submit(job, flags.local, flags.notify)
+            status = _dry_run(job) if flags.dry_run else _submit(job, flags.local, flags.notify)
     except KeyboardInterrupt:
         console.say("Interrupted before the job was accepted: nothing runs")
         status = DETACHED
@@ -138,11 +138,10 @@ class Job:
 
 def _job_of(flags: SubmitFlags, options: dict[str, Any], line: Sequence[str]) -> Job:
     """Return the script, module or command that the user has named. Raises as `command_of`."""
-    items = flags.each, flags.each_line, flags.array
     # `flags.script` can't serve as the first word, because a Path drops the "./" of "./program".
-    before, *words = line[-2 - len(flags.arguments or ()) :]
+    before, *words = line[-1 - bool(flags.script) - len(flags.arguments or ()) :]
     job = Job(
-        Path(words[0]),
+        flags.script or Path(),
         words[1:],
         options,
         flags.stdin,
@@ -154,8 +153,9 @@ def _job_of(flags: SubmitFlags, options: dict[str, Any], line: Sequence[str]) ->
         typed=line,
     )
     if flags.module:
-        return _as_module(job, words[0], any(items))
-    found = command_jobs.command_of(words, before == "--", *items)
+        return _as_module(job, words[0], bool(flags.sources))
+    found = command_jobs.command_of(words, before == "--", flags, line, job.notes)
+    job.notes.extend(gnu_parallel.warnings(words, found if isinstance(found, Command) else None))
     if isinstance(found, Command):
         return replace(job, command=found)
     return replace(job, script=Path(found[0]), arguments=found[1:])
@@ -167,12 +167,26 @@ def _as_module(job: Job, name: str, has_items: bool) -> Job:
 
     if has_items:
         raise UsageError(
-            "-m can't be combined with --each, --each-line or --array",
+            "-m can't be combined with items, such as those of --each or --array",
             "have the module call grid.map, or give the path of a script",
         )
     has_packages = "with" in job.options or "requirements" in job.options
     module = runnable.find(name, has_packages=has_packages)
     return replace(job, script=Path(os.path.relpath(module.file)), module=module)
+
+
+def _dry_run(job: Job) -> int:
+    """Print the job's commands, or the command that would start a Python job."""
+    if job.command:
+        command_jobs.print_commands(job.command)
+    elif job.script.is_file():
+        start = ["-m", job.module.name] if job.module else [str(job.script)]
+        console.raw(os.fsencode(shlex.join(["python", *start, *job.arguments]) + "\n"))
+        job.notes.append("the calls of a Python job are known only when it runs")
+    else:
+        raise UsageError(f"no such script: {job.script}", "put the options before the script")
+    job.print_notes()
+    return 0
 
 
 def _submit(job: Job, local: int | None, notify: str | None) -> int:

@@ -12,6 +12,7 @@ import pytest
 
 from cli.command_jobs import command_of
 from cli.errors import UsageError
+from cli.submit_options import SubmitFlags
 from grid.api.commands.plan import JOB_PYTHON, Call
 from grid.ipc.errors import PackError
 from grid.packing import archive
@@ -34,8 +35,9 @@ def write(*names: str, text: str = "text") -> None:
         Path(name).write_text(text)
 
 
-def read(*words: str, dashes: bool = True, each: str = "", array: str | None = None):
-    return command_of([*words], dashes, [each] if each else None, None, array)
+def read(*words: str, dashes: bool = True, each: str = "", array: str = ""):
+    flags = SubmitFlags(each=[each] if each else None, array=[array] if array else None)
+    return command_of([*words], dashes, flags, (), [])
 
 
 def packed(command: Command) -> tuple[list[Call], set[str], list[str]]:
@@ -108,7 +110,7 @@ def test_python_with_a_script_is_a_command_unless_the_script_imports_grid():
 
 
 def test_other_placeholders_of_gnu_parallel_are_ordinary_text():
-    assert Template(["echo", "{1}", "{%}"]).command("a", 1) == ["echo", "{1}", "{%}", "a"]
+    assert Template(["echo", "{1}", "{%}"]).command(("a",), 1) == ["echo", "{1}", "{%}", "a"]
 
 
 def test_sbatch_lines_are_only_comments():
@@ -119,19 +121,19 @@ def test_sbatch_lines_are_only_comments():
 
 def test_placeholders_are_filled_once():
     template = Template(["x", "{}", "{.}", "{/}", "{//}", "{/.}", "a{#}b", "${#}", "{x}"])
-    assert template.command("d.1/-{#} {}.tar.gz", 7)[1:] == [
+    assert template.command(("d.1/-{#} {}.tar.gz",), 7)[1:] == [
         *("d.1/-{#} {}.tar.gz", "d.1/-{#} {}.tar", "./-{#} {}.tar.gz", "d.1", "./-{#} {}.tar"),
         *("a7b", "${#}", "{x}"),
     ]
-    assert Template(["x", "{.}"]).command("d.1/a", 1) == ["x", "d.1/a"]
-    assert Template(["wc", "-l"]).command("a b", 1) == ["wc", "-l", "a b"]
+    assert Template(["x", "{.}"]).command(("d.1/a",), 1) == ["x", "d.1/a"]
+    assert Template(["wc", "-l"]).command(("a b",), 1) == ["wc", "-l", "a b"]
 
 
 @pytest.mark.parametrize("item", ["a b", "$(x)", "it's", "a\nb", "*", "d/-rf"])
 def test_item_never_becomes_part_of_a_shell_script(item):
     with pytest.raises(PackError, match="the shell would interpret"):
-        Template(["env", "bash", "-o", "pipefail", "-ec", "cat {/}"]).command(item, 1)
-    assert Template(["sh", "-c", "echo {#} $1", "_", "{}"]).command(item, 1)[2:] == [
+        Template(["env", "bash", "-o", "pipefail", "-ec", "cat {/}"]).command((item,), 1)
+    assert Template(["sh", "-c", "echo {#} $1", "_", "{}"]).command((item,), 1)[2:] == [
         "echo 1 $1",
         "_",
         item,
@@ -160,7 +162,7 @@ def test_pattern_that_the_shell_has_expanded_is_refused():
     for each, words in (("a.txt", ["b.txt", "--", "gzip"]), ("a.sh", ["b.sh", "wc"])):
         with pytest.raises(UsageError, match="the shell has expanded the pattern"):
             read(*words, each=each)
-    assert read("b.sh", each="a.txt").items == ["a.txt"]
+    assert read("b.sh", each="a.txt").items == [("a.txt",)]
 
 
 def test_each_command_gets_only_its_own_files():
@@ -197,6 +199,6 @@ def test_large_argument_is_sent_outside_the_archive(monkeypatch):
 def test_dotfiles_and_absolute_paths_are_not_sent():
     write(".secret", "../other/a.txt")
     other = os.path.abspath("../other/a.txt")
-    calls, shared, notes = packed(Command(read("cat").program, [".secret", other]))
+    calls, shared, notes = packed(Command(read("cat").program, [(".secret",), (other,)]))
     assert ([call.files for call in calls], shared) == ([{}, {}], set())
     assert [note.split(": ")[1] for note in notes] == [".secret", other]

@@ -68,7 +68,7 @@ def sent(how: str, staging: Path) -> Path:
     kind, _, word = how.partition(" ")
     options = {"name": "job", "files": [word] if kind == "--file" else []}
     if kind in ("command", "item"):
-        words, items = (["cat", "{}"], [word]) if kind == "item" else (["cat", word], None)
+        words, items = (["cat", "{}"], [(word,)]) if kind == "item" else (["cat", word], None)
         job = pack_command(Command(programs.program_of(words), items), options, staging)
         assert "-wal" not in (staging / "plan").read_text()
     else:

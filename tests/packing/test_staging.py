@@ -47,7 +47,7 @@ class Desk:
         Path("job.py").write_text("import os\nos.listdir('data')" * (how == "mention"))
         if how == "command":
             job = pack_command(
-                Command(programs.program_of(["cat", "{}"]), ["x"]),
+                Command(programs.program_of(["cat", "{}"]), [("x",)]),
                 options,
                 folder,
                 recipient=self.recipient,

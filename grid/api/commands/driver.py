@@ -88,6 +88,6 @@ def _item(kept: tuple[str, ...], line: str) -> str | None:
 
 def _quoted(text: str) -> str:
     """Return `text` on one line, in a form that bash reads as the same bytes."""
-    if text.isprintable():
+    if text.isprintable() and "'" not in text:
         return shlex.quote(text)
     return "$'" + repr(os.fsencode(text) + b'"')[2:-2] + "'"

@@ -6,5 +6,7 @@
 - `command.py` describes the job as the user has typed it.
 - `programs.py` tells commands from Python scripts, and works out how to start a command.
 - `items.py` reads the items of `--each`, `--each-line` and `--array`.
+- `tables.py` reads those of `--each-row` and `--each-value`, which have columns.
+- `shell_lines.py` reads the file of `--commands`.
 - `placeholders.py` puts an item into a command's words.
 """

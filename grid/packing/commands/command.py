@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import os
 import shlex
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 if TYPE_CHECKING:
     from grid.api.commands.plan import Call
+    from grid.packing.commands.items import Row
     from grid.packing.commands.programs import Program
 
 NAME_CHARS_MAX: Final = 60
@@ -19,11 +20,19 @@ class Command(NamedTuple):
     """A command that runs once for each of `items`, or just once if that is None."""
 
     program: Program
-    items: list[str] | None
+    items: list[Row] | None
     limit: int = 0
     """At most this many commands run at once in the whole grid. 0 means that there is no limit."""
     adjust: Callable[[Call], Call] | None = None
     """Changes each entry of the plan before it is written, for example to set its variables."""
+    named: Sequence[str] = ()
+    """Further paths and patterns that the script may read. One with a placeholder is an item's."""
+    fails_fast: bool = False
+    """True if the first command that fails stops all others."""
+    headings: Row | None = None
+    """The names of the items' columns, or None if `{1}` and `{name}` are ordinary text."""
+    lines_file: str = ""
+    """With `--commands`, the name of that file. Each item is then a line for the shell."""
 
     @property
     def name(self) -> str:
@@ -31,16 +40,27 @@ class Command(NamedTuple):
         words = [
             word if word.split() == [word] else shlex.quote(word) for word in self.program.words
         ]
-        text = os.path.basename(self.program.file) or " ".join(" ".join(words).split())
+        file = self.lines_file or self.program.file
+        text = os.path.basename(file) or " ".join(" ".join(words).split())
         text = os.fsencode(text).decode(errors="replace")
         return text if len(text) <= NAME_CHARS_MAX else text[: NAME_CHARS_MAX - 1] + "…"
 
     @property
     def mentioned(self) -> list[str]:
         """The texts in which the user has named paths. Output files may go to these paths."""
-        above = (item for item in self.items or () if item.startswith("../"))
+        values = [value for row in self.items or () for value in row if "../" in value]
+        if self.lines_file:
+            return values
+        above = (value for value in values if value.startswith("../"))
         folders = (
             item if item.rpartition("/")[0].endswith("..") else os.path.dirname(item)
             for item in above
         )
         return [*self.program.words, *dict.fromkeys(folders)]
+
+    def label(self, row: Row) -> str:
+        """Return the text that stands for an item in messages, and by which `--reuse` finds it."""
+        if len(row) == 1:
+            return row[0]
+        pairs = zip(self.headings or (), map(shlex.quote, row), strict=True)
+        return " ".join(f"{name}={value}" if name else value for name, value in pairs)

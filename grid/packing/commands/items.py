@@ -1,4 +1,6 @@
-"""Reads the items of `--each`, `--each-line` and `--array`. A command runs once for each item.
+"""Reads the items of `--each`, `--each-line` and `--array`, and combines lists of items.
+
+A command runs once for each item, which is a row of one or more values.
 
 Each function raises PackError if its option yields no item or is malformed. An item that is a path
 never begins with a dash, because a program would take it for an option.
@@ -8,9 +10,11 @@ from __future__ import annotations
 
 import functools
 import glob
+import itertools
+import math
 import os
 import re
-from typing import Final
+from typing import Final, NamedTuple
 
 from grid.ipc import patterns
 from grid.ipc.errors import PackError
@@ -18,6 +22,24 @@ from grid.ipc.errors import PackError
 ITEMS_MAX: Final = 1_000_000
 """The maximum number of items. The machine that runs the job keeps all commands in memory."""
 RANGE: Final = re.compile(r"([0-9]{1,18})(?:-([0-9]{1,18})(?::([0-9]{1,18}))?)?")
+Row = tuple[str, ...]
+
+
+class Items(NamedTuple):
+    """A list of items. A column without a name has the heading ""."""
+
+    rows: list[Row]
+    headings: Row
+
+
+def product(lists: list[Items]) -> Items:
+    """Return every combination of one row from each list. The last list varies fastest."""
+    check_count(math.prod(len(each.rows) for each in lists))
+    headings = tuple(heading for each in lists for heading in each.headings)
+    if twice := [heading for heading in headings if heading and headings.count(heading) > 1]:
+        raise PackError(f"two lists have a column named {twice[0]!r}", "rename one of them")
+    combinations = itertools.product(*(each.rows for each in lists))
+    return Items([sum(rows, ()) for rows in combinations], headings)
 
 
 def matching(pattern: str) -> list[str]:
@@ -42,20 +64,25 @@ def matching(pattern: str) -> list[str]:
     return paths
 
 
-def lines(data: bytes, name: str) -> list[str]:
-    """Return the lines of `data` that are not blank. `name` is the argument of `--each-line`."""
-    if b"\0" in data:
+def lines(data: bytes, source: str, *, null: bool = False) -> list[str]:
+    """Return the lines of `data` that are not blank. `source` is the option and its argument.
+
+    With `null`, each line ends in a NUL byte, and is taken as it is.
+    """
+    if null and b"\0" not in data and b"\n" in data:
+        raise PackError(f"{source} has line breaks, but no NUL bytes", "leave out -0")
+    if not null and b"\0" in data:
         raise PackError(
-            f"--each-line {name} is not a list of lines: it contains NUL bytes", "save it as UTF-8"
+            f"{source} is not a list of lines: it contains NUL bytes",
+            "save it as UTF-8, or add -0 if it comes from find -print0",
         )
-    found = [
-        os.fsdecode(line.removesuffix(b"\r"))
-        for line in data.removeprefix(b"\xef\xbb\xbf").split(b"\n")
-        if line.strip()
-    ]
-    if not found:
-        raise PackError(f"--each-line {name} has no lines", "write one item on each line")
-    return [as_path(line) if line[0] == "-" and os.path.exists(line) else line for line in found]
+    found = data.split(b"\0")
+    if not null:
+        text = data.removeprefix(b"\xef\xbb\xbf")
+        found = [line.removesuffix(b"\r") for line in text.split(b"\n") if line.strip()]
+    if not any(found):
+        raise PackError(f"{source} has no lines", "write one item on each line")
+    return [as_argument(os.fsdecode(line)) for line in found if line]
 
 
 def numbers(text: str) -> list[str]:
@@ -96,6 +123,11 @@ def check_count(count: int) -> None:
 def as_path(text: str) -> str:
     """Return a path that no program takes for an option."""
     return f"./{text}" if text.startswith("-") else text
+
+
+def as_argument(text: str) -> str:
+    """Return a value in a form that no program takes for an option, if it names a file."""
+    return as_path(text) if text.startswith("-") and os.path.exists(text) else text
 
 
 def _is_peers_home(folder: str) -> bool:

@@ -19,7 +19,7 @@ import re
 import shlex
 import shutil
 import stat
-from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Any, Final
 
@@ -29,9 +29,9 @@ from grid.ipc.errors import PackError
 from grid.ipc.phrases import format_size
 from grid.packing import archive, auto_files, borders, checks, databases, imports, inputs, job_path
 from grid.packing.auto_files import FileCollector
-from grid.packing.commands import placeholders, programs
+from grid.packing.commands import placeholders, programs, shell_lines
 from grid.packing.commands.command import Command
-from grid.packing.commands.placeholders import PLACEHOLDER, Template
+from grid.packing.commands.placeholders import Template
 from grid.packing.commands.programs import Program
 from grid.packing.pack import add_inputs, add_libraries
 from grid.packing.packages.choose import Wanted, declared_by
@@ -70,7 +70,7 @@ def pack_command(
     The other arguments are as for `pack`, and `options` must include the job's "name". Raises
     PackError.
     """
-    program, items, cwd = command.program, command.items, Path.cwd()
+    program, cwd = command.program, Path.cwd()
     script = Path(program.file) if program.file else cwd / SCRIPT.replace("/", "-")
     collector = FileCollector(cwd, script)
     specs = inputs.specs_of(options, cwd)
@@ -78,15 +78,17 @@ def pack_command(
     code = [script, *found.files] if program.file else []
     shipment = pack_packages(wanted, staging, peers_index=peers_index)
     notes = [*shipment.notes, *found.notes]
-    template = None if items is None else Template(program.words)
-    _collect(program, collector, template is not None)
+    has_items = command.items is not None
+    template = Template(program.words, command.headings, command.named)
+    varies = template.varies if has_items else lambda word: False
+    _collect(command, collector, varies)
     if code:
         misplaced = [word for word in program.words if word in option_names]
         checks.check_misplaced(misplaced, code, notes)
 
-    archived, large = _choose(collector, specs, code, notes)
+    archived, large = _choose(collector, specs, code, notes, template.own_paths)
     # A single command gets real copies of its large files, in place of read-only links.
-    linked, copied = (large, []) if template else ([], large)
+    linked, copied = (large, []) if has_items else ([], [*map(os.path.relpath, large)])
     sizes = {path: os.path.getsize(path) for path in (*archived, *large)}
     bulky = inputs.bulky(sizes, cwd) - {*map(str, code)}
     linked += [path for path in archived if path in bulky]
@@ -96,15 +98,14 @@ def pack_command(
     if stdin and (size := os.path.getsize(stdin)):
         notes.append(f"sent with the job: stdin ({format_size(size)})")
     retries, timeout_s = merged.get("retries") or 0, merged.get("task-timeout") or 0.0
-    settings = plan.Settings(bool(template), bool(stdin), retries, timeout_s)
-    calls = [*_calls(program, template, items or (), own, copied)]
-    calls = [*map(command.adjust, calls)] if command.adjust else calls
+    settings = plan.Settings(has_items, bool(stdin), retries, timeout_s)
+    calls = [*calls_of(command, lambda call, words: own.call(call, [*words, *copied]))]
     copies = databases.Copies([*archived, *linked, *map(os.path.abspath, own.files)], staging)
     if copies.superseded:
         for call in calls:
             for path in [each for each in call.files if os.path.abspath(each) in copies.superseded]:
                 del call.files[path]
-    pace = plan.Pace(command.limit)
+    pace = plan.Pace(command.limit, command.fails_fast) if has_items else plan.Pace()
     lines = [plan.first_line(settings, pace), *map(plan.line_of, calls)]
     borders.write_aligned(staging / "plan", lines, lines)
     own.report([*collector.hidden], program.words[1:])
@@ -124,7 +125,7 @@ def pack_command(
     names = {plan.input_name(path): os.path.abspath(path) for path in own.files}
     names |= {plan.PLAN: str(staging / "plan")} | ({plan.STDIN: str(stdin)} if stdin else {})
     names |= {patterns.manifest_name(f"../{snapshot.name(Path(path))}"): path for path in linked}
-    argv = [name for name in program.required if not (template and PLACEHOLDER.search(name))]
+    argv = [name for name in program.required if not varies(name)]
     submission = dataclasses.replace(
         assemble(str(merged["name"]), SCRIPT, argv, merged, shipment, staging),
         notes=notes,
@@ -137,25 +138,26 @@ def pack_command(
     return submission
 
 
-def _calls(
-    program: Program,
-    template: Template | None,
-    items: Sequence[str],
-    own: _OwnFiles,
-    copied: list[str],
+def calls_of(
+    command: Command, add_files: Callable[[plan.Call, list[str]], plan.Call] = lambda call, _: call
 ) -> Iterator[plan.Call]:
-    """Yield the plan's entry for each item, or a single one with the files `copied`."""
-    if template is None:
-        yield own.call("", [*program.interpreter, *program.words], map(os.path.relpath, copied))
-        return
-    for number, item in enumerate(items, 1):
-        argv = [*program.interpreter, *template.command(item, number)]
-        # The folder of an item holds the other items, which this command should not get.
-        paths = [
-            placeholders.fill(path, item, number) + "/." * path.rstrip("/").endswith("{//}")
-            for path in template.paths
-        ]
-        yield own.call(item, argv, paths)
+    """Yield the plan's entry for each item, or a single one. Raises PackError.
+
+    `add_files` gets each entry, and the texts that may name the entry's own files.
+    """
+    program = command.program
+    template = Template(program.words, command.headings, command.named)
+    for number, row in enumerate(command.items or [("",)], 1):
+        if command.items is None:
+            words, paths = program.words, []
+        elif command.lines_file:
+            words, paths = [*program.words, *row], shell_lines.words_of(*row)
+        else:
+            words, paths = template.command(row, number), template.paths(row, number)
+        call = add_files(
+            plan.Call(command.label(row), [*program.interpreter, *words], {}, []), paths
+        )
+        yield command.adjust(call) if command.adjust else call
 
 
 def _snapshot(
@@ -199,36 +201,45 @@ def _python_needs(
     return merged, wanted_by(Path(os.path.relpath(script)), header, options, found), found
 
 
-def _collect(program: Program, collector: FileCollector, has_items: bool) -> None:
-    """Give the collector all text that may name shared files."""
+def _collect(command: Command, collector: FileCollector, varies: Callable[[str], bool]) -> None:
+    """Give the collector all text that may name shared files, which is the text that is fixed."""
+    program = command.program
     scripts = placeholders.shell_scripts(program.words)
-    for word in program.words[0 if program.file else 1 :]:
-        if not (has_items and PLACEHOLDER.search(word)):
-            collector.take_argument(word)
+    fixed = [word for word in program.words[0 if program.file else 1 :] if not varies(word)]
+    for word in shell_lines.shared_paths(command.items or []) if command.lines_file else fixed:
+        collector.take_argument(word)
+    for path in command.named:
+        if not varies(path):
+            collector.take(path, collector.cwd)
     if _is_shell_script(program) and os.path.getsize(program.file) <= auto_files.TEXT_BYTES_MAX:
         scripts.append(Path(program.file).read_text("utf-8", "replace").replace("\0", ""))
     for script in scripts:
         for word in dict.fromkeys(placeholders.paths_in(EXPANSION.sub(UNKNOWN, script))):
-            if has_items and PLACEHOLDER.search(word):
+            if varies(word):
                 continue
             if "." in word or "/" in word or os.path.isfile(word.replace(UNKNOWN, "*")):
                 collector.take(word, collector.cwd)
 
 
 def _choose(
-    collector: FileCollector, specs: list[tuple[str, Path]], code: list[Path], notes: list[str]
+    collector: FileCollector,
+    specs: list[tuple[str, Path]],
+    code: list[Path],
+    notes: list[str],
+    own_paths: list[str],
 ) -> tuple[list[str], list[str]]:
     """Return the shared files that go into the archive, and those that are too large for it.
 
     The files of `specs`, the `code`, and the files that are arguments are sent whatever their size.
-    A file that a script merely mentions is sent only if it fits. Raises PackError.
+    A file that a script merely mentions is sent only if it fits. One that matches `own_paths`
+    reaches its command anyway. Raises PackError.
     """
     given = inputs.find(specs, collector.cwd, notes)
     sizes = inputs.placed(given)
     if absolute := [path for path in given.values() if path not in sizes]:
         raise PackError(
             f"a command can't open {absolute[0]} on another machine",
-            "give --file a relative path, or share the folder with: grid join --share",
+            "give --file a relative path, or share the folder with: grid set --share",
         )
     checks.check_outside(collector, sizes, notes)
     sizes |= {str(path): path.stat().st_size for path in code}
@@ -247,10 +258,10 @@ def _choose(
                 "which is too large to send automatically",
                 f"add --file {label}",
             )
-        else:
+        elif (group.fallback or group).label not in (each.replace("{}", "*") for each in own_paths):
             notes.append(
-                f"too large to send automatically: {auto_files.listed([group])}; to send it, "
-                f"add --file {label}"
+                f"warning: too large to send automatically: {auto_files.listed([group])}; "
+                f"to send it, add --file {label}"
             )
     if sent:
         notes.append(f"sent with the job: {auto_files.listed(sent)}")
@@ -317,8 +328,8 @@ class _OwnFiles:
         self._hidden: list[str] = []
         self._absolute: list[str] = []
 
-    def call(self, item: str, argv: list[str], words: Iterable[str]) -> plan.Call:
-        """Return the plan's entry for a command. `words` are the texts that may name its files.
+    def call(self, call: plan.Call, words: Iterable[str]) -> plan.Call:
+        """Return a plan's entry with its files. `words` are the texts that may name them.
 
         A folder's content is sent too, unless its word ends with "/.". For a word that names no
         file, only the folder above it is created, because the word may name an output.
@@ -341,7 +352,7 @@ class _OwnFiles:
                 for name, _ in patterns.walk(path):
                     self._add(os.path.join(path, name), files)
         self.folders.update(folders)
-        return plan.Call(item, argv, files, [*folders])
+        return call._replace(files=files, folders=[*folders])
 
     def _add(self, path: str, files: dict[str, int]) -> None:
         if os.path.normpath(os.path.join(self._cwd, path)) in self.shared:
@@ -374,5 +385,5 @@ class _OwnFiles:
         for path in [*self._absolute, *typed][:1]:
             self._notes.append(
                 f"not sent because its path is absolute: {path}: "
-                "use a relative path, unless each machine shares it (grid join --share)"
+                "use a relative path, unless each machine shares it (grid set --share)"
             )

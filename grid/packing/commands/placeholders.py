@@ -1,4 +1,8 @@
-"""Puts an item into the words of a command, with six of GNU parallel's placeholders.
+"""Puts an item into the words of a command, with GNU parallel's placeholders.
+
+Six of them are always known. `{1}` and `{name}` are known only if the items have columns, because
+other commands may need such text. With columns, an unknown name is most likely mistyped, so it is
+refused, and doubled braces stand for the text itself.
 
 Each word stays one argument, and is filled in one pass. An item may therefore contain spaces,
 quotes and even placeholders. The exception is the script in `sh -c SCRIPT`, which a shell parses.
@@ -10,14 +14,18 @@ from __future__ import annotations
 
 import os
 import re
+from collections.abc import Iterable
 from typing import Final
 
 from grid.ipc.errors import PackError
-from grid.packing.commands.items import as_path
+from grid.packing.commands.items import Row, as_path
 from grid.packing.commands.programs import SHELL
 
-PLACEHOLDER: Final = re.compile(r"(?<!\$)\{(|\.|/|//|/\.|#)\}")
-"""Matches a placeholder. After a dollar sign, the braces belong to a shell, as in `${#}`."""
+BRACES: Final = re.compile(r"(?<!\$)\{(\{\w[^{}]*\}|[^{}]*)\}")
+"""Matches what may be a placeholder. After a dollar sign, braces belong to a shell: `${HOME}`."""
+MODIFIERS: Final = ("", ".", "/", "//", "/.")
+NAME: Final = re.compile(r"(?!(printf?|next|nextfile|exit|getline|delete)\b)\w[\w -]*[./]*")
+"""Matches what looks like a column's name or number, and is not a statement of awk."""
 EXTENSION: Final = re.compile(r"(?<=[^/])\.[^/.]+\Z")
 PLAIN: Final = re.compile(r"[\w@%+:,./][\w@%+:,./-]*")
 """Matches text that means the same to a shell, inside or outside of quotes."""
@@ -27,36 +35,96 @@ SEPARATORS: Final = re.compile(r"[\s;|&<>()=`,]+")
 
 
 class Template:
-    """A command with placeholders. If it has none, the item becomes its last argument."""
+    """A command with placeholders. If it has none, the item's values become its last arguments."""
 
-    def __init__(self, words: list[str]) -> None:
-        self.words = words if any(map(PLACEHOLDER.search, words)) else [*words, "{}"]
+    def __init__(
+        self, words: list[str], headings: Row | None = None, named: Iterable[str] = ()
+    ) -> None:
+        """`headings` and `named` are as in `Command`. Raises PackError."""
+        self._headings = headings
+        self._meanings = {modifier: (0, modifier) for modifier in (*MODIFIERS, "#")}
+        """Maps the text of each placeholder to its column, or 0 for all, and its modifier."""
+        columns = [*enumerate(headings or (), 1)]
+        names = [
+            *((n, name) for n, name in columns if name.strip("./#")),
+            *((n, str(n)) for n, _ in columns),
+        ]
+        # Later entries win: a number over a heading, and the heading "No." over "No" and a dot.
+        for modifier in reversed(MODIFIERS):
+            for column, name in names:
+                self._meanings[name + modifier] = column, modifier
+        words = [BRACES.sub(self._numbered, word) for word in words]
+        self.words = words if any(map(self.varies, words)) else [*words, "{}"]
         self._scripts = shell_scripts(self.words)
-        varying = [word for word in self.words if PLACEHOLDER.search(word)]
+        varying = [word for word in self.words if self.varies(word)]
         parts = [part for word in varying for part in (word, *paths_in(word))]
-        self.paths = [*dict.fromkeys(["{}", *filter(PLACEHOLDER.search, parts)])]
+        used = {self._meanings[text][0] for word in varying for text in self._placeholders(word)}
+        whole = [f"{{{n}}}" for n, _ in columns if n in used or 0 in used] if columns else ["{}"]
+        self.own_paths = [*dict.fromkeys([*whole, *filter(self.varies, [*parts, *named])])]
         """The words, and parts of words, that may name a different file for each item."""
 
-    def command(self, item: str, number: int) -> list[str]:
+    def _numbered(self, match: re.Match[str]) -> str:
+        """Replace a column's name by its number, which has no spaces that could split a path."""
+        column, modifier = self._meanings.get(match[1], (0, None))
+        if self._headings and modifier is None and NAME.fullmatch(match[1]):
+            known = ", ".join(f"{{{name or n}}}" for n, name in enumerate(self._headings, 1))
+            raise PackError(
+                f"there is no column {match[0]}, only {known}",
+                f"to pass this text to the command, write: {{{match[0]}}}",
+            )
+        return f"{{{column}{modifier}}}" if column else match[0]
+
+    def _placeholders(self, word: str) -> list[str]:
+        return [text for text in BRACES.findall(word) if text in self._meanings]
+
+    def varies(self, word: str) -> bool:
+        """Return whether `word` has a placeholder."""
+        return bool(self._placeholders(word))
+
+    def command(self, row: Row, number: int) -> list[str]:
         """Return the command for an item, whose `number` counts from 1.
 
         Raises PackError if a shell would interpret a part of the item.
         """
-        for script in self._scripts:
-            for match in PLACEHOLDER.finditer(script):
-                if not PLAIN.fullmatch(_value(match[1], item, number)):
+        for text in (text for script in self._scripts for text in self._placeholders(script)):
+            for value in self._values(text, row, number):
+                if not PLAIN.fullmatch(value):
                     raise PackError(
-                        f"the shell would interpret {item!r} in place of {match[0]} in its script",
-                        f"""pass it as an argument: sh -c 'PROGRAM "$1"' _ {match[0]}""",
+                        f"the shell would interpret {value!r} in place of {{{text}}} in its script",
+                        f"""pass it as an argument: sh -c 'PROGRAM "$1"' _ {{{text}}}""",
                     )
-        return [fill(word, item, number) for word in self.words]
+        return [filled for word in self.words for filled in self._filled(word, row, number)]
 
+    def paths(self, row: Row, number: int) -> list[str]:
+        """Return the `own_paths` of an item."""
+        # The folder of an item holds the other items, which this command should not get.
+        return [
+            filled + "/." * path.rstrip("/").endswith("//}")
+            for path in self.own_paths
+            for filled in self._filled(path, row, number)
+        ]
 
-def fill(word: str, item: str, number: int) -> str:
-    """Return `word` with its placeholders replaced."""
-    filled = PLACEHOLDER.sub(lambda match: _value(match[1], item, number), word)
-    # The last part of a path may begin with a dash, although the whole path does not.
-    return as_path(filled) if word.startswith("{/") and "/" in item else filled
+    def _filled(self, word: str, row: Row, number: int) -> list[str]:
+        """Replace a word's placeholders. One for all columns that is a whole word gives several."""
+
+        def replaced(match: re.Match[str]) -> str:
+            if match[1] in self._meanings:
+                return " ".join(self._values(match[1], row, number))
+            return match[1] if self._headings and match[1].startswith("{") else match[0]
+
+        first = BRACES.match(word)
+        column, modifier = self._meanings.get(first[1] if first else "#", (0, "#"))
+        if first and first[0] == word and first[1] in MODIFIERS and len(row) > 1:
+            return [each for value in row for each in self._filled(word, (value,), number)]
+        filled = BRACES.sub(replaced, word)
+        # The last part of a path may begin with a dash, although the whole path does not.
+        return [as_path(filled) if "/" in modifier and "/" in row[max(0, column - 1)] else filled]
+
+    def _values(self, text: str, row: Row, number: int) -> list[str]:
+        column, modifier = self._meanings[text]
+        if modifier == "#":
+            return [str(number)]
+        return [_modified(each, modifier) for each in (row[column - 1 : column] if column else row)]
 
 
 def paths_in(text: str) -> list[str]:
@@ -72,10 +140,8 @@ def shell_scripts(words: list[str]) -> list[str]:
     return [word for word in rest[next(options, len(rest)) :] if not word.startswith("-")][:1]
 
 
-def _value(kind: str, item: str, number: int) -> str:
-    if kind == "#":
-        return str(number)
-    if kind == "//":
-        return os.path.dirname(item) or "."
-    text = os.path.basename(item) if "/" in kind else item
-    return EXTENSION.sub("", text) if "." in kind else text
+def _modified(value: str, modifier: str) -> str:
+    if modifier == "//":
+        return os.path.dirname(value) or "."
+    text = os.path.basename(value) if "/" in modifier else value
+    return EXTENSION.sub("", text) if "." in modifier else text

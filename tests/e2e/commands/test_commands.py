@@ -185,7 +185,7 @@ def test_wrong_options_are_refused_in_one_line_before_anything_is_sent(peer: Pee
         (["--array", "9-1", "echo"], "--array '9-1' is not a list"),
         (["--each-line", "list", "echo"], "--each-line list can't be read"),
         (["--each-line", "-", "echo"], "--each-line - has no lines"),
-        (["--each", "*", "--array", "1", "echo"], "can't be combined"),
+        (["--each", "*", "--array", "1", "echo", "{3}"], "there is no column {3}"),
         (["--each", "*", "sh", "-c", "cat {}"], "the shell would interpret 'a b'"),
         (["--", "jbo.sh"], "no such script: jbo.sh"),
     ):

@@ -1,0 +1,71 @@
+"""Tells users of GNU parallel how to write what `grid submit` doesn't accept in its spelling.
+
+An unknown option is an error anyway. Within a command, GNU parallel's syntax is ordinary text that
+a program may well expect, so it only gets a warning.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+from typing import Final
+
+from grid.packing.commands.command import Command
+
+OPTIONS: Final = {
+    "--colsep -C --header --csv --link": "for a CSV or TSV table, write: --each-row FILE",
+    "--arg-file -a": "write: --each-line FILE",
+    "--delimiter": "for items that end in NUL, write: -0 --each-line FILE",
+    "--halt --halt-on-error": "to stop at the first failure, write: --fail-fast",
+    "--max-procs -P": "write: --jobs N",
+    "--joblog --results": "each job has a log, which you see with: grid tasks JOB",
+    "--resume --resume-failed --retry-failed": "write: --reuse JOB --keep-results-of PROGRAM",
+    "--pipe --pipepart --pipe-part --block": "cut the input with split, and write: --each 'x*'",
+    "--max-args -n -N -X --xargs": "put each command's arguments into a row of --each-row FILE",
+    "--keep-order -k": "leave it out, because the output is always in the order of the items",
+    "--bar --eta --progress": "leave it out, because a terminal always shows the progress",
+    "--sshlogin -S --sshloginfile --slf": "all machines take part, unless you write: --tag T",
+    "--transfer --return --trc --basefile": "named files are sent. For others, write: --file PATH",
+    "--dryrun": "write: --dry-run",
+}
+"""Maps groups of GNU parallel's options to the advice for them."""
+SOURCES: Final = {
+    "^:::$": "for a list of values, put --each-value a,b,c before the command",
+    "^::::$": "for the lines of a file, put --each-line FILE before the command",
+    r"^::::?\+$": "for values that belong together, put --each-row FILE before the command",
+}
+PLACEHOLDERS: Final = {
+    r"\{%\}": "there are no slot numbers. {#} numbers the items, and --gpus 1 assigns GPUs",
+    r"\{\d*=.*=\}": "put the computed values into a column of --each-row FILE",
+}
+COLUMNS: Final = {
+    r"(?<![\w$\])])\{[12](\.|/|//|/\.)?\}": "write {} for the item, or use --each-row FILE",
+}
+
+
+def advice(option: str) -> str:
+    """Return the advice for an option that `grid submit` lacks, or "" if there is none."""
+    return next((text for names, text in OPTIONS.items() if option in names.split()), "")
+
+
+def warnings(words: list[str], command: Command | None) -> list[str]:
+    """Return a warning for each piece of GNU parallel's syntax in the words after the options.
+
+    `command` is None for a Python job.
+    """
+    if not words or "parallel" in map(os.path.basename, words):
+        return []
+    has_items = command is not None and command.items is not None
+    known = SOURCES | (PLACEHOLDERS if has_items else {})
+    known |= COLUMNS if command and has_items and command.headings is None else {}
+    found = [
+        f"warning: {match[0]} reaches the command as plain text: {text}"
+        for pattern, text in known.items()
+        for match in [*filter(None, (re.search(pattern, word) for word in words))][:1]
+    ]
+    if has_items and " " in words[0] and not os.path.exists(words[0]):
+        found.append(
+            "warning: the command is one word, and no shell splits it: "
+            """leave out its quotes, or write: sh -c 'PROGRAM "$1"' _ {}"""
+        )
+    return found
