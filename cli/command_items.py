@@ -48,10 +48,11 @@ def with_items(
     found = items.product([_source(option, text, flags) for option, text in sources])
     limit = max(items.split_limit(text)[1] if name == "--array" else 0 for name, text in sources)
     has_columns = len(sources) > 1 or flags.each_row or flags.each_value
-    names = [f"{{{name}" for name in found.headings if name]
-    if flags.each_row and names and not any(n in word for n in names for word in program.words):
+    names = [name for name in found.headings if name]
+    is_named = any(f"{{{name}" in word for name in names for word in program.words)
+    if flags.each_row and not flags.no_header and not is_named:
         notes.append(
-            f"the table's first line is taken for headings ({', '.join(found.headings)}): "
+            f"the table's first row is taken for headings ({', '.join(names)}): "
             "if it is data, add --no-header"
         )
     return Command(program, found.rows, limit, headings=found.headings if has_columns else None)

@@ -82,7 +82,7 @@ def paced(command: Command | None, flags: SubmitFlags) -> Command | None:
     if flags.jobs is not None or flags.fail_fast:
         raise UsageError(
             "--jobs and --fail-fast are for commands, but this is a Python job",
-            "grid.Executor(max_workers=N) limits its calls, and grid.map stops at an exception",
+            "in the script, use grid.Executor(max_workers=N). A map stops at its first exception",
         )
     return None
 
