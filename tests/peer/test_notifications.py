@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import fcntl
 import os
 from pathlib import Path
@@ -151,6 +152,17 @@ async def test_command_waits_for_the_submit_that_saves_the_files(
         monkeypatch.setattr(fcntl, "flock", save_and_lock)
         await machine.run_peer()
     assert machine.told == "saved"
+
+
+async def test_command_runs_once_on_a_full_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
+    def refuse(*_: object) -> None:
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    machine = Machine(tmp_path, REPORT, FINISHED)
+    monkeypatch.setattr(notifications, "store", refuse)
+    await machine.run_peer()
+    await machine.run_peer()
+    assert machine.told.count("\n") == 1
 
 
 async def test_damaged_file_is_a_failure(tmp_path: Path):

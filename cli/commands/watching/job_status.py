@@ -29,7 +29,7 @@ from grid.protocol.reports.trace import DONE, FAILED, RUNNING
 
 REASONS_MAX: Final = 6
 TASKS_MAX: Final = 3
-"""One screen has room for this many reasons, and this many tasks of each kind."""
+"""One screen has room for this many reasons, and this many runs of tasks plus one failure."""
 NOTIFY_STATES: Final = {notification.WAITING: "has not run yet", notification.RUNNING: "is running"}
 
 
@@ -90,7 +90,8 @@ def _table_rows(found: NotableTasks) -> list[TaskRun]:
     longest = [row.key for row in found.tasks if row.state == RUNNING][:1]
     keys = [*dict.fromkeys(found.slow_tasks + found.copied_tasks)][:TASKS_MAX] or longest
     failed = sorted((row for row in found.tasks if row.state == FAILED), key=lambda row: row.key)
-    return [row for key in keys for row in found.tasks if row.key == key] + failed[:TASKS_MAX]
+    runs = [row for key in keys for row in found.tasks if row.key == key]
+    return (runs[:TASKS_MAX] + failed[:TASKS_MAX])[: TASKS_MAX + 1]
 
 
 def _live_lines(shown: Description, explanation: Explanation) -> Iterator[Line]:

@@ -52,7 +52,7 @@ DOWNLOAD_S_MAX: Final = 60.0
 """A command waits at most this long for a `grid submit` that is still saving the job's files."""
 CHECK_S: Final = 0.5
 RETRY_S: Final = 3.0
-"""The pause before asking again about a job that is neither announced nor known to have ended."""
+"""The pause before asking again about a job for which no machine could answer."""
 UNKNOWN_S_MAX: Final = 86_400.0
 """A job that no machine has known for this long counts as lost, and the user is told that."""
 FAILURES_KEPT_S: Final = 30 * 86_400.0
@@ -132,7 +132,11 @@ class Notifications:
         # `mail` may take a line that begins with "~" for a command, so no name begins a line.
         text = f"Job {summary}\n\nFor details, type: grid status {path.name[:8]}\n"
         async with self._turns:
-            await trio.to_thread.run_sync(store, path, Notification(found.name, RUNNING))
+            try:
+                await trio.to_thread.run_sync(store, path, Notification(found.name, RUNNING))
+            # A full disk may be why the job has ended. Removing the file also rules out a rerun.
+            except OSError:
+                await trio.Path(path).unlink()
             return await _run(found, env, text)
 
     async def _ending(self, job: JobId) -> tuple[Ending, Description]:
@@ -153,7 +157,8 @@ class Notifications:
                 if error.code == REMOVED or trio.current_time() - known_s > UNKNOWN_S_MAX:
                     problem = Problem(error.code, error.message, "")
                     return Ending("unknown", None, None, problem), Description()
-            await trio.sleep(RETRY_S)
+                await trio.sleep(RETRY_S)
+            await trio.sleep(CHECK_S)
 
 
 def summary_of(name: str, ending: Ending, shown: Description) -> str:
