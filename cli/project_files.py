@@ -21,7 +21,8 @@ from typing import Final
 
 NAMES: Final = re.compile(
     r"(?<![^/])(pyproject\.toml|uv\.(lock|toml)|requirements[^/]*\.txt|pylock[^/]*\.toml"
-    r"|setup\.(py|cfg)|[^/]+\.py\.lock|\.python-versions?|\.venv)(?![^/])",
+    r"|setup\.(py|cfg)|[^/]+\.py\.lock|\.python-versions?|\.venv"
+    r"|environment[^/]*\.ya?ml)(?![^/])",
     re.IGNORECASE,
 )
 """Matches a project file's name within a path. Case is ignored, because some disks ignore it."""

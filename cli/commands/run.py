@@ -79,6 +79,7 @@ def _prepare(
 
     `texts` lists further requirements to install, and `files` lists requirements files. A script
     without a header also gets its project's packages, if it imports one that this Python lacks.
+    conda packages are activated in this process's environment variables.
 
     Raises PackError if the script or its requirements are invalid, and Failure if the packages
     can't be installed.
@@ -112,14 +113,18 @@ def _prepare(
         any_python=False,
         conditional=found.conditional,
         eager=found.eager,
+        runs_script=True,
     )
     choice = choose(wanted)
-    if not choice.packages:
+    if not choice.packages and choice.conda is None:
         return sys.executable, found
     import platformdirs
     import trio
 
     from grid.worker.processes import environment
+    from grid.worker.processes.installer import Installer
+    from grid.worker.sandbox.probe import probe
+    from grid.worker.sandbox.sandbox import Sandbox
 
     cache = Path(platformdirs.user_cache_dir("peergrid")) / "environments"
     for note in choice.notes:
@@ -128,10 +133,14 @@ def _prepare(
         shipment = ship(choice, Path(staging))
         wheels = [Path(wheel) for wheel in shipment.wheels]
         ensure = partial(environment.ensure, shipment.lock or "", shipment.python, cache)
+        # The post-link scripts of conda packages run only in a sandbox.
+        installer = Installer(Sandbox(probe().bwrap) if choice.conda and probe().bwrap else None)
         try:
-            built = trio.run(partial(ensure, wheels=wheels))
+            built = trio.run(partial(ensure, installer=installer, wheels=wheels))
         except environment.EnvironmentFailed as error:
             raise Failure("environment", str(error), status=FAILED) from None
+    if built.conda is not None:
+        os.environ.update(built.conda.activated(os.environ) | dict(shipment.env))
     return _interpreter(built, cache / "run"), found
 
 
@@ -149,7 +158,7 @@ def _interpreter(built: Environment, folder: Path) -> str:
         return str(place / "bin" / "python")
     folder.mkdir(parents=True, exist_ok=True)
     work = Path(tempfile.mkdtemp(dir=folder))
-    site = work / "lib" / f"python{sysconfig.get_python_version()}" / "site-packages"
+    site = work / os.path.relpath(built.sites[0], built.prefix)
     site.mkdir(parents=True)
     (work / "bin").mkdir()
     base = os.path.realpath(built.python)

@@ -35,6 +35,7 @@ _SECONDS: Any = Annotated[float, msgspec.Meta(gt=0)] | str
 OPTIONS: dict[str, Any] = {
     "files": _TEXTS,
     "with": _TEXTS,
+    "requirements": _TEXTS,
     "env": dict[str, str] | str | list[str],
     "stdin": str,
     "network": bool,

@@ -62,8 +62,8 @@ def pack(
     """Check the script, resolve its packages, and write its files to the folder `staging`.
 
     `options` are the options from the command line. They override those in the script's header
-    comment, except that the lists "files" and "with" of both apply, and "env" is merged. `cache` is
-    the folder for cached lock files, and defaults to one in the user's cache folder. `option_names`
+    comment, except that "files", "with" and "requirements" of both apply, and "env" is merged.
+    `cache` is the folder for cached lock files, and defaults to the user's cache. `option_names`
     lists the options of `grid submit`, such as "--verify", so that the user can be warned if one of
     them appears in `args`. `peers_index` is passed to `shipment.ship`. If the job is run with `-m`,
     then `script` is the file of `module`. `recipient` is passed to `add_inputs`.
@@ -85,7 +85,9 @@ def pack(
 
     wanted = wanted_by(path, header, options, found, implied.requirements(code))
     wanted.typed = collector.typed if module else ""
+    wanted.runs_script = True
     shipment = pack_packages(wanted, staging, cache, peers_index)
+    merged["env"] = {**shipment.env, **merged["env"]}
     notes = [*shipment.notes, *found.notes]
     words = dict.fromkeys(word.partition("=")[0] for word in args)
     checks.check_misplaced([word for word in words if word in option_names], code, notes)

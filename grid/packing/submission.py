@@ -119,6 +119,6 @@ def assemble(
         python=shipment.python,
         lock=shipment.lock,
         wheels=shipment.wheels,
-        env=options.get("env", {}),
+        env={**shipment.env, **options.get("env", {})},
         options={key: value for key, value in options.items() if key not in NOT_PASSED_ON},
     )

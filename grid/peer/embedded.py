@@ -135,7 +135,7 @@ async def _serve(
     driver = Child("driver", connection, None)
     nursery.start_soon(driver.write)
     environment = Environment.caller(
-        sys.executable, origin["path"], sys.prefix, origin["flags"], origin["started_with"]
+        origin["python"], origin["path"], origin["prefix"], origin["flags"], origin["started_with"]
     )
     try:
         processes = await slots.pool.open_job(setup=setup, environment=environment)

@@ -127,6 +127,9 @@ WARNINGS: Final = "warnings"
 HUBS: Final = "hubs"
 """The peer sends and passes on combined messages. See `grid.peer.jobs.hubs`."""
 
+CONDA: Final = "conda"
+"""The peer installs the conda packages in a job's lock. See `grid.worker.processes.conda`."""
+
 ABILITIES: Final[dict[str, str]] = {
     PREPARE: "prepare a job's packages ahead of a takeover",
     FORGET: "remove a job when its owner types `grid forget`",
@@ -157,6 +160,7 @@ ABILITIES: Final[dict[str, str]] = {
     OUTPUTS: "take part in jobs whose large output files stay where they were written",
     WARNINGS: "pass the warnings of tasks to a script that records or shows them itself",
     HUBS: "combine its messages to a job's leader with those of other machines",
+    CONDA: "install conda packages",
     COMMAND_OPTIONS: "run Slurm scripts, or limit how many commands run at once",
 }
 """Each feature of this release, with a phrase that completes "this machine can't ..." in messages.

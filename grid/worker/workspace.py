@@ -591,6 +591,9 @@ async def _environment(
         found = await environment.ensure(
             lock, spec.python, services.environments, services.nursery, installer, wheels
         )
+        # The lock has that package for conda's Python, which must not run outside the sandbox.
+        if found.is_conda:
+            return found
         is_complete = spec.python == environment.python_minor() or (
             await trio.Path(found.sites[0], OWN_PACKAGE).exists()
         )

@@ -96,6 +96,8 @@ def start() -> Embedded:
         {
             **origin(),
             "inherited": process.PROCESS.inherit().hex(),
+            "python": sys.executable,
+            "prefix": sys.prefix,
             "started_with": loader.started_with(),
         }
     )

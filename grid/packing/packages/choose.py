@@ -9,6 +9,9 @@
    libraries import each other in ways that the script's text doesn't show.
 4. If none of these files does, the imported packages and their dependencies are taken from the
    environment in which the user works.
+
+A file of `-r` may also be a conda environment file. If its packages include Python, they replace
+the project and the user's environment, and only `--with`, `-r` and the header add to them.
 """
 
 from __future__ import annotations
@@ -19,12 +22,13 @@ import platform
 import re
 import sys
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any, Final
 
 from packaging.requirements import Requirement
+from packaging.version import Version
 
 from grid.ipc.errors import PackError
 from grid.ipc.phrases import series
@@ -36,6 +40,13 @@ from grid.packing.packages.installed import Installed
 from grid.packing.packages.pinned import OWN_NAME, Package
 from grid.packing.packages.resolver import Request, Resolver, name_of
 from grid.packing.packages.sources import Source
+
+if TYPE_CHECKING:
+    from grid.packing.packages.conda import Solved
+
+CONDA_SUFFIXES: Final = ".yml", ".yaml"
+MSGSPEC: Final = "msgspec>=0.21"
+"""The only compiled package that peergrid needs in conda's Python."""
 
 
 @dataclass
@@ -60,6 +71,8 @@ class Wanted:
     """The part of `imported` that the job may never reach. It runs even if nothing provides it."""
     eager: Collection[str] = ()
     """The modules that the job imports for certain, as soon as it starts."""
+    runs_script: bool = False
+    """True for a Python job, whose processes import peergrid. False for a job of commands."""
 
 
 def declared_by(header: Header, options: Mapping[str, Sequence[str]]) -> list[str]:
@@ -78,6 +91,9 @@ class Choice:
     """The part of `Wanted.imported` that nothing provides."""
     private: Collection[str] = ()
     """The packages that would provide `absent` modules, but that the default index doesn't have."""
+    conda: Solved | None = None
+    variables: Mapping[str, str] = field(default_factory=dict)
+    """The `variables:` of conda's environment files."""
 
 
 def choose(wanted: Wanted, cache: Path | None = None) -> Choice:
@@ -98,13 +114,60 @@ class _Chooser:
             *_requirements(in_header, self._script.parent),
             *_requirements(wanted.options.get("with") or (), Path.cwd()),
         ]
-        # These requirements say more than a name.
-        self._specified = {name_of(text) for text in self._declared if re.search(r"[<>=~@]", text)}
-        self._files = [Path(file).absolute() for file in wanted.options.get("requirements") or ()]
+        self._files = [
+            *(self._script.parent / file for file in header.options.get("requirements", ())),
+            *(Path(file).absolute() for file in wanted.options.get("requirements") or ()),
+        ]
         self._notes: list[str] = []
         self._project = projects.find(self._script)
 
+    @property
+    def _specified(self) -> set[str]:
+        """The names of the requirements that say more than a name."""
+        return {name_of(text) for text in self._declared if re.search(r"[<>=~@]", text)}
+
     def choose(self) -> Choice:
+        files = [file for file in self._files if file.suffix.lower() in CONDA_SUFFIXES]
+        if not files:
+            return self._without_conda()
+        from grid.packing.packages import conda
+
+        wanted, resolver = self._wanted, self._resolver
+        declared = conda.read(files)
+        self._files = [file for file in self._files if file not in files]
+        for text, folder in declared.pip:
+            self._declared += _requirements([text], folder)
+        if declared.pip_options:
+            self._files.append(resolver.temporary / "pip-section.txt")
+            self._files[-1].write_text("\n".join(declared.pip_options), "utf-8")
+        solved = conda.solve(declared, resolver, wanted.runs_script)
+        choice = self._for_conda(solved, declared.names) if solved.python else self._without_conda()
+        return replace(choice, conda=solved, variables=declared.variables)
+
+    def _for_conda(self, solved: Solved, files: str) -> Choice:
+        """Return the packages that conda's Python needs in addition to conda's own."""
+        wanted, resolver = self._wanted, self._resolver
+        requires = wanted.header.requires_python
+        if not sources.allows(requires, solved.python, f"in the header of {wanted.script}"):
+            raise PackError(
+                f"{wanted.script} requires Python {requires}, but {files} has {solved.python}"
+            )
+        named = [*self._declared, *wanted.implied, *[MSGSPEC] * wanted.runs_script]
+        resolver.python = solved.python.rpartition(".")[0]
+        if not named and not self._files:
+            return Choice(resolver)
+        # conda has satisfied the dependencies of its own packages. With this setting, uv neither
+        # adds those again, nor builds a package such as GDAL in order to learn them.
+        known = [dict(package.entry) for package in solved.provided]
+        resolver.settings = {**self._settings(), "dependency-metadata": known}
+        found = resolver.resolve(Request(named, self._files, preferred=solved.provided))
+        has = {(each.name, Version(each.version)) for each in solved.provided}
+        return Choice(
+            resolver,
+            [each for each in found if (each.name, Version(each.version or "0")) not in has],
+        )
+
+    def _without_conda(self) -> Choice:
         wanted, resolver = self._wanted, self._resolver
         header = wanted.header
         where = f"in the header of {wanted.script}"

@@ -19,7 +19,7 @@ import sys
 import tempfile
 import time
 import weakref
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
 from pathlib import Path
@@ -122,9 +122,7 @@ class Resolver:
             found = self._resolve_with_pips_indexes(request)
         _check_hashes(found, request.files)
         if path and all(map(self.is_default, found)):
-            # A cache that can't be written only makes the next submission slower.
-            with contextlib.suppress(OSError):
-                self._remember(found, path)
+            self.remember(pinned.write(found, self.temporary).read_bytes(), path)
         return found
 
     def export(self, folder: Path, *options: str) -> list[Package]:
@@ -315,13 +313,16 @@ class Resolver:
         key = repr((request, self.python, self.settings, self.machine, uv, variables, texts))
         return self.cache / f"{hashlib.sha256(os.fsencode(key)).hexdigest()[:32]}.toml"
 
-    def _remember(self, packages: Collection[Package], path: Path) -> None:
-        self.cache.mkdir(parents=True, exist_ok=True)
-        with tempfile.TemporaryDirectory(dir=self.cache) as folder:
-            pinned.write(packages, Path(folder)).replace(path)
-        files = sorted(self.cache.glob("*.t*"), key=lambda file: file.stat().st_mtime)
-        for file in files[:-CACHE_FILES_MAX]:
-            file.unlink(missing_ok=True)
+    def remember(self, choice: bytes, path: Path) -> None:
+        """Write a file of the cache. A failure only makes the next submission slower."""
+        with contextlib.suppress(OSError):
+            self.cache.mkdir(parents=True, exist_ok=True)
+            with tempfile.TemporaryDirectory(dir=self.cache) as folder:
+                Path(folder, path.name).write_bytes(choice)
+                Path(folder, path.name).replace(path)
+            files = sorted(self.cache.glob("*.t*"), key=lambda file: file.stat().st_mtime)
+            for file in files[:-CACHE_FILES_MAX]:
+                file.unlink(missing_ok=True)
 
 
 def name_of(requirement: str) -> str:

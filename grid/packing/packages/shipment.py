@@ -16,7 +16,7 @@ import hashlib
 import os
 import shutil
 import sysconfig
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
@@ -49,6 +49,7 @@ class Shipment:
     wheels: list[str] = field(default_factory=list)
     notes: list[str] = field(default_factory=list)
     needs: list[str] = field(default_factory=list)
+    env: Mapping[str, str] = field(default_factory=dict)
 
 
 def pack_packages(
@@ -75,6 +76,22 @@ def ship(choice: Choice, staging: Path, peers_index: Callable[[], str] | None = 
     `peers_index` returns the fingerprint of the default index of this machine's peer, or "" if that
     is unknown. Raises PackError if a package can't be downloaded or built.
     """
+    shipment = _ship_python_packages(choice, staging, peers_index)
+    if (conda := choice.conda) is not None:
+        shipment.lock = conda.lock.line + (shipment.lock or "")
+        shipment.needs.append(features.CONDA)
+        shipment.env = choice.variables
+        if conda.python and not conda.lock.runs_job:
+            # The processes that start the commands don't use conda's Python.
+            shipment.python = Resolver.python
+        if "linux-64" not in conda.lock.solutions:
+            shipment.notes.append("warning: the conda packages don't exist for x86-64 Linux")
+    return shipment
+
+
+def _ship_python_packages(
+    choice: Choice, staging: Path, peers_index: Callable[[], str] | None
+) -> Shipment:
     resolver, packages = choice.resolver, choice.packages
     if not packages:
         return Shipment(resolver.python, notes=choice.notes)

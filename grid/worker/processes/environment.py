@@ -10,6 +10,8 @@ share one read-only environment.
 - A build can continue after its job has ended, so that the next job with those packages benefits.
 - Each environment has a marker file. A running job holds a shared file lock on the marker, which
   prevents the environment from being evicted.
+- A lock may also list conda packages. They are in a second folder, which belongs to the
+  environment and is removed with it (see `conda/prefix.py`).
 """
 
 from __future__ import annotations
@@ -25,10 +27,12 @@ import stat
 import sys
 import sysconfig
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
+from functools import partial
 from pathlib import Path
 from typing import IO, TYPE_CHECKING, Final, TypeAlias
 
+import msgspec
 import trio
 from blake3 import blake3
 
@@ -39,7 +43,7 @@ from grid.worker.processes.tools import EnvironmentFailed as EnvironmentFailed
 from grid.worker.processes.tools import run_uv
 
 if TYPE_CHECKING:
-    from grid.worker.processes.installer import Installer
+    from grid.worker.processes.installer import Installer, Prefix
     from grid.worker.processes.wheels import Wheel
 
 ENVIRONMENTS_MAX: Final = 16
@@ -63,6 +67,12 @@ REFUSED: Final = "# refused: "
 """A lock text that starts with this prefix marks packages that can't be installed on any machine.
 The rest of the line gives the reason.
 """
+RATTLER: Final = "py-rattler==0.30.*"
+"""The library that solves and installs conda packages. Each minor version may change its API."""
+_DOWNLOADS: Final = "conda-downloads"
+"""The subfolder of a cache folder that holds the conda packages' files under their hashes."""
+_CONDA_RECORD: Final = "conda.json"
+"""The file that describes a prefix. It lies beside the prefix, where no package can write."""
 
 _Packages: TypeAlias = Callable[[Path], Awaitable[None]]
 """A function that installs a job's packages into the virtual environment at a path."""
@@ -103,6 +113,13 @@ class Environment:
     """The environment variables that the script was started with, if the user ran it directly with
     `python job.py`. Otherwise None.
     """
+    conda: Prefix | None = None
+    """The job's conda packages, whose programs come first on PATH."""
+
+    @property
+    def is_conda(self) -> bool:
+        """True if the interpreter is one of the conda packages, and therefore untrusted."""
+        return self.conda is not None and self.conda.python == self.python
 
     def keep(self) -> None:
         """Protect the environment from eviction even after this process calls `os.exec*`."""
@@ -158,11 +175,12 @@ class Environment:
         # In a container, the user may have no name.
         with contextlib.suppress(KeyError, OSError):
             found["USER"] = found["LOGNAME"] = getpass.getuser()
-        if self.prefix:
+        if self.prefix and not self.is_conda:
             found["PATH"] = os.path.join(self.prefix, "bin") + os.pathsep + found["PATH"]
         if os.path.isdir(os.environ.get("TMPDIR", "")):
             found["TMPDIR"] = os.environ["TMPDIR"]
-        return found | loader.variables(self.library_path) | features.variables()
+        found |= loader.variables(self.library_path) | features.variables()
+        return self.conda.activated(found) if self.conda else found
 
 
 def base_python() -> str:
@@ -215,22 +233,71 @@ async def ensure(
     if lock_text.startswith(REFUSED):
         raise EnvironmentFailed(lock_text.removeprefix(REFUSED).strip())
     # These imports are late because they would slow down every start of the daemon.
+    from grid.worker.processes.conda import lock
     from grid.worker.processes.installer import Installer
     from grid.worker.processes.wheels import Wheel
 
     cache_dir = _folder(cache_dir)
     offered = [Wheel.local(each) if isinstance(each, Path) else each for each in wheels]
     chosen = installer or Installer()
+    conda = lock.read(lock_text)
+    solution = conda.for_this_machine() if conda else None
+    # If conda supplies the job's Python, this machine needs no other copy of that version.
+    python = python_minor() if conda and conda.runs_job else python
 
     async def packages(venv: Path) -> None:
         if python != python_minor():
             await chosen.install_own_package(venv)
+        if solution is not None:
+            from grid.worker.processes.conda import prefix
+
+            folders = cache_dir / f"{key}.conda", cache_dir / _DOWNLOADS, venv.parent
+            built = await prefix.install(solution, tool.prefix, chosen, *folders)
+            (folders[0] / _CONDA_RECORD).write_bytes(msgspec.json.encode(built))
+            if built.version:
+                await prefix.add_packages(
+                    built, tool.prefix, chosen, lock_text, offered, venv.parent
+                )
+                return
         await chosen.install(lock_text, offered, venv)
 
     # A lock has the hashes of all platforms' wheels. One job could send another platform's wheel
     # under a false name, and must not spoil the environment for other jobs with that lock.
     contents = "".join([lock_text, *(f"\n{each.name} {each.content_id}" for each in offered)])
+    # conda packages contain their own path, and their scripts may do less without a network.
+    contents += f"\n{cache_dir} {chosen.builds} {chosen.sandbox is None}" if conda else ""
     key = environment_key(contents, python if python != python_minor() else "")
+    if conda and _open(cache_dir, key, python) is None:
+        tool = await rattler(cache_dir, nursery)
+    found = await _cached(packages, python, cache_dir, key, nursery)
+    return _with_conda(found, conda.runs_job) if conda else found
+
+
+async def rattler(cache_dir: Path, nursery: Nursery | None = None) -> Environment:
+    """Return an environment that has only py-rattler. Raises EnvironmentFailed."""
+    from grid.worker.processes.installer import Installer
+
+    install = partial(Installer().install_own_package, requirement=RATTLER)
+    key = environment_key(RATTLER)
+    return await _cached(install, python_minor(), _folder(cache_dir), key, nursery)
+
+
+def _with_conda(found: Environment, runs_job: bool) -> Environment:
+    """Add its conda packages to an environment. With `runs_job`, they replace its Python."""
+    from grid.worker.processes.installer import Prefix
+
+    conda = msgspec.json.decode(
+        Path(f"{found.prefix}.conda", _CONDA_RECORD).read_bytes(), type=Prefix
+    )
+    if runs_job:
+        found = replace(found, python=conda.python, sites=(conda.site,), prefix=conda.path)
+    return replace(found, conda=conda)
+
+
+async def _cached(
+    packages: _Packages, python: str, cache_dir: Path, key: str, nursery: Nursery | None
+) -> Environment:
+    """Return the environment `key`, and build it first if necessary (see `ensure`)."""
     environment = _open(cache_dir, key, python)
     if environment is not None:
         return environment
@@ -318,6 +385,8 @@ async def _build(packages: _Packages, python: str, cache_dir: Path, key: str) ->
     """Build an environment under a temporary name, and rename it into place. Needs the build
     lock.
     """
+    # A broken environment may be in the way, for example one whose interpreter was removed.
+    await trio.to_thread.run_sync(trees.remove, cache_dir / key)
     await trio.to_thread.run_sync(_remove_stale, cache_dir)
     work = cache_dir / f"{key}-{secrets.token_hex(4)}.tmp"
     work.mkdir()
@@ -335,11 +404,10 @@ async def _build(packages: _Packages, python: str, cache_dir: Path, key: str) ->
             raise EnvironmentFailed(
                 f"building the job's environment took longer than {BUILD_S_MAX:.0f} s"
             )
-        await trio.to_thread.run_sync(_freeze, venv)
+        for folder in filter(os.path.exists, (venv, cache_dir / f"{key}.conda")):
+            await trio.to_thread.run_sync(_freeze, folder)
         # A folder must be writable to be moved to another parent.
         venv.chmod(0o755)
-        # A broken environment may be in the way, for example one whose interpreter was removed.
-        await trio.to_thread.run_sync(trees.remove, cache_dir / key)
         os.rename(venv, cache_dir / key)
         (cache_dir / key).chmod(0o555)
     except OSError as error:
@@ -348,7 +416,7 @@ async def _build(packages: _Packages, python: str, cache_dir: Path, key: str) ->
         ) from error
     finally:
         with trio.CancelScope(shield=True):
-            await trio.to_thread.run_sync(trees.remove, work)
+            await trio.to_thread.run_sync(_remove_stale, cache_dir)
 
 
 async def _interpreter(folder: Path, python: str) -> str:
@@ -382,8 +450,9 @@ def _freeze(folder: Path) -> None:
 
 
 def _remove_stale(cache_dir: Path) -> None:
-    """Remove the temporary folders of interrupted builds and evictions. Needs the build lock."""
-    for folder in cache_dir.glob("*.tmp"):
+    """Remove temporary folders, and conda packages without an environment. Needs the build lock."""
+    orphans = [each for each in cache_dir.glob("*.conda") if not each.with_suffix("").exists()]
+    for folder in (*cache_dir.glob("*.tmp"), *orphans):
         trees.remove(folder)
 
 
@@ -399,10 +468,12 @@ def _evict(cache_dir: Path, keep: str) -> None:
     found.sort()
     excess = len(found) - ENVIRONMENTS_MAX
     for _, marker in found:
-        if excess <= 0:
-            return
-        if marker.stem != keep and _evict_one(cache_dir, marker):
+        if excess > 0 and marker.stem != keep and _evict_one(cache_dir, marker):
             excess -= 1
+    # Each environment has hard links to the downloads that it was built from.
+    for file in (cache_dir / _DOWNLOADS).glob("*"):
+        if file.stat().st_nlink == 1:
+            file.unlink()
 
 
 def _evict_one(cache_dir: Path, marker: Path) -> bool:
@@ -415,6 +486,6 @@ def _evict_one(cache_dir: Path, marker: Path) -> bool:
         doomed = cache_dir / f"{marker.stem}.tmp"
         (cache_dir / marker.stem).chmod(0o755)
         os.rename(cache_dir / marker.stem, doomed)
-        trees.remove(doomed)
+        _remove_stale(cache_dir)
         marker.unlink(missing_ok=True)
         return True

@@ -26,7 +26,7 @@ import re
 import stat
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import partial
 from importlib import metadata
 from pathlib import Path
@@ -59,20 +59,53 @@ because it may be a URL with a password.
 
 
 @dataclass(frozen=True)
+class Prefix:
+    """A folder of conda packages (see `conda/prefix.py`). Its contents are untrusted."""
+
+    path: str
+    version: str
+    """The version of its Python, such as "3.12.4", or "" if it has none."""
+    variables: dict[str, str] = field(default_factory=dict, compare=False)
+    """The variables that activate it. A search path has only the folders that activation adds."""
+
+    @property
+    def python(self) -> str:
+        """The path of its Python."""
+        return f"{self.path}/bin/python"
+
+    @property
+    def site(self) -> str:
+        """The site-packages folder of its Python."""
+        return f"{self.path}/lib/python{self.version.rpartition('.')[0]}/site-packages"
+
+    def activated(self, outside: Mapping[str, str]) -> dict[str, str]:
+        """Return `outside` with the prefix's variables, whose search paths come first."""
+        paths: dict[str, str] = {
+            name: self.variables[name] + os.pathsep + outside[name]
+            for name in ("PATH", loader.LIBRARY_PATH)
+            if name in self.variables and name in outside
+        }
+        return {**outside, **self.variables, **paths}
+
+
+@dataclass(frozen=True)
 class Installer:
     """Installs packages under a sandbox and resource limits.
 
     `builds` is True if this job's packages may be built here, which runs their code with network
-    access.
+    access. With a `prefix`, the packages are for its Python. They then go straight into it, except
+    for those that uv installs with this machine's credentials.
     """
 
     sandbox: Sandbox | None = None
     limits: Limits = Limits("this machine")  # noqa: RUF009 - it is immutable
     builds: bool = True
     members: Members | None = None
+    prefix: Prefix | None = None
 
-    async def install_own_package(self, venv: Path) -> None:
-        """Install `OWN_PACKAGE` from this machine's index into `venv`, which must be empty.
+    async def install_own_package(self, venv: Path, requirement: str = "") -> None:
+        """Install `OWN_PACKAGE`, or else `requirement`, from this machine's index into `venv`,
+        which must be empty.
 
         This step runs outside the sandbox, and uv starts the environment's Python, which could run
         the code of packages that are already installed. If the index fails and there are `members`,
@@ -80,7 +113,7 @@ class Installer:
         """
         command = [tools.uv_program(), "pip", "install", "--python", str(venv / "bin/python")]
         command += ["--no-deps", "--no-compile-bytecode", "--link-mode", "copy"]
-        command.append(f"{OWN_PACKAGE}=={metadata.version(OWN_PACKAGE)}")
+        command.append(requirement or f"{OWN_PACKAGE}=={metadata.version(OWN_PACKAGE)}")
 
         async def install(defaults: Mapping[str, str]) -> None:
             async with uv_settings.for_installs(venv.parent.parent) as settings:
@@ -101,6 +134,7 @@ class Installer:
         python, plan = os.readlink(venv / "bin/python"), Plan(pins)
         if wheels:
             target = await Target.of(python, venv.parent)
+            target = target.for_version(self.prefix.version) if self.prefix else target
             plan = await trio.to_thread.run_sync(Plan.of, pins, wheels, target)
         sensitive = await trio.to_thread.run_sync(_sensitive_entries, venv)
         try:
@@ -108,15 +142,20 @@ class Installer:
         except EnvironmentFailed as error:
             raise plan.explain(error) from None
         await self._from_wheels(plan.from_wheels, borrowed, venv, python)
-        # Compile now, because the environment will be read-only and can't cache bytecode later.
-        # Errors are ignored, since packages contain files that are not meant to be compiled.
-        with suppress(EnvironmentFailed):
-            await self._in_sandbox(tools.compile_command(python, venv), venv, python)
+        if self.prefix is None:
+            await self.compile(venv, python)
         if self.sandbox and await trio.to_thread.run_sync(_sensitive_entries, venv) != sensitive:
             raise EnvironmentFailed(
                 f"{CANT_BUILD}a package has replaced the environment's Python, "
                 "or left links or special files"
             )
+
+    async def compile(self, venv: Path, python: str) -> None:
+        """Write the packages' bytecode, which a read-only environment can't cache later."""
+        own = (self.prefix.python, Path(self.prefix.path)) if self.prefix else (python, venv)
+        # Errors are ignored, since packages contain files that are not meant to be compiled.
+        with suppress(EnvironmentFailed):
+            await self.in_sandbox(tools.compile_command(*own), venv.parent, [venv], python)
 
     async def _from_wheels(
         self, wheels: Mapping[Pin, Wheel], borrowed: list[Pin], venv: Path, python: str
@@ -132,8 +171,8 @@ class Installer:
         for wheel in wheels.values():
             await wheel.save(folder / wheel.name)
         options = ["--no-config", "--no-cache", "--offline", "--no-index", "--no-build"]
-        command = self._command([*wheels, *borrowed], venv)
-        await self._in_sandbox([*command, *options, "--find-links", str(folder)], venv, python)
+        command = [*self._command([*wheels, *borrowed], venv), *options]
+        await self.in_sandbox([*command, "--find-links", str(folder)], venv.parent, [venv], python)
 
     async def _from_index_or_members(self, pins: list[Pin], venv: Path, python: str) -> list[Pin]:
         """Install packages from the index. Return those whose wheels members have sent instead."""
@@ -171,7 +210,8 @@ class Installer:
             sources = await self._without_builds(self.sandbox, pins, venv, settings)
         if not sources:
             return
-        build = partial(self._in_sandbox, self._command(sources, venv), venv, python, network=True)
+        command = self._command(sources, venv)
+        build = partial(self.in_sandbox, command, venv.parent, [venv], python, network=True)
         try:
             await build(variables=_index_variables(settings.indexes))
         except EnvironmentFailed as error:
@@ -205,7 +245,7 @@ class Installer:
             wheels = [pin for pin in pins if pin not in sources]
             try:
                 if wheels:
-                    command = [*confined, *self._command(wheels, venv), "--no-build"]
+                    command = [*confined, *self._command(wheels, venv, True), "--no-build"]
                     await tools.run(command, work, env, limits=self._limits)
             except EnvironmentFailed as error:
                 names = _NO_WHEEL.findall(str(error))
@@ -223,27 +263,39 @@ class Installer:
             else:
                 return sources
 
-    def _command(self, pins: Iterable[Pin], venv: Path) -> list[str]:
+    def _command(self, pins: Iterable[Pin], venv: Path, has_credentials: bool = False) -> list[str]:
         """Write requirements to a file, and return the uv command that installs exactly those."""
         lock = venv.with_name("requirements.txt")
         lock.write_text("\n".join(pin.line for pin in pins), encoding="utf-8")
-        command = [tools.uv_program(), "pip", "install", "--python", str(venv / "bin/python")]
+        python = self.prefix.python if self.prefix and not has_credentials else venv / "bin/python"
+        command = [tools.uv_program(), "pip", "install", "--python", str(python)]
+        command += ["--python-version", self.prefix.version] if self.prefix else []
         # The lock lists every package, so uv resolves no dependencies and checks every hash.
         command += ["--no-deps", "--require-hashes", "--no-compile-bytecode", "-r", str(lock)]
         return command + (["--link-mode", "copy"] if self.sandbox else [])
 
-    async def _in_sandbox(
+    async def in_sandbox(
         self,
         argv: list[str],
-        venv: Path,
+        work: Path,
+        writable: Sequence[Path],
         python: str,
         network: bool = False,
         variables: Mapping[str, str] | None = None,
-    ) -> None:
-        """Run a program that may run the packages' code. It can write only to `venv`."""
+        readable: Sequence[str] = (),
+    ) -> str:
+        """Run a program that may run the packages' code, and return the end of its stdout.
+
+        It can read the temporary folder `work`, and write only to `writable` and to the prefix.
+        """
+        if self.prefix is not None:
+            # A build finds conda's compilers and libraries by these variables. They are untrusted,
+            # so they must not apply to the programs that start the sandbox.
+            active = self.prefix.activated({"PATH": os.environ.get("PATH", os.defpath)})
+            argv = ["/usr/bin/env", *map("=".join, active.items()), *argv]
+            writable = [*writable, Path(self.prefix.path)]
         if self.sandbox is None:
-            await tools.run(argv, venv.parent, tools.install_variables())
-            return
+            return await tools.run(argv, work, tools.install_variables())
         env = {
             name: value
             for name, value in {**tools.install_variables(), **(variables or {})}.items()
@@ -255,22 +307,22 @@ class Installer:
             env.get("SSL_CERT_DIR", ""),
             *env.get("UV_FIND_LINKS", "").split(","),
         ]
-        readable = [tools.uv_program(), *filter(os.path.isabs, paths)]
+        readable = [*readable, tools.uv_program(), *filter(os.path.isabs, paths)]
         # Run a shell as process 1 of the sandbox. The kernel finishes the exit of process 1 only
         # after all other processes in the sandbox are gone, and bubblewrap waits for that exit. No
         # process of a build can therefore outlive this call.
         first = ["/bin/sh", "-c", '"$@"; exit $?', "sh", *argv]
         with self.sandbox.command(
             first,
-            venv.parent,
+            work,
             readable=readable,
-            writable=[venv],
+            writable=writable,
             programs=[python],
             network=network,
             pid_max=self.limits.pid_max,
         ) as command:
             command.argv.insert(command.argv.index("--seccomp"), "--as-pid-1")
-            await tools.run(command.argv, venv.parent, env, command.fds, self._limits)
+            return await tools.run(command.argv, work, env, command.fds, self._limits)
 
     @property
     def _limits(self) -> Limits:

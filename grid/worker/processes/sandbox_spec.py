@@ -97,6 +97,9 @@ class SandboxSpec:
                 *visible.editable(environment.sites),
                 *visible.libraries(environment.library_path),
             ]
+        elif environment.is_conda:
+            # All in conda's folder is untrusted, even its Python, so no link there is followed.
+            programs, imported = [], [environment.prefix]
         else:
             # This environment may contain untrusted packages, which may have added symbolic links
             # to private files. The only link that is safe to follow is the one to the interpreter.
@@ -107,6 +110,7 @@ class SandboxSpec:
                 else python
             ]
             imported = [environment.prefix] if environment.prefix else []
+        imported += [environment.conda.path] if environment.conda else []
         readable = [path for path in (*imported, *self.readable) if not visible.is_personal(path)]
         return self.sandbox.command(
             argv,

@@ -25,6 +25,7 @@ from typing import Final
 
 import packaging
 import trio
+from packaging import tags as wheel_tags
 from packaging.markers import Marker, UndefinedEnvironmentName
 from packaging.utils import canonicalize_name, canonicalize_version
 
@@ -133,6 +134,16 @@ class Target:
         answer = await tools.run(command, folder, tools.install_variables(), kept_bytes=1 << 20)
         markers, *tags = answer.splitlines()
         return cls(json.loads(markers), tags)
+
+    def for_version(self, version: str) -> Target:
+        """Return another version of CPython on this machine, such as "3.12.4"."""
+        major, minor, _ = map(int, version.split("."))
+        tags = (
+            *wheel_tags.cpython_tags((major, minor), [f"cp{major}{minor}"]),
+            *wheel_tags.compatible_tags((major, minor), f"cp{major}{minor}"),
+        )
+        markers = {"python_version": f"{major}.{minor}", "python_full_version": version}
+        return Target({**self.markers, **markers}, [*map(str, tags)])
 
     def needs(self, pin: Pin) -> bool:
         """Return whether a requirement applies here. If in doubt, it does, and uv decides."""

@@ -1,0 +1,278 @@
+"""Reads conda's environment files, and chooses the exact packages for them.
+
+The choice is made for this machine's platform, and for x86-64 Linux, which most machines that do a
+grid's work have. Like uv's, it is cached for `CACHE_S` seconds. `grid.worker.processes.conda`
+installs the result.
+
+The `pip:` section is resolved by uv like any other requirements. As under pip, a package that conda
+provides is not installed again, unless a requirement rules its version out.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import os
+import re
+import time
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, field
+from functools import partial
+from pathlib import Path
+from typing import Any, Final, Literal
+
+import msgspec
+import trio
+import yaml
+from packaging.utils import canonicalize_name
+
+from grid.ipc.errors import PackError
+from grid.packing.packages import settings, sources
+from grid.packing.packages.pinned import Package
+from grid.packing.packages.resolver import CACHE_S, RESOLVE_S_MAX, Resolver
+from grid.worker.processes import environment
+from grid.worker.processes.conda import lock, prefix
+from grid.worker.processes.conda.channels import Channels
+from grid.worker.processes.tools import CANT_BUILD, EnvironmentFailed
+
+COMMON_PLATFORM: Final = "linux-64"
+USUAL_CHANNEL: Final = "conda-forge"
+"""The channel that is used if neither the file nor the user's settings name one."""
+SUPPORTED_PYTHON: Final = "python >=3.11,<3.15"
+PYPI_NAMES: Final = {
+    "dask-core": "dask",
+    "matplotlib-base": "matplotlib",
+    "msgpack-python": "msgpack",
+    "py-opencv": "opencv-python",
+    "py-xgboost": "xgboost",
+    "pytables": "tables",
+    "python-duckdb": "duckdb",
+    "python-graphviz": "graphviz",
+    "pytorch": "torch",
+    "seaborn-base": "seaborn",
+}
+"""The names on PyPI of common packages that conda calls otherwise."""
+PRIORITIES: Final = {"strict": "Strict", "disabled": "VersionFirst", "false": "VersionFirst"}
+"""py-rattler's names for the values of `channel_priority`, other than "flexible"."""
+_PATH_OPTION: Final = re.compile(r"(-[rcf]|--requirement|--constraint|--find-links)[\s=]*(file:)?")
+
+
+class _File(msgspec.Struct):
+    """The parts of an environment file that matter. `name` and `prefix` don't."""
+
+    dependencies: list[str | dict[Literal["pip"], list[str] | Literal[""]]]
+    channels: list[str] = []
+    variables: dict[str, str] = {}
+
+
+class _Record(msgspec.Struct):
+    """The description of a package in a channel's index."""
+
+    name: str
+    version: str
+    channel: str
+    subdir: str
+    fn: str
+    sha256: str
+    depends: list[str] = []
+
+
+@dataclass
+class Declared:
+    """The combined contents of a job's environment files."""
+
+    names: str
+    """The files' paths, for messages."""
+    text: str = ""
+    specs: list[str] = field(default_factory=list)
+    channels: list[str] = field(default_factory=list)
+    variables: dict[str, str] = field(default_factory=dict)
+    pip: list[tuple[str, Path]] = field(default_factory=list)
+    """The requirements in the `pip:` sections, each with the folder of its file."""
+    pip_options: list[str] = field(default_factory=list)
+    """The other lines of those sections, such as `-r FILE`, with absolute paths."""
+
+
+@dataclass
+class Solved:
+    """A job's conda packages."""
+
+    lock: lock.Lock
+    python: str
+    """The full version of their Python, or "" if they include none."""
+    provided: list[Package]
+    """The Python packages among them, under their names on PyPI."""
+
+
+def read(paths: Sequence[Path]) -> Declared:
+    """Read and check environment files. Raises PackError."""
+    found = Declared(", ".join(map(os.path.relpath, paths)))
+    for path in paths:
+        text = settings.text_of(path)
+        content = _parse(text, os.path.relpath(path))
+        found.text += text
+        found.channels += content.channels
+        found.variables |= content.variables
+        found.specs += [each for each in content.dependencies if isinstance(each, str) and each]
+        sections = (each.get("pip", ()) for each in content.dependencies if isinstance(each, dict))
+        for line in (line.strip() for section in sections for line in section):
+            # An editable install would only point to its folder, which doesn't travel.
+            line = re.sub(r"^(-e|--editable)[\s=]*", "", line)
+            if (option := _PATH_OPTION.match(line)) and "://" not in line:
+                found.pip_options.append(f"{option[1]} {path.parent / line[option.end() :]}")
+            elif line.startswith("-") or " --" in line:
+                found.pip_options.append(line)
+            elif line:
+                found.pip.append((line, path.parent))
+    return found
+
+
+def _parse(text: str, name: str) -> _File:
+    try:
+        # This loader keeps all values as text, so "3.10" doesn't become 3.1.
+        table = yaml.load(text, yaml.BaseLoader)
+        if isinstance(table, dict):
+            table = {key: value for key, value in table.items() if value != ""}
+        content = msgspec.convert(table, _File)
+    except (yaml.YAMLError, RecursionError) as error:
+        mark = getattr(error, "problem_mark", None)
+        why = f" at line {mark.line + 1}: {getattr(error, 'problem', '')}" if mark else ""
+        raise PackError(f"{name} is not valid YAML{why}") from None
+    except msgspec.ValidationError as error:
+        raise PackError(
+            f"{name} is not a conda environment file: {str(error).replace('`$.', '`')}",
+            "it needs the line `dependencies:`, and below it a line like `- jq` for each package",
+        ) from None
+    for key, value in content.variables.items():
+        if not key or "=" in key or "\0" in key + value:
+            raise PackError(f"in {name}, {key!r} is not a valid environment variable")
+    return content
+
+
+def solve(declared: Declared, resolver: Resolver, runs_script: bool) -> Solved:
+    """Choose the packages for all platforms that can have them. Raises PackError.
+
+    `runs_script` means that their Python, if they include one, must be able to run peergrid.
+    """
+    with _reported(declared):
+        channels = Channels.configured()
+    found: dict[str, list[_Record]] = {}
+    failures: list[PackError] = []
+    limits: list[str] = []
+    for platform in dict.fromkeys((COMMON_PLATFORM, lock.own_platform())):
+        attempt = partial(_records, declared, channels, resolver, platform)
+        try:
+            records = attempt(limits)
+            if runs_script and not _can_run_scripts(python := _python(records)):
+                try:
+                    records = attempt([SUPPORTED_PYTHON])
+                except PackError:
+                    raise PackError(
+                        f"{declared.names} has Python {python}, but a script needs 3.11 to 3.14",
+                        "a script that doesn't import grid can run as a command: "
+                        "grid submit -r FILE -- python SCRIPT",
+                    ) from None
+        except PackError as error:
+            failures.append(error)
+            continue
+        found[platform] = records
+        # Machines exchange pickles, so all need the same version of Python.
+        limits = [f"python {version}.*" for version in [_python(records)] if version]
+    if not found:
+        raise failures[0]
+    first = next(iter(found.values()))
+    with _reported(declared):
+        solutions = {name: _solution(each, channels, declared) for name, each in found.items()}
+    provided = [
+        Package(
+            {
+                "name": PYPI_NAMES.get(each.name, canonicalize_name(each.name)),
+                "version": each.version,
+            }
+        )
+        for each in first
+        if any(spec.split()[0] in ("python", "python_abi") for spec in each.depends)
+        and re.fullmatch(r"\d+(\.\d+)*((a|b|rc|\.post|\.dev)\d+)*", each.version)
+    ]
+    python = _python(first)
+    return Solved(lock.Lock(solutions, runs_script and bool(python)), python, provided)
+
+
+def _records(
+    declared: Declared,
+    channels: Channels,
+    resolver: Resolver,
+    platform: str,
+    limits: list[str],
+) -> list[_Record]:
+    """Solve for one platform, or return the cached solution. Raises PackError."""
+    entries = [*declared.channels, *channels.channels * ("nodefaults" not in declared.channels)]
+    urls = [url for entry in entries for url in channels.urls(entry)]
+    urls = urls or channels.urls(USUAL_CHANNEL)
+    specs = []
+    for spec in declared.specs:
+        channel, _, rest = spec.rpartition("::")
+        named = channels.urls(re.sub(r"/(noarch|(linux|osx)-\w+)$", "", channel)) if channel else []
+        urls += named
+        specs.append(f"{named[0]}::{rest}" if len(named) == 1 else rest)
+    request: dict[str, Any] = {
+        "channels": [*dict.fromkeys(urls)],
+        "specs": specs,
+        "limits": limits,
+        "platform": platform,
+        "priority": PRIORITIES.get(str(channels.channel_priority).lower(), "Flexible"),
+    }
+    overrides = sorted(item for item in os.environ.items() if item[0].startswith("CONDA_OVERRIDE"))
+    key = hashlib.sha256(os.fsencode(repr((request, overrides)))).hexdigest()
+    path = resolver.cache / f"{key:.32}.txt"
+    with contextlib.suppress(OSError, msgspec.DecodeError):
+        if 0 <= time.time() - path.stat().st_mtime < CACHE_S:
+            return msgspec.json.decode(path.read_bytes(), type=list[_Record])
+    with _reported(declared):
+        records = msgspec.convert(trio.run(_ask, channels, resolver, request), list[_Record])
+    resolver.remember(msgspec.json.encode(records), path)
+    return records
+
+
+async def _ask(channels: Channels, resolver: Resolver, request: dict[str, Any]) -> Any:
+    cache = resolver.cache.parent
+    with contextlib.suppress(OSError):
+        cache.mkdir(parents=True, exist_ok=True)
+    cache = cache if os.access(cache, os.W_OK) else resolver.temporary
+    rattler = await environment.rattler(cache / "environments")
+    ask = partial(prefix.ask, rattler.prefix, channels, resolver.temporary, "solve")
+    with trio.move_on_after(RESOLVE_S_MAX):
+        return await ask(**request, cache=str(cache / "conda"))
+    raise EnvironmentFailed(f"the channels have not answered within {RESOLVE_S_MAX:.0f} s")
+
+
+@contextlib.contextmanager
+def _reported(declared: Declared) -> Iterator[None]:
+    """Turn a failure in a `with` block into a PackError of one line."""
+    try:
+        yield
+    except (EnvironmentFailed, OSError, msgspec.ValidationError) as error:
+        why = " ".join(str(error).removeprefix(CANT_BUILD).split())
+        raise PackError(f"the packages in {declared.names} can't be resolved: {why}") from None
+
+
+def _solution(records: list[_Record], channels: Channels, declared: Declared) -> lock.Solution:
+    """Return the lock's entry for one platform. Raises EnvironmentFailed or ValidationError."""
+    names = {each.channel: channels.name(each.channel, declared.text) for each in records}
+    # If not even this machine could download from a channel, say so before the job is sent.
+    for name in names.values():
+        channels.locate(name, anywhere=True)
+    packages = sorted([names[each.channel], each.subdir, each.fn, each.sha256] for each in records)
+    system = {spec for each in records for spec in each.depends if spec.startswith("__")}
+    entry = {"packages": packages, "python": _python(records), "system": sorted(system)}
+    return msgspec.convert(entry, lock.Solution)
+
+
+def _python(records: list[_Record]) -> str:
+    """Return the version of the Python among the packages, without any suffix, or else ""."""
+    version = next((each.version for each in records if each.name == "python"), "")
+    return re.sub(r"[a-z].*", "", version)
+
+
+def _can_run_scripts(python: str) -> bool:
+    return not python or sources.allows(SUPPORTED_PYTHON.split()[1], python, "in peergrid")

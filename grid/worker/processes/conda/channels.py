@@ -1,0 +1,145 @@
+"""Reads this machine's settings of conda, and translates between channels' names and URLs.
+
+As with Python's indexes, each machine decides where its packages come from. A lock has a channel's
+name, such as "conda-forge", and a machine looks that name up on its own mirror, with its own
+credentials. A channel without a name appears in the lock in one of two forms:
+
+- If the environment file spells its URL out, the lock has the URL without credentials. A machine
+  contacts it only if its own settings list it too, or if it would give the job's builds a network.
+- Any other URL could have a secret in any part, so the lock has only its host and its hash. Only a
+  machine whose settings list that channel can use it.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import re
+from pathlib import Path
+from typing import Any, Final
+from urllib.parse import urlsplit
+
+import msgspec
+import yaml
+
+from grid.worker.processes.indexes import without_credentials
+from grid.worker.processes.tools import CANT_BUILD, EnvironmentFailed
+
+ANACONDA_ORG: Final = "https://conda.anaconda.org"
+DEFAULTS: Final = "https://repo.anaconda.com/pkgs/main", "https://repo.anaconda.com/pkgs/r"
+"""The channels for which the name "defaults" stands."""
+FILES: Final = (
+    *("/etc/conda/.condarc", "/etc/conda/condarc", "$CONDA_EXE/../../.condarc"),
+    *("$CONDA_ROOT/.condarc", "$MAMBA_ROOT_PREFIX/.condarc", "~/.config/conda/.condarc"),
+    *("~/.config/conda/condarc", "$XDG_CONFIG_HOME/conda/.condarc", "~/.conda/.condarc"),
+    *("~/.conda/condarc", "~/.condarc", "~/.mambarc", "$CONDARC", "$MAMBARC"),
+)
+"""The places of the settings. A later file overrides an earlier one."""
+_NAME: Final = re.compile(r"\w[\w.-]*(/\w[\w.-]*)*", re.ASCII)
+
+
+class Channels(msgspec.Struct):
+    """The settings that say where conda packages come from, under their names in `.condarc`."""
+
+    channels: list[str] = []
+    channel_alias: str = ANACONDA_ORG
+    default_channels: list[str] = msgspec.field(default_factory=lambda: [*DEFAULTS])
+    custom_channels: dict[str, str] = {}
+    custom_multichannels: dict[str, list[str]] = {}
+    mirrored_channels: dict[str, list[str]] = {}
+    channel_priority: str | bool = "flexible"
+    proxy_servers: dict[str, Any] = {}
+    ssl_verify: str | bool = True
+
+    @classmethod
+    def configured(cls) -> Channels:
+        """Return this machine's settings. Raises EnvironmentFailed if a file is malformed."""
+        found: dict[str, Any] = {}
+        for name in FILES:
+            path = os.path.normpath(os.path.expanduser(os.path.expandvars(name)))
+            if os.path.isabs(path) and os.path.isfile(path):
+                try:
+                    table = yaml.safe_load(Path(path).read_bytes()) or {}
+                    found |= {key: value for key, value in table.items() if value is not None}
+                    msgspec.convert(found, cls)
+                # The parser's message is left out, because it may quote a password.
+                except (OSError, yaml.YAMLError, AttributeError, msgspec.ValidationError):
+                    raise EnvironmentFailed(f"{CANT_BUILD}{path} is not a valid .condarc") from None
+        for key in ("channel_alias", "ssl_verify", "channel_priority"):
+            if value := os.environ.get(f"CONDA_{key.upper()}"):
+                found[key] = value
+        return msgspec.convert(found, cls)
+
+    def urls(self, channel: str) -> list[str]:
+        """Return the URLs, with credentials, of an entry in a list of channels."""
+        groups = {"defaults": self.default_channels, "nodefaults": []} | self.custom_multichannels
+        return [self._url(each) for each in groups.get(channel, [channel])]
+
+    def name(self, url: str, public_text: str = "") -> str:
+        """Return what a lock calls the channel at `url`. `public_text` is the environment file."""
+        bare = _bare(url)
+        for name, place in (*self._places.items(), *_default_places(DEFAULTS).items()):
+            if bare == _bare(os.path.expandvars(place)):
+                return name
+        for server in (_bare(os.path.expandvars(self.channel_alias)), ANACONDA_ORG):
+            if bare.startswith(f"{server}/"):
+                return bare.removeprefix(f"{server}/")
+        if bare.startswith("http") and bare in _bare(public_text):
+            return bare
+        return (
+            f"{urlsplit(bare).hostname or 'file'}#{hashlib.sha256(bare.encode()).hexdigest():.16}"
+        )
+
+    def locate(self, name: str, anywhere: bool) -> str:
+        """Return this machine's URL for a channel of a lock. Raises EnvironmentFailed.
+
+        `anywhere` allows an http(s) URL that the settings don't list.
+        """
+        for url in (url for entry in self.channels for url in self.urls(entry)):
+            if name in (self.name(url), _bare(url)):
+                return url
+        is_url = name.startswith(("http://", "https://"))
+        if _NAME.fullmatch(name) or (is_url and anywhere):
+            return name if is_url else self._url(name)
+        raise EnvironmentFailed(
+            f"{CANT_BUILD}the conda channel {name:.200} is not one of this machine's: add its URL "
+            "to `channels` in ~/.condarc there" + ", or type there: grid trust PEER" * is_url
+        )
+
+    def variables(self) -> dict[str, str]:
+        """Return the environment variables that apply the proxies and the certificates."""
+        found = {
+            f"{scheme}_proxy".upper(): os.path.expandvars(url)
+            for scheme, url in self.proxy_servers.items()
+            if scheme in ("http", "https") and isinstance(url, str)
+        }
+        for place in (os.environ.get("REQUESTS_CA_BUNDLE", ""), str(self.ssl_verify)):
+            if os.path.exists(path := os.path.expanduser(place)):
+                found["SSL_CERT_DIR" if os.path.isdir(path) else "SSL_CERT_FILE"] = path
+        return found
+
+    @property
+    def _places(self) -> dict[str, str]:
+        """The URLs of the named channels that are not below `channel_alias`."""
+        return (
+            _default_places((*DEFAULTS, *self.default_channels))
+            | {name: f"{url.rstrip('/')}/{name}" for name, url in self.custom_channels.items()}
+            | {name: urls[0] for name, urls in self.mirrored_channels.items() if urls}
+        )
+
+    def _url(self, channel: str) -> str:
+        if channel.startswith(("/", ".", "~")):
+            return Path(os.path.expanduser(channel)).resolve().as_uri()
+        if "://" not in channel:
+            channel = self._places.get(channel, f"{self.channel_alias.rstrip('/')}/{channel}")
+        return os.path.expandvars(channel).rstrip("/")
+
+
+def _default_places(urls: tuple[str, ...]) -> dict[str, str]:
+    """Name the parts of "defaults" as conda does, such as "pkgs/main", also on a mirror."""
+    return {f"pkgs/{url.rstrip('/').rpartition('/')[2]}": url for url in urls if "://" in url}
+
+
+def _bare(text: str) -> str:
+    """Return a text without the passwords, tokens and queries of the URLs in it."""
+    return re.sub(r"/t/[^/\s]+|\?\S*", "", without_credentials(text)).rstrip("/")

@@ -1,0 +1,141 @@
+"""Builds the folder of a job's conda packages, which conda calls a prefix.
+
+A prefix can't be moved, because its path is written into its files. It is therefore built in its
+final place, beside the job's virtual environment, and counts as complete once that exists.
+
+- Downloading needs this machine's credentials. It opens no package, and keeps a file only under
+  its hash. All prefixes share these files by hard links, so each is downloaded once.
+- Unpacking, post-link scripts and activation scripts run in a sandbox that can write only to the
+  prefix. It has a network only if the job's packages may be built here. Without a sandbox,
+  post-link scripts are skipped.
+- All in a prefix is untrusted, including its Python and its symbolic links. The peer neither runs
+  nor reads any of it.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import sysconfig
+import tempfile
+from collections.abc import Sequence
+from dataclasses import replace
+from pathlib import Path
+from typing import Any, Final
+
+import msgspec
+import trio
+
+from grid.worker.processes import tools
+from grid.worker.processes.conda.channels import Channels
+from grid.worker.processes.conda.lock import Solution
+from grid.worker.processes.installer import Installer, Prefix
+from grid.worker.processes.wheels import Wheel
+
+log = logging.getLogger(__name__)
+
+ANSWER_BYTES_MAX: Final = 16 << 20
+"""The limit on the output of a step. The record of a package has about 1 KB."""
+_TOOL: Final = str(Path(__file__).with_name("tool.py"))
+_START: Final = f"import asyncio, runpy; asyncio.run(runpy.run_path({_TOOL!r})['main']())"
+"""py-rattler's coroutines need asyncio's event loop, which exists only in the child process."""
+
+
+class _Linked(msgspec.Struct):
+    variables: dict[str, str]
+    skipped: list[str]
+
+
+async def ask(
+    rattler: str, channels: Channels, folder: Path, step: str, /, **arguments: Any
+) -> Any:
+    """Run a step of `tool.py` with this machine's credentials, and return its result.
+
+    `rattler` is the environment that has py-rattler. No job may be able to read `folder`. Raises
+    EnvironmentFailed or OSError.
+    """
+    arguments["checks_tls"] = str(channels.ssl_verify).lower() not in ("false", "no", "0")
+    with tempfile.TemporaryDirectory(".tmp", dir=folder) as name:
+        argv = _command(rattler, Path(name), step, arguments)
+        env = tools.install_variables() | channels.variables()
+        answer = await tools.run(argv, Path(name), env, kept_bytes=ANSWER_BYTES_MAX)
+    return msgspec.json.decode(answer)
+
+
+async def install(
+    solution: Solution, rattler: str, installer: Installer, folder: Path, store: Path, work: Path
+) -> Prefix:
+    """Install conda packages into a prefix in the new `folder`, and return that prefix.
+
+    `store` holds the downloads of all prefixes, and `work` is a temporary folder. Raises
+    EnvironmentFailed or OSError.
+    """
+    channels, path = await trio.to_thread.run_sync(Channels.configured), folder / "env"
+    missing = {
+        each.sha256: f"{channels.locate(each.channel, installer.builds)}/{each.subdir}/{each.file}"
+        for each in solution.packages
+        if not (store / each.sha256).exists()
+    }
+    for made in (store, path):
+        made.mkdir(parents=True, exist_ok=True)
+    download = {"files": missing, "system": solution.system, "store": str(store)}
+    await ask(rattler, channels, store.parent, "download", **download)
+    for each in solution.packages:
+        os.link(store / each.sha256, folder / each.file)
+    prefix = Prefix(str(path), solution.python)
+    arguments = {
+        "archives": [str(folder / each.file) for each in solution.packages],
+        "prefix": prefix.path,
+        "runs_scripts": installer.sandbox is not None,
+    }
+    answer = await replace(installer, prefix=prefix).in_sandbox(
+        _command(rattler, work, "link", arguments),
+        work,
+        [],
+        os.readlink(Path(rattler, "bin/python")),
+        network=installer.builds,
+        readable=[rattler, _TOOL, str(folder)],
+    )
+    try:
+        linked = msgspec.json.decode(answer, type=_Linked)
+    except msgspec.DecodeError:
+        raise tools.EnvironmentFailed(
+            f"{tools.CANT_BUILD}its conda packages have set too many variables"
+        ) from None
+    if linked.skipped:
+        log.warning("no sandbox, so no post-link script is run for: %s", ", ".join(linked.skipped))
+    # A job of commands starts its Python scripts with this interpreter.
+    python = {"GRID_CONDA_PYTHON": prefix.python} if solution.python else {}
+    return replace(prefix, variables=linked.variables | python)
+
+
+async def add_packages(
+    prefix: Prefix,
+    rattler: str,
+    installer: Installer,
+    lock_text: str,
+    wheels: Sequence[Wheel],
+    work: Path,
+) -> None:
+    """Install a lock's Python packages for the prefix's Python. `work` is a temporary folder.
+
+    uv must not start that Python while it has this machine's credentials. It therefore installs
+    from the index into a virtual environment of the peer's Python, and the files are moved from
+    there. Raises what `Installer.install` raises.
+    """
+    python, stage = os.readlink(Path(rattler, "bin/python")), work / "stage"
+    await tools.run_uv(
+        work, "venv", "--relocatable", "--no-project", "--python", python, str(stage)
+    )
+    installer = replace(installer, prefix=prefix, members=None)
+    await installer.install(lock_text, wheels, stage)
+    source = stage / Path(sysconfig.get_path("purelib", "venv", {"base": "."}))
+    argv = _command(rattler, work, "adopt", {"source": str(source), "site": prefix.site})
+    await installer.in_sandbox(argv, work, [stage], python, readable=[rattler, _TOOL])
+    await installer.compile(stage, python)
+
+
+def _command(rattler: str, folder: Path, step: str, arguments: dict[str, Any]) -> list[str]:
+    """Write a step's arguments into `folder`, and return the command that runs the step."""
+    (folder / "step.json").write_bytes(msgspec.json.encode(arguments))
+    return [f"{rattler}/bin/python", "-I", "-c", _START, step, str(folder / "step.json")]

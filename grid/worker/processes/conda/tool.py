@@ -1,0 +1,231 @@
+"""The program that calls py-rattler, in a child process with an environment of its own.
+
+It imports only the standard library and py-rattler. `main` gets the name of a step and a JSON file
+with the step's arguments, and prints the step's result as JSON.
+
+`solve` and `download` have this machine's credentials, and never open a package. `link` and `adopt`
+handle the packages' contents, so they run in a sandbox that can write only to the new environment.
+"""
+
+# A step is the only task in its process, so it may block.
+# ruff: noqa: ASYNC230, ASYNC240
+
+from __future__ import annotations
+
+import hashlib
+import json
+import os
+import re
+import shutil
+import subprocess
+import sys
+import textwrap
+from importlib import metadata
+from pathlib import Path
+from typing import Any, Final
+
+import rattler
+from rattler import package_streaming, shell
+
+GLIBC: Final = "2.28"
+"""Packages are chosen for this version of the C library if possible. RHEL 8 has it."""
+MESSAGE_CHARS_MAX: Final = 500
+STAND_IN: Final = """\
+#!/bin/sh
+case "$1" in
+activate | deactivate | init | shell | shell.*) ;;
+info) echo "$CONDA_PREFIX" ;;
+run)
+    shift
+    while :; do
+        case "$1" in -n | --name | -p | --prefix) shift 2 ;; -*) shift ;; *) exec "$@" ;; esac
+    done ;;
+*)
+    echo "${0##*/} $1: the job's environment is read-only: list its packages in the file of -r" >&2
+    exit 1 ;;
+esac
+"""
+STAND_INS: Final = {
+    **dict.fromkeys(("bin/conda", "bin/mamba", "bin/micromamba"), STAND_IN),
+    **dict.fromkeys(("bin/activate", "bin/deactivate", "etc/profile.d/conda.sh"), "#!/bin/sh\n"),
+}
+"""The files that make `conda activate NAME` and its variants do nothing. Scripts that were written
+for a cluster have such lines, but a job's environment is active already.
+"""
+
+
+async def main() -> None:
+    """Run the step that the command line names. A failure is one line on stderr."""
+    step = {each.__name__: each for each in (solve, download, link, adopt)}[sys.argv[1]]
+    try:
+        print(json.dumps(await step(**json.loads(Path(sys.argv[2]).read_bytes()))))
+    # The errors of py-rattler have no common base class.
+    except Exception as error:
+        text = re.sub(r"[\u2500-\u25ff]|Cannot solve the request because of:", " ", str(error))
+        words = textwrap.shorten(
+            text.replace("\nCaused by:", ":"), MESSAGE_CHARS_MAX, break_on_hyphens=False
+        )
+        sys.exit(f"error: {words}")
+
+
+async def solve(
+    channels: list[str],
+    specs: list[str],
+    limits: list[str],
+    platform: str,
+    priority: str,
+    checks_tls: bool,
+    cache: str,
+) -> list[dict[str, Any]]:
+    """Return the records of the packages that satisfy `specs`, and `limits` where those apply.
+
+    The other machines may be older than this one, so the packages are chosen for an old system.
+    Only if that fails are they chosen for this one. As under conda, this machine's CUDA counts.
+    """
+    own, modest = _system(), {"__unix": "0", "__linux": "4.18", "__archspec": "1", "__glibc": GLIBC}
+    modest["__glibc"] = str(min(map(rattler.Version, (GLIBC, own.get("__glibc", GLIBC)))))
+    modest |= {name: own[name] for name in own if name.startswith("__cuda")}
+    systems = [modest] * platform.startswith("linux")
+    systems += [modest | own] * (platform == str(rattler.Subdir.current()))
+    gateway = rattler.Gateway(Path(cache), client=_client(checks_tls))
+    while True:
+        try:
+            records = await rattler.solve(
+                channels,
+                specs,
+                gateway,
+                [platform, "noarch"],
+                virtual_packages=[
+                    rattler.GenericVirtualPackage(
+                        rattler.PackageName(name),
+                        rattler.Version(version),
+                        _build(platform),
+                    )
+                    for name, version in systems.pop(0).items()
+                ],
+                constraints=limits,
+                channel_priority=getattr(rattler.ChannelPriority, priority),
+                add_pip_as_python_dependency=True,
+            )
+            return [
+                json.loads(each.to_json()) | {"channel": each.channel, "fn": each.file_name}
+                for each in records
+            ]
+        except rattler.exceptions.SolverError:
+            if not systems:
+                raise
+
+
+async def download(files: dict[str, str], system: list[str], checks_tls: bool, store: str) -> None:
+    """Check the requirements `system`, and put `files` into `store`, each under its hash.
+
+    `files` maps SHA-256 hashes to URLs. The store never gets a file that has another hash.
+    """
+    own = _system()
+    for spec in map(rattler.MatchSpec, system):
+        name = spec.name.normalized
+        record = rattler.PackageRecord(name, own.get(name, "0"), _build(), 0, "noarch")
+        if name not in own or not spec.matches(record):
+            has = f"has {own[name]}" if name in own else "has none"
+            raise ValueError(f"its conda packages need {str(spec)[2:]}, but this machine {has}")
+    client = _client(checks_tls)
+    for sha256, url in files.items():
+        try:
+            await package_streaming.download_to_path(client, url, "download")
+        except Exception as error:
+            raise ValueError(f"{url} can't be downloaded: {error}") from None
+        with open("download", "rb") as file:
+            if hashlib.file_digest(file, "sha256").hexdigest() != sha256:
+                raise ValueError(f"{url} doesn't have the hash in the job's lock")
+        os.rename("download", Path(store, sha256))
+
+
+async def link(archives: list[str], prefix: str, runs_scripts: bool) -> dict[str, Any]:
+    """Install the packages into `prefix`.
+
+    Return the variables that activate it, and the packages whose post-link scripts were skipped.
+    """
+    records = [await rattler.RepoDataRecord.from_package_archive(each) for each in archives]
+    # On the same mount as the prefix, the unpacked files are linked instead of copied.
+    unpacked = Path(prefix, ".unpacked")
+    await rattler.install(records, prefix, unpacked, show_progress=False)
+    shutil.rmtree(unpacked)
+    # py-rattler could run the scripts too, but it would ignore their failures.
+    skipped = []
+    for record in rattler.PackageRecord.sort_topologically(records):
+        name = record.name.normalized
+        if (script := Path(prefix, "bin", f".{name}-post-link.sh")).exists():
+            if not runs_scripts:
+                skipped.append(name)
+                continue
+            about = {"PREFIX": prefix, "PKG_NAME": name, "PKG_VERSION": str(record.version)}
+            about["PKG_BUILDNUM"] = str(record.build_number)
+            what = f"the post-link script of {name}"
+            _run_activated(prefix, '. "$0"', str(script), os.environ | about, what)
+    for name, text in STAND_INS.items():
+        if not os.path.lexists(path := Path(prefix, name)):
+            path.parent.mkdir(parents=True, exist_ok=True)
+            path.write_text(text)
+            path.chmod(0o755)
+    return {"variables": _activation(prefix), "skipped": skipped}
+
+
+async def adopt(source: str, site: str) -> None:
+    """Move the Python packages in the folder `source` to `site`, in place of conda's namesakes."""
+    for new in [*metadata.distributions(path=[source])]:
+        for old in [*metadata.distributions(name=new.name, path=[site])]:
+            for file in old.files or ():
+                Path(site, file).unlink(missing_ok=True)
+        # The list has the package's programs too, as "../../../bin/NAME".
+        for file in new.files or ():
+            Path(site, file).parent.mkdir(parents=True, exist_ok=True)
+            Path(site, file).unlink(missing_ok=True)
+            shutil.move(Path(source, file), Path(site, file))
+    for folder in Path(site).glob("*.dist-info"):
+        if not (folder / "METADATA").exists():
+            shutil.rmtree(folder)
+
+
+def _system() -> dict[str, str]:
+    """Return the versions of this machine's virtual packages, such as "__glibc"."""
+    found = rattler.VirtualPackage.detect(rattler.VirtualPackageOverrides.from_env())
+    return {
+        each.name.normalized: str(each.version)
+        for each in (package.into_generic() for package in found)
+    }
+
+
+def _build(platform: str = "") -> Any:
+    """Return the build string of the virtual packages, which matters only for "__archspec".
+
+    It names the processor's family and not its model, so no package needs optional instructions.
+    """
+    family = (platform or str(rattler.Subdir.current())).partition("-")[2]
+    return rattler.BuildString("x86_64" if family == "64" else family)
+
+
+def _client(checks_tls: bool) -> Any:
+    return rattler.Client.from_config(
+        rattler.Config.from_toml(f"tls-no-verify = {json.dumps(not checks_tls)}")
+    )
+
+
+def _activation(prefix: str) -> dict[str, str]:
+    """Return the variables that activation sets. PATH has only the folders that it adds."""
+    before = {"PATH": os.defpath, "HOME": os.path.expanduser("~")}
+    output = _run_activated(prefix, "/usr/bin/env -0", "sh", before, "an activation script")
+    after = dict(entry.split("=", 1) for entry in output.split("\0") if entry)
+    after["PATH"] = ":".join(dict.fromkeys(after["PATH"].replace(f":{os.defpath}", "").split(":")))
+    return {name: after[name] for name in after if name not in ("HOME", "PWD", "SHLVL", "_")}
+
+
+def _run_activated(prefix: str, command: str, name: str, env: dict[str, str], what: str) -> str:
+    """Run a shell command whose `$0` is `name` in the active environment, and return its stdout."""
+    script = shell.activate(
+        Path(prefix), shell.ActivationVariables(current_path=[f"{prefix}/bin"]), shell.Shell.bash
+    ).script
+    argv = [shutil.which("bash") or "/bin/sh", "-c", f"{{\n{script}\n}} >&2\n{command}", name]
+    done = subprocess.run(argv, env=env, cwd=prefix, capture_output=True, errors="replace")
+    if done.returncode:
+        raise ValueError(f"{what} has failed: {(done.stdout + done.stderr)[-300:]}")
+    return done.stdout
