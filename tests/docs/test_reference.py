@@ -14,7 +14,13 @@ from grid.ipc.answers.values import Named
 from tests.docs import markdown
 from tests.upgrade import snapshot
 
-INTERNAL_VARIABLES = {"GRID_LIBPQ", "GRID_S3_ENDPOINT", "GRID_S3_REGION", "GRID_UMASK"}
+INTERNAL_VARIABLES = {
+    "GRID_CONDA_PYTHON",
+    "GRID_LIBPQ",
+    "GRID_S3_ENDPOINT",
+    "GRID_S3_REGION",
+    "GRID_UMASK",
+}
 
 
 def sections(page: str) -> dict[str, str]:

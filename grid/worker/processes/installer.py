@@ -234,7 +234,7 @@ class Installer:
         while True:
             if sources and not self.builds:
                 how = (
-                    "on that machine, type: grid leave; grid join -d --allow-network. "
+                    "on that machine, type: grid set --allow-network. "
                     "Or make that machine trust the submitter: grid trust PEER"
                 )
                 why = (

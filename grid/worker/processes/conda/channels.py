@@ -49,7 +49,7 @@ class Channels(msgspec.Struct):
     mirrored_channels: dict[str, list[str]] = {}
     channel_priority: str | bool = "flexible"
     proxy_servers: dict[str, Any] = {}
-    ssl_verify: str | bool = True
+    certificates: str | bool = msgspec.field(name="ssl_verify", default=True)
 
     @classmethod
     def configured(cls) -> Channels:
@@ -113,7 +113,7 @@ class Channels(msgspec.Struct):
             for scheme, url in self.proxy_servers.items()
             if scheme in ("http", "https") and isinstance(url, str)
         }
-        for place in (os.environ.get("REQUESTS_CA_BUNDLE", ""), str(self.ssl_verify)):
+        for place in (os.environ.get("REQUESTS_CA_BUNDLE", ""), str(self.certificates)):
             if os.path.exists(path := os.path.expanduser(place)):
                 found["SSL_CERT_DIR" if os.path.isdir(path) else "SSL_CERT_FILE"] = path
         return found

@@ -7,7 +7,7 @@ paths or options, and `channels.py` decides which channels a machine contacts.
 
 from __future__ import annotations
 
-import platform
+import os
 from typing import Annotated, Final
 
 import msgspec
@@ -79,5 +79,5 @@ def read(lock_text: str) -> Lock | None:
 
 def own_platform() -> str:
     """Return conda's name of this machine's system and processor."""
-    system = platform.system().lower().replace("darwin", "osx")
-    return f"{system}-{platform.machine().replace('x86_64', '64')}"
+    system, *_, processor = os.uname()
+    return f"{system.lower().replace('darwin', 'osx')}-{processor.replace('x86_64', '64')}"

@@ -54,7 +54,7 @@ async def ask(
     `rattler` is the environment that has py-rattler. No job may be able to read `folder`. Raises
     EnvironmentFailed or OSError.
     """
-    arguments["checks_tls"] = str(channels.ssl_verify).lower() not in ("false", "no", "0")
+    arguments["checks_tls"] = str(channels.certificates).lower() not in ("false", "no", "0")
     with tempfile.TemporaryDirectory(".tmp", dir=folder) as name:
         argv = _command(rattler, Path(name), step, arguments)
         env = tools.install_variables() | channels.variables()
