@@ -60,7 +60,9 @@ def run(settings: plan.Settings, line: str) -> Result:
             os.chmod(path, mode)
             os.utime(path, ns=(os.stat(source).st_mtime_ns,) * 2)
             copies[path] = _state(path)
-        program = sys.executable if call.argv[0] == plan.JOB_PYTHON else call.argv[0]
+        # A job's conda packages may include another Python than the one that runs this process.
+        python = os.environ.get("GRID_CONDA_PYTHON", sys.executable)
+        program = python if call.argv[0] == plan.JOB_PYTHON else call.argv[0]
         stdin = fetch(plan.STDIN) if settings.has_stdin else os.devnull
         execute = partial(slurm.execute, call) if call.slurm else process.execute
         ended = execute([program, *call.argv[1:]], stdin, settings.timeout_s)

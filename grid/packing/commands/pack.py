@@ -46,6 +46,15 @@ SCRIPT: Final = ".grid/commands.py"
 SOURCE: Final = "from grid.api.commands.driver import main\n\nraise SystemExit(main())\n"
 EXPANSION: Final = re.compile(r"\$(?:\{[^{}]*\}|\([^()]*\)|\w+)")
 """Matches the parts of a shell script that are known only when it runs, such as `$1`."""
+ACTIVATES: Final = re.compile(
+    r"(?m)(?:^|[;&])[ \t]*((?:conda|mamba|micromamba|source) +activate\b(?: +[^\s;&]+)?)"
+)
+"""Matches a shell command that activates a conda environment."""
+LOADS_CONDA: Final = re.compile(
+    r"""(?m)(?:^|[;&])[ \t]*((?:source|\.) +"?(?:[~/]|\$\{?HOME)\S*"""
+    r"""(?:/conda\.sh|(?:conda|forge)\S*/bin/activate)"?)"""
+)
+"""Matches a shell command that loads the user's own installation of conda."""
 
 
 def imports_grid(program: Program) -> bool:
@@ -81,7 +90,9 @@ def pack_command(
     has_items = command.items is not None
     template = Template(program.words, command.headings, command.named)
     varies = template.varies if has_items else lambda word: False
-    _collect(command, collector, varies)
+    scripts = _collect(command, collector, varies)
+    scripts += [row[0] for row in command.items or ()] if command.lines_file else []
+    notes += _about_conda("\n".join(scripts), features.CONDA in shipment.needs)
     if code:
         misplaced = [word for word in program.words if word in option_names]
         checks.check_misplaced(misplaced, code, notes)
@@ -201,8 +212,13 @@ def _python_needs(
     return merged, wanted_by(Path(os.path.relpath(script)), header, options, found), found
 
 
-def _collect(command: Command, collector: FileCollector, varies: Callable[[str], bool]) -> None:
-    """Give the collector all text that may name shared files, which is the text that is fixed."""
+def _collect(
+    command: Command, collector: FileCollector, varies: Callable[[str], bool]
+) -> list[str]:
+    """Give the collector all text that may name shared files, which is the text that is fixed.
+
+    Return the texts of the command's shell scripts.
+    """
     program = command.program
     scripts = placeholders.shell_scripts(program.words)
     fixed = [word for word in program.words[0 if program.file else 1 :] if not varies(word)]
@@ -219,6 +235,19 @@ def _collect(command: Command, collector: FileCollector, varies: Callable[[str],
                 continue
             if "." in word or "/" in word or os.path.isfile(word.replace(UNKNOWN, "*")):
                 collector.take(word, collector.cwd)
+    return scripts
+
+
+def _about_conda(script: str, has_conda: bool) -> list[str]:
+    """Return a warning if a shell script relies on a conda that other machines lack."""
+    found = LOADS_CONDA.search(script) or (not has_conda and ACTIVATES.search(script))
+    advice = (
+        "remove that line, since the job's conda packages are active already"
+        if has_conda
+        else "to send the packages with the job, type conda env export --from-history > "
+        "environment.yml, and add -r environment.yml"
+    )
+    return [f"warning: `{found[1]}` needs conda on each machine: {advice}"] if found else []
 
 
 def _choose(
