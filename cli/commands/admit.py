@@ -28,7 +28,7 @@ def admit(
 ) -> None:
     """Dial a machine that can't reach this one, and let it join.
 
-    The machine still needs an invite. There, type: grid join --wait - <<<INVITE
+    The machine still needs an invite. There, type: grid join -d --wait - <<<INVITE
     """
     parse_remote(address)
     with connect() as client:

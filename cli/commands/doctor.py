@@ -211,6 +211,6 @@ def _ports(home: Home) -> Check:
         found = trio.run(free_address, home, home.settle(JoinOptions(), save=False), RealNetwork())
     except ConfigError as error:
         return Check(
-            "ports", False, error.message, "choose another port: grid join --listen HOST:PORT"
+            "ports", False, error.message, "choose another port: grid set --listen HOST:PORT"
         )
     return Check("ports", True, f"TCP and UDP {format_address(found)} are free")

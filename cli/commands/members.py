@@ -6,7 +6,6 @@ requests to this machine's peer.
 
 from __future__ import annotations
 
-import contextlib
 import enum
 import sys
 import time
@@ -15,6 +14,7 @@ from typing import Annotated
 from msgspec import UNSET, UnsetType
 
 from cli.display.console import console, is_terminal
+from cli.display.ready import offer_invite
 from cli.display.text import clean, listed, short, table
 from cli.errors import DETACHED, Exit, UsageError
 from cli.options import Debug, Json, call_peer, connect, unless_json
@@ -32,10 +32,8 @@ from grid.ipc.answers.members import (
 )
 from grid.ipc.control_client import Client, NoPeer, plain, typed
 from grid.ipc.phrases import format_duration, plural
-from grid.peer.home import ConfigError, Home, parse_duration
+from grid.peer.home import Home, parse_duration
 
-STOP_TIMEOUT_S = 10.0
-"""The time to wait for the peer's process to exit after it has confirmed that it is leaving."""
 EXPIRES = "24h"
 NAMED_MAX = 100
 """The most machines that one message lists. The output of `--json` lists all of them."""
@@ -93,7 +91,10 @@ def invite(
     json: Json = False,
     debug: Debug = False,
 ) -> None:
-    """Print an invite for another machine. There, type: grid join - <<<INVITE"""
+    """Print an invite for a colleague's machine, or with --same-owner for one of your own.
+
+    On that machine, type: grid join -d - <<<INVITE
+    """
     if list_ and revoke is not None:
         raise UsageError("--list and --revoke can't be used together")
     if short_ and (list_ or revoke is not None):
@@ -129,8 +130,7 @@ def _make_invite(uses: int, expires: str, role: RoleName, same_owner: bool) -> N
     if console.json:
         console.record(made, terms)
     elif is_terminal(sys.stdout):
-        console.say("On the other machine, paste:", "dim")
-        console.data(f"grid join - <<<{made.invite}")
+        offer_invite(made.invite, same_owner=same_owner)
     else:
         console.data(made.invite)
 
@@ -175,13 +175,13 @@ def _show_code(offer: ShortCode) -> None:
     via = f"--via {offer.address}"
     if is_terminal(sys.stdout):
         console.say("On the other machine, type:", "dim")
-        console.data(f"grid join {offer.code}" + ("" if offer.announced else f" {via}"))
+        console.data(f"grid join -d {offer.code}" + ("" if offer.announced else f" {via}"))
     else:
         console.data(offer.code)
     advice = (
         f"From another network, add --via {offer.public_address or 'PUBLIC_ADDRESS'}, if this "
         "machine can be dialled from outside. If it can't, use an ordinary invite: grid invite "
-        "here, and grid join --wait there."
+        "here, and grid join -d --wait there."
     )
     if not offer.announced:
         advice = (
@@ -323,6 +323,7 @@ def leave(
     Such a job would be lost with --forget, so --forget is then refused.
     """
     from cli.peer_process import service
+    from cli.peer_process.restart import wait_until_free
 
     home = Home.open()
     try:
@@ -348,7 +349,7 @@ def leave(
         ):
             if name == "note":
                 console.say(typed(Note, data).text, "dim")
-    _wait_until_free(home)
+    wait_until_free(home)
     had_service = service.remove(home)
     back = (
         "To come back, ask for an invite"
@@ -363,15 +364,6 @@ def _report_left(forgotten: bool, back: str) -> None:
         console.record(Left(True, forgotten))
     else:
         console.say(f"This machine has left the grid. {back}")
-
-
-def _wait_until_free(home: Home) -> None:
-    """Wait until the peer unlocks its data folder, so that a subsequent `grid join` succeeds."""
-    deadline = time.monotonic() + STOP_TIMEOUT_S
-    while time.monotonic() < deadline:
-        with contextlib.suppress(ConfigError), home.lock():
-            return
-        time.sleep(0.02)
 
 
 def _confirm(question: str) -> None:

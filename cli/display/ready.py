@@ -1,19 +1,37 @@
-"""Tells the user of `grid join` that the peer is ready, wherever that peer runs."""
+"""Tells the user of `grid join` that the peer is ready, and prints the line that uses an invite."""
 
 from cli.display.console import console
 from cli.display.links import alone_warning
+from cli.display.text import clean, listed, short
 from grid.ipc.answers.status import Ready
+
+JOIN_LINE = "grid join -d - <<<{}"
+"""The line to paste. It passes the invite on stdin, where other users can't see it."""
+MEMBERS_NAMED_MAX = 3
 
 
 def announce(ready: Ready, how: str = "") -> None:
-    """Print the peer's address, and the command with which the next machine can join.
+    """Print the grid and the owner of this machine, the peer's address, and any invite.
 
     `how` continues the line with the address.
     """
     if console.json:
         console.record(ready)
         return
+    if ready.name:
+        grid = f"grid {short(ready.grid or '')}"
+        others = listed(ready.members, MEMBERS_NAMED_MAX)
+        did = f"Joined {grid}, with {others}." if others else f"Started {grid}."
+        who = f"This machine is {ready.name} (owner: {ready.owner_label}, role: {ready.role})."
+        console.say(clean(f"{did} {who}"))
     console.say(f"Serving at {ready.address}{how}")
+    remark(ready)
+    if ready.invite:
+        offer_invite(ready.invite, same_owner=True)
+
+
+def remark(ready: Ready) -> None:
+    """Print the notes and the warnings of a peer that has started."""
     if ready.note:
         console.say(ready.note)
     if ready.alone:
@@ -21,6 +39,15 @@ def announce(ready: Ready, how: str = "") -> None:
         console.say(text, "yellow")
     if ready.warning:
         console.say(f"warning: {ready.warning}. See: grid doctor, grid trust", "yellow")
-    if ready.invite:
-        console.say("On the next machine, paste:", "dim")
-        console.data(f"grid join - <<<{ready.invite}")
+
+
+def offer_invite(invite: str, *, same_owner: bool) -> None:
+    """Print the line to paste, say whom it is for, and name the command for the other case."""
+    if same_owner:
+        console.say("On another machine of your own, paste:")
+        console.data(JOIN_LINE.format(invite))
+        console.say("It gets your owner, so don't share that line. For a colleague: grid invite")
+    else:
+        console.say("On a colleague's machine, paste:")
+        console.data(JOIN_LINE.format(invite))
+        console.say("It gets a new owner. For a machine of your own: grid invite --same-owner")

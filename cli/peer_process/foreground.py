@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import contextlib
 import errno
-import functools
 import gc
 import logging
 import os
@@ -19,18 +18,20 @@ import signal
 import sys
 import time
 from collections.abc import Mapping
-from typing import Any
+from typing import Any, TypeAlias
 
 import trio
+from msgspec.structs import replace
 
 from cli.display.console import StdoutClosed, console, is_terminal, size
 from cli.display.overview import news_line, overview
 from cli.display.peer_log import LogHandler
-from cli.display.ready import announce
+from cli.display.ready import announce, offer_invite
 from dht.supervision import contained
 from grid.ipc.answers.status import Ready, Status
 from grid.ipc.control_client import Client, ControlError, typed
-from grid.peer.home import Home, JoinOptions
+from grid.peer.home import NEVER, Home, JoinOptions
+from grid.platform import capacity
 from grid.storage import trees
 
 DESCRIPTORS = 8192
@@ -48,6 +49,7 @@ DEPART_S = 28.0
 FOOTER = "Add a machine: grid invite     Stop helping: Ctrl-C (jobs continue elsewhere)"
 LOG_LINES_LEAST = 6
 """The number of terminal lines above the overview that are reserved for the peer's log."""
+Successor: TypeAlias = tuple[JoinOptions, JoinOptions | None]
 
 
 class Report:
@@ -70,8 +72,8 @@ class Report:
         if event.get("event") == "ready":
             announce(typed(Ready, event))
         elif event.get("event") == "invite" and not console.json:
-            console.say("That invite was used. On the next machine, paste:", "dim")
-            console.data(f"grid join - <<<{event['invite']}")
+            console.say("That invite was used.", "dim")
+            offer_invite(str(event["invite"]), same_owner=True)
         elif event.get("text"):
             first, *others = str(event["text"]).splitlines()
             console.say_line(news_line(time.time(), first))
@@ -109,33 +111,26 @@ class Report:
             console.say("This machine has stopped helping. To continue: grid join")
 
 
-def run_peer(home: Home, options: JoinOptions, *, invites: bool) -> None:
-    """Run the peer in this process until it stops.
+def run_peer(home: Home, options: JoinOptions) -> None:
+    """Run the peer in this process until it stops, and restart it when `grid set` asks for that.
 
-    Invites are printed only if `invites` is true. It is false for a systemd service, whose output
-    goes to a journal that other users may be able to read.
+    A restart keeps the process, and thus its terminal, its environment and whatever supervises it:
+    systemd, Slurm or a container.
     """
-    live = not console.json and is_terminal(sys.stderr) and is_terminal(sys.stdout)
-    report = Report(live)
-    settled = home.settle(options, save=False)
-
-    def on_event(event: Mapping[str, object]) -> None:
-        if event.get("event") == "ready" and not options.throwaway:
-            # Save the options for the next start only when the peer is ready. That way, options
-            # that make the start fail are never saved.
-            home.settle(options)
-        if not invites:
-            event = {key: value for key, value in event.items() if key != "invite"}
-        if event.get("event") != "invite" or invites:
-            report(event)
-
+    report = Report(not console.json and is_terminal(sys.stderr) and is_terminal(sys.stdout))
     logger = logging.getLogger()
     handler = LogHandler(report)
     logger.addHandler(handler)
     logger.setLevel(handler.level)
     raise_descriptor_limit()
+    cores = capacity.allowed_cores()
     try:
-        trio.run(functools.partial(_run, home, settled, report, on_event))
+        successor = _serve(home, options, report, None)
+        while successor is not None:
+            # `--cores` has pinned this process, and the new value may be higher.
+            capacity.pin_to(cores)
+            gc.collect()
+            successor = _serve(home, successor[0], report, successor[1])
     except BaseException as error:
         leaf = _leaf(error)
         if console.debug or leaf is error:
@@ -148,6 +143,38 @@ def run_peer(home: Home, options: JoinOptions, *, invites: bool) -> None:
             trees.remove(home.path)
 
 
+def _serve(
+    home: Home, options: JoinOptions, report: Report, fallback: JoinOptions | None
+) -> Successor | None:
+    """Run one life of the peer, and return the options for the next life and for its fallback.
+
+    If the peer can't start, the next life has the options in `fallback`. Without those, the error
+    is raised.
+    """
+
+    def on_event(event: Mapping[str, object]) -> None:
+        nonlocal fallback
+        if event.get("event") == "ready" and not options.throwaway:
+            # Save the options for the next start only when the peer is ready. That way, options
+            # that make the start fail are never saved.
+            home.settle(options)
+            fallback = None
+        report(event)
+
+    settled = home.settle(options, save=False)
+    try:
+        change = trio.run(_run, home, settled, report, on_event)
+    except Exception as error:
+        if fallback is None:
+            raise
+        leaf = _leaf(error)
+        why = leaf if isinstance(leaf, ControlError) else ControlError("peer-failed", repr(leaf))
+        report({"text": f"the earlier settings stay: {why.message}"})
+        return replace(fallback, failed_change=(why.code, why.message, why.hint)), None
+    earlier = JoinOptions(until_s=options.until_s, invites=NEVER)
+    return None if change is None else (change, earlier)
+
+
 def raise_descriptor_limit() -> None:
     """Raise the soft limit on open files. The usual 1,024 is too low for a job on many machines."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
@@ -156,9 +183,12 @@ def raise_descriptor_limit() -> None:
         resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
 
 
-async def _run(home: Home, options: JoinOptions, report: Report, on_event: Any) -> None:
+async def _run(
+    home: Home, options: JoinOptions, report: Report, on_event: Any
+) -> JoinOptions | None:
     from grid.peer.peer import serve
 
+    change = None
     gc.freeze()  # Modules are never freed, so collections need not look at them.
     gc.set_threshold(YOUNG_OBJECTS_MAX)
     async with trio.open_nursery() as nursery:
@@ -166,8 +196,9 @@ async def _run(home: Home, options: JoinOptions, report: Report, on_event: Any) 
         nursery.start_soon(report.poll, home)
         if options.throwaway:
             nursery.start_soon(_stop_at_end_of_input, nursery.cancel_scope)
-        await serve(options, on_event)
+        change = await serve(options, on_event)
         nursery.cancel_scope.cancel()
+    return change
 
 
 async def _stop_on_signal(scope: trio.CancelScope, home: Home, options: JoinOptions) -> None:

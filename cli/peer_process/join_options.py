@@ -1,4 +1,5 @@
-"""Checks the values of the options of `grid join`, and turns options back into a command line.
+"""Checks the values of the options of `grid join` and `grid set`, and turns options back into a
+command line.
 
 Each `checked_` function raises an error for the user if the value is invalid.
 """
@@ -14,6 +15,7 @@ from dht.address import DEFAULT_PORT, format_address
 from grid.ipc.control_client import ControlError
 from grid.ipc.phrases import format_size
 from grid.peer.home import (
+    ALWAYS,
     ConfigError,
     Home,
     JoinOptions,
@@ -80,20 +82,23 @@ def checked_metrics(text: str | None) -> str | None:
     return text.strip()
 
 
-def check_metrics_port(home: Home, address: str | None) -> None:
-    """Raise ConfigError if a typed `--metrics` can't be served, before an invite is spent."""
-    if address is None or address == OFF:
-        return
+def check_ports(home: Home, options: JoinOptions) -> None:
+    """Raise ConfigError if the `listen` or the `metrics` of `options` can't be served.
+
+    The caller thus finds a taken port before it spends an invite or stops a peer.
+    """
     import trio
 
     from dht.network import RealNetwork
+    from grid.peer.network.listening import free_address
 
     async def open_and_close() -> None:
-        await (await open_listener(address, RealNetwork())).aclose()
+        if options.listen:
+            await free_address(home, options, RealNetwork())
+        if options.metrics and options.metrics != OFF:
+            await (await open_listener(options.metrics, RealNetwork())).aclose()
 
-    # If this home's own peer has the port, the lock gives the better message.
-    with home.lock():
-        trio.run(open_and_close)
+    trio.run(open_and_close)
 
 
 def checked_advertised(texts: list[str]) -> tuple[str, ...]:
@@ -117,7 +122,10 @@ def checked_memory(text: str, *, refuses: bool) -> int:
     """Parse `--memory`, and warn if the size is more than the machine has.
 
     A size that is too small for any task is an error if `refuses` is true, and otherwise a warning.
+    The word "all" gives 0, which is no limit.
     """
+    if text == "all":
+        return 0
     size = parse_size(text)
     if size < MEMORY_BYTES_MIN:
         problem = (
@@ -175,9 +183,7 @@ def checked_keep(text: str) -> float:
     """
     keep_s = parse_duration(text)
     if text.strip()[-1].isdigit():
-        raise UsageError(
-            f"--keep {text} has no unit", f"for days, type: grid join --keep {text.strip()}d"
-        )
+        raise UsageError(f"--keep {text} has no unit", f"for days, write: --keep {text.strip()}d")
     return keep_s
 
 
@@ -186,9 +192,11 @@ def checked_hours(text: str | None) -> str | None:
 
 
 def checked_until(text: str | None, service: bool) -> float | None:
-    if text is not None and service:
+    if text is None or text == OFF:
+        return None
+    if service:
         raise UsageError("--until can't be used with --service, which would start the peer again")
-    return None if text is None else parse_end(text, time.time(), "--until")
+    return parse_end(text, time.time(), "--until")
 
 
 def checked_name(text: str | None) -> str | None:
@@ -212,18 +220,19 @@ def as_arguments(options: JoinOptions) -> list[str]:
         "--scratch": options.scratch_bytes,
         "--processes": options.processes,
         "--cores": options.cores,
-        "--memory": options.memory_bytes,
+        "--memory": "all" if options.memory_bytes == 0 else options.memory_bytes,
         "--storage": options.storage_bytes,
         "--relay-rate": options.relay_bytes_per_s,
         "--hours": options.hours,
+        "--invites": None if options.invites == ALWAYS else options.invites,
         "--until": options.until_s and datetime.fromtimestamp(options.until_s, UTC).isoformat(),
         "--keep": None if options.keep_s is None else f"{options.keep_s:f}s",
     }
     lists = {
-        "--tag": options.tags,
         "--trust": options.trust,
         "--via": tuple(map(format_address, options.via)),
         # An empty text clears the list that the home has saved.
+        "--tag": ("",) if options.tags == () else options.tags,
         "--share": ("",) if options.shares == () else options.shares,
         "--advertise": ("",) if options.advertised == () else options.advertised,
     }

@@ -23,11 +23,9 @@ from pathlib import Path
 
 from cli.display.console import console
 from grid.ipc.answers.machines import Trust
-from grid.ipc.answers.members import NewInvite
 from grid.ipc.answers.status import Ready, Status
-from grid.ipc.control_client import Client, ControlError, NoPeer
-from grid.peer.home import Home, JoinOptions
-from grid.peer.metrics_option import metrics_note
+from grid.ipc.control_client import Client, ConnectionLost, ControlError, NoPeer
+from grid.peer.home import NEVER, Home, JoinOptions
 from grid.platform import loader, proxies
 from grid.platform.host import machine_id
 from grid.storage.blobs.disk import RealDisk, replace_file
@@ -39,6 +37,7 @@ POLL_S = 0.1
 UNIT = """\
 [Unit]
 Description=peergrid: runs jobs of the grid this machine belongs to
+ConditionHost={host}
 
 [Service]
 ExecStart={command}
@@ -60,11 +59,13 @@ before its jobs (see `grid.worker.sandbox.kernel`).
 SETTINGS_FILE = "service.env"
 INDEX_VARIABLES = re.compile(
     r"UV_(?!PUBLISH_|RUN_|INTERNAL_)\w+|PIP_\w+|NETRC|SSL_CLIENT_CERT"
-    r"|XDG_(CONFIG_HOME|CONFIG_DIRS|DATA_HOME|CACHE_HOME)",
+    r"|XDG_(CONFIG_HOME|CONFIG_DIRS|DATA_HOME|CACHE_HOME)"
+    r"|CONDA_(CHANNEL_ALIAS|SSL_VERIFY|EXE|ROOT|OVERRIDE_\w+)|CONDARC|MAMBARC|MAMBA_ROOT_PREFIX"
+    r"|RATTLER_AUTH_FILE",
     re.ASCII,
 )
-"""Matches the variables that configure uv and pip, or locate their settings, logins and caches. A
-peer has no use for the token with which its owner publishes, or for the state of `uv run`.
+"""Matches the variables that configure uv, pip and conda, or locate their settings, logins and
+caches. A peer has no use for the token with which its owner publishes, or the state of `uv run`.
 """
 
 
@@ -72,19 +73,26 @@ def unit_path(home: Home) -> Path:
     """Return the path of the unit file for the peer whose data folder is `home`."""
     import platformdirs
 
-    other = (
-        ""
-        if home.path.name == machine_id()
-        else f"-{hashlib.blake2b(bytes(home.path), digest_size=4).hexdigest()}"
-    )
-    return platformdirs.user_config_path() / "systemd" / "user" / f"peergrid{other}.service"
+    folder = platformdirs.user_config_path() / "systemd" / "user"
+    other = "" if home.path.name == machine_id() else f"-{_digest(bytes(home.path))}"
+    usual = folder / f"peergrid{other}.service"
+    own = folder / f"peergrid-{_digest(bytes(home.path) + machine_id().encode())}.service"
+    # Machines that share a home directory over NFS also share this folder, so the usual name may
+    # belong to another machine. The units of earlier releases name only their data folder.
+    text = usual.read_text("utf-8", "replace") if usual.exists() else ""
+    hosts = re.findall(r"(?m)^ConditionHost=(.*)", text)
+    is_taken = text and (_quoted(str(home.path)) not in text or hosts not in ([], [machine_id()]))
+    return own if is_taken or own.exists() else usual
+
+
+def _digest(data: bytes) -> str:
+    return hashlib.blake2b(data, digest_size=4).hexdigest()
 
 
 def unit_text(home: Home) -> str:
     """Return the unit file's text. The command in it omits the user's options for `grid join`,
     because the peer reads the saved options from `home`.
     """
-    words = [sys.executable, "-P", "-m", "cli", "join", "--as-service", "--home", str(home.path)]
     # This Python might fail to start without its library path, the peer must keep to the GPUs that
     # its owner has selected, and jobs find programs on the peer's PATH.
     variables = loader.variables(loader.library_path()) | owner_variables()
@@ -94,8 +102,34 @@ def unit_text(home: Home) -> str:
     environment = "".join(f"Environment={setting}\n" for setting in settings)
     # systemd reads the value of EnvironmentFile= as a glob pattern, and removes no quotes from it.
     pattern = re.sub(r"[][*?\\]", r"\\\g<0>", str(home.path / SETTINGS_FILE)).replace("%", "%%")
-    command = " ".join(map(_quoted, words))
-    return UNIT.format(command=command, environment=environment, settings=pattern)
+    return UNIT.format(
+        host=machine_id(), command=_command(home), environment=environment, settings=pattern
+    )
+
+
+def _command(home: Home) -> str:
+    words = [sys.executable, "-P", "-m", "cli", "join", "--as-service", "--home", str(home.path)]
+    return " ".join(map(_quoted, words))
+
+
+def adopt(home: Home) -> None:
+    """Make the unit run this installation of peergrid from its next start, on this machine only.
+
+    Raises ControlError if systemd can't be reached.
+    """
+    unit, line = unit_path(home), f"ExecStart={_command(home)}"
+    text = re.sub(r"(?m)^ExecStart=.*", lambda _: line, unit.read_text("utf-8"))
+    if "\nConditionHost=" not in text:
+        text = text.replace("[Unit]\n", f"[Unit]\nConditionHost={machine_id()}\n")
+    unit.write_text(text, "utf-8")
+    _systemctl("daemon-reload")
+
+
+def start_again(home: Home) -> Ready:
+    """Start the unit of a stopped peer, and wait until it is ready. Raises ControlError."""
+    # To systemd, the old process may still be running, and "start" would then do nothing.
+    _systemctl("restart", unit_path(home).name)
+    return started(home)
 
 
 def save_settings(home: Home) -> None:
@@ -132,15 +166,14 @@ def check_available() -> None:
 def install(home: Home, options: JoinOptions) -> Ready:
     """Join the grid, install the unit, start it, and wait until the peer is ready.
 
-    Return a "ready" event like the one that a peer prints, with its address and an invite. Raises
-    ControlError if systemd is unavailable or the peer does not start.
+    Return the peer's "ready" event. Raises ControlError if systemd is unavailable or the peer does
+    not start.
     """
     import trio
 
     from cli.peer_process.waiting import join_or_wait
     from dht.network import RealNetwork
     from grid.peer.members.membership import ALONE_NOTE, COMPANY_S, enrol, identity_of
-    from grid.peer.network.listening import port_note
 
     check_available()
     if options.wait:
@@ -167,12 +200,11 @@ def install(home: Home, options: JoinOptions) -> Ready:
             "The service starts when you log in. To start it at boot: "
             f"sudo loginctl enable-linger {getpass.getuser()}"
         )
-    ready = _ready(home, unit, options.trust)
-    notes = [port_note(home.settle(options, save=False), home.last_port)]
-    notes.append(metrics_note(ready.metrics))
+    ready = started(home, options.invites)
+    with Client.open(home.path) as client:
+        ready.warning = client.ask(Trust, "trust", peers=options.trust).warning
     if options.wait and not _has_company(home, COMPANY_S):
-        notes.append(ALONE_NOTE)
-    ready.note = "\n".join(filter(None, notes))
+        ready.note = f"{ready.note}\n{ALONE_NOTE}".strip()
     return ready
 
 
@@ -189,28 +221,19 @@ def remove(home: Home) -> bool:
     return True
 
 
-def _ready(home: Home, unit: Path, trust: tuple[str, ...]) -> Ready:
+def started(home: Home, invites: str = NEVER) -> Ready:
+    """Wait for a peer that systemd or its own process is starting, and return its "ready" event.
+
+    Raises ControlError if it doesn't start, or if it has had to drop a change of its settings.
+    """
     deadline = time.monotonic() + START_S_MAX
-    while time.monotonic() < deadline:
-        with contextlib.suppress(NoPeer), Client.open(home.path) as client:
-            warning = client.ask(Trust, "trust", peers=trust).warning
-            status = client.ask(Status, "status")
-            own = status.peers[0]
-            ready = Ready(
-                event="ready",
-                peer=own.id,
-                address=own.address,
-                metrics=status.metrics,
-                warning=warning,
-            )
-            # The error is ignored, because this machine's role might not permit creating invites.
-            with contextlib.suppress(ControlError):
-                ready.invite = client.ask(NewInvite, "invite").invite
-            return ready
+    while time.monotonic() < deadline and not home.out.exists():
+        with contextlib.suppress(NoPeer, ConnectionLost), Client.open(home.path) as client:
+            return client.ask(Ready, "started", invites=invites)
         time.sleep(POLL_S)
-    raise ControlError(
-        "peer-failed", "the service did not start", f"see: journalctl --user -u {unit.name}"
-    )
+    unit = unit_path(home)
+    log = f"journalctl --user -u {unit.name}" if unit.exists() else f"its terminal, or {home.log}"
+    raise ControlError("peer-failed", "the peer did not start", f"see: {log}")
 
 
 def _has_company(home: Home, within_s: float) -> bool:

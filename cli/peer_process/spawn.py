@@ -29,7 +29,7 @@ READY_TIMEOUT_S = 60.0
 loaded machine can take much longer.
 """
 LINE_BYTES_MAX = 64 << 10
-"""The most bytes that are read for the first line. A "ready" event is smaller than 3 KiB."""
+"""The most bytes that are read for the first line. A "ready" event is usually below 3 KiB."""
 LOG_BYTES_MAX = 8 << 20
 """A log above this size is rotated when a detached peer starts. One old log is kept."""
 

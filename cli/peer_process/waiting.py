@@ -96,6 +96,6 @@ def _announce(reason: str, addresses: list[Address], until_expiry: bool) -> None
     console.say(
         "Give any address at which that machine reaches this one, such as a cloud VM's public "
         f"address.{also} If you know another address of a member, start again with: "
-        "grid join --via HOST[:PORT] - <<<INVITE",
+        "grid join -d --via HOST[:PORT] - <<<INVITE",
         "dim",
     )

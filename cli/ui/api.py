@@ -23,6 +23,7 @@ from starlette.requests import Request
 from starlette.responses import Response, StreamingResponse
 from starlette.routing import Route, Router
 
+from cli.display.ready import JOIN_LINE
 from cli.download import Packs
 from cli.ui.guard import DOWNLOAD_PATH, NEW_LINK, SESSION_PATH, Guard, json_response
 from cli.ui.passes import Passes
@@ -110,8 +111,11 @@ class Api:
         found = await self._with_peer(
             request, lambda client: client.ask(NewInvite, "invite", **terms)
         )
-        note = f"The invite admits one machine, and expires in {INVITE_HOURS} hours."
-        return json_response({"command": f"grid join - <<<{found.invite}", "note": note})
+        note = (
+            f"The invite admits one machine of a colleague, and expires in {INVITE_HOURS} hours. "
+            "For a machine of your own, type: grid invite --same-owner"
+        )
+        return json_response({"command": JOIN_LINE.format(found.invite), "note": note})
 
     async def cancel(self, request: Request) -> Response:
         job = _job(request)

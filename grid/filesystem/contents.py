@@ -39,7 +39,7 @@ CACHED_MAX: Final = 4_096
 """We remember the time of the last verification for at most this many cached blobs."""
 NO_ROOM: Final = (
     "there is no room for the file's copies: see grid fsck, then remove files or add storage: "
-    "grid leave; grid join -d --storage SIZE"
+    "grid set --storage SIZE"
 )
 UNAVAILABLE: Final = (
     "no reachable machine has a good copy of this file, or the file has just been removed. "

@@ -83,7 +83,7 @@ uses the same identity.
 DISPLACED_TEXT = (
     "another machine has this one's identity, so this machine's peer stopped; "
     "a disk may have been copied",
-    "give this machine a new identity: grid join --new-identity",
+    "give this machine a new identity: grid join --new-identity -d",
 )
 
 
@@ -218,7 +218,7 @@ class Client:
                 ) from None
             raise NoPeer(
                 "this machine isn't on a grid",
-                "to start a grid: grid join. To join one: grid join - <<<INVITE",
+                "to start a grid: grid join -d. To join one: grid join -d - <<<INVITE",
             ) from None
         connection.settimeout(None)
         return cls(connection, home)
@@ -382,7 +382,7 @@ class Stream:
             # restarting the peer.
             if error.code == "internal":
                 raise ControlError(error.code, error.message, release.advice(version))
-        # The warning advises running `grid leave`, so it would be pointless during that command.
+        # The warning advises a restart, which is pointless for a peer that is leaving.
         if self._method != "leave":
             release.NOTICE.give(version)
 

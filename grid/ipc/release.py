@@ -30,7 +30,7 @@ same version.
 """
 FIRST: Final = "0.1.0 (19180a6)"
 """The name that this module uses for the first release. It sorts before every other version."""
-RESTART_HINT: Final = "restart the peer: grid leave, then grid join -d (or grid join --service)"
+RESTART_HINT: Final = "restart the peer: grid set --restart"
 
 SINCE: Final[dict[str, str]] = {
     **dict.fromkeys(("submit", "attach", "trust", "revoke"), UNNUMBERED),

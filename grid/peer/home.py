@@ -142,6 +142,9 @@ def parse_advertised(text: str, listening_port: int, own_host: str = "0.0.0.0") 
 
 # ---- settings ----
 
+ALWAYS, IF_ALONE, NEVER = "always", "if-alone", "never"
+"""The values of `JoinOptions.invites`."""
+
 
 class JoinOptions(msgspec.Struct, frozen=True):
     """The options of `grid join`.
@@ -197,10 +200,18 @@ class JoinOptions(msgspec.Struct, frozen=True):
     """The Unix time by which a borrowed machine must have left the grid."""
     trust: tuple[str, ...] = ()
     """The machines to trust, written as for `grid trust`. They are saved in the trust list."""
+    reset: tuple[str, ...] = ()
+    """The names of the saved options that return to their defaults."""
+    invites: str = ALWAYS
+    """The cases in which the "ready" event has an invite. People get one only while the grid has
+    no other member, and programs that read JSON always do. A service gets none, because other users
+    may be able to read its journal.
+    """
     next_invite: bool = False
-    """True if the peer should create and report a new invite whenever an invite has been used.
-    `grid join` leaves this off for a service and for JSON output, where no user would see the
-    invite.
+    """True if the peer should report another invite whenever the one that it reported is used."""
+    failed_change: tuple[str, ...] = ()
+    """The code, message and hint of the error that kept the peer from restarting with new settings.
+    This start then has the earlier ones.
     """
     throwaway: bool = False
     """True for a temporary peer, which ends with the command that started it and keeps nothing."""
@@ -265,6 +276,8 @@ class Home:
         self.settings = path / "settings.json"
         # This file exists from `grid pause` until `grid resume`, and gives the pause's end.
         self.paused = path / "paused.json"
+        # This file holds the user names of the grid's owners.
+        self.owners = path / "owners.json"
         self.trusted = path / "trusted.json"
         # These files hold the ledgers of `grid usage`: this machine's own, and those of others.
         self.usage = path / "usage"
@@ -417,7 +430,11 @@ class Home:
         else:
             found = _try_reading(self.settings, _decode_settings)
         saved = found or {}
-        known: dict[str, Any] = {name: saved[name] for name in SAVED if saved.get(name) is not None}
+        known: dict[str, Any] = {
+            name: saved[name]
+            for name in SAVED
+            if saved.get(name) is not None and name not in options.reset
+        }
         known.update(
             {name: value for name in SAVED if (value := getattr(options, name)) is not None}
         )
@@ -425,7 +442,10 @@ class Home:
             known.setdefault("keep_s", KEEP_UNKNOWN_S)
         if save and known != saved:
             write_file(self.settings, json.dumps(known, default=list).encode())
-        known["tags"] = tuple(known.get("tags", ()))
+        known = {"tags": ()} | {
+            name: tuple(value) if isinstance(value, list) else value
+            for name, value in known.items()
+        }
         if "listen" not in known:
             known |= {"listen": f"[::]:{DEFAULT_PORT}", "listen_is_default": True}
         known.setdefault("slots", min(capacity.cpus(), known.get("cores") or capacity.cpus()))
@@ -487,7 +507,8 @@ class Home:
                 raise ConfigError(
                     "peer-running",
                     f"a peer already runs in {self.path} (pid {pid})",
-                    "stop it with: grid leave; or run a second peer with: grid join --home DIR",
+                    "to change its settings: grid set. To stop it: grid leave. To run a second "
+                    "peer: grid join --home DIR",
                 ) from None
             os.ftruncate(file, 0)
             os.pwrite(file, f"{os.getpid()}\n".encode(), 0)

@@ -38,6 +38,7 @@ from grid.ipc.phrases import series
 from grid.peer.archive import folders
 from grid.peer.archive.archive import KEEP_S, Archive, damaged
 from grid.peer.archive.folders import ALONE, END, FETCHED, HISTORY, JOURNALS, LINEAGE, ArchivedJob
+from grid.peer.owners import Owners
 from grid.protocol import answers, codec, limits
 from grid.protocol.gossip.job_board import JobBoard
 from grid.protocol.job import FAILED, FINAL, PENDING, RUNNING, JobId, JobSpec, Outcome, SignedSpec
@@ -137,6 +138,7 @@ class JobRegistry:
         pin: Callable[[str, Any], None] = lambda owner, blob: None,
         names: Callable[[Iterable[PeerId]], str] = _short_ids,
         keep_s: float = KEEP_S,
+        owners: Owners | None = None,
     ) -> None:
         """Create an empty registry for the job folders below `folder`.
 
@@ -156,6 +158,7 @@ class JobRegistry:
         self.on_archived: Callable[[JobId], object] = lambda job: None
         self.names = names
         """A function that formats the names of some machines for a message to the user."""
+        self.owners = owners or Owners()
 
     # ---- recording jobs ----
 

@@ -49,9 +49,7 @@ def metrics_note(status: Metrics) -> str:
 def metrics_checks(status: Metrics) -> list[Check]:
     """Return the line of `grid doctor`, or no line if the option is off."""
     if status.problem:
-        hint = (
-            "the peer keeps trying; to change it: grid leave, grid join -d --metrics HOST:PORT|off"
-        )
+        hint = "the peer keeps trying; to change it: grid set --metrics HOST:PORT|off"
         return [Check("metrics", None, status.problem, hint)]
     return [Check("metrics", True, _url(status))] if status.address else []
 

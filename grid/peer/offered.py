@@ -1,4 +1,4 @@
-"""Describes the settings that `grid set` changes: a machine's slots, memory, GPUs and tags.
+"""Describes the settings that change without a restart: a machine's slots, memory, GPUs and tags.
 
 The command uses this module itself if no peer is running. `commands/settings.py` applies a change
 to a running peer.
@@ -18,7 +18,7 @@ SLOTS_MAX: Final = 4096
 
 
 class Change(msgspec.Struct, frozen=True):
-    """The options of `grid set`. None leaves a setting as it is."""
+    """The options of `grid set` that need no restart. None leaves a setting as it is."""
 
     slots: Annotated[int, msgspec.Meta(ge=0, le=SLOTS_MAX)] | None = None
     """Zero means `--no-work`, and any other number means `--work`."""
@@ -61,5 +61,9 @@ def worker_bytes_of(options: JoinOptions) -> int:
 def describe(options: JoinOptions, devices: Sequence[str]) -> Offer:
     """Return the settings as `grid set --json` prints them. `devices` are the offered GPUs."""
     return Offer(
-        slots_of(options), options.memory_bytes or None, list(devices), list(options.tags or ())
+        slots_of(options),
+        options.memory_bytes or None,
+        list(devices),
+        list(options.tags or ()),
+        until_s=options.until_s,
     )

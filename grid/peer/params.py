@@ -12,13 +12,14 @@ import msgspec
 
 from grid.ipc.answers.values import Count, Hash, Hex
 from grid.ipc.control_client import ControlError
+from grid.peer.home import JoinOptions
 from grid.peer.offered import Change
 from grid.protocol.answers import Leadership, Position
 from grid.protocol.codec import Time
 from grid.protocol.transcript import Span
 
 VERSION_HINT: Final = (
-    "the peer's version may differ from this command's. Restart the peer: grid leave, grid join -d"
+    "the peer's version may differ from this command's. Restart the peer: grid set --restart"
 )
 """The hint for a request that the peer doesn't understand. The usual cause is that the package was
 upgraded while the peer was running.
@@ -32,6 +33,7 @@ TYPES: Final[dict[str, Any]] = {
     "expires_s": _Seconds,
     "period_s": _Seconds,
     "change": Change,
+    "options": JoinOptions | None,
     "timeout_s": _Seconds | None,
     "until_s": Time | None,
     "newest_s": Time,

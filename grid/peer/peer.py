@@ -20,20 +20,26 @@ from __future__ import annotations
 import logging
 import random
 import secrets
+from contextlib import suppress
+from functools import partial
 
+import msgspec
 import trio
 
 from dht.kademlia.saved import decode_contacts
 from dht.network import Address, Network, RealNetwork
 from dht.node import Node
 from dht.supervision import Overseer
+from grid.ipc.answers.following import Note
 from grid.ipc.control_client import DISPLACED, DISPLACED_TEXT, ControlError
 from grid.peer.assembly.connections import Connections
 from grid.peer.assembly.leadership import Leadership
 from grid.peer.assembly.local import Local
 from grid.peer.assembly.parts import Parts
 from grid.peer.assembly.work import Work
+from grid.peer.control import UNREACHABLE, Call
 from grid.peer.home import Home, JoinOptions
+from grid.peer.leaving import Leaving
 from grid.peer.machine import Machine
 from grid.peer.members.membership import check_still_member, enrol, identity_of
 from grid.peer.metrics_option import OFF
@@ -47,9 +53,12 @@ from grid.replication import aside
 from grid.worker.processes.watch import Limits
 
 
-async def serve(options: JoinOptions, report: Report, network: Network | None = None) -> None:
+async def serve(
+    options: JoinOptions, report: Report, network: Network | None = None
+) -> JoinOptions | None:
     """Run a peer until it is cancelled or the user runs `grid leave`.
 
+    If `grid set` has stopped the peer, return the options with which the caller must run it again.
     `report` receives the events for the user (see `grid.peer.reports`). Raises ConfigError or
     ControlError if the peer can't start or has to stop.
     """
@@ -65,7 +74,9 @@ async def serve(options: JoinOptions, report: Report, network: Network | None = 
         # The DHT would overwrite a damaged contacts file. We therefore read the file first with
         # `aside.read`, which moves it to a safe place if it is damaged.
         aside.read(home.path, home.contacts, decode_contacts)
-        await Peer(home, home.settle(options, save=False), report, network or RealNetwork()).run()
+        peer = Peer(home, home.settle(options, save=False), report, network or RealNetwork())
+        await peer.run()
+        return peer.successor
 
 
 class Peer:
@@ -89,6 +100,8 @@ class Peer:
         self.identity = identity_of(home)
         self.board = JobBoard()
         self.stop = trio.CancelScope()
+        self.successor: JoinOptions | None = None
+        """The options for the next start, if `grid set` has stopped this peer."""
         self._home, self._options, self._network = home, options, network
         self._reports = Reports(report, options)
         self._machine = machine or Machine()
@@ -128,9 +141,7 @@ class Peer:
             async with trio.open_nursery() as nursery:
                 net = await self._connect(nursery, local, bootstrap)
                 await self._start(nursery, local, net, limits)
-                await self._reports.ready(
-                    local.profile, net.node, net.solitude, net.members.admission
-                )
+                await self._reports.ready(net.members, net.solitude)
                 await trio.sleep_forever()
         if self.mesh.twins.displaced.is_set():
             (home.path / DISPLACED).touch()
@@ -183,6 +194,27 @@ class Peer:
         node.polite = False
         self.stop.cancel()
 
+    async def _restart(self, leaving: Leaving, call: Call) -> None:
+        """Hand the work over, and stop. The end of the connection is the answer.
+
+        The parameter "options" has the options for the next start. Without it, the command starts
+        the next peer itself. Files in grid:// stay here, because the machine is back in seconds.
+        Raises ControlError if a job would be lost, unless the parameter "force" is set.
+        """
+        if (attached := self.jobs.stranded()[1]) and not call.params.get("force"):
+            names = ", ".join(run.spec.name for run in attached)
+            text = f"a restart would end {names}, whose script runs here with grid.connect()"
+            raise ControlError("jobs-here", text, "try again when it has ended, or add --force")
+        await call.event("note", Note("Restarting the peer"))
+        self.successor = msgspec.convert(call.params.get("options"), JoinOptions | None)
+        try:
+            # A peer that has begun to hand over takes no work, so it must stop even after Ctrl-C.
+            with trio.CancelScope(shield=True):
+                await leaving.leave(partial(_note, call), False)
+        finally:
+            self.stop.cancel()
+        await trio.sleep_forever()
+
     async def _start(
         self, nursery: trio.Nursery, local: Local, net: Connections, limits: Limits
     ) -> None:
@@ -195,6 +227,8 @@ class Peer:
         parts = Parts(local, self.router, net, work, lead, self.stop.cancel)
         for part in parts.in_order:
             part.declare(wiring)
+        wiring.methods(self._reports.started)
+        wiring.command("restart", partial(self._restart, parts.leaving))
         # The machine's tags and its reasons to rest must be known before a job is resumed.
         await parts.settings.secrets_changed()
         await lead.manners.start(work.files.leave, parts.leaving.leave, self.stop.cancel)
@@ -216,3 +250,9 @@ class Peer:
             )
             endpoint = Endpoint(local.profile.metrics, collector.render)
             await nursery.start(endpoint.run, options.metrics, local.network)
+
+
+async def _note(call: Call, text: str) -> None:
+    """Show progress to the command, which may have gone."""
+    with suppress(*UNREACHABLE):
+        await call.event("note", Note(text))

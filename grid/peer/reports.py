@@ -7,18 +7,18 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, Final, TypeAlias
 
 import trio
+from msgspec.structs import replace
 
-from dht.node import Node
 from grid.ipc.answers.status import Ready
 from grid.ipc.control_client import ControlError, plain
-from grid.peer.home import JoinOptions
-from grid.peer.members.admission import Admission
+from grid.peer.control import Call
+from grid.peer.home import ALWAYS, IF_ALONE, NEVER, JoinOptions
+from grid.peer.members.members import Members
 from grid.peer.members.membership import ALONE_NOTE, COMPANY_S
-from grid.peer.members.profile import Profile
 from grid.peer.metrics_option import metrics_note
 from grid.peer.network.listening import port_note
 from grid.peer.network.solitude import Solitude
@@ -30,6 +30,8 @@ found its grid before it reports that it is ready.
 """
 LOOK_S: Final = 0.1
 """The interval between looks for a first contact, for a peer that waits to be dialled."""
+MEMBERS_LISTED_MAX: Final = 100
+"""The most names in the "ready" event, which must fit into `spawn.LINE_BYTES_MAX`."""
 Report: TypeAlias = Callable[[dict[str, Any]], None]
 log = logging.getLogger(__name__)
 
@@ -40,15 +42,17 @@ class Reports:
 
     report: Report
     options: JoinOptions
+    _ready: Ready = field(init=False)
+    _members: Members = field(init=False)
+    _is_ready: trio.Event = field(default_factory=trio.Event)
 
     def news(self, text: str) -> None:
         """Report a line about the grid's machines or jobs."""
         self.report({"event": "news", "text": text})
 
-    async def ready(
-        self, profile: Profile, node: Node, solitude: Solitude, admission: Admission
-    ) -> None:
-        """Report that the peer is ready, with an invite if it may invite other machines."""
+    async def ready(self, members: Members, solitude: Solitude) -> None:
+        """Report that the peer is ready, with an invite if the options ask for one."""
+        self._members, profile, node = members, members.profile, members.node
         with trio.move_on_after(BOOTSTRAP_S):
             await node.ready.wait()
         notes = [port_note(self.options, profile.listening[1]), metrics_note(profile.metrics)]
@@ -62,31 +66,56 @@ class Reports:
                     break
                 await trio.sleep(LOOK_S)
         alone = await solitude.why_at_start()
-        invite = ""
-        with trio.move_on_after(limits.CONTROL_TIMEOUT_S):
-            invite = await _new_invite(admission)
-        ready = Ready(
+        membership, me = profile.membership, profile.membership.identity.id
+        roles = members.directory.roles()
+        others = [peer for peer in roles if peer != me and peer not in members.out]
+        self._ready = Ready(
             event="ready",
-            grid=profile.membership.grid.hex(),
-            peer=profile.membership.identity.id.hex(),
+            grid=membership.grid.hex(),
+            peer=me.hex(),
+            name=profile.name,
+            role=roles[me],
+            owner_label=await members.own_owner(),
+            members=sorted(map(members.presence.name, others))[:MEMBERS_LISTED_MAX],
             address=profile.address,
             metrics=profile.metrics,
-            invite=invite,
             warning=profile.trust.warning,
             alone=alone,
             note="\n".join(filter(None, notes)),
         )
-        self.report({"schema": 1, **plain(ready)})
+        self._ready.invite = await self._invite(self.options.invites)
+        self.report({"schema": 1, **plain(self._ready)})
+        self._is_ready.set()
 
-    async def next_invite(self, admission: Admission) -> None:
+    async def started(self, call: Call) -> Ready:
+        """Wait until the peer is ready, and return that event to a command that has started it.
+
+        The parameter "invites" has the meaning of `JoinOptions.invites`. Raises ControlError if the
+        peer has had to restart with its earlier settings.
+        """
+        await self._is_ready.wait()
+        if self.options.failed_change:
+            code, message, hint = self.options.failed_change
+            raise ControlError(code, f"{message}. The peer runs with its earlier settings", hint)
+        return replace(self._ready, invite=await self._invite(call.params.get("invites", NEVER)))
+
+    async def next_invite(self) -> None:
         """Report a new invite in place of a used one, if a user is watching the peer's output."""
-        if self.options.next_invite and (invite := await _new_invite(admission)):
+        is_wanted = self.options.next_invite and self._is_ready.is_set() and self._ready.invite
+        if is_wanted and (invite := await self._invite(IF_ALONE)):
             self.report({"event": "invite", "invite": invite})
 
+    async def _invite(self, when: str) -> str:
+        """Return a new invite, or "" if none is wanted or this machine may not invite.
 
-async def _new_invite(admission: Admission) -> str:
-    try:
-        return await admission.invite("member", 1, 86_400, False)
-    except ControlError as error:
-        log.debug("no invite could be created: %s", error)
+        The person who starts a grid adds her own machines next, so that invite has her owner. It
+        has the role member. Her laptop can then invite, but its thief can't revoke her desk.
+        """
+        is_alone = not self._ready.members
+        if when == ALWAYS or (when == IF_ALONE and is_alone):
+            try:
+                with trio.move_on_after(limits.CONTROL_TIMEOUT_S):
+                    return await self._members.admission.invite("member", 1, 86_400, is_alone)
+            except ControlError as error:
+                log.debug("no invite could be created: %s", error)
         return ""

@@ -50,8 +50,12 @@ def allowed_cores(thread: int = 0) -> set[int]:
 
 def pin_to_cores(count: int) -> None:
     """Keep this process and its future children on `count` cores, if the system can do that."""
+    pin_to(set(sorted(allowed_cores())[-count:]))
+
+
+def pin_to(cores: set[int]) -> None:
+    """Keep this process and its future children on these cores, if the system can do that."""
     if set_affinity := optional(os, "sched_setaffinity"):
-        cores = sorted(allowed_cores())[-count:]
         for thread in os.listdir("/proc/self/task") if HAS_PROC else ["0"]:
             with suppress(ProcessLookupError):
                 set_affinity(int(thread), cores)

@@ -27,7 +27,7 @@ ID_CHARS: Final = 16
 """The number of hex digits of a peer's id in a suggested `grid trust` command. Eight would be too
 few, because anybody can generate a key whose id starts with eight given digits.
 """
-ALLOW_NETWORK: Final = "grid leave; grid join -d --allow-network"
+ALLOW_NETWORK: Final = "grid set --allow-network"
 
 
 class Policy(codec.Struct, frozen=True):

@@ -27,9 +27,7 @@ FEATURES_MAX: Final = 64
 """The most features that are read from another machine's report. Each release adds only a few."""
 NAMED_MAX: Final = 8
 """The most machines or features that one sentence lists by name. The rest are only counted."""
-HINT: Final = (
-    "install the newest peergrid there, then restart its peer: grid leave, then grid join -d"
-)
+HINT: Final = "install the newest peergrid there, then restart its peer: grid set --restart"
 
 
 @dataclass(frozen=True)

@@ -178,9 +178,7 @@ def unreadable(home: Path) -> list[Unreadable]:
 
 def _hint(home: Path, note: _Note) -> str:
     if note.path == note.origin:
-        return (
-            "repair it or restore it from a backup, then restart the peer: grid leave; grid join -d"
-        )
+        return "repair it or restore it from a backup, then restart the peer: grid set --restart"
     if not note.origin:
         return "copy what you need from it, then delete it"
     return (

@@ -43,6 +43,8 @@ class Machines:
     spec_of: Callable[[JobId], JobSpec | None]
     now_s: float
     """The current Unix time."""
+    owner_label: Callable[[str, str], str]
+    """A function that spells an owner, given its id and the `owner_name` of one of its jobs."""
 
     def suitable(self, needs: Resources) -> list[PeerId]:
         """Return the machines that can run a task with these needs, now or once they are free."""
@@ -200,7 +202,7 @@ class Machines:
             return "this job"
         if (spec := self.spec_of(JobId(job))) is None:
             return f"job {job.hex()[:8]}"
-        owner = spec.owner_name.partition("@")[0] or spec.owner.hex()[:8]
+        owner = self.owner_label(spec.owner.hex(), spec.owner_name)
         return f"{owner}'s {spec.name} ({job.hex()[:8]})"
 
 

@@ -343,9 +343,11 @@ class JobData:
             allowed = min(self.quota.size or math.inf, own + max(0, room))
             if own + self._coming_bytes + size > allowed:
                 self._exceeded_quota = True
-                rejoin = "use grid leave; grid join -d --scratch SIZE"
+                raise_it = "use grid set --scratch SIZE"
                 more = (
-                    rejoin if allowed == self.quota.size else "free some space and restart the peer"
+                    raise_it
+                    if allowed == self.quota.size
+                    else "free some space and restart the peer"
                 )
                 limit = format_limit(int(allowed) >> 20 << 20)  # Round down to whole MiB.
                 raise RefusedError(

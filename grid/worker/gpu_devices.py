@@ -118,7 +118,7 @@ def checks(text: str | None, offered: tuple[str, ...] | None = None) -> list[Che
     if not devices:
         return []
     if offered == ():
-        hint = "grid leave; grid join -d"
+        hint = "grid set --restart"
         return line(None, "no GPU is offered, because they were missing at the peer's start", hint)
     if nvidia.cards() is None:
         return line(

@@ -58,7 +58,7 @@ async def fill(folder: Path, data: JobData, machine: str) -> None:
         raise RefusedError(
             f"the job's models take {format_limit(size)}, but {machine} has room for "
             f"{format_limit(inputs.room_bytes)}: send fewer files with hf://ORG/MODEL/PATTERN, "
-            "or give that machine more free disk space or a larger grid join --scratch"
+            "or give that machine more free disk space or a larger grid set --scratch"
         )
     inputs.room_bytes -= size
     for file in files:

@@ -98,7 +98,7 @@ def test_no_peer_where_no_grid_was_joined(grid: Grid, words: str) -> None:
     assert done.returncode == 3
     line = error_line(done)
     assert "this machine isn't on a grid" in line
-    assert "grid join - <<<INVITE" in line
+    assert "grid join -d - <<<INVITE" in line
     assert not grid.home.exists()
 
 

@@ -25,7 +25,7 @@ def test_foreground_prints_the_line_to_paste(grid: Grid) -> None:
     with grid.start("join", *LISTEN) as process:
         assert process.stdout is not None
         assert process.stderr is not None
-        assert process.stdout.readline() == "grid join - <<<grid1fakeinvite\n"
+        assert process.stdout.readline() == "grid join -d - <<<grid1fakeinvite\n"
         assert process.stderr.readline() == "Serving at 127.0.0.1:4743\n"
         assert grid("status").returncode == 0
         process.send_signal(signal.SIGINT)
@@ -162,7 +162,7 @@ def test_reader_of_the_first_line_goes_away(grid: Grid) -> None:
         process.stdout.close()
         # This request makes the fake peer report a fresh invite.
         assert grid("invite", "--uses", "77").returncode == 0
-        assert "That invite was used" in "".join(process.stderr.readline() for _ in range(3))
+        assert "That invite was used" in "".join(process.stderr.readline() for _ in range(4))
         assert grid("leave").returncode == 0
         assert process.wait(PATIENCE_S) == 0
 

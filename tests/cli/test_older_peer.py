@@ -75,7 +75,7 @@ async def test_a_command_that_works_adds_one_line_on_stderr(
     assert (done.returncode, json.loads(done.stdout)["jobs"]) == (0, [])
     (line,) = done.stderr.splitlines()
     assert said in line
-    assert ("grid leave, then grid join -d" in line) == (not version)
+    assert ("grid set --restart" in line) == (not version)
 
 
 @pytest.mark.parametrize("command", ["jobs", "status", "show"])
@@ -109,7 +109,7 @@ async def test_a_command_that_the_peer_does_not_know_says_what_to_type(start, gr
     done = await trio.to_thread.run_sync(grid, "status")
     assert done.returncode == 1
     assert "0.1.0, which is too old for the request 'status'" in error_line(done)
-    assert "grid leave" in done.stderr
+    assert "grid set --restart" in done.stderr
 
 
 async def test_a_request_that_the_peer_would_misread_is_not_sent(start, tmp_path, monkeypatch):
@@ -148,4 +148,4 @@ async def test_a_fault_in_an_older_peer_says_to_restart_it(start, tmp_path):
     with pytest.raises(ControlError, match="attach failed inside the peer") as caught:
         await trio.to_thread.run_sync(call, tmp_path / "home", "attach")
     assert "0.1.0, which is older" in caught.value.hint
-    assert "grid leave" in caught.value.hint
+    assert "grid set --restart" in caught.value.hint

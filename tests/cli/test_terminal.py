@@ -236,7 +236,7 @@ def test_ctrl_c_on_a_terminal_stops_a_throwaway_grid_once(grid: Grid) -> None:
 def test_join_shows_a_live_view(grid: Grid) -> None:
     terminal = Terminal(grid, "join", "--listen", "127.0.0.1:0")
     try:
-        terminal.read_until("grid join - <<<grid1fakeinvite")
+        terminal.read_until("grid join -d - <<<grid1fakeinvite")
         terminal.read_until("ours \\(this\\)")
         os.killpg(terminal.process.pid, signal.SIGINT)
         text = terminal.read_all()

@@ -156,7 +156,7 @@ def test_shares_are_remembered_until_they_are_ended(
     peer.stop()
     done = peer.start("--share", "").job(script)
     assert done.status == 1
-    assert f"grid leave; grid join -d --share {data}" in done.err
+    assert f"grid set --share {data}" in done.err
 
 
 def waiting_sandboxes(peer: Peer, count: int) -> set[str]:

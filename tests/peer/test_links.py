@@ -151,7 +151,7 @@ def test_two_homes_are_relayed_and_the_doctor_finds_no_fault(play):
 @pytest.mark.parametrize(
     ("kinds", "why", "remedy"),
     [
-        ({"no_relay": "h0"}, "h0 does not relay", "grid join -d --relay"),
+        ({"no_relay": "h0"}, "h0 does not relay", "grid set --relay"),
         ({"old": "h0"}, "the peergrid on h0 is too old to relay", "update peergrid on h0"),
         ({"old": "h2"}, "no member can relay between them", "update the other machine"),
     ],

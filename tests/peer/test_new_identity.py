@@ -50,7 +50,7 @@ def test_member_that_may_not_invite_needs_an_invite(tmp_path: Path) -> None:
     before = identity_of(home).id
     with pytest.raises(ControlError, match="needs an invite") as caught:
         take_new_identity(home, invited=False)
-    assert "grid join --new-identity - <<<INVITE" in caught.value.hint
+    assert "grid join -d --new-identity - <<<INVITE" in caught.value.hint
     assert identity_of(home).id == before
     take_new_identity(home, invited=True)
     assert identity_of(home).id != before

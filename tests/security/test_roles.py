@@ -20,6 +20,7 @@ from grid.filesystem import events
 from grid.filesystem import messages as asked
 from grid.filesystem.peers import NoAnswer
 from grid.ipc.control_client import ControlError
+from grid.peer.owners import Owners
 from grid.peer.policy.access import RULES, Access
 from grid.peer.router import MessageRouter
 from grid.peer.wiring import Wiring
@@ -95,7 +96,7 @@ def meeting(role: str, policy: Policy | None = None, owner: bytes = b"") -> Acce
     board = JobBoard()
     board.hear(JOB, spec(), announcement(), math.inf)
     parts: Any = SimpleNamespace(
-        me=LEADER.id, board=board, get=lambda job: None, hello=lambda peer: None
+        me=LEADER.id, board=board, get=lambda job: None, hello=lambda peer: None, owners=Owners()
     )
     trust: Any = SimpleNamespace(policy=Policy(), was_changed=False)
     access = Access(MEMBERSHIP, trust, parts, parts, parts)

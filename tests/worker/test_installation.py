@@ -23,4 +23,6 @@ async def test_a_fork_server_that_fails_names_a_replaced_package(tmp_path, monke
         nursery.start_soon(server.run)
         with pytest.raises(WorkerStartError, match=r"moved\.py") as caught:
             await server.wait_ready()
-    assert ("reinstalled" in str(caught.value) and "grid leave" in str(caught.value)) == replaced
+    assert (
+        "reinstalled" in str(caught.value) and "grid set --restart" in str(caught.value)
+    ) == replaced

@@ -1,108 +1,206 @@
-"""Implements `grid set`, which shows and changes what this machine offers to the grid.
+"""Implements `grid set`, which shows and changes the settings of `grid join`.
 
-A running peer saves and applies the change. Without one, it is only saved.
+A running peer applies its slots, memory, GPUs and tags at once. For any other setting it restarts.
+Without a peer, a change is only saved. A command changes either all of its settings or none.
 """
 
 from __future__ import annotations
 
+import time
+from collections.abc import Callable
 from contextlib import suppress
-from typing import Annotated
+from typing import Annotated, Any, NamedTuple
 
-import msgspec
+from msgspec.structs import replace
 
 from cli.display.console import console
 from cli.display.offers import quoted_tag
+from cli.display.ready import remark
 from cli.display.text import clean
-from cli.options import Debug, Json, unless_json
+from cli.errors import UsageError
+from cli.options import Debug, Json, call_peer
 from cli.parameters import Option
-from cli.peer_process.join_options import checked_memory
+from cli.peer_process import service
+from cli.peer_process.join_options import check_ports, checked_gpus
+from cli.peer_process.migrating import open_migrated
+from cli.peer_process.restart import relaunch, restart
+from cli.peer_process.setting_flags import SettingFlags, rare
 from grid.ipc.answers.machines import Offer
-from grid.ipc.control_client import Client, ControlError, NoPeer
-from grid.ipc.phrases import format_size, plural
-from grid.peer.home import Home, JoinOptions
-from grid.peer.offered import SLOTS_MAX, Change, describe
+from grid.ipc.control_client import Client, ControlError, NoPeer, plain, typed
+from grid.ipc.phrases import format_duration, format_size, plural
+from grid.ipc.release import NOTICE
+from grid.peer.home import Home, JoinOptions, parse_address
+from grid.peer.metrics_option import OFF
+from grid.peer.offered import Change, describe
+from grid.peer.rest.times import in_words
 
 
-def set_(
-    slots: Annotated[
-        int | None,
-        Option(
-            metavar="N",
-            min=0,
-            max=SLOTS_MAX,
-            help="How many tasks to run at once. 0 runs none, like grid join --no-work.",
-        ),
-    ] = None,
-    memory: Annotated[
-        str | None,
-        Option(metavar="SIZE|all", help="Memory that all tasks together may use, e.g. 8G."),
-    ] = None,
-    gpus: Annotated[
-        str | None,
-        Option(
-            metavar="LIST|all|none", help="Offer these GPUs to tasks, by number or UUID, e.g. 0,1."
-        ),
-    ] = None,
-    tag: Annotated[
-        list[str] | None,
-        Option(metavar="T", help='Replace this machine\'s tags. Repeatable. Use "" to have none.'),
-    ] = None,
-    add_tag: Annotated[list[str] | None, Option(metavar="T", help="Add a tag. Repeatable.")] = None,
-    drop_tag: Annotated[
-        list[str] | None, Option(metavar="T", help="Remove a tag. Repeatable.")
-    ] = None,
-    json: Json = False,
-    debug: Debug = False,
-) -> None:
-    """Change this machine's slots, memory, GPUs or tags, without a restart.
+class Setting(NamedTuple):
+    """A saved setting that a running peer can't change, and the way in which it is shown."""
 
-    Running tasks continue, and the values are saved. Without options, it shows the current values.
-    Other settings, such as --hours and --when-idle, are options of grid join.
-    """
-    change = Change(
-        slots,
-        None if memory is None else 0 if memory == "all" else checked_memory(memory, refuses=True),
-        gpus,
-        tuple(tag) if tag else None,
-        tuple(add_tag or ()),
-        tuple(drop_tag or ()),
+    field: str
+    default: str
+    text: Callable[[Any], str] = str
+
+
+def _yes(value: bool) -> str:
+    return "yes" if value else "no"
+
+
+SETTINGS = {
+    "name": Setting("name", ""),
+    "when-idle": Setting("when_idle", "no", _yes),
+    "hours": Setting("hours", "off"),
+    "share": Setting("shares", "none", " ".join),
+    "allow-network": Setting("allow_network", "no", _yes),
+    "cores": Setting("cores", "all"),
+    "scratch": Setting("scratch_bytes", "90% of the free space", format_size),
+    "storage": Setting("storage_bytes", "40% of the free space", format_size),
+    "keep": Setting("keep_s", "30d 0h", format_duration),
+    "listen": Setting("listen", ""),
+    "advertise": Setting("advertised", "none", " ".join),
+    "discovery": Setting("discovery", "yes", _yes),
+    "relay": Setting("relay", "yes", _yes),
+    "relay-rate": Setting(
+        "relay_bytes_per_s", "no limit", lambda rate: f"{format_size(rate)}/s" if rate else ""
+    ),
+    "processes": Setting("processes", "4096, plus 128 per core"),
+    "metrics": Setting("metrics", "off"),
+}
+FIELDS = {"slots": "slots", "memory": "memory_bytes", "gpus": "gpus", "tags": "tags"} | {
+    name: setting.field for name, setting in SETTINGS.items()
+}
+"""The field of `JoinOptions` for each name that `--reset` takes."""
+
+
+class SetFlags(SettingFlags, frozen=True):
+    """The command line of `grid set`."""
+
+    add_tag: Annotated[list[str] | None, Option(metavar="T", help="Add a tag. Repeatable.")] = None
+    drop_tag: Annotated[list[str] | None, Option(metavar="T", help="Remove a tag. Repeatable.")] = (
+        None
     )
+    reset: Annotated[
+        list[str] | None,
+        Option(metavar="SETTING", help="Return to a setting's default, e.g. cores. Repeatable."),
+    ] = None
+    restart: Annotated[
+        bool,
+        rare("--restart", help="Start the peer anew from this installation, as after an upgrade."),
+    ] = False
+    force: Annotated[
+        bool, rare("--force", help="Restart even if that ends the job of a grid.connect().")
+    ] = False
+    json: Json = False
+    debug: Debug = False
+
+
+def set_(flags: SetFlags) -> None:
+    """Show or change this machine's settings, which are those of grid join.
+
+    Slots, memory, GPUs and tags change at once, and --slots 0 means --no-work.
+
+    For other settings the peer restarts. Its jobs continue, but its running tasks start again.
+    """
     home = Home.open()
+    given = flags.checked(is_service=service.unit_path(home).exists(), is_change=True)
+    before = home.settle(JoinOptions(), save=False)
+    slots = before.slots if given.no_work is False and not given.slots else given.slots
+    change = Change(
+        0 if given.no_work else slots,
+        given.memory_bytes,
+        given.gpus,
+        given.tags,
+        tuple(flags.add_tag or ()),
+        tuple(flags.drop_tag or ()),
+    )
+    given = replace(given, reset=_fields(flags.reset or []), **change.applied_to(before))
+    if flags.restart:
+        # The warning about a peer of another release advises this very command.
+        NOTICE.show = lambda text: None
     try:
-        client = Client.open(home.path)
+        Client.open(home.path).close()
     except NoPeer:
-        answer = _without_peer(home, change)
+        if flags.restart or flags.until or flags.trust or flags.via:
+            raise
+        offer = _without_peer(home, given)
     else:
-        with client:
-            answer = client.call("set", change=msgspec.to_builtins(change))
-    found = unless_json(Offer, answer)
-    values = {
-        "slots": str(found.slots or "0 (this machine runs no tasks)"),
-        "memory": format_size(found.memory_bytes) if found.memory_bytes else "all",
-        "gpus": ",".join(found.gpus) or "none",
-        "tags": " ".join(map(quoted_tag, found.tags)) or "none",
-    }
-    console.lines([[(f"{name:8}", "dim"), (clean(text), "")] for name, text in values.items()])
-    if not found.running:
-        console.say("No peer is running here. These values apply at the next grid join")
-    elif found.busy > found.slots:
-        console.say(f"Running tasks keep {plural(found.busy, 'slot')} until they end")
+        is_restarted = _restart_if_needed(home, flags, given, before)
+        offer = typed(Offer, call_peer("set", change=plain(Change() if is_restarted else change)))
+        offer.restarted = is_restarted
+    _show(offer, home.settle(JoinOptions(), save=False))
 
 
-def _without_peer(home: Home, change: Change) -> Offer:
-    """Save the change, and return the values with which the next peer will start."""
-    from cli.peer_process.migrating import open_migrated
+def _fields(names: list[str]) -> tuple[str, ...]:
+    for name in names:
+        if name not in FIELDS:
+            raise UsageError(f"there is no setting {name!r}", f"choose from: {', '.join(FIELDS)}")
+    return tuple(FIELDS[name] for name in names)
+
+
+def _restart_if_needed(
+    home: Home, flags: SetFlags, given: JoinOptions, before: JoinOptions
+) -> bool:
+    """Restart the peer if `given` changes one of `SETTINGS`, and return whether it has."""
+    after = home.settle(given, save=False)
+    fields = [*(each.field for each in SETTINGS.values()), *given.reset]
+    changed = {name for name in fields if getattr(after, name) != getattr(before, name)}
+    if not (changed or flags.until or flags.via or flags.restart):
+        if flags.trust:
+            call_peer("trust", peers=flags.trust)
+        return False
+    checked_gpus(given.gpus)
+    # The peer's own ports can't be tried beforehand. If one of them fails, the peer falls back.
+    held = {home.last_port, _port(before.listen), _port(before.metrics)}
+    listen, metrics = (None if _port(at) in held else at for at in (given.listen, given.metrics))
+    check_ports(home, JoinOptions(listen=listen, metrics=metrics))
+    if flags.restart:
+        ready = relaunch(home, force=flags.force)
+    if not flags.restart or given != JoinOptions() or flags.until:
+        ready = restart(home, given, keeps_until=not flags.until, force=flags.force)
+    remark(ready)
+    return True
+
+
+def _port(address: str | None) -> int | None:
+    return parse_address(address)[1] if address and address != OFF else None
+
+
+def _without_peer(home: Home, given: JoinOptions) -> Offer:
+    """Save the given options, and return the values with which the next peer will start."""
     from grid.worker.gpu_devices import parse_gpus
 
-    options = home.settle(JoinOptions(), save=False)
-    if change != Change():
-        if change.gpus is not None:
-            parse_gpus(change.gpus)
-        changed = change.applied_to(options)
+    if given != JoinOptions():
+        checked_gpus(given.gpus)
+        if given.listen or given.metrics:
+            check_ports(home, given)
         with open_migrated(home.path).lock():
-            options = home.settle(JoinOptions(**changed))
+            home.settle(given)
+    options = home.settle(JoinOptions(), save=False)
     devices: tuple[str, ...] = ()
     # A peer starts without GPUs if the saved ones are gone.
     with suppress(ControlError):
         devices = parse_gpus(options.gpus or "none")
     return describe(options, devices)
+
+
+def _show(offer: Offer, options: JoinOptions) -> None:
+    offer.settings = {name: getattr(options, each.field) for name, each in SETTINGS.items()}
+    if console.json:
+        console.record(offer)
+        return
+    values = {
+        "slots": str(offer.slots or "0 (this machine runs no tasks)"),
+        "memory": format_size(offer.memory_bytes) if offer.memory_bytes else "all",
+        "gpus": ",".join(offer.gpus) or "none",
+        "tags": " ".join(map(quoted_tag, offer.tags)) or "none",
+        "until": in_words(offer.until_s, time.time()) if offer.until_s else "off",
+    } | {
+        name: (value is not None and SETTINGS[name].text(value)) or SETTINGS[name].default
+        for name, value in offer.settings.items()
+    }
+    console.lines([[(f"{name:15}", "dim"), (clean(text), "")] for name, text in values.items()])
+    if not offer.running:
+        console.say("No peer is running here. These values apply at the next grid join")
+    elif offer.busy > offer.slots:
+        console.say(f"Running tasks keep {plural(offer.busy, 'slot')} until they end")

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from typing import Annotated
 
 from cli.display.console import console
-from cli.display.overview import owner_names, owner_of
+from cli.display.overview import owner_of
 from cli.display.text import clean, listed, table
 from cli.errors import UsageError
 from cli.options import Debug, Json, call_peer, unless_json
@@ -35,22 +35,12 @@ def usage(
     start = time.strftime("%Y-%m-%d %H:%M", time.localtime(found.since_s))
     if owners := found.owners:
         console.say(f"Since {start}:")
-        rows = [[name, *_hours(row)] for name, row in zip(_names(owners), owners, strict=True)]
-        console.lines(table(TITLES, rows))
+        rows = [[owner_of(row), *_hours(row), clean(listed(row.machines))] for row in owners]
+        console.lines(table([*TITLES, "machines"], rows))
     else:
         console.say(f"No task has been counted since {start}")
     for line in _missing(found.missing):
         console.say(f"warning: {line}", "yellow")
-
-
-def _names(owners: Sequence[OwnerUsage]) -> list[str]:
-    """Return the owners' names. Owners who share a login are told apart by their machines."""
-    names = []
-    for name, row in zip(owner_names(owners), owners, strict=True):
-        # A machine that ran no tasks and is off has left no ledger, but its jobs named its host.
-        where = listed(row.machines) if row.machines else row.owner_name.partition("@")[2]
-        names.append(f"{name} ({clean(where)})" if where and name != owner_of(row) else name)
-    return names
 
 
 def _hours(row: OwnerUsage) -> list[str]:

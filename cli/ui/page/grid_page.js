@@ -58,7 +58,7 @@ function jobTable(jobs) {
       Tasks: progressOf,
       Time: (job) => job.state !== "removed" && formatDuration(ageOf(job)),
       Submitted: (job) => formatAge(job.submitted_s),
-      By: (job) => job.owner_name,
+      By: (job) => job.owner_label,
     }),
     jobs.length > JOBS_MAX && h("p.faint", "To list the older jobs, run ", h("code", "grid jobs")),
   ];
@@ -86,7 +86,7 @@ function machineCard(peer, load, self) {
     "li.card",
     { "data-key": peer.id },
     h("div.heading", h("h3", peer.name), linkBadge(peer, self)),
-    h("p.faint", [peer.address, peer.owner_name].filter(Boolean).join(" · ")),
+    h("p.faint", [peer.address, peer.owner_label].filter(Boolean).join(" · ")),
     isAlive &&
       h(
         "dl.gauges",

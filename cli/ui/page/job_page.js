@@ -7,7 +7,7 @@ const SLOWEST_SHOWN = 10;
 /** Return the part above the timeline, for the JSON of cli/ui/job_view.py. */
 function jobHead({ job, advice, missing, lanes }, isReport) {
   const facts = [
-    `Submitted ${formatDate(job.submitted_s)} by ${job.owner_name}`,
+    `Submitted ${formatDate(job.submitted_s)} by ${job.owner_label ?? job.owner_name}`,
     job.ended_s && `took ${formatDuration(ageOf(job))}`,
     job.exit_code && `exit status ${job.exit_code}`,
     `id ${job.id.slice(0, 8)}`,

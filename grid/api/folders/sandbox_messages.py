@@ -80,10 +80,7 @@ def hidden_by(path: str, sandbox: wire.SandboxInfo) -> str:
 def how_to_share(folder: str, mode: str = "") -> str:
     """Return the commands that share `folder` with jobs. `mode` is ":rw" for write access."""
     share = shlex.quote(folder + mode)
-    return (
-        f"grid leave; grid join -d --share {share} "
-        f"(without a grid: GRID_SHARE={share} grid submit ...)"
-    )
+    return f"grid set --share {share} (without a grid: GRID_SHARE={share} grid submit ...)"
 
 
 def hidden_path_message(
@@ -128,7 +125,7 @@ def read_only(path: str, setup: wire.Setup) -> str:
 def no_network(session: bool) -> str:
     """Return the message for a missing network. `session` is True under `grid.connect`."""
     how = "grid.connect(network=True)" if session else "grid submit --network"
-    allow = "grid leave; grid join -d --allow-network"
+    allow = "grid set --allow-network"
     text = (
         f"the sandbox has no network: ask for it with {how}. The job then runs only on machines "
         f"that allow network access (to allow it, type on the machine: {allow})"

@@ -170,7 +170,7 @@ class _Connection:
             raise self._failure(
                 error.args[0].str(),
                 "Check the settings in the URL. A file that they name must exist on the machine "
-                "that reads, in the job's folder or in one that `grid join --share` names",
+                "that reads, in the job's folder or in one that `grid set --share` names",
             ) from None
 
     def close(self) -> None:

@@ -13,7 +13,7 @@ class Store(Named):
     used_bytes: int
     """The size of its copies."""
     quota_bytes: int
-    """Its quota (`grid join --storage`)."""
+    """Its quota (`grid set --storage`)."""
     damaged: int
     """The number of its copies that are damaged and not repaired yet."""
     cache_bytes: int | None = None

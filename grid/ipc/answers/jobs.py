@@ -105,6 +105,8 @@ class Description(Struct):
     """The id of the job's owner."""
     owner_name: str = ""
     """The submitter, as `user@host`."""
+    owner_label: str | Later = UNSET
+    """The job's owner, spelled as all commands show it, such as `ada`."""
     state: str = ""
     """`pending`, `running`, `finished`, `failed` or `cancelled`."""
     epoch: Count = 1
@@ -182,6 +184,8 @@ class JobRow(Struct, kw_only=True):
     """The id of the job's owner."""
     owner_name: Name = ""
     """The submitter, as `user@host`."""
+    owner_label: str | Later = UNSET
+    """The job's owner, spelled as all commands show it, such as `ada`."""
     state: Name
     """`pending`, `running`, `finished`, `failed`, `cancelled` or `removed`."""
     leader: Hex

@@ -45,6 +45,8 @@ class Machine(Named):
     """The id of its owner."""
     owner_name: str = ""
     """The user who runs its peer, as `user@host`."""
+    owner_label: str = ""
+    """Its owner, spelled as all commands show it, such as `ada`."""
     role: str = ""
     """`admin`, `member`, `worker` or `submitter`."""
     state: str = ""
@@ -199,3 +201,11 @@ class Offer(Struct):
     """True if a peer runs, so that the values are in force."""
     busy: int = 0
     """The slots in use. After a reduction, this can exceed `slots`."""
+    until_s: float | None = None
+    """The time by which the running peer leaves (`--until`), or null."""
+    restarted: bool = False
+    """True if the command has restarted the peer."""
+    settings: dict[str, str | bool | int | float | list[str] | None] = {}
+    """The other settings, by the names of their options, such as `listen` and `when-idle`. Sizes
+    are in bytes, `keep` is in seconds, and null stands for a default that was never changed.
+    """

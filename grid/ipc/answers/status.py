@@ -26,7 +26,7 @@ class Metrics(Struct):
 
 
 class Ready(Struct, kw_only=True):
-    """The object of `grid join`. The peer reports it, or `--service` builds it."""
+    """The object of `grid join`. It is also the answer to "started"."""
 
     event: str
     """Always `ready`."""
@@ -34,12 +34,23 @@ class Ready(Struct, kw_only=True):
     """The grid's id."""
     peer: str
     """This machine's id."""
+    name: str = ""
+    """This machine's name."""
+    role: str = ""
+    """This machine's role."""
+    owner_label: str = ""
+    """This machine's owner, as `grid status` shows it."""
+    members: list[str] = []
+    """The names of up to 100 other members that this machine knows, running or not."""
     address: str
     """The best `HOST:PORT` at which other machines may reach this one."""
     metrics: Metrics = field(default_factory=Metrics)
     """The endpoint of `--metrics`."""
     invite: str = ""
-    """An invite for the next machine, or `""` if the peer made none. It is a secret."""
+    """An invite for the next machine, or `""` if the peer made none. It is a secret. If `members`
+    is empty, it gives this machine's owner, like `grid invite --same-owner`. Otherwise it gives a
+    new owner.
+    """
     warning: str = ""
     """A warning that says why this machine has no sandbox and whose jobs it runs, or `""` if it has
     a sandbox.

@@ -27,6 +27,8 @@ class OwnerUsage(Struct):
     """The work that ran on the owner's machines."""
     used: Hours
     """The work that ran for the owner's jobs."""
+    owner_label: str = ""
+    """The owner, spelled as all commands show it, such as `ada`."""
 
 
 class Uncounted(Named):

@@ -56,7 +56,7 @@ REMOVALS_MAX: Final = 200
 because a sweep blocks the peer's event loop.
 """
 # These reasons complete the message "job ID was removed from MACHINE at TIME: REASON".
-EXPIRED: Final = "its retention period had ended (grid join --keep)"
+EXPIRED: Final = "its retention period had ended (grid set --keep)"
 NO_ROOM: Final = "disk space was running low"
 
 

@@ -72,7 +72,7 @@ class Connections:
             self.presence,
             overseer,
             local.rng,
-            lambda: overseer.start_soon(reports.next_invite, self.members.admission),
+            lambda: overseer.start_soon(reports.next_invite),
             stop_helping,
             stop,
         )

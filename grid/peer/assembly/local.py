@@ -18,8 +18,9 @@ from grid.peer.machine import Machine
 from grid.peer.members.directory import Directory
 from grid.peer.members.membership import load_roster
 from grid.peer.members.names import Names
-from grid.peer.members.profile import Profile
+from grid.peer.members.profile import Profile, user
 from grid.peer.offered import slots_of
+from grid.peer.owners import Owners
 from grid.peer.policy.trust import TrustList
 from grid.peer.wiring import Wiring
 from grid.platform import resources
@@ -72,7 +73,9 @@ class Local:
             self.store.pin,
             names=self.names.series,
             keep_s=options.keep_s or KEEP_S,
+            owners=Owners(home.owners),
         )
+        self.jobs.owners.label(membership.owner.hex(), user(), me.hex())
         trust = TrustList(
             home.trusted,
             membership,

@@ -13,6 +13,7 @@ from grid.peer.commands.detaching import Detaching
 from grid.peer.commands.file_commands import FileCommands
 from grid.peer.commands.grid_commands import GridCommands
 from grid.peer.commands.job_commands import Commands
+from grid.peer.commands.notifications import Notifications
 from grid.peer.commands.settings import Settings
 from grid.peer.jobs.hubs import Hubs
 from grid.peer.jobs.job_messages import JobMessages, LogMessages
@@ -136,6 +137,7 @@ class Parts:
             self.grid_commands,
             self._job_commands,
             lead.submissions,
+            Notifications(home.path, lead.queries, net.overseer, net.presence.tell),
             self.settings,
             Polls(jobs, lead.job_list, lead.queries, net.inventory, lambda: lead.manners.is_paused),
             Stacks(jobs, lead.queries, local.slots, mesh),

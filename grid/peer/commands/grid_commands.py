@@ -107,6 +107,9 @@ class GridCommands:
         # leave such jobs out instead of showing that state, which could be wrong. Only the peers
         # that ran the jobs' scripts were asked, and another machine may still have a copy.
         known = [row for row in jobs or self.jobs.known().values() if row.state != REMOVED]
+        owned: list[Machine | JobRow] = [own, *rows.values(), *known]
+        for each in owned:
+            each.owner_label = self.jobs.owners.label(each.owner, each.owner_name)
         now_s, wall_s = trio.current_time(), self.wall_s()
         return Status(
             grid=self.profile.membership.grid.hex(),
@@ -144,6 +147,7 @@ class GridCommands:
                 row = read_any_info(await self.node.ask_info(contact, STATUS_S), contact.id)
                 row.address, rows[contact.id] = format_address(contact.address), row
                 self.presence.met(contact.id, row.name)
+                self.jobs.owners.label(row.owner, row.owner_name, row.id)
 
         with trio.move_on_after(STATUS_S):
             async with trio.open_nursery() as nursery:

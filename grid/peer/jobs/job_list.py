@@ -109,7 +109,10 @@ class JobList:
             ]
 
     def name_machines(self, row: JobRow, gone: set[str]) -> JobRow:
-        """Fill in the `machines` of a row, without those whose ids are in `gone`. Return it."""
+        """Fill in the `machines` of a row, without those whose ids are in `gone`, and its
+        `owner_label`. Return the row.
+        """
+        row.owner_label = self.jobs.owners.label(row.owner, row.owner_name)
         machines = list(dict.fromkeys(filter(None, (row.leader, *row.peers))))[:MACHINES_MAX]
         row.machines = [
             self.presence.name(PeerId(bytes.fromhex(peer))) for peer in machines if peer not in gone

@@ -188,11 +188,9 @@ class OwnerRequests:
                 raise ControlError("refused", "the requesting peer is not connected")
             certificate = hello.chain[-1]
         if certificate.owner.hex() != owner:
-            text = (
-                f"job {job.hex()[:8]} belongs to {owner_name or owner[:8]}, and only its owner can "
-                "forget it"
-            )
-            raise ControlError("not-owner", text, "type this on the machine where it was submitted")
+            label = self.jobs.owners.label(owner, owner_name)
+            text = f"job {job.hex()[:8]} belongs to {label}, and only its owner can forget it"
+            raise ControlError("not-owner", text, "type this on a machine of that owner")
         if not certificate.roles & Role.SUBMIT:
             text = "this machine's membership doesn't let it forget jobs"
             raise ControlError("role", text, "type this on the machine where the job was submitted")

@@ -115,6 +115,7 @@ class JobQueries:
     async def show(self, job: JobId) -> Description:
         """Return a job's description. Raises ControlError, as `ask` does."""
         shown: Description = (await self.ask(job, "show", {}))[0]
+        shown.owner_label = self.local.jobs.owners.label(shown.owner, shown.owner_name)
         return shown
 
     async def request(self, peer: PeerId, job: JobId, method: str, params: dict[str, Any]) -> Reply:

@@ -224,7 +224,7 @@ class Submissions:
             raise ControlError(
                 Refusal.FEATURE.value,
                 text,
-                "update peergrid here, then type: grid leave; grid join -d",
+                "update peergrid here, then type: grid set --restart",
             )
         missing = CANDIDATES_ASKED * spec.options.replicas - len(
             self.access.runners(self.mesh.connected(), spec)

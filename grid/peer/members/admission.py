@@ -80,7 +80,9 @@ class Admission:
     addresses: Callable[[], tuple[str, ...]]
     """A function that returns the addresses for an invite, starting with this peer's best."""
     used: Callable[[], None]
-    """A function that is called after this peer has admitted a machine."""
+    """A function that is called after this peer has admitted a machine with one of its own invites
+    for machines of the same owner.
+    """
     _grants: list[Grant] = field(default_factory=list, init=False)
     _lookup_limiter: Buckets = field(default_factory=lambda: Buckets(*LOOKUPS), init=False)
     _lookups: int = field(default=0, init=False)
@@ -289,10 +291,12 @@ class Admission:
         invite's last use.
         """
         member, roster, now_s = self.membership, self.sync.roster, self.sync.wall_s()
+        # A plain `grid invite` would give the machine another owner than the one that was meant.
+        again = ASK_AGAIN.replace("invite", "invite --same-owner") if grant.owner else ASK_AGAIN
         if grant.expires_s <= now_s:
-            raise RemoteError("expired", f"this invite has expired: {ASK_AGAIN}")
+            raise RemoteError("expired", f"this invite has expired: {again}")
         if roster.withdrawals(grant.key, grant.chain[-1].key):
-            raise RemoteError("withdrawn", f"this invite was revoked: {ASK_AGAIN}")
+            raise RemoteError("withdrawn", f"this invite was revoked: {again}")
         if claim.key in member.amendments.revoked:
             raise RemoteError(
                 "refused",
@@ -306,7 +310,7 @@ class Admission:
                 # Send it the same certificates again, without counting another use.
                 return earlier.chain
         if len(uses) >= grant.uses:
-            raise RemoteError("used", f"this invite has been used: {ASK_AGAIN}")
+            raise RemoteError("used", f"this invite has been used: {again}")
         chain = member.admit(claim.key, Role(grant.roles), grant.owner, now_s)
         self.sync.add(
             signed(
@@ -315,5 +319,6 @@ class Admission:
             )
         )
         self.node.expect(chain)
-        self.used()
+        if grant.owner and grant.chain[-1].key == member.identity.public:
+            self.used()
         return chain

@@ -169,6 +169,7 @@ class Inventory:
             self.name,
             self._profile.jobs.board.spec,
             self._node.clock(),
+            self._profile.jobs.owners.label,
         )
 
     async def count_slots(self) -> tuple[int, str]:

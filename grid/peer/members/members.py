@@ -23,17 +23,23 @@ from typing import TYPE_CHECKING, Final
 from dht.core.identity import PeerId, peer_id
 from dht.core.membership import ANY_TIME, Chain, Membership, MembershipError, verify_chain
 from dht.network import Address, Network
+from dht.node import Unanswered
 from dht.supervision import Overseer
+from grid.ipc.control_client import ControlError
+from grid.peer.asking import for_each
 from grid.peer.home import ConfigError, Home
 from grid.peer.members.admission import Admission
 from grid.peer.members.commands import MemberCommands
 from grid.peer.members.directory import Directory
 from grid.peer.members.invite_addresses import for_invite
 from grid.peer.members.membership import check_still_member, save
+from grid.peer.members.profile import user
+from grid.peer.members.releases import read_any_info
 from grid.peer.members.renewal import Renewal
 from grid.peer.members.short_codes import ShortCodes
 from grid.peer.members.sync import RosterSync
 from grid.protocol import messages
+from grid.protocol.codec import CodecError
 from grid.protocol.job import CANCELLED, JobId
 
 if TYPE_CHECKING:
@@ -47,6 +53,10 @@ if TYPE_CHECKING:
 
 NAMED_MAX: Final = 8
 """The maximum number of revoked machines that are reported after one change of the roster."""
+OWNERS_ASKED_MAX: Final = 8
+"""A starting peer asks this many members for their users. It asks others as it meets them."""
+OWNERS_S: Final = 1.0
+"""The time that those members have to answer. It is short because a user is waiting."""
 
 
 @dataclass
@@ -87,7 +97,7 @@ class Members:
             sync,
             home.invites,
             lambda: for_invite(profile, self.node, mesh, self.network),
-            self.invite_used,
+            self._own_machine_joined,
         )
         self.renewal = Renewal(
             member, profile.name, mesh, sync, lambda: save(home, member, self.bootstrap), self.rng
@@ -119,6 +129,30 @@ class Members:
         self.sync.tell(peer)
         self.directory.met(hello)
         self.node.expect(hello.chain)
+        owner = hello.chain[-1].owner
+        if peer == owner or owner.hex() not in self.jobs.owners.users:
+            self.overseer.start_soon(self._ask_for_user, peer)
+
+    def _own_machine_joined(self) -> None:
+        # The invite that `grid join` prints may never be used, so the trust begins only now.
+        with suppress(ControlError):
+            self.profile.trust.add_owner()
+        self.invite_used()
+
+    # ---- owners ----
+
+    async def own_owner(self) -> str:
+        """Return the label of this machine's owner, after asking a few members for theirs."""
+        owner, owners = self.membership.owner, self.jobs.owners
+        peers = sorted((each.id for each in self.node.contacts()), key=lambda peer: peer != owner)
+        await for_each(self._ask_for_user, peers[:OWNERS_ASKED_MAX], OWNERS_S)
+        return owners.label(owner.hex(), user(), self.jobs.me.hex())
+
+    async def _ask_for_user(self, peer: PeerId) -> None:
+        with suppress(OSError, Unanswered, CodecError):
+            if (contact := await self.node.locate(peer)) is not None:
+                row = read_any_info(await self.node.ask_info(contact))
+                self.jobs.owners.label(row.owner, row.owner_name, peer.hex())
 
     # ---- revocations ----
 

@@ -45,9 +45,9 @@ ALONE_NOTE: Final = (
     "grid admit HOST[:PORT]"
 )
 UNANSWERED_HINT: Final = (
-    "if you know another address of a member, type: grid join --via HOST[:PORT] - <<<INVITE. "
-    "If the inviting machine can dial this one instead, type here: grid join --wait - <<<INVITE, "
-    "and there the line that it prints: grid admit HOST[:PORT]"
+    "if you know another address of a member, type: grid join -d --via HOST[:PORT] - <<<INVITE. "
+    "If the inviting machine can dial this one instead, type here: "
+    "grid join -d --wait - <<<INVITE, and there the line that it prints: grid admit HOST[:PORT]"
 )
 
 
@@ -147,7 +147,7 @@ def take_new_identity(home: Home, *, invited: bool) -> None:
             )
         except MembershipError as error:
             hint = (
-                "on another machine type: grid invite. Then here: grid join --new-identity - "
+                "on another machine type: grid invite. Then here: grid join -d --new-identity - "
                 "<<<INVITE"
             )
             raise ControlError(
@@ -187,7 +187,7 @@ def read(home: Home, identity: Identity) -> tuple[Membership, list[Address]] | N
     except (CodecError, MembershipError) as error:
         hint = (
             "restore that file from a backup, or move it elsewhere and join with an invite: grid "
-            "join - <<<INVITE"
+            "join -d - <<<INVITE"
         )
         raise ConfigError("home-damaged", f"{home.membership} is damaged: {error}", hint) from None
     load_roster(home, membership)
@@ -255,6 +255,7 @@ def forget_grid(home: Home) -> None:
         home.invites,
         home.machines,
         home.admitted,
+        home.owners,
         home.out,
         home.path / "root",
     ):

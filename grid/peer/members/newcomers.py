@@ -38,7 +38,7 @@ found through the later ones.
 """
 CHECK_S: Final = 1.0
 WAIT_HINT: Final = (
-    "on the new machine, type: grid join --wait - <<<INVITE, and then here the line that it "
+    "on the new machine, type: grid join -d --wait - <<<INVITE, and then here the line that it "
     "prints. If neither machine can dial the other, open that TCP port on one of them"
 )
 

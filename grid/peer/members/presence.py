@@ -112,7 +112,7 @@ class Presence:
             if self.copies().get(peer) != address:
                 self.tell(
                     f"a copy of {self.name(peer)} at {address} was rejected. "
-                    "On the copy, type: grid join --new-identity"
+                    "On the copy, type: grid join --new-identity -d"
                 )
             self._copies[peer] = address, trio.current_time()
         connected = set(self._mesh.connected())

@@ -44,7 +44,7 @@ TESTED_MAX: Final = 16
 """The number of unconnected members that are dialled. Doubtful members come first."""
 REJOIN: Final = (
     "start the other machines' peers. If they are running, get an invite from one of them and "
-    "type: grid join - <<<INVITE"
+    "type: grid join -d - <<<INVITE"
 )
 
 

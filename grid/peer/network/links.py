@@ -123,7 +123,7 @@ class Links:
         if common is not None and (hello := self._mesh.hello(common)) is not None:
             name = self.name(common)
             if is_joined:
-                remedy = f"on {name}, type: grid leave; grid join -d --relay. Or {OPEN_PORT}"
+                remedy = f"on {name}, type: grid set --relay. Or {OPEN_PORT}"
                 return Obstacle(f"{start}, and {name} does not relay", remedy)
             if features.PATHS not in hello.features:
                 why = f"{start}, and the peergrid on {name} is too old to relay"

@@ -151,5 +151,5 @@ def port_note(options: JoinOptions, port: int) -> str:
         return ""
     return (
         f"This peer uses port {port}, because {DEFAULT_PORT} was taken. "
-        "To choose another: grid join --listen :PORT"
+        "To choose another: grid set --listen :PORT"
     )

@@ -336,7 +336,7 @@ class Access:
                 "cancel the job on the machine that submitted it",
             )
         if known[0].owner != run.spec.owner and not (force and known[0].roles & Role.ADMIN):
-            owner = run.spec.owner_name or run.spec.owner.hex()[:8]
+            owner = self.jobs.owners.label(run.spec.owner.hex(), run.spec.owner_name)
             mine = (
                 "if the machines are all yours, join them with an invite from: grid invite "
                 "--same-owner"

@@ -1,7 +1,7 @@
 """Decides which of this machine's folders and GPUs a job's sandbox can access.
 
 By default, a sandboxed job can't see the user's files or the GPUs. The machine's owner shares
-folders with `grid join --share` or the environment variable `GRID_SHARE`, and shares the GPUs with
+folders with `grid set --share` or the environment variable `GRID_SHARE`, and shares the GPUs with
 `--gpus` or `--tag gpu`. This module validates those settings and builds the peer's `Sandbox`.
 """
 

@@ -172,7 +172,10 @@ class Accounts:
             for peer, name in sorted(names.items(), key=lambda pair: pair[::-1])
             if peer not in answers
         ]
-        return Usage(since_s, _by_owner(ledgers.values()), missing)
+        rows = _by_owner(ledgers.values())
+        for row in rows:
+            row.owner_label = self.profile.jobs.owners.label(row.owner, row.owner_name)
+        return Usage(since_s, rows, missing)
 
     async def _ask_all(self, since_s: float) -> tuple[dict[PeerId, Sequence[Ledger]], set[PeerId]]:
         """Return the machines' answers, and the machines whose release is too old to answer."""

@@ -184,7 +184,7 @@ class InputTree:
                 raise StoreFull(
                     self.folder,
                     size,
-                    "the job's input files exceed its disk limit: see grid join --scratch",
+                    "the job's input files exceed its disk limit: see grid set --scratch",
                 )
             self._used_bytes += size
             try:

@@ -32,7 +32,7 @@ from grid.transport.errors import HandshakeError, JoinError, VersionMismatch, Wr
 from grid.transport.limits import ADMIT_S
 
 ORDINARY_INVITE: Final = (
-    "Or get an ordinary invite with grid invite, and type here: grid join --wait - <<<INVITE"
+    "Or get an ordinary invite with grid invite, and type here: grid join -d --wait - <<<INVITE"
 )
 NAMED_MAX: Final = 4
 """The maximum number of unreachable addresses that an error names."""

@@ -15,6 +15,7 @@ polls the processes' use of resources, and kills them all if they exceed a limit
 
 from __future__ import annotations
 
+import functools
 import gc
 import math
 import os
@@ -154,7 +155,13 @@ def take_limits(limits: Limits) -> Limits:
     low_priority.WANTED.set(True)
     if limits.cores:
         capacity.pin_to_cores(limits.cores)
-    return replace(limits, cgroup=kernel.take_cgroup(kernel.own_cgroup()))
+    return replace(limits, cgroup=_taken_cgroup())
+
+
+@functools.cache
+def _taken_cgroup() -> Path | None:
+    # Taking a cgroup moves this process into a child of it, so a restart must not repeat that.
+    return kernel.take_cgroup(kernel.own_cgroup())
 
 
 class Watched(Protocol):
@@ -276,9 +283,8 @@ class Watch:
 
     def _error(self, what: str, option: str) -> LimitError:
         # `what` is a phrase such as "had more than 2 GiB of files". `option` raises that limit.
-        command = "grid set" if option.startswith("--memory") else "grid leave; grid join -d"
         return LimitError(
-            f"the job {what} on {self._limits.name}: to allow more there, use {command} {option}"
+            f"the job {what} on {self._limits.name}: to allow more there, use grid set {option}"
         )
 
     async def _in_thread(

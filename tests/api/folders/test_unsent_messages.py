@@ -89,7 +89,7 @@ def test_hidden_file_is_not_said_to_be_absent() -> None:
         unsent_messages.explain(
             error, msgspec.structs.replace(SETUP, sandbox=wire.SandboxInfo(("/",), (), False))
         )
-        assert "grid leave; grid join -d --share" in error.__notes__[-1]
+        assert "grid set --share" in error.__notes__[-1]
     assert missing.__notes__[0].startswith("/nowhere/a.csv is out of reach on peer red")
 
 

@@ -201,7 +201,7 @@ def test_pause_and_invite_do_what_the_commands_do(ui, peer):
         ui("/api/pause", {"paused": paused})
         assert ui("/api/grid").json["paused"] is paused
         assert peer.status()["peers"][0]["slots"]["total"] == (not paused)
-    invite = ui("/api/invite", {}).json["command"].removeprefix("grid join - <<<")
+    invite = ui("/api/invite", {}).json["command"].removeprefix("grid join -d - <<<")
     assert peer("invite", "--revoke", "-", stdin=invite).status == 0
 
 

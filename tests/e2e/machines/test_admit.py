@@ -47,7 +47,7 @@ def test_failed_join_offers_both_ways_out(grid: Grid) -> None:
     invite = leading_nowhere(inviter)
     failed = new(*JOIN, "-d", "-", stdin=invite)
     assert failed.status == 1
-    assert all(each in failed.error for each in ("--via", "grid join --wait", "grid admit"))
+    assert all(each in failed.error for each in ("--via", "grid join -d --wait", "grid admit"))
     for option in (["--wait"], ["--via", "127.0.0.1"]):
         refused = new(*JOIN, *option)
         assert (refused.status, "needs an invite" in refused.error) == (2, True)

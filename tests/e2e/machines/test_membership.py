@@ -21,6 +21,7 @@ from dht.core.invite import Invite
 from tests import PATIENCE_S
 from tests.e2e.grids import Grid, Peer, runs, until
 from tests.e2e.survival.jobs import can_come_back, grow
+from tests.program import PROGRAM
 
 pytestmark = pytest.mark.real
 
@@ -278,7 +279,7 @@ def test_detached_peer_serves_until_told_to_leave(grid: Grid) -> None:
     assert done.status == 0, done.err
     pid = int((home.home / "lock").read_text())
     try:
-        assert done.out.startswith("grid join - <<<grid1")
+        assert done.out.startswith("grid join -d - <<<grid1")
         assert home.status()["peers"][0]["state"] == "alive"
         assert home.job("print('hello')").out == "hello\n"
         assert home("leave", "--forget").status == 0
@@ -289,17 +290,32 @@ def test_detached_peer_serves_until_told_to_leave(grid: Grid) -> None:
     assert home("status").status == 3
 
 
-def test_foreground_peer_prints_what_to_paste(grid: Grid) -> None:
-    home = grid.home()
-    command = home.begin("join", "--listen", "127.0.0.1:0", "--slots", "1")
-    line = command.lines_until("stdout", "grid join - <<<grid1")
-    other = grid.home().start(line.partition("<<<")[2].strip())
-    fresh = command.lines_until("stdout", "grid join - <<<grid1")
-    assert fresh != line
-    grid.home().start(fresh.partition("<<<")[2].strip())
-    until(lambda: len(alive(other)) == 3, "all see all")
-    command.interrupt()
-    assert command.finish().status in (0, 130)
+def test_printed_invite_is_for_the_founders_own_machines(grid: Grid) -> None:
+    desk, laptop = grid.home(), grid.home()
+    listen = "--listen", "127.0.0.1:0", "--slots", "1"
+    founding = desk.begin("join", "--name", "desk", *listen)
+    line = founding.lines_until("stdout", "grid join -d - <<<grid1")
+    assert "For a colleague: grid invite" in founding.lines_until("stderr", "colleague")
+    assert desk("trust", "--json").json["trusted"] == []
+    invite = line.partition("<<<")[2]
+    joining = laptop._command([*PROGRAM, "join", invite, *listen], LOGNAME="another-login")
+    said = joining.lines_until("stderr", "Joined grid")
+    assert founding.lines_until("stdout", "grid join -d - <<<grid1") != line
+    assert "--same-owner" in grid.home()("join", invite, *listen).error
+
+    until(lambda: len(alive(laptop)) == 2, "both see both")
+    own, first = laptop.status()["peers"]
+    assert (own["owner"], own["role"]) == (first["id"], "member")
+    assert own["owner_name"].startswith("another-login@")
+    assert own["owner_label"] == first["owner_label"] == first["owner_name"].partition("@")[0]
+    assert "with desk. This machine is" in said
+    assert f"(owner: {own['owner_label']}, role: member)" in said
+    assert [each["id"] for each in desk("trust", "--json").json["trusted"]] == ["owner"]
+    assert laptop("invite", "--list", "--json").json["invites"] == []
+    assert joining.read("stdout") == ""
+    for command in (joining, founding):
+        command.interrupt()
+        assert command.finish().status in (0, 130)
 
 
 def test_version_and_help_need_no_peer(grid: Grid) -> None:

@@ -94,7 +94,7 @@ def test_secrets_are_in_no_arguments_log_or_readable_file(grid: Grid) -> None:
         founder.begin("join", "--listen", "127.0.0.1:0").lines_until("stdout", "grid join").strip()
     )
     word = line.partition("<<<")[2]
-    typed = f'program=("$@"); grid() {{ "${{program[@]}}" "$@"; }}; {line} -d --listen 127.0.0.1:0'
+    typed = f'program=("$@"); grid() {{ "${{program[@]}}" "$@"; }}; {line} --listen 127.0.0.1:0'
     shell = ["bash", "-s", "--", *PROGRAM]
     pasted = subprocess.run(
         shell,
@@ -117,7 +117,7 @@ def test_secrets_are_in_no_arguments_log_or_readable_file(grid: Grid) -> None:
     assert other("keys", "import", str(key)).status == 0
     assert other.start("--debug")("invite", "--role", "admin").status == 0
 
-    words = [word, pasted.stdout.partition("<<<")[2].strip(), other.ready["invite"]]
+    words = [word, other.ready["invite"]]
     seeds = [
         *(Invite.decode(each).seed[:16] for each in words),
         *((peer.home / "identity").read_bytes() for peer in grid.peers),

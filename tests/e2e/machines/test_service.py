@@ -20,8 +20,8 @@ SYSTEMCTL = f"""#!{sys.executable}
 import os, shlex, subprocess, sys
 from pathlib import Path
 with open(os.environ["JOURNAL"], "ab") as journal:
-    if sys.argv[2:4] == ["enable", "--now"]:
-        unit = Path(os.environ["XDG_CONFIG_HOME"], "systemd/user", sys.argv[4]).read_text()
+    if sys.argv[2] in ("enable", "restart"):
+        unit = Path(os.environ["XDG_CONFIG_HOME"], "systemd/user", sys.argv[-1]).read_text()
         command = next(line.partition("=")[2] for line in unit.splitlines() if line.startswith("ExecStart="))
         words = shlex.split(command.replace("$$", "$").replace("%%", "%"))
         subprocess.Popen(words, stdin=subprocess.DEVNULL, stdout=journal, stderr=journal, start_new_session=True)
@@ -29,6 +29,7 @@ with open(os.environ["JOURNAL"], "ab") as journal:
 
 
 @pytest.mark.long
+@pytest.mark.clocks("failures")
 def test_service_is_installed_and_removed(grid: Grid, tmp_path: Path) -> None:
     programs, journal = tmp_path / "programs", tmp_path / "journal"
     programs.mkdir()
@@ -49,13 +50,17 @@ def test_service_is_installed_and_removed(grid: Grid, tmp_path: Path) -> None:
     pid = int((home.home / "lock").read_text())
     try:
         assert done.status == 0, done.err
-        assert done.out.startswith("grid join - <<<grid1")
+        assert (done.out, done.err.count("Joined grid")) == ("", 1)
         assert "sudo loginctl enable-linger" in done.err
         (unit,) = (tmp_path / "config/systemd/user").iterdir()
         assert "a decoy" in (home.home / service.SETTINGS_FILE).read_text()
         until(lambda: len(first.status()["peers"]) == 2, "it has joined")
-        # The service creates no new invite, because the invite would appear in systemd's journal.
-        grid.home().start(done.out.partition("<<<")[2].strip())
+        unit.write_text(unit.read_text().replace(sys.executable, "/an/earlier/python"))
+        assert home("set", "--restart", "--json", **environment).json["restarted"]
+        before, pid = pid, int((home.home / "lock").read_text())
+        assert pid != before
+        assert "a decoy" in (home.home / service.SETTINGS_FILE).read_text()
+        assert "--service" in home("set", "--until", "2h", **environment).error
         assert "grid1" not in unit.read_text() + journal.read_text()
         if shutil.which("systemd-analyze"):
             subprocess.run(
@@ -107,6 +112,23 @@ def test_service_keeps_the_shells_settings_and_hides_their_passwords(
         pair.split("=", 1) for pair in pairs if pair and not pair.startswith(("_=", "SHL"))
     )
     assert found == kept | {"SSL_CERT_FILE": f"{tmp_path}/ca.pem"}
+
+
+def test_machines_that_share_a_home_directory_get_a_unit_each(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
+    (tmp_path / "systemd/user").mkdir(parents=True)
+    # The second data folder is on a local disk, and has the same path on both machines.
+    homes = [(id_, Home(tmp_path / name)) for id_ in ("a" * 32, "b" * 32) for name in (id_, "disk")]
+    for _ in range(2):
+        for id_, home in homes:
+            monkeypatch.setattr(service, "machine_id", lambda id_=id_: id_)
+            service.unit_path(home).write_text(service.unit_text(home))
+    assert len(list(tmp_path.rglob("*.service"))) == 4
+    assert (
+        f"\nConditionHost={'a' * 32}\n" in (tmp_path / "systemd/user/peergrid.service").read_text()
+    )
 
 
 def test_machine_without_systemd(grid: Grid, tmp_path: Path) -> None:

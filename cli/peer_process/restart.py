@@ -1,0 +1,92 @@
+"""Restarts the running peer, for `grid set`.
+
+The peer first hands its jobs and tasks to other machines, as for `grid leave`. A job that only this
+machine keeps continues from its log after the restart.
+
+- For new settings, the peer restarts within its own process (see `foreground.run_peer`). It falls
+  back to its earlier settings by itself, so the machine keeps a peer even if this command dies.
+- For new code, the process ends, and this command starts another. That also works with the peers
+  of earlier releases.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from typing import Any
+
+import msgspec
+
+from cli.display.console import console
+from cli.interrupts import interrupted_later
+from cli.peer_process import service
+from cli.peer_process.join_options import as_arguments
+from cli.peer_process.migrating import open_migrated
+from cli.peer_process.spawn import detach
+from grid.ipc.answers.following import Note
+from grid.ipc.answers.status import Ready, Status
+from grid.ipc.control_client import Client, ConnectionLost, ControlError, typed
+from grid.peer.home import NEVER, ConfigError, Home, JoinOptions
+
+STOP_TIMEOUT_S = 10.0
+"""The time to wait for the peer's process to exit after it has confirmed that it is leaving."""
+
+
+def restart(home: Home, change: JoinOptions, *, keeps_until: bool, force: bool) -> Ready:
+    """Restart the peer with the options in `change`, which it saves if it can start with them.
+
+    Raises ControlError if it can't. The peer then runs with its earlier settings.
+    """
+    until_s = _until_s(home) if keeps_until else change.until_s
+    options = msgspec.to_builtins(msgspec.structs.replace(change, until_s=until_s, invites=NEVER))
+    if not _stop(home, "restart", options=options, force=force):
+        relaunch(home, force=force)
+        _stop(home, "restart", options=options)
+    return service.started(home)
+
+
+def relaunch(home: Home, *, force: bool = False) -> Ready:
+    """Replace the running peer by one of this installation, with the same settings.
+
+    A service stays a service, and any other peer continues in the background. Raises NoPeer if no
+    peer runs, and ControlError if the new one doesn't start.
+    """
+    until_s = _until_s(home)
+    if is_service := service.unit_path(home).exists():
+        service.adopt(home)
+    with interrupted_later():
+        if not _stop(home, "restart", force=force):
+            _stop(home, "leave", forget=False)
+        wait_until_free(home)
+        open_migrated(home.path)
+        if is_service:
+            return service.start_again(home)
+        return detach(home, as_arguments(JoinOptions(until_s=until_s, invites=NEVER)), None)
+
+
+def _until_s(home: Home) -> float | None:
+    """Return the running peer's `--until`, which is the one setting that isn't saved."""
+    with Client.open(home.path) as client:
+        return client.ask(Status, "status").peers[0].until_s
+
+
+def _stop(home: Home, method: str, **params: Any) -> bool:
+    """Send a request that stops the peer. Return False if its release lacks that method."""
+    try:
+        with contextlib.suppress(ConnectionLost), Client.open(home.path) as client:
+            for _name, data, _body in client.stream(method, **params):
+                console.say(typed(Note, data).text, "dim")
+    except ControlError as error:
+        if error.code != "unknown-method":
+            raise
+        return False
+    return True
+
+
+def wait_until_free(home: Home) -> None:
+    """Wait until the peer unlocks its data folder, so that a subsequent `grid join` succeeds."""
+    deadline = time.monotonic() + STOP_TIMEOUT_S
+    while time.monotonic() < deadline:
+        with contextlib.suppress(ConfigError), home.lock():
+            return
+        time.sleep(0.02)

@@ -1,0 +1,241 @@
+"""Declares the options that `grid join` and `grid set` share, which are a machine's settings."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Annotated
+
+import msgspec
+
+from cli.parameters import Option
+from cli.peer_process.join_options import (
+    checked_address,
+    checked_advertised,
+    checked_gpus,
+    checked_hours,
+    checked_keep,
+    checked_memory,
+    checked_metrics,
+    checked_name,
+    checked_relay_rate,
+    checked_shares,
+    checked_size_or_zero,
+    checked_until,
+)
+from grid.peer.home import JoinOptions, parse_remote, parse_size
+from grid.peer.offered import SLOTS_MAX
+
+# Each of these declares an option that the help lists under the given heading. The help begins
+# with the options that have no heading, and the headings follow in the order of the fields.
+_when = partial(Option, rich_help_panel="When it runs tasks")
+_jobs = partial(Option, rich_help_panel="What jobs may use")
+network = partial(Option, rich_help_panel="Network")
+rare = partial(Option, rich_help_panel="Rarely needed")
+
+
+class SettingFlags(msgspec.Struct, frozen=True):
+    """The settings as they were typed, in the order of the help. None leaves one as it is."""
+
+    name: Annotated[
+        str | None,
+        Option(metavar="NAME", help="This machine's name in the grid (default: its host name)."),
+    ] = None
+    slots: Annotated[
+        int | None,
+        Option(
+            metavar="N",
+            min=0,
+            max=SLOTS_MAX,
+            help="How many tasks to run at once (default: one per CPU core).",
+        ),
+    ] = None
+    memory: Annotated[
+        str | None,
+        Option(metavar="SIZE|all", help="Memory that all tasks together may use, e.g. 8G."),
+    ] = None
+    gpus: Annotated[
+        str | None,
+        Option(
+            metavar="LIST|all|none",
+            help="Offer these GPUs to tasks, by number or UUID, e.g. 0,1 (default: none).",
+        ),
+    ] = None
+    tag: Annotated[
+        list[str] | None,
+        Option(
+            metavar="T",
+            help='Set the tags by which jobs select this machine. Repeatable. Use "" for none.',
+        ),
+    ] = None
+    no_work: Annotated[
+        bool | None,
+        _when("--no-work/--work", help="Only submit and follow jobs; run no tasks here."),
+    ] = None
+    when_idle: Annotated[
+        bool | None,
+        _when(
+            "--when-idle/--no-when-idle",
+            help="Run tasks only while nobody uses this machine and it isn't on battery.",
+        ),
+    ] = None
+    hours: Annotated[
+        str | None,
+        _when(
+            metavar="FROM-TO",
+            help="Run tasks only at these local times, e.g. 19:00-07:00 (default: off).",
+        ),
+    ] = None
+    until: Annotated[
+        str | None,
+        _when(
+            metavar="TIME",
+            help="Hand everything over and leave by then, e.g. 4h or 17:30 (default: off).",
+        ),
+    ] = None
+    share: Annotated[
+        list[str] | None,
+        _jobs(
+            metavar="PATH[:rw]",
+            help=(
+                "Let jobs read this folder, or also write it with :rw. Repeatable. "
+                'Use "" to share nothing.'
+            ),
+        ),
+    ] = None
+    allow_network: Annotated[
+        bool | None,
+        _jobs("--allow-network/--no-network", help="Also run jobs that ask for the network."),
+    ] = None
+    cores: Annotated[
+        int | None, _jobs(metavar="N", min=1, help="Limit all jobs together to N CPU cores.")
+    ] = None
+    scratch: Annotated[
+        str | None,
+        _jobs(
+            metavar="SIZE",
+            help="Disk space for each job's working files (default: 90% of the free space).",
+        ),
+    ] = None
+    storage: Annotated[
+        str | None,
+        _jobs(
+            metavar="SIZE",
+            help="Disk space for grid://, e.g. 500G or 0 (default: 40% of the free space).",
+        ),
+    ] = None
+    keep: Annotated[
+        str | None,
+        _jobs(
+            metavar="TIME",
+            help="How long to keep ended jobs and their files, e.g. 90d (default: 30d).",
+        ),
+    ] = None
+    listen: Annotated[
+        str | None,
+        network(
+            metavar="HOST:PORT",
+            help=(
+                "Listen on this address "
+                "(default: all IPv4 and IPv6 addresses, on port 4743 or the next free one)."
+            ),
+        ),
+    ] = None
+    advertise: Annotated[
+        list[str] | None,
+        network(
+            metavar="HOST[:PORT]",
+            help=(
+                "Tell other machines to also try this address, such as a forwarded port. "
+                'Repeatable. Use "" to advertise none.'
+            ),
+        ),
+    ] = None
+    via: Annotated[
+        list[str] | None,
+        network(
+            metavar="HOST[:PORT]",
+            help=(
+                "Also look for the grid at this member's address, such as a cloud VM's public one. "
+                "Repeatable."
+            ),
+        ),
+    ] = None
+    discovery: Annotated[
+        bool | None,
+        network(
+            "--discovery/--no-discovery",
+            help="Find the grid's machines on the local network by mDNS.",
+        ),
+    ] = None
+    relay: Annotated[
+        bool | None,
+        network(
+            "--relay/--no-relay",
+            help="Forward traffic between members that can't reach each other (default: on).",
+        ),
+    ] = None
+    relay_rate: Annotated[
+        str | None,
+        rare(
+            metavar="SIZE",
+            help="Bytes per second to forward for others, e.g. 5M (default: 0, which is no limit).",
+        ),
+    ] = None
+    processes: Annotated[
+        int | None,
+        rare(
+            metavar="N",
+            min=16,
+            help="Limit on each job's processes and threads (default: 4096, plus 128 per core).",
+        ),
+    ] = None
+    metrics: Annotated[
+        str | None,
+        rare(
+            metavar="HOST:PORT",
+            help=(
+                "Serve Prometheus metrics, without authentication, e.g. at 127.0.0.1:9743 "
+                "(default: off)."
+            ),
+        ),
+    ] = None
+    trust: Annotated[
+        list[str] | None,
+        rare(
+            metavar="PEER|all",
+            help="Run this member's jobs even if there is no sandbox here. Repeatable.",
+        ),
+    ] = None
+
+    def checked(self, *, is_service: bool = False, is_change: bool = False) -> JoinOptions:
+        """Return the settings as the peer's options. Raises ControlError if a value is invalid.
+
+        `is_change` is true for `grid set`. A uselessly small `--memory` is then an error and not a
+        warning, and the GPUs are not checked, because a running peer may see other ones.
+        """
+        return JoinOptions(
+            via=tuple(map(parse_remote, self.via or ())),
+            listen=checked_address(self.listen),
+            advertised=checked_advertised(self.advertise) if self.advertise else None,
+            relay=self.relay,
+            relay_bytes_per_s=checked_relay_rate(self.relay_rate),
+            metrics=checked_metrics(self.metrics),
+            slots=self.slots or None,
+            cores=self.cores,
+            processes=self.processes,
+            scratch_bytes=parse_size(self.scratch) if self.scratch else None,
+            storage_bytes=checked_size_or_zero(self.storage),
+            memory_bytes=checked_memory(self.memory, refuses=is_change) if self.memory else None,
+            keep_s=None if self.keep is None else checked_keep(self.keep),
+            tags=tuple(filter(None, self.tag)) if self.tag else None,
+            gpus=self.gpus if is_change else checked_gpus(self.gpus),
+            shares=checked_shares(self.share) if self.share else None,
+            name=checked_name(self.name),
+            no_work=True if self.slots == 0 else self.no_work,
+            when_idle=self.when_idle,
+            hours=checked_hours(self.hours),
+            until_s=checked_until(self.until, is_service),
+            discovery=self.discovery,
+            allow_network=self.allow_network,
+            trust=tuple(self.trust or ()),
+        )
