@@ -40,6 +40,7 @@ nav:
       - use/jobs.md
       - use/watching.md
       - use/commands.md
+      - use/slurm.md
       - use/projects.md
       - use/output-files.md
       - use/notify.md

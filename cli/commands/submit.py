@@ -138,6 +138,8 @@ class Job:
 
 def _job_of(flags: SubmitFlags, options: dict[str, Any], line: Sequence[str]) -> Job:
     """Return the script, module or command that the user has named. Raises as `command_of`."""
+    from cli import slurm_scripts
+
     # `flags.script` can't serve as the first word, because a Path drops the "./" of "./program".
     before, *words = line[-1 - bool(flags.script) - len(flags.arguments or ()) :]
     job = Job(
@@ -156,6 +158,7 @@ def _job_of(flags: SubmitFlags, options: dict[str, Any], line: Sequence[str]) ->
         return _as_module(job, words[0], bool(flags.sources))
     found = command_jobs.command_of(words, before == "--", flags, line, job.notes)
     job.notes.extend(gnu_parallel.warnings(words, found if isinstance(found, Command) else None))
+    found = slurm_scripts.adapt(found, flags, options, job.notes)
     if isinstance(found, Command):
         return replace(job, command=found)
     return replace(job, script=Path(found[0]), arguments=found[1:])

@@ -8,6 +8,7 @@ loss of machines in the same way as any other job. `grid.packing.commands` prepa
 - `stage.py` is that map. It counts failures, limits the running commands and stops them.
 - `task.py` runs one command as a task, with its own copies of its input files.
 - `process.py` starts the command's process and captures what it prints.
+- `slurm/` gives a script that was written for Slurm its variables and output files.
 
 The script and the recorded results of a running job name `driver.main`, `task.run` and the classes
 of their results, so these must not be moved or renamed.

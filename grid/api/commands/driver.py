@@ -13,7 +13,7 @@ import sys
 from functools import partial
 from typing import Final
 
-from grid.api.commands import plan, process, task
+from grid.api.commands import plan, process, slurm, task
 from grid.api.commands.stage import CommandStage
 from grid.api.errors import TaskTimeout, tell
 from grid.api.folders import folder
@@ -49,6 +49,7 @@ def main() -> int:
         if isinstance(result, Exception):
             status = process.TIMED_OUT if isinstance(result, TaskTimeout) else GRID_FAILED
             result = task.Result(process.Ended(status, str(result).partition("\n")[0]))
+            slurm.report_loss(plan.Call(*json.loads(lines[position])), position, result.ended.why)
         status, why, out, err = result.ended
         for stream, data in ((sys.stdout, out), (sys.stderr, err)):
             stream.buffer.write(data)

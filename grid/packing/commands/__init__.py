@@ -9,4 +9,5 @@
 - `tables.py` reads those of `--each-row` and `--each-value`, which have columns.
 - `shell_lines.py` reads the file of `--commands`.
 - `placeholders.py` puts an item into a command's words.
+- `slurm/` applies the `#SBATCH` lines of a script.
 """

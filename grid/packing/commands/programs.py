@@ -20,7 +20,8 @@ from grid.api.commands.plan import JOB_PYTHON
 from grid.platform.executables import COMPILED, platform_of
 
 PYTHON_SUFFIXES: Final = (".py", ".pyw", ".ipynb")
-SHELL_SUFFIXES: Final = (".sh", ".bash")
+SLURM_SUFFIXES: Final = (".sbatch", ".slurm", ".job")
+SHELL_SUFFIXES: Final = (".sh", ".bash", *SLURM_SUFFIXES)
 DEFAULT_SHELL: Final = "bash"
 """The interpreter of a shell script without a `#!` line. Such scripts often use bash's syntax."""
 SHELL: Final = re.compile(r"(ba|da|k|z|a)?sh")

@@ -77,8 +77,9 @@ def report_loss(call: plan.Call, position: int, why: str) -> None:
         # Other commands may have written to the same file.
         batch = Batch(*call.slurm)._replace(appends=True)
         pattern, variables = batch.error or batch.output, _variables(call, position)
+        hint = f"grid logs {current().setup.job[:8]} --task 0:{position}"
         with contextlib.suppress(OSError), _open(batch, pattern, variables) as file:
-            file.write(os.fsencode(f"grid: {why}\n"))
+            file.write(os.fsencode(f"grid: {why}. For what it had printed, type: {hint}\n"))
 
 
 def _variables(call: plan.Call, position: int) -> dict[str, str]:

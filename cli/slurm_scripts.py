@@ -1,0 +1,97 @@
+"""The part of `grid submit` that recognises scripts for Slurm, and tells the user what is ignored.
+
+`grid.packing.commands.slurm` applies their `#SBATCH` lines.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from typing import Any
+
+from cli.submit_options import SubmitFlags
+from grid.ipc.answers.machines import Gpu, Machine, SlotUse
+from grid.ipc.answers.status import Status
+from grid.ipc.control_client import Client, NoPeer
+from grid.ipc.phrases import series
+from grid.packing.commands import programs
+from grid.packing.commands.command import Command
+from grid.packing.commands.slurm.directives import Directives
+from grid.packing.commands.slurm.inputs import text_of
+from grid.peer.home import Home
+from grid.protocol import features
+
+FEATURE = features.COMMAND_OPTIONS
+INDEX_VARIABLE = "SLURM_ARRAY_TASK_ID"
+
+
+def adapt(
+    found: Command | list[str], flags: SubmitFlags, options: dict[str, Any], notes: list[str]
+) -> Command | list[str]:
+    """Return what `command_of` has found, changed to run as under Slurm if it was written for that.
+
+    That is so for a script with `#SBATCH` lines or one of Slurm's usual suffixes. A command that is
+    given `--array` and mentions Slurm's index gets the variables, but no output files. The script's
+    needs are added to `options`, and messages for the user to `notes`.
+    """
+    command = found if isinstance(found, Command) else Command(programs.program_of(found), None)
+    program = command.program
+    lines = Directives(program.file, text_of(program.file), notes)
+    is_batch = lines.exist or program.file.endswith(programs.SLURM_SUFFIXES)
+    # A script may also follow its interpreter and one option, as in `Rscript --vanilla fit.R`.
+    has_index = INDEX_VARIABLE in " ".join([*program.words, *map(text_of, program.words[:3])])
+    # An array that is combined with other lists has no index that would name a single command.
+    array = flags.array[-1] if flags.array and command.headings is None else None
+    if lines.late:
+        lines.ignored.append(f"line {series(lines.late, 5)} (after the first command)")
+    if is_batch or (has_index and array):
+        from grid.packing.commands.pack import imports_grid
+        from grid.packing.commands.slurm.job import as_batch
+
+        if imports_grid(program):
+            notes.append(
+                f"{lines.script} imports grid, so its #SBATCH lines are ignored: "
+                "give options such as --cpus and --memory to grid submit"
+            )
+            return found
+        machines = [] if flags.dry_run else _machines(flags.local, options.get("tags", ()))
+        if machines is None:
+            lines.warn(
+                "",
+                "runs without Slurm's lines and variables, because the peers are too old for them: "
+                "grid status shows which machines to update",
+            )
+            return found
+        found = as_batch(command, lines, array, options, machines, has_files=is_batch)
+    is_array = array or (command.items is None and "array" in lines.values)
+    if has_index and not is_array and INDEX_VARIABLE not in options.get("env", ()):
+        lines.warn(
+            "", f"uses {INDEX_VARIABLE}, but the job is no array: add one, as in --array 1-9"
+        )
+    if lines.ignored:
+        notes.append(f"ignored in the #SBATCH lines of {lines.script}: {', '.join(lines.ignored)}")
+    return found
+
+
+def _machines(local: int | None, tags: list[str]) -> list[Machine] | None:
+    """Return the running machines that could run the script under Slurm's rules.
+
+    Return None if this machine's peer, or every machine that offers slots, is too old for that.
+    """
+    with contextlib.suppress(NoPeer):
+        if local is None:
+            with Client.open(Home.open().path) as client:
+                peers = client.ask(Status, "status").peers
+            # The rows leave out the automatic tags, such as "machine:desk".
+            wanted = {tag for tag in tags if not tag.startswith(("peer:", "machine:"))}
+            serving = [each for each in peers if each.state == "alive" and each.slots.total]
+            # The features of a machine that isn't connected are unknown.
+            able = [each for each in serving if each.features is None or FEATURE in each.features]
+            if FEATURE not in (peers[0].features or ()) or (serving and not able):
+                return None
+            return [each for each in able if wanted <= {*(each.tags or ())}]
+    from grid.platform import capacity, resources
+    from grid.worker.gpu_devices import available
+
+    slots = SlotUse(max(1, capacity.cpus() // (local or 1)))
+    gpus = [Gpu(device, "", 0) for device in available() or ()]
+    return [Machine("", "", slots=slots, memory_bytes=resources.machine_bytes()[0], gpus=gpus)]

@@ -1,0 +1,176 @@
+"""Reads the `#SBATCH` lines of a script, as sbatch does.
+
+A directive begins in the first column, and comes before the script's first command. It holds any
+number of options, in the syntax of getopt_long(3) and with a shell's quotes and comments. A later
+option replaces an earlier one of the same name.
+"""
+
+from __future__ import annotations
+
+import math
+import os
+import re
+import shlex
+from collections.abc import Callable, Iterator
+from typing import Any, Final
+
+from grid.ipc.errors import PackError
+from grid.packing.commands import items
+
+PREFIX: Final = "#SBATCH"
+SIZE: Final = re.compile(r"([0-9]{1,12})(?:([KMGT])B?)?", re.IGNORECASE)
+TIME: Final = re.compile(r"(?:([0-9]{1,6})-)?([0-9]{1,9}(?::[0-9]{1,9}){0,2})")
+GPUS: Final = re.compile(r"(?:gres[:/])?gpu(?::(?![0-9]+$)[^:]+)?(?::([0-9]{1,9}))?")
+"""Matches an entry of `--gres` that asks for GPUs. A type may be a name such as 2080ti."""
+
+
+def _match(pattern: re.Pattern[str] | str, text: str, example: str) -> re.Match[str]:
+    """Return the match of the whole text, or raise PackError with an example of a valid value."""
+    if not (match := re.fullmatch(pattern, text)):
+        raise PackError(f"{text!r} is not valid", f"write it as in {example}")
+    return match
+
+
+def _count(text: str) -> int:
+    return int(_match("0*[1-9][0-9]{0,8}", text, "4")[0])
+
+
+def _mebibytes(text: str) -> int:
+    number, unit = _match(SIZE, text, "500M or 4G").groups("M")
+    return math.ceil(int(number) * 1024.0 ** ("KMGT".index(unit.upper()) - 1))
+
+
+def _seconds(text: str) -> int:
+    """Return a time limit, rounded up to whole minutes as by Slurm, or 0 if there is none."""
+    if text.lower() in ("infinite", "unlimited", "-1"):
+        return 0
+    days, clock = _match(TIME, text, "30, 2:30:00 or 1-12").groups("")
+    parts = clock.split(":")
+    units = (3600, 60, 1) if days or len(parts) == 3 else (60, 1)
+    total = int(days or 0) * 86400 + sum(int(n) * s for n, s in zip(parts, units, strict=False))
+    return math.ceil(total / 60) * 60
+
+
+def _gres(text: str) -> int | None:
+    """Return the number of GPUs in a list of generic resources, or None if it names no GPU."""
+    entries = [entry for entry in text.split(",") if re.match(r"(gres[:/])?gpu\b", entry)]
+    counts = [int(_match(GPUS, entry, "gpu:1 or gpu:a100:2")[1] or 1) for entry in entries]
+    return sum(counts) if counts else None
+
+
+def _gpus(text: str) -> int:
+    return sum(int(_match("(?:.+:)?([0-9]{1,9})", e, "1 or a100:2")[1]) for e in text.split(","))
+
+
+def _array(text: str) -> str:
+    """Return the text of a valid array, without the brackets that sbatch allows around it."""
+    text = re.sub(r"[][]|,(?=%|$)", "", text)
+    items.numbers(items.split_limit(text)[0])
+    return text
+
+
+def _text(text: str) -> str:
+    return _match("[^\0]+", text, "name")[0]
+
+
+READERS: Final[dict[str, Callable[[str], Any]]] = {
+    "array": _array,
+    "gres": _gres,
+    "time": _seconds,
+    "nodes": lambda text: _count(text.partition("-")[0]),
+    "open-mode": lambda text: _match("[aAtT].*", text, "append or truncate")[0][0] in "aA",
+    **dict.fromkeys(("cpus-per-task", "cpus-per-gpu", "ntasks", "ntasks-per-node"), _count),
+    **dict.fromkeys(("mem", "mem-per-cpu", "mem-per-gpu"), _mebibytes),
+    **dict.fromkeys(("gpus", "gpus-per-node", "gpus-per-task", "gpus-per-socket"), _gpus),
+    **dict.fromkeys(("job-name", "output", "error", "input", "chdir", "export"), _text),
+}
+"""The options that have a meaning on the grid. Each function raises PackError for a bad value."""
+ALIASES: Final = {
+    "-a": "array", "-c": "cpus-per-task", "-D": "chdir", "-e": "error", "-G": "gpus", "-i": "input",
+    "-J": "job-name", "-N": "nodes", "-n": "ntasks", "-o": "output", "-t": "time",
+    "--tasks-per-node": "ntasks-per-node", "--workdir": "chdir",
+}  # fmt: skip
+SHORT_FLAGS: Final = "HOQsvW"
+"""The short options that take no value, so that another option may follow in the same word."""
+OTHERS: Final = """
+    -A -B -b -C -d -F -H -k -L -M -m -O -p -Q -q -S -s -v -W -w -x --account --acctg-freq --batch
+    --bb --bbf --begin --cluster --cluster-constraint --clusters --comment --constraint --container
+    --container-id --contiguous --core-spec --cores-per-socket --cpu-freq --deadline --delay-boot
+    --dependency --distribution --exclude --exclusive --export-file --extra --extra-node-info
+    --get-user-env --gid --gpu-bind --gpu-freq --gres-flags --hint --hold --ignore-pbs
+    --kill-on-invalid-dep --licenses --mail-type --mail-user --mcs-label --mem-bind --mincpus
+    --network --nice --no-kill --no-requeue --nodefile --nodelist --ntasks-per-core --ntasks-per-gpu
+    --ntasks-per-socket --oom-kill-step --overcommit --oversubscribe --parsable --partition --power
+    --prefer --priority --profile --propagate --qos --quiet --reboot --requeue --reservation
+    --segment --signal --sockets-per-node --spread-job --switches --test-only --thread-spec
+    --threads-per-core --time-min --tmp --tres-bind --tres-per-task --uid --use-min-nodes --verbose
+    --wait --wait-all-nodes --wckey --wrap
+"""
+"""The other options of sbatch. They are listed to tell them from typing errors."""
+NAMES: Final = dict.fromkeys(OTHERS.split(), "") | ALIASES | {f"--{name}": name for name in READERS}
+"""Maps each spelling of an option to its key in `READERS`, or to "" if it is ignored."""
+
+
+class Directives:
+    """The options in the `#SBATCH` lines of the script at `path`, whose content is `text`."""
+
+    def __init__(self, path: str, text: str, notes: list[str]) -> None:
+        self.script = os.path.relpath(path or ".")
+        self.notes = notes
+        self.values: dict[str, Any] = {}
+        """Maps the keys of `READERS` to the values that the script gives them."""
+        self.ignored: list[str] = []
+        """The options that mean nothing on the grid, as they were written."""
+        self.late: list[str] = []
+        """The numbers of the `#SBATCH` lines that follow a command. sbatch doesn't read those."""
+        self.exist = False
+        """True if the script has a line that sbatch would read."""
+        self._places: dict[str, str] = {}
+        has_begun = False
+        for number, line in enumerate(text.split("\n"), 1):
+            has_begun |= line.strip()[:1] not in ("", "#")
+            if line.startswith(PREFIX) and has_begun:
+                self.late.append(str(number))
+            elif line.startswith(PREFIX):
+                self.exist = True
+                self._read(line.removeprefix(PREFIX), f"{self.script}, line {number}")
+
+    def warn(self, name: str, text: str) -> None:
+        """Add a warning that names the line of the option `name`, and continues with `text`."""
+        self.notes.append(f"warning: {self._places.get(name, self.script)} {text}")
+
+    def _read(self, line: str, place: str) -> None:
+        try:
+            options = [*_options(shlex.split(line, comments=True))]
+        except ValueError as error:
+            self.notes.append(f"warning: {place} is ignored: {str(error).lower()}: correct it")
+            return
+        for spelling, value, written in options:
+            # A long option may be cut to any beginning that no other option has.
+            is_cut = spelling not in NAMES and spelling.startswith("--")
+            found = [n for n in NAMES if (n.startswith(spelling) if is_cut else n == spelling)]
+            try:
+                if len(found) != 1:
+                    raise PackError("sbatch has no such option", "correct or remove it")
+                if (name := NAMES[found[0]]) and (read := READERS[name](value)) is not None:
+                    self.values[name], self._places[name] = read, f"{place}: {written}"
+                else:
+                    self.ignored.append(written)
+            except PackError as error:
+                self.notes.append(f"warning: {place}: {written} is ignored: {error}: {error.hint}")
+
+
+def _options(words: list[str]) -> Iterator[tuple[str, str, str]]:
+    """Yield the spelling, the value and the whole text of each option in the words of a line."""
+    while words:
+        written = words.pop(0)
+        if re.match(f"-[{SHORT_FLAGS}].", written):
+            words.insert(0, f"-{written[2:]}")
+            written = written[:2]
+        is_short = re.match("-[^-]", written)
+        spelling, value = (written[:2], written[2:]) if is_short else written.partition("=")[::2]
+        # The next word is the value, unless it is an option. Only `--time -1` has a dash.
+        if spelling == written and words and not re.match("-[^0-9]", words[0]):
+            value = words.pop(0)
+            written += f" {value}"
+        yield spelling, value, written

@@ -1,0 +1,140 @@
+"""Finds the files that a Slurm script expects to see.
+
+On a cluster every file is simply there, so such a script names its inputs more freely than
+`grid.packing.commands.pack` expects: through variables, by the array's index, in a list, or in a
+Python script that it starts. For example:
+
+    DATA=$SLURM_SUBMIT_DIR/data
+    SAMPLE=$(sed -n "${SLURM_ARRAY_TASK_ID}p" samples.txt)
+    python fit.py "$SAMPLE" $DATA/start_$SLURM_ARRAY_TASK_ID.csv
+
+This needs samples.txt and the files that it lists, fit.py with its modules, and data/start_{}.csv.
+Every word is only a candidate, which counts if such a file exists. A wrong candidate therefore
+costs at most a file that is sent in vain. Nothing outside the working folder is sent for it.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import re
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any, Final
+
+from grid.ipc.errors import PackError
+from grid.ipc.phrases import first_few, format_size
+from grid.packing import checks, imports
+from grid.packing.auto_files import SHOWN_MAX, FileCollector, is_hidden
+from grid.packing.commands.placeholders import paths_in
+from grid.packing.commands.programs import Program
+from grid.packing.path_literals import SHELL_VARIABLE, UNKNOWN
+
+INDEX: Final = "\2"
+"""Stands for the array's index in a word."""
+TEXT_BYTES_MAX: Final = 4 << 20
+"""The size of the largest script or list that is read. It has room for some 50,000 paths."""
+VARIABLE: Final = re.compile(r"\$(?:(\w+)|\{(\w+)(?::?[-=]([^{}$]*))?\})")
+"""Matches the use of a variable, with its default value if it has one."""
+COMPUTED: Final = re.compile(r"\$\(\([^()]*\)\)|[$<]\([^()]*\)|\$\{[^{}]*\}|`[^`]*`")
+ASSIGNMENT: Final = re.compile(r"""\b(\w+)=("[^"]*"|'[^']*'|[^\s;]*)""")
+ABSOLUTE: Final = re.compile(
+    r"(?!/(?:bin|dev|etc|lib|lib64|proc|sbin|sys|usr)/)(?:~|/[\w.-]+)/[\w.-].*"
+)
+"""Matches a path in the home folder, or an absolute one that is not part of the system."""
+
+
+def text_of(path: str) -> str:
+    """Return the content of a small text file, or "" for any other path."""
+    with contextlib.suppress(OSError):
+        if os.path.isfile(path) and os.path.getsize(path) <= TEXT_BYTES_MAX:
+            text = Path(path).read_text("utf-8-sig", "surrogateescape")
+            return "" if "\0" in text else text
+    return ""
+
+
+def is_inside(path: str) -> bool:
+    """Return whether a path lies in the working folder, and no link leads out of that."""
+    return Path(os.path.realpath(path)).is_relative_to(Path.cwd())
+
+
+def find(
+    program: Program, words: list[str], directory: str, options: dict[str, Any], notes: list[str]
+) -> list[str]:
+    """Return the texts that may name the script's inputs, with INDEX for the array's index.
+
+    `words` are further candidates, and the script starts in `directory`. Single files that the
+    script or a list names are added to the option "files", and so are sent whatever their size.
+    """
+    text = "" if program.is_python else text_of(program.file)
+    words = [*dict.fromkeys([*words, *program.words[1:], *_words(text, program.words)])]
+    paths = [*dict.fromkeys(path for word in words for path in _places(word, directory))]
+    collector = FileCollector(Path.cwd(), Path(program.file))
+    collector.variables = dict.fromkeys(SHELL_VARIABLE.findall(text))
+    listed: dict[str, None] = {}
+    for path in [*paths, *[program.file] * program.is_python]:
+        if path.endswith(".py") or path == program.file:
+            paths += _used_by_python(path, directory)
+        elif not is_hidden(path) and (content := text_of(path)):
+            listed |= dict.fromkeys([*re.split("[\t\n,]", content), *paths_in(content)])
+    entries = sorted({os.path.normpath(os.path.join(directory, entry)) for entry in listed})
+    entries = [path for path in entries if not os.path.isabs(path) and os.path.exists(path)]
+    # Small files that the script names are sent anyway.
+    large = [p for p in paths if os.path.isfile(p) and os.path.getsize(p) > TEXT_BYTES_MAX]
+    files = {
+        path: os.path.getsize(path)
+        for path in (*large, *entries)
+        if os.path.isfile(path) and os.access(path, os.R_OK)
+        if is_inside(path) and not is_hidden(path)
+    }
+    if files:
+        options["files"] = [*options.get("files", ()), *files]
+        size = format_size(sum(files.values()))
+        notes.append(f"sent with the job: {first_few([*files], SHOWN_MAX)} ({size})")
+    if absolute := next(filter(ABSOLUTE.fullmatch, [*words, *listed]), None):
+        shown = re.sub(f"[{UNKNOWN}{INDEX}]", "*", absolute)
+        notes.append(
+            f"warning: the job can't see {shown}, because only relative paths are sent: "
+            "make it relative, or share its folder on each machine with: grid join --share"
+        )
+    checks.check_variables(collector, {"env": {}} | options, notes)
+    return [*paths, *(path for path in entries if path not in files)]
+
+
+def _words(text: str, arguments: list[str]) -> Iterator[str]:
+    """Yield the words of a shell script, with the values of the variables that it sets plainly."""
+    known = {str(number): word for number, word in enumerate(arguments)}
+    known |= {"SLURM_ARRAY_TASK_ID": INDEX, "HOME": "~"}
+    for line in text.replace("\\\n", "").split("\n"):
+        # The folder of `mkdir -p logs` is for output, and holds that of earlier runs.
+        rest = re.sub(r"(^|\s)#.*|\bmkdir\s[^;&|]*", "", line)
+        rest = VARIABLE.sub(lambda use: known.get(use[1] or use[2], use[3] or UNKNOWN), rest)
+        parts = []
+        while computed := COMPUTED.findall(rest):
+            parts += computed
+            rest = COMPUTED.sub(UNKNOWN, rest)
+        # A value that is too long for a path would only let later values grow without bounds.
+        known.update((name, value.strip("\"'")[:4096]) for name, value in ASSIGNMENT.findall(rest))
+        for part in (rest, *parts):
+            yield from (*paths_in(part), *re.split("[\"']", part)[1::2])
+
+
+def _places(word: str, directory: str) -> list[str]:
+    """Return the relative paths and patterns that a word may stand for."""
+    # An unknown folder at the beginning is most often $SLURM_SUBMIT_DIR or $PWD.
+    path = word.removeprefix(f"{UNKNOWN}/")
+    if not path.strip(f"{UNKNOWN}*./") or path.startswith(("/", "~")):
+        return []
+    return [os.path.normpath(os.path.join(folder, path)) for folder in (directory, ".")]
+
+
+def _used_by_python(path: str, directory: str) -> list[str]:
+    """Return the local modules of a Python script, and the paths that their code mentions."""
+    if not os.path.isfile(path):
+        return []
+    collector = FileCollector(Path(directory).absolute(), Path(path).absolute())
+    try:
+        modules = imports.walk(imports.parse(collector.script)[1], collector).files
+    except PackError:  # Python itself reports a syntax error when the script runs.
+        return []
+    return [os.path.relpath(each) for each in (*map(str, modules), *collector.groups)]

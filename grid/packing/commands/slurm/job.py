@@ -1,0 +1,151 @@
+"""Applies a script's `#SBATCH` lines to its command and to the job's options.
+
+An option on the command line, or in a Python script's header, wins over the lines. An array from
+the lines leaves the script's arguments as they are. `--array` on the command line also passes the
+index as an argument, as it does for any command.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import getpass
+import os
+import re
+from pathlib import Path
+from typing import Any, Final
+
+from grid.api.commands.plan import Call
+from grid.api.commands.slurm import SYMBOL, Batch
+from grid.ipc import script_header
+from grid.ipc.answers.machines import Machine
+from grid.packing.commands import items
+from grid.packing.commands.command import Command
+from grid.packing.commands.slurm import inputs, resources
+from grid.packing.commands.slurm.directives import Directives
+from grid.packing.commands.slurm.inputs import INDEX
+from grid.packing.path_literals import UNKNOWN
+
+LOADS_MODULE: Final = re.compile(r"^[^#\n]*\b(module\s+(load|add|restore)|ml)\s+\w", re.MULTILINE)
+FIXED: Final = {
+    "NNODES": 1,
+    "JOB_NUM_NODES": 1,
+    "NODEID": 0,
+    "PROCID": 0,
+    "LOCALID": 0,
+    "CLUSTER_NAME": "grid",
+    "JOB_PARTITION": "grid",
+}
+
+
+def as_batch(
+    command: Command,
+    lines: Directives,
+    array: str | None,
+    options: dict[str, Any],
+    machines: list[Machine],
+    *,
+    has_files: bool,
+) -> Command:
+    """Return the command that runs the script as Slurm would, and add its needs to `options`.
+
+    `array` is the value of `--array` on the command line, and `machines` are those that may run the
+    job. The output is also written to files if `has_files`. Notes go to `lines.notes`.
+    """
+    program, asked = command.program, lines.values
+    text = inputs.text_of(program.file)
+    header = script_header.read(Path(program.file), text).options if program.is_python else {}
+    if has_own_array := command.items is None and "array" in asked:
+        array, limit = items.split_limit(asked["array"])
+        indexes = sorted({*map(int, items.numbers(array))})
+        command = command._replace(items=[(str(index),) for index in indexes], limit=limit)
+    elif "array" in asked and array is None:
+        lines.ignored.append(f"--array={asked['array']}")
+    if "job-name" in asked and "name" not in header:
+        options.setdefault("name", asked["job-name"])
+    needs, found = resources.request(lines, header | options, machines)
+    options |= {key: value for key, value in needs.items() if key not in header | options}
+    found |= FIXED | _array_variables(array)
+    found |= {"JOB_NAME": options.get("name") or command.name, "SUBMIT_HOST": os.uname().nodename}
+    found["JOB_USER"] = str(os.getuid())
+    # In a container, the user may have no name.
+    with contextlib.suppress(KeyError, OSError):
+        found["JOB_USER"] = getpass.getuser()
+    variables = {f"SLURM_{key}": str(value) for key, value in found.items() if value is not None}
+    if exported := _exported(asked.get("export", "")):
+        options["env"] = exported | options.get("env", {})
+
+    batch = _with_files(Batch(variables), lines, bool(array)) if has_files else Batch(variables)
+    read = [batch.input, *[batch.output, batch.error] * batch.appends]
+    symbols = {"%a": INDEX, "%x": variables["SLURM_JOB_NAME"]}
+    words = [SYMBOL.sub(lambda match: symbols.get(match[0], UNKNOWN), each) for each in read]
+    named = inputs.find(program, words, batch.directory, options, lines.notes)
+    if not program.is_python and LOADS_MODULE.search(text):
+        lines.notes.append(
+            "`module load` does nothing on the grid: each machine needs the programs on its PATH. "
+            "To send them with the job, add -r environment.yml"
+        )
+
+    def adjust(call: Call) -> Call:
+        argv = [*program.interpreter, *program.words] if has_own_array else [*call.argv]
+        if batch.directory != ".":
+            argv[len(program.interpreter)] = f"./{os.path.relpath(program.file, batch.directory)}"
+        return call._replace(argv=argv, slurm=batch)
+
+    return command._replace(adjust=adjust, named=[_as_input(each, array) for each in named])
+
+
+def _as_input(path: str, array: str | None) -> str:
+    """Return a path with a placeholder for the index, or else a pattern that matches any index."""
+    if array and not re.search(f"[{UNKNOWN}*?[]", path) and inputs.is_inside(path):
+        return path.replace(INDEX, "{}")
+    return re.sub(f"[{UNKNOWN}{INDEX}]+", "*", path) if INDEX in path else path
+
+
+def _array_variables(array: str | None) -> dict[str, int]:
+    if array is None:
+        return {}
+    indexes = {*map(int, items.numbers(items.split_limit(array)[0]))}
+    step = re.search(":([0-9]+)", array)
+    return {
+        "ARRAY_TASK_COUNT": len(indexes),
+        "ARRAY_TASK_MIN": min(indexes),
+        "ARRAY_TASK_MAX": max(indexes),
+        "ARRAY_TASK_STEP": int(step[1]) if step else 1,
+    }
+
+
+def _exported(text: str) -> dict[str, str]:
+    """Return the variables that `--export` names. After ALL, a value that is set here wins."""
+    words = [word.partition("=") for word in text.split(",")]
+    has_all = words[0][0].upper() == "ALL"
+    here = [name for name, equals, _ in words if name in os.environ and (has_all or not equals)]
+    given = {name: value for name, equals, value in words if name and equals}
+    return given | {name: os.environ[name] for name in here}
+
+
+def _with_files(batch: Batch, lines: Directives, is_array: bool) -> Batch:
+    """Return `batch` with the script's folder and files, as paths below the working folder."""
+    directory = os.path.relpath(os.path.realpath(lines.values.get("chdir", ".")))
+    if not inputs.is_inside(directory):
+        lines.warn(
+            "chdir", "is ignored, because it leads out of this folder: submit the script from there"
+        )
+        directory = "."
+    paths = {"output": "slurm-%A_%a.out" if is_array else "slurm-%j.out", "error": "", "input": ""}
+    for name in [name for name in paths if name in lines.values]:
+        pattern = lines.values[name]
+        path = os.path.join(directory, pattern)
+        if pattern.lower() == "none" or pattern.startswith("/dev/"):
+            paths[name] = os.devnull
+        elif inputs.is_inside(path):
+            paths[name] = os.path.relpath(os.path.realpath(path), directory)
+        else:
+            paths[name] = os.path.basename(path)
+            lines.warn(
+                name,
+                f"lies outside this folder, so the job uses {paths[name]} here: "
+                "write a path in this folder",
+            )
+    error = "" if paths["error"] == paths["output"] else paths["error"]
+    appends = lines.values.get("open-mode", False)
+    return Batch(batch.variables, directory, paths["output"], error, paths["input"], appends)

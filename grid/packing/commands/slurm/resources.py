@@ -1,0 +1,101 @@
+"""Works out the cores, memory, GPUs and time that each run of a Slurm script gets.
+
+A run stays on one machine, so its cores are those of all of Slurm's tasks together. A request that
+no machine can meet is dropped with a warning, because the job would wait for ever. The same request
+on the command line does wait.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from typing import Any, Final
+
+from grid.ipc.answers.machines import Machine
+from grid.ipc.phrases import format_size, plural
+from grid.packing.commands.slurm.directives import Directives
+
+MIB: Final = 1 << 20
+MEMORY_BYTES_MIN: Final = 128 * MIB
+"""The least memory that a run gets. The worker process that starts it counts against its limit."""
+CPUS_MAX: Final = 4096
+"""The most cores that a task of the grid may ask for."""
+
+
+def request(
+    lines: Directives, given: Mapping[str, Any], machines: list[Machine]
+) -> tuple[dict[str, Any], dict[str, Any]]:
+    """Return the job's options for the script's resources, and the variables that describe them.
+
+    The options in `given` win over the script's. `machines` are those that may run the job. If none
+    is known, every request stands. The variables lack the prefix "SLURM_", and those that are None
+    are not to be set.
+    """
+    asked = lines.values
+    ntasks = asked.get("ntasks") or asked.get("ntasks-per-node")
+    tasks = ntasks or 1
+    if asked.get("nodes", 1) > 1 or tasks > asked.get("ntasks-per-node", tasks):
+        lines.warn(
+            "nodes" if asked.get("nodes", 1) > 1 else "ntasks",
+            "asks for several nodes, but each run gets one machine: "
+            "to use more machines, divide the work with --array",
+        )
+
+    name = _last(asked, "gres", "gpus", "gpus-per-node", "gpus-per-socket", "gpus-per-task")
+    gpus = given.get("gpus", asked.get(name, 0) * (tasks if name == "gpus-per-task" else 1))
+    per_task = asked.get("cpus-per-task")
+    cpus = max(tasks * (per_task or 1), int(gpus * asked.get("cpus-per-gpu", 0)))
+    if "cpus" in given:
+        cpus, per_task = given["cpus"], max(1, given["cpus"] // tasks)
+    size = _last(asked, "mem", "mem-per-cpu", "mem-per-gpu")
+    mebibytes = int(asked.get(size, 0) * {"mem-per-cpu": cpus, "mem-per-gpu": gpus}.get(size, 1))
+
+    if able := [each for each in machines if len(each.gpus or ()) >= gpus]:
+        machines = able
+    elif machines and "gpus" not in given:
+        lines.warn(
+            name,
+            f"is ignored, because no machine offers {plural(gpus, 'GPU')}: the script gets none. "
+            f"To wait for such a machine, add --gpus {gpus}",
+        )
+        gpus = 0
+    sizes = [each.memory_bytes for each in machines if each.memory_bytes] or [0]
+    memory = mebibytes and max(mebibytes * MIB, MEMORY_BYTES_MIN)
+    if asked.get(size) == 0:
+        # This asks for all of a node's memory. The smallest machine's lets every machine take part.
+        memory = min(sizes)
+    elif memory > max(sizes) > 0 and "memory" not in given:
+        lines.warn(
+            size,
+            f"is ignored, because no machine for this job offers more than "
+            f"{format_size(max(sizes))}: add --memory with the size that the script needs",
+        )
+        memory = 0
+    if cpus > (most := max((each.slots.total for each in machines), default=cpus)):
+        lines.warn(
+            "",
+            f"asks for {cpus} cores, but no machine has more than {plural(most, 'slot')}: each run "
+            f"takes a whole machine. To tell the script so, add --cpus {most}",
+        )
+
+    options = {"cpus": min(cpus, CPUS_MAX) if cpus > 1 else 0, "memory": memory, "gpus": gpus}
+    options["task-timeout"] = float(asked.get("time", 0))
+    variables = {
+        **dict.fromkeys(("CPUS_ON_NODE", "JOB_CPUS_PER_NODE"), cpus),
+        **dict.fromkeys(("NTASKS", "NPROCS"), ntasks),
+        "TASKS_PER_NODE": tasks,
+        "CPUS_PER_TASK": per_task,
+        "GPUS_ON_NODE": math.ceil(gpus) or None,
+    }
+    for key in ("ntasks-per-node", "cpus-per-gpu", *[name] * (gpus > 0 and name != "gres")):
+        variables[key.upper().replace("-", "_")] = asked.get(key)
+    if "memory" in given:
+        variables["MEM_PER_NODE"] = given["memory"] // MIB
+    elif asked.get(size):
+        variables["MEM_PER_NODE" if size == "mem" else size.upper().replace("-", "_")] = asked[size]
+    return {key: value for key, value in options.items() if value}, variables
+
+
+def _last(asked: Mapping[str, Any], *names: str) -> str:
+    """Return the last of the script's options among `names`, or "" if it has none of them."""
+    return next((name for name in reversed([*asked]) if name in names), "")

@@ -1,0 +1,246 @@
+"""Reads scripts for Slurm as `grid submit` does. The expected meanings are those of Slurm 22.05."""
+
+from __future__ import annotations
+
+import json
+import os
+import tarfile
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+
+from cli import slurm_scripts
+from cli.command_jobs import command_of
+from cli.submit_options import SubmitFlags
+from grid.api.commands import slurm
+from grid.api.commands.plan import Call
+from grid.ipc.answers.machines import Gpu, Machine, SlotUse
+from grid.ipc.answers.status import Status
+from grid.packing import archive
+from grid.packing.commands.pack import calls_of, pack_command
+from grid.protocol import features
+
+MIB, GIB = 1 << 20, 1 << 30
+
+
+def machine(memory_bytes: int, gpus: int = 0, known=features.SUPPORTED) -> Machine:
+    devices = [Gpu(str(n), "", 0) for n in range(gpus)]
+    return Machine(
+        "", "", state="alive", slots=SlotUse(8), memory_bytes=memory_bytes, gpus=devices,
+        features=[*known],
+    )  # fmt: skip
+
+
+@pytest.fixture(autouse=True)
+def peers(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> list[Machine]:
+    """The grid's machines. The test runs in an empty folder."""
+    found = [machine(64 * GIB), machine(16 * GIB, gpus=4)]
+
+    class Client:
+        __enter__ = open = classmethod(lambda cls, *_: cls())
+
+        def __exit__(self, *_): ...
+
+        def ask(self, *_):
+            return Status("", "", found)
+
+    monkeypatch.setattr(slurm_scripts, "Client", Client)
+    monkeypatch.setenv("GRID_HOME", str(tmp_path / "home"))
+    (tmp_path / "work").mkdir()
+    monkeypatch.chdir(tmp_path / "work")
+    return found
+
+
+def write(*names: str, text: str = "text") -> None:
+    for name in names:
+        Path(name).parent.mkdir(parents=True, exist_ok=True)
+        Path(name).write_text(text)
+
+
+def submit(text: str, *arguments: str, script: str = "job.sh", **given) -> SimpleNamespace:
+    write(script, text=text)
+    flags = SubmitFlags(**given)
+    job = SimpleNamespace(options=flags.job_options(), notes=[])
+    found = command_of([script, *arguments], False, flags, (), job.notes)
+    job.command = slurm_scripts.adapt(found, flags, job.options, job.notes)
+    if not isinstance(job.command, list):
+        job.calls = [*calls_of(job.command)]
+        job.batch = job.calls[0].slurm
+    return job
+
+
+def sent(job: SimpleNamespace) -> tuple[set[str], list[Call], list[str]]:
+    """Return the files in a job's archive, its plan, and all of its notes."""
+    (staging := Path("../staging").resolve()).mkdir()
+    submission = pack_command(job.command, job.options | {"name": "job"}, staging)
+    calls = [Call(*json.loads(line)) for line in (staging / "plan").read_text().splitlines()[1:]]
+    with tarfile.open(submission.code) as tar:
+        names = {os.path.relpath(each.name, submission.cwd) for each in tar if each.isfile()}
+    return {n for n in names if not n.startswith(".")}, calls, job.notes + submission.notes
+
+
+@pytest.mark.parametrize(
+    ("lines", "options"),
+    [
+        ("\t-Ja -c2 -t 5 # don't -n 3", {"name": "a", "cpus": 2, "task-timeout": 300}),
+        ("-J a#b", {"name": "a"}),
+        (' --job-name="a b#c"', {"name": "a b#c"}),
+        (" --job a --cpus-per-t 2", {"name": "a", "cpus": 2}),
+        (" -c 2\r\n\r\n  # text\r\n#SBATCH -c 3\r", {"cpus": 3}),
+        (" -c 2\n##SBATCH -c 3\n# SBATCH -c 4\n #SBATCH -c 5", {"cpus": 2}),
+        (" -c 2 -n 3", {"cpus": 6}),
+        (" -N 1-2 -n 2 --tasks-per-node 3", {"cpus": 2}),
+        (" --mem=300", {"memory": 300 * MIB}),
+        (" --mem 2gb", {"memory": 2 * GIB}),
+        (" --mem=1500K", {"memory": 128 * MIB}),
+        (" --mem=0", {"memory": 16 * GIB}),
+        (" --mem-per-cpu=1G --ntasks-per-node=3", {"cpus": 3, "memory": 3 * GIB}),
+        (" --gres=gpu", {"gpus": 1}),
+        (" --gres=gpu:2080ti", {"gpus": 1}),
+        (" --gres=tmp:5G,gpu:a100:2", {"gpus": 2}),
+        (" --gres=gpu:0", {}),
+        (" --gpus-per-task=1 -n 2", {"gpus": 2, "cpus": 2}),
+        (" -G v100:2 --cpus-per-gpu 3 --mem-per-gpu 1G", {"gpus": 2, "cpus": 6, "memory": 2 * GIB}),
+        *((f" -t {text}", {}) for text in ("0", "UNLIMITED", "-1")),
+        *(
+            (f" --time={text}", {"task-timeout": 60 * minutes})
+            for text, minutes in {
+                "0:01": 1, "90:30": 91, "1:2:3": 63, "1-2": 1560, "1-2:3": 1563, "1-2:3:4": 1564,
+            }.items()
+        ),
+        (" --export=ALL,A=b", {"env": {"A": "b"}}),
+    ],
+)  # fmt: skip
+def test_lines_become_options(lines, options):
+    job = submit(f"\ufeff#!/bin/bash\n#SBATCH{lines}\ntrue")
+    assert (job.options, job.notes) == (options, [])
+
+
+@pytest.mark.parametrize(
+    ("line", "advice"),
+    [
+        ("--aray=1-3", "no such option"),
+        ("--cpus=2", "no such option"),
+        ("--array=3-1", "write it as in 1-200"),
+        ("--array=1-$N", "write it as in 1-200"),
+        ("--array=1-2000000", "at most 1,000,000"),
+        ("--mem=1.5G", "500M or 4G"),
+        ("-c 0", "write it as in 4"),
+        ("-t 1h", "2:30:00"),
+        ("-o", "not valid"),
+        ("-J 'a b", "no closing quotation"),
+        ("--nodes=2", "several nodes"),
+        ("--gres=gpu:8", "add --gpus 8"),
+        ("--mem=1T", "add --memory"),
+        ("-D /", "submit the script from there"),
+        ("-o /scratch/me/%j.log", "uses %j.log here"),
+    ],
+)
+def test_line_that_cannot_be_followed_gets_a_warning(line, advice):
+    job = submit(f"#SBATCH {line}\n#SBATCH -c 2\n")
+    (note,) = job.notes
+    assert note.startswith("warning: job.sh, line 1")
+    assert advice in note
+    assert (job.options, len(job.calls)) == ({"cpus": 2}, 1)
+
+
+def test_memory_must_be_on_the_machine_that_has_the_gpus():
+    job = submit("#SBATCH --gres=gpu --mem=32G")
+    assert job.options == {"gpus": 1}
+    assert "more than 16.0 GiB" in job.notes[0]
+
+
+def test_ignored_lines_are_named_in_one_note():
+    job = submit("#SBATCH -p gpu --exclusive -OJa\n#SBATCH --mail-type=END\nset -e\n#SBATCH -c 2")
+    assert job.options == {"name": "a"}
+    assert job.notes == [
+        "ignored in the #SBATCH lines of job.sh: -p gpu, --exclusive, -O, --mail-type=END, "
+        "line 4 (after the first command)"
+    ]
+
+
+def test_array_of_the_script_leaves_its_arguments_alone():
+    job = submit("#SBATCH -a 9,001-005:2,3%2", "{}", script="job.sbatch")
+    assert [call.item for call in job.calls] == ["1", "3", "5", "9"]
+    assert (job.command.limit, job.calls[0].argv) == (2, ["bash", "./job.sbatch", "{}"])
+    facts = [job.batch.variables[f"SLURM_ARRAY_TASK_{n}"] for n in ("MIN", "MAX", "STEP", "COUNT")]
+    assert facts == ["1", "9", "2", "4"]
+
+
+def test_command_line_wins_and_its_array_is_also_an_argument():
+    text = "#SBATCH -a 1-9%2 -c 8 --mem=1T --gres=gpu:8 -t 5 -J a"
+    given = {"cpus": 2, "memory": "1G", "gpus": "0", "task_timeout": "9s", "name": "b"}
+    job = submit(text, array=["4"], **given)
+    assert job.options == {"cpus": 2, "memory": GIB, "gpus": 0, "task-timeout": 9, "name": "b"}
+    assert (job.notes, job.command.limit, job.calls[0].argv) == ([], 0, ["bash", "./job.sh", "4"])
+    names = "CPUS_PER_TASK", "MEM_PER_NODE", "JOB_NAME", "ARRAY_TASK_MAX"
+    assert [job.batch.variables[f"SLURM_{name}"] for name in names] == ["2", "1024", "b", "4"]
+
+
+def test_script_without_lines_gets_its_index_or_a_warning():
+    assert submit("echo $SLURM_ARRAY_TASK_ID", array=["1"]).batch.output == os.devnull
+    assert "add one, as in --array" in submit("echo $SLURM_ARRAY_TASK_ID").notes[0]
+    assert not submit("echo $1", array=["1"]).calls[0].is_extended
+
+
+def test_python_script_is_a_command_unless_it_imports_grid():
+    header = "# /// script\n# [tool.grid]\n# cpus = 3\n# ///\n"
+    job = submit(f"#SBATCH -a 1-2 -c 2\n{header}", script="job.py")
+    assert (len(job.calls), job.options, job.batch.variables["SLURM_CPUS_ON_NODE"]) == (2, {}, "3")
+    job = submit("#SBATCH -a 1-2 -c 2\nimport grid", script="job.py")
+    assert (job.command, job.options) == (["job.py"], {})
+    assert "imports grid, so its #SBATCH lines are ignored" in job.notes[0]
+
+
+def test_script_still_runs_on_a_grid_of_earlier_releases(peers):
+    peers[0].slots, peers[1].features = SlotUse(), [features.COMMANDS]
+    job = submit("#SBATCH -a 1-2 -c 2")
+    assert (job.options, [call.is_extended for call in job.calls]) == ({}, [False])
+    assert "too old" in job.notes[0]
+
+
+def test_inputs_are_found_through_variables_lists_and_python():
+    needed = {"my data/x", "ref/genome", "two words", "case/a", "lib.py", "table.csv"}
+    write(*needed - {"lib.py"}, "run_1/in", "run_2/in", "logs/old", "other", ".secret", "../above")
+    write("list", text="two words\r\ncase\n.secret\n../above\n")
+    write("lib.py", text="open('table.csv')")
+    write("fit.py", text="import lib")
+    job = submit("""#SBATCH -a 1-2
+        mkdir -p logs
+        ID=${SLURM_ARRAY_TASK_ID:-1} REF=$(pwd)/ref
+        mapfile -t names < <(cat list)
+        python fit.py "${names[$ID]}" $REF/genome "my data/x" run_$ID /scratch/me/$ID""")
+    files, calls, notes = sent(job)
+    assert files == {*needed, "list", "fit.py", "job.sh"}
+    assert [[*call.files] for call in calls] == [["run_1/in"], ["run_2/in"]]
+    assert "warning: the job can't see /scratch/me/*" in " ".join(notes)
+    assert "add --file ../above" in " ".join(notes)
+
+
+def test_large_inputs_are_sent_or_named_in_a_warning(monkeypatch):
+    monkeypatch.setattr(archive, "BYTES_MAX", 4000)
+    write("in/1.csv", "listed.dat", "reads/a_R1.fq", text="x" * 5000)
+    write("list", text="a listed.dat")
+    job = submit(
+        "#SBATCH -a 1\ns=$(cut -c1 list); cat in/$SLURM_ARRAY_TASK_ID.csv reads/${s}_R1.fq"
+    )
+    _, (call,), notes = sent(job)
+    assert ([*call.files], job.options["files"]) == (["in/1.csv"], ["listed.dat"])
+    (warning,) = [note for note in notes if note.startswith("warning")]
+    assert warning.endswith("add --file reads")
+
+
+@pytest.mark.parametrize(
+    ("pattern", "name"),
+    [
+        ("%A_%3a_%4j_%J_%N_%n_%2t_%s", "66_002_0067_67_node_0_00_batch"),
+        ("%u_%5x_%%_%z_%20a_%", "me_fit_%_%z_0000000002_%"),
+        (r"b\\_%j", r"b\_%j"),
+    ],
+)
+def test_patterns_of_file_names(pattern, name):
+    values = {"JOB_ID": "67", "ARRAY_JOB_ID": "66", "ARRAY_TASK_ID": "2", "JOB_USER": "me"}
+    variables = {f"SLURM_{key}": value for key, value in values.items()}
+    variables |= {"SLURM_JOB_NAME": "fit", "SLURMD_NODENAME": "node"}
+    assert slurm._path(slurm.Batch({}), pattern, variables) == name

@@ -1,0 +1,2 @@
+def force(speed):
+    return speed**2
