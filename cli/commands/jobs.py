@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import sys
 import time
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 from cli.commands.results import ending_lines, time_taken
 from cli.display.console import console, is_terminal, size
@@ -16,14 +16,11 @@ from cli.display.text import Cell, Line, format_age, listed, one_line, short, ta
 from cli.display.verify import checks_of, name_in
 from cli.options import Debug, JobArgument, Json, LastJob, job_rows, open_client, open_job
 from cli.parameters import Option
-from cli.records import Findings, JobList, JobState, OfJob, UnreadableItem
+from cli.records import Findings, JobList, JobState, NotableTasks, OfJob, UnreadableItem
 from grid.ipc.answers.jobs import Cancelled, Description, Explanation
 from grid.ipc.control_client import Client, ControlError, typed
 from grid.ipc.phrases import format_size
 from grid.replication import aside
-
-if TYPE_CHECKING:
-    from cli.trace.reading import JobTrace
 
 UNREADABLE_SHOWN_MAX = 5
 """`grid jobs` warns about stored data that this machine can't read. It shows at most this many
@@ -74,7 +71,7 @@ def show(job: LastJob = "last", json: Json = False, debug: Debug = False) -> Non
     """Show a job's progress, the machines that keep it, and the work that each did."""
     with open_job(job) as (_, client, full):
         found = client.call("show", job=full)
-        findings, remarks = findings_in(read_trace(client, full))
+        findings, remarks, _ = findings_of(client, full)
     if json:
         console.record(found, findings)
     else:
@@ -188,7 +185,7 @@ def explain(job: LastJob = "last", json: Json = False, debug: Debug = False) -> 
         answer = client.call("explain", job=full)
         shown = client.ask(Description, "show", job=full)
         ending = [] if json or shown.state in LIVE_STATES else ending_lines(client, full, shown)
-        findings, remarks = findings_in(read_trace(client, full))
+        findings, remarks, _ = findings_of(client, full)
     if json:
         console.record(JobState(full, shown.state), answer, findings)
         return
@@ -205,26 +202,22 @@ def explain(job: LastJob = "last", json: Json = False, debug: Debug = False) -> 
         console.lines([[(update.text, "yellow")]])
 
 
-def read_trace(client: Client, job: str) -> JobTrace | None:
-    """Return the parts of a job's trace that arrive in time, or None if the peer can't give it."""
+def findings_of(client: Client, job: str) -> tuple[Findings, list[Line], NotableTasks]:
+    """Return the findings from a job's trace, their lines, and its notable tasks.
+
+    All are empty without a trace.
+    """
+    from cli.trace.advice import advice, notable_tasks
     from cli.trace.reading import TraceReader
 
     try:
-        return TraceReader(job).read(client, TRACE_WAIT_S)
+        trace = TraceReader(job).read(client, TRACE_WAIT_S)
     except ControlError:
-        return None
-
-
-def findings_in(trace: JobTrace | None) -> tuple[Findings, list[Line]]:
-    """Return the findings from a job's trace and their lines, which are empty without a trace."""
-    from cli.trace.advice import advice
-
-    if trace is None:
-        return Findings(None, []), []
+        return Findings(None, []), [], NotableTasks([], [], [])
     found = advice(trace)
     lines: list[Line] = [[("advice: ", "yellow"), (found.text, "")]] if found else []
     if missing := trace.missing_text():
         lines.append([(one_line(missing), "dim")])
     if is_terminal(sys.stdout):
         lines = [part for line in lines for part in wrap_line(line, size()[0])]
-    return Findings(found, trace.missing()), lines
+    return Findings(found, trace.missing()), lines, notable_tasks(trace)

@@ -10,12 +10,15 @@ nothing, and so only makes advice less likely.
 Two causes can't be told from waiting, and have their own files. `growth.py` finds growing memory,
 which is named first because it can end the job. `speeds.py` finds a slow machine, which is named
 last because the other machines take over its tasks.
+
+`notable_tasks` applies the same thresholds to the tasks that are running now.
 """
 
 from __future__ import annotations
 
+import math
 import re
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator
 from decimal import Decimal
 from itertools import accumulate, chain, starmap
@@ -24,7 +27,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from cli.display.text import fit, listed, one_line, short
-from cli.records import Advice, TaskRun
+from cli.records import Advice, NotableTasks, TaskRun
 from cli.trace.growth import growths
 from cli.trace.reading import LOST, JobTrace, PlacedLane
 from cli.trace.speeds import slow_machines
@@ -67,6 +70,28 @@ def advice(trace: JobTrace) -> Advice | None:
         waits = [*_script(job), *_slow_task(job), *_links(job), *_install(job)]
         found = max(waits, key=lambda wait: wait[0])[1] if waits else _slow_machine(job)
     return found and replace(found, text=one_line(found.text))
+
+
+def notable_tasks(trace: JobTrace) -> NotableTasks:
+    """Return the tasks of a trace that a user would ask about."""
+    # An actor's task is endless, and not slow.
+    rows = [row for row in trace.tasks() if not row.function.startswith(ACTOR_PREFIX)]
+    rows.sort(key=lambda row: -row.seconds)
+    # Tasks that are too short for a row of their own show only in the sums of their function.
+    longest_s = {f.name: 0.0 for lane in trace.lanes for f in lane.lane.functions if f.tasks}
+    longest_s |= {row.function: row.seconds for row in reversed(rows) if row.state == kinds.DONE}
+    running = [row for row in rows if row.state == kinds.RUNNING]
+    slow = {
+        row.key: None
+        for row in running
+        if row.seconds > max(WAIT_MIN_S, OUTLIER_RATIO * longest_s.get(row.function, math.inf))
+    }
+    # A machine that has gone silent may still be running its copy.
+    places = {(row.key, row.peer) for row in rows if row.state in (kinds.RUNNING, LOST)}
+    machines = Counter(key for key, _ in places)
+    copied = {row.key: None for row in running if machines[row.key] > 1}
+    notable = [row for row in rows if row.state in (kinds.RUNNING, LOST, kinds.FAILED)]
+    return NotableTasks(notable, [*slow], [*copied])
 
 
 class _Job:

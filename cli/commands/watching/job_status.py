@@ -6,26 +6,20 @@ commands that lead further.
 
 from __future__ import annotations
 
-import math
-from collections import Counter
 from collections.abc import Iterator
 from typing import Any, Final
 
-from cli.commands.jobs import findings_in, read_trace
+from cli.commands.jobs import findings_of
 from cli.commands.results import ending_lines
-from cli.commands.watching.tasks import ask_for_errors, task_lines, task_name
+from cli.commands.watching.tasks import task_lines, task_name
 from cli.display.overview import LIVE_STATES
 from cli.display.text import Line, format_age, listed, one_line, short, unfolded, wrap_line
 from cli.records import NotableTasks, Notified, OfJob, TaskRun
-from cli.trace.advice import OUTLIER_RATIO, WAIT_MIN_S
-from cli.trace.reading import LOST, JobTrace
 from grid.ipc.answers.jobs import Description, Explanation
 from grid.ipc.control_client import Client, typed
 from grid.ipc.phrases import plural
-from grid.ipc.wire import ACTOR_PREFIX
 from grid.peer import notification
 from grid.peer.home import Home
-from grid.protocol.reports.trace import DONE, FAILED, RUNNING
 
 REASONS_MAX: Final = 6
 TASKS_MAX: Final = 3
@@ -35,13 +29,10 @@ NOTIFY_STATES: Final = {notification.WAITING: "has not run yet", notification.RU
 
 def job_status(home: Home, client: Client, job: str, width: int) -> tuple[list[Any], list[Line]]:
     """Return the parts of a job's JSON object, and its lines. A `width` of 0 means no limit."""
-    explained, trace = client.call("explain", job=job), read_trace(client, job)
+    explained = client.call("explain", job=job)
+    findings, remarks, tasks = findings_of(client, job)
     answer = client.call("show", job=job)
     shown = typed(Description, answer)
-    findings, remarks = findings_in(trace)
-    if trace:
-        ask_for_errors(client, trace)
-    tasks = notable_tasks(trace) if trace else NotableTasks([], [], [])
     if shown.state in LIVE_STATES:
         lines = [*_live_lines(shown, typed(Explanation, explained)), *_warnings(tasks)]
     else:
@@ -54,44 +45,26 @@ def job_status(home: Home, client: Client, job: str, width: int) -> tuple[list[A
         lines.append([(f"the command of --notify {what}", "yellow" if found.failure else "dim")])
     if width:
         lines = [part for line in unfolded(lines) for part in wrap_line(line, width - 1)]
-    if rows := _table_rows(tasks):
+    runs, failed = _table_rows(tasks)
+    if rows := runs + failed:
         lines += [[], *task_lines(rows, width)]
-    steps = [[(f"  {what:<22}", "dim"), (command, "")] for what, command in _steps(shown, rows)]
+    steps = [
+        [(f"  {what:<22}", "dim"), (command, "")]
+        for what, command in _steps(shown, runs[:1] + failed[:1])
+    ]
     notified = Notified(found and found.state, found.failure if found else "")
     return [OfJob(job), answer, explained, findings, tasks, notified], [*lines, [], *steps]
 
 
-def notable_tasks(trace: JobTrace) -> NotableTasks:
-    """Return the tasks of a trace that a user would ask about."""
-    # An actor's task is endless, and not slow.
-    rows = [row for row in trace.tasks() if not row.function.startswith(ACTOR_PREFIX)]
-    rows.sort(key=lambda row: -row.seconds)
-    # Tasks that are too short for a row of their own show only in the sums of their function.
-    longest_s = {f.name: 0.0 for lane in trace.lanes for f in lane.lane.functions if f.tasks}
-    longest_s |= {row.function: row.seconds for row in reversed(rows) if row.state == DONE}
-    running = [row for row in rows if row.state == RUNNING]
-    slow = {
-        row.key: None
-        for row in running
-        if row.seconds > max(WAIT_MIN_S, OUTLIER_RATIO * longest_s.get(row.function, math.inf))
-    }
-    # A machine that has gone silent may still be running its copy.
-    places = {(row.key, row.peer) for row in rows if row.state in (RUNNING, LOST)}
-    machines = Counter(key for key, _ in places)
-    copied = {row.key: None for row in running if machines[row.key] > 1}
-    notable = [row for row in rows if row.state in (RUNNING, LOST, FAILED)]
-    return NotableTasks(notable, [*slow], [*copied])
-
-
-def _table_rows(found: NotableTasks) -> list[TaskRun]:
-    """Return the runs of the first slow or copied tasks, or else of the longest-running task, and
-    then the first failures.
+def _table_rows(found: NotableTasks) -> tuple[list[TaskRun], list[TaskRun]]:
+    """Return the runs of the first slow or copied tasks, or else of the longest-running task. Also
+    return the first failures.
     """
-    longest = [row.key for row in found.tasks if row.state == RUNNING][:1]
+    longest = [row.key for row in found.tasks if row.state == "running"][:1]
     keys = [*dict.fromkeys(found.slow_tasks + found.copied_tasks)][:TASKS_MAX] or longest
-    failed = sorted((row for row in found.tasks if row.state == FAILED), key=lambda row: row.key)
-    runs = [row for key in keys for row in found.tasks if row.key == key]
-    return (runs[:TASKS_MAX] + failed[:TASKS_MAX])[: TASKS_MAX + 1]
+    runs = [row for key in keys for row in found.tasks if row.key == key][:TASKS_MAX]
+    failed = sorted((row for row in found.tasks if row.state == "failed"), key=lambda row: row.key)
+    return runs, failed[: TASKS_MAX - max(len(runs) - 1, 0)]
 
 
 def _live_lines(shown: Description, explanation: Explanation) -> Iterator[Line]:
@@ -122,12 +95,11 @@ def _warnings(found: NotableTasks) -> Iterator[Line]:
 def _steps(shown: Description, rows: list[TaskRun]) -> Iterator[tuple[str, str]]:
     """Yield the commands that the user may want next, each after its purpose."""
     id_ = short(shown.id)
-    running, failed = ([row for row in rows if row.state == each] for each in (RUNNING, FAILED))
     if shown.state == "running":
         yield "see where it is now", f"grid stack {id_}"
-    for row in [*running[:1], *failed[:1]]:
+    for row in rows:
         yield f"output of task {task_name(row)}", f"grid logs {id_} --task {task_name(row)}"
-    if failed or any(stage.failed for stage in shown.stages):
+    if any(stage.failed for stage in shown.stages):
         yield "list failed tasks", f"grid tasks {id_} --failed"
     if shown.state in LIVE_STATES:
         yield "follow it", f"grid logs -f {id_}"

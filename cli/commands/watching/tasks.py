@@ -51,7 +51,7 @@ def tasks(
     with open_job(job) as (_, client, full):
         trace = TraceReader(full).read(client)
         if not running:
-            ask_for_errors(client, trace)
+            _ask_for_errors(client, trace)
     state = FAILED if failed else RUNNING if running else ""
     rows = [row for row in trace.tasks() if state in ("", row.state)]
     if slowest:
@@ -79,7 +79,7 @@ def task_name(row: TaskRun) -> str:
     return f"{row.stage}:{row.index}"
 
 
-def ask_for_errors(client: Client, trace: JobTrace) -> None:
+def _ask_for_errors(client: Client, trace: JobTrace) -> None:
     """Add the tracebacks of the job's failed tasks to its `errors`, if the trace lacks them.
 
     A trace says that a task raised an exception, but only the leader knows whether that was the
