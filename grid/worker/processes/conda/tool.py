@@ -25,7 +25,7 @@ from pathlib import Path
 from typing import Any, Final
 
 import rattler
-from rattler import package_streaming, shell
+from rattler import exceptions, package_streaming, shell
 
 GLIBC: Final = "2.28"
 """Packages are chosen for this version of the C library if possible. RHEL 8 has it."""
@@ -58,14 +58,17 @@ async def main() -> None:
     """Run the step that the command line names. A failure is one line on stderr."""
     step = {each.__name__: each for each in (solve, download, link, adopt)}[sys.argv[1]]
     try:
-        print(json.dumps(await step(**json.loads(Path(sys.argv[2]).read_bytes()))))
+        print(json.dumps(await step(**json.loads(Path(sys.argv[2]).read_bytes()))), flush=True)
     # The errors of py-rattler have no common base class.
     except Exception as error:
         text = re.sub(r"[\u2500-\u25ff]|Cannot solve the request because of:", " ", str(error))
         words = textwrap.shorten(
             text.replace("\nCaused by:", ":"), MESSAGE_CHARS_MAX, break_on_hyphens=False
         )
-        sys.exit(f"error: {words}")
+        print(f"error: {words}", file=sys.stderr, flush=True)
+        os._exit(1)
+    # py-rattler's threads sometimes crash an interpreter that shuts down in the usual way.
+    os._exit(0)
 
 
 async def solve(
@@ -111,7 +114,9 @@ async def solve(
                 json.loads(each.to_json()) | {"channel": each.channel, "fn": each.file_name}
                 for each in records
             ]
-        except rattler.exceptions.SolverError:
+        except exceptions.InvalidMatchSpecError as error:
+            raise ValueError(f"{error}, in one of: {', '.join(specs)}") from None
+        except exceptions.SolverError:
             if not systems:
                 raise
 
