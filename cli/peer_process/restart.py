@@ -32,13 +32,13 @@ STOP_TIMEOUT_S = 10.0
 """The time to wait for the peer's process to exit after it has confirmed that it is leaving."""
 
 
-def restart(home: Home, change: JoinOptions, *, keeps_until: bool, force: bool) -> Ready:
+def restart(home: Home, change: JoinOptions, *, force: bool) -> Ready:
     """Restart the peer with the options in `change`, which it saves if it can start with them.
 
-    Raises ControlError if it can't. The peer then runs with its earlier settings.
+    Raises ControlError if it can't. The peer then runs with its earlier settings. `until_s` is
+    not saved, so `change` must repeat it.
     """
-    until_s = _until_s(home) if keeps_until else change.until_s
-    options = msgspec.to_builtins(msgspec.structs.replace(change, until_s=until_s, invites=NEVER))
+    options = msgspec.to_builtins(msgspec.structs.replace(change, invites=NEVER))
     if not _stop(home, "restart", options=options, force=force):
         relaunch(home, force=force)
         _stop(home, "restart", options=options)
@@ -51,7 +51,7 @@ def relaunch(home: Home, *, force: bool = False) -> Ready:
     A service stays a service, and any other peer continues in the background. Raises NoPeer if no
     peer runs, and ControlError if the new one doesn't start.
     """
-    until_s = _until_s(home)
+    until_s = until_of(home)
     if is_service := service.unit_path(home).exists():
         service.adopt(home)
     with interrupted_later():
@@ -64,7 +64,7 @@ def relaunch(home: Home, *, force: bool = False) -> Ready:
         return detach(home, as_arguments(JoinOptions(until_s=until_s, invites=NEVER)), None)
 
 
-def _until_s(home: Home) -> float | None:
+def until_of(home: Home) -> float | None:
     """Return the running peer's `--until`, which is the one setting that isn't saved."""
     with Client.open(home.path) as client:
         return client.ask(Status, "status").peers[0].until_s

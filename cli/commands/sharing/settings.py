@@ -23,7 +23,7 @@ from cli.parameters import Option
 from cli.peer_process import service
 from cli.peer_process.join_options import check_ports, checked_gpus
 from cli.peer_process.migrating import open_migrated
-from cli.peer_process.restart import relaunch, restart
+from cli.peer_process.restart import relaunch, restart, until_of
 from cli.peer_process.setting_flags import SettingFlags, rare
 from grid.ipc.answers.machines import Offer
 from grid.ipc.control_client import Client, ControlError, NoPeer, plain, typed
@@ -135,7 +135,8 @@ def _fields(names: list[str]) -> tuple[str, ...]:
     for name in names:
         if name not in FIELDS:
             raise UsageError(f"there is no setting {name!r}", f"choose from: {', '.join(FIELDS)}")
-    return tuple(FIELDS[name] for name in names)
+    # `--slots 0` is saved as `--no-work`.
+    return *(FIELDS[name] for name in names), *["no_work"] * ("slots" in names)
 
 
 def _restart_if_needed(
@@ -144,8 +145,9 @@ def _restart_if_needed(
     """Restart the peer if `given` changes one of `SETTINGS`, and return whether it has."""
     after = home.settle(given, save=False)
     fields = [*(each.field for each in SETTINGS.values()), *given.reset]
-    changed = {name for name in fields if getattr(after, name) != getattr(before, name)}
-    if not (changed or flags.until or flags.via or flags.restart):
+    is_changed = any(getattr(after, name) != getattr(before, name) for name in fields)
+    is_changed |= bool(flags.via or (flags.until and given.until_s != until_of(home)))
+    if not (is_changed or flags.restart):
         if flags.trust:
             call_peer("trust", peers=flags.trust)
         return False
@@ -156,8 +158,9 @@ def _restart_if_needed(
     check_ports(home, JoinOptions(listen=listen, metrics=metrics))
     if flags.restart:
         ready = relaunch(home, force=flags.force)
-    if not flags.restart or given != JoinOptions() or flags.until:
-        ready = restart(home, given, keeps_until=not flags.until, force=flags.force)
+    if is_changed or given != JoinOptions():
+        until_s = given.until_s if flags.until else until_of(home)
+        ready = restart(home, replace(given, until_s=until_s), force=flags.force)
     remark(ready)
     return True
 
