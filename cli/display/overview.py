@@ -189,7 +189,7 @@ def plain_machines(status: Status) -> list[Line]:
                 _whole_note(peer, jobs),
             ]
             for peer, owner, *cells in zip(
-                peers, map(owner_of, peers), *offered.values(), strict=True
+                peers, owner_names(peers), *offered.values(), strict=True
             )
         ],
     )
@@ -260,6 +260,13 @@ def job_state(job: JobRow) -> str:
 def owner_of(row: Description | JobRow | Machine | OwnerUsage) -> str:
     """Return the label of a machine's or job's owner. A peer of an earlier release sends none."""
     return clean(row.owner_label or row.owner_name.partition("@")[0] or short(row.owner))
+
+
+def owner_names(peers: Sequence[Machine]) -> list[str]:
+    """Return each machine's owner. Without labels, an id is added if two have the same name."""
+    owners = [(owner_of(peer), peer.owner) for peer in peers]
+    counts = Counter(name for name, _ in set(owners))
+    return [f"{name}/{short(id_)}" if counts[name] > 1 else name for name, id_ in owners]
 
 
 def _left(job: JobRow) -> Cell:
@@ -398,7 +405,7 @@ def _machine_table(
                 *_link_and_note(peer, note, has_links),
             ]
             for (name, peer, note), owner, *cells in zip(
-                rows, map(owner_of, peers), *offered.values(), strict=True
+                rows, owner_names(peers), *offered.values(), strict=True
             )
         ],
         width,

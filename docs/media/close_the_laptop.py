@@ -15,6 +15,7 @@ runs in real time at `FRAMES_PER_S`, but no frame is added while both screens ar
 from __future__ import annotations
 
 import fcntl
+import json
 import os
 import pty
 import signal
@@ -201,6 +202,7 @@ def join(folder: str, name: str, invite: str = "") -> tuple[subprocess.Popen[str
     command = [
         str(GRID),
         "join",
+        "--json",
         "--listen",
         "127.0.0.1:0",
         "--slots",
@@ -221,8 +223,8 @@ def join(folder: str, name: str, invite: str = "") -> tuple[subprocess.Popen[str
     )
     assert peer.stdout is not None
     for line in peer.stdout:
-        if line.startswith("grid join "):
-            return peer, line.partition("<<<")[2].strip()
+        if invite := json.loads(line).get("invite"):
+            return peer, invite
     sys.exit(f"{name} did not start")
 
 

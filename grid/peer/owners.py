@@ -43,6 +43,7 @@ class Owners:
             # The file is only a cache, so it isn't worth a wait for the disk.
             with suppress(OSError):
                 if self._path:
+                    self._path.touch(0o600)
                     self._path.write_text(json.dumps(self.users), "ascii")
         name = self.users.get(owner, name)
         is_shared = any(user == name and other != owner for other, user in self.users.items())

@@ -32,6 +32,7 @@ from grid.ipc.answers.status import Status
 from grid.ipc.control_client import Client, ControlError, Reply, plain
 from grid.peer.commands.job_commands import Commands
 from grid.peer.jobs.job_list import JobList
+from grid.peer.owners import Owners
 from grid.protocol import answers, codec, messages
 from simulations.doubles import sources
 from simulations.host import LocalCall
@@ -72,7 +73,10 @@ def job_list(*told: Any) -> JobList:
     mesh = SimpleNamespace(request=request, counters={"malformed": 0})
     archive = SimpleNamespace(newest=lambda count: [], count_listed=int, matching=lambda *_: [])
     return JobList(
-        SimpleNamespace(me=b"me", known=lambda also: {}, archived=archive), node, mesh, PRESENCE
+        SimpleNamespace(me=b"me", known=lambda also: {}, archived=archive, owners=Owners()),
+        node,
+        mesh,
+        PRESENCE,
     )
 
 

@@ -7,10 +7,7 @@ from dataclasses import replace
 import pytest
 import trio
 
-from cli.commands.sharing.usage import _names
-from grid.ipc.answers.usage import Usage
-from grid.ipc.control_client import typed
-from grid.peer.members.profile import Profile
+from grid.peer.members.profile import Profile, user
 from grid.peer.usage.accounts import SAVE_S
 from grid.protocol import features
 from grid.replication import aside
@@ -90,14 +87,17 @@ def test_machine_that_leaves_hands_in_its_hours_and_an_earlier_release_is_named(
     play(plot, 3)
 
 
-def test_owners_with_the_same_login_are_named_with_their_machines():
+def test_owners_with_the_same_login_are_spelled_alike_by_all_commands_and_machines():
     async def plot(story, *hosts):
         await story.detach()
         await story.finishes(hosts[0])
-        rows = typed(Usage, await hosts[0].ask("usage", {"period_s": 3600})).owners
-        names = dict(zip((row.owner for row in rows), _names(rows), strict=True))
+        labels = []
         for host in hosts:
-            assert names[owner(host)].endswith(f"/{owner(host)[:8]} ({host.name})")
-        assert "(" not in _names(rows[:1])[0]
+            rows = [await story.ask(host, "show"), *await host.ask("jobs", {})]
+            rows += (await host.ask("usage", {"period_s": 3600}))["owners"]
+            rows += (await host.ask("status", {}))["peers"]
+            labels += [(row["owner"], row["owner_label"]) for row in rows]
+        login = user().partition("@")[0]
+        assert set(labels) == {(owner(host), f"{login}/{owner(host)[:8]}") for host in hosts}
 
     play(plot, 2)
