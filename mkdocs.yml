@@ -69,6 +69,7 @@ nav:
       - use/streams.md
   - Operating machines:
       - operate/peer.md
+      - operate/adding.md
       - operate/upgrade.md
       - operate/members.md
       - operate/networks.md

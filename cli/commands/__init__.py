@@ -5,7 +5,7 @@ function's docstring as help. `submit` and `join` have so many options that they
 fields of a struct instead.
 
 - Machines: `join.py`, `members.py` (invite, revoke, leave), `admit.py`, `keys.py`, `trust.py`,
-  `status.py` and `doctor.py`.
+  `status.py` and `doctor.py`. `grid add` has the package `cli.adding`.
 - Sharing machines: `sharing/` (set, usage).
 - Jobs: `submit.py`, `run.py`, `jobs.py` (jobs, show, cancel, explain), `results.py` (logs, wait,
   result) and `forget.py`.
@@ -62,6 +62,7 @@ fit on a screen of 24 lines by 80 columns. `grid --help-all` lists every command
 
 COMMANDS = {
     "join": Command("cli.commands.join", "join", GRID),
+    "add": Command("cli.adding.command", "add", GRID),
     "invite": Command("cli.commands.members", "invite", GRID),
     "admit": Command("cli.commands.admit", "admit", GRID),
     "status": Command("cli.commands.status", "status", GRID),

@@ -84,6 +84,8 @@ def take(folder: Path, commands: Collection[str], python: Path | None = None) ->
             _admit(tour, inviter, Machine(grid, "new", python))
             # Short codes came in the same release.
             _short_code(tour, inviter, Machine(grid, "typist", python))
+        if "add" in commands:
+            _add(tour, inviter)
     return tour.facts
 
 
@@ -163,6 +165,14 @@ def _admit(tour: Tour, inviter: Machine, new: Machine) -> None:
     tour.step("admit", inviter, "admit", waiting["addresses"][0])
     joining.lines_until("stdout", '"ready"')
     new("leave")
+
+
+def _add(tour: Tour, machine: Machine) -> None:
+    (machine.folder / "ssh").write_text("#!/bin/sh\nexit 255\n")
+    (machine.folder / "ssh").chmod(0o755)
+    done = machine("add", "--json", "off", PATH=str(machine.folder))
+    tour.facts["add: exit status"] = done.status
+    tour.note("add", json.loads(done.out))
 
 
 def _short_code(tour: Tour, inviter: Machine, new: Machine) -> None:

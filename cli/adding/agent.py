@@ -1,0 +1,261 @@
+"""Makes a host a member of the grid that runs this release. It runs on that host.
+
+The peer is started and restarted with the ordinary commands, `grid join` and `grid set`. If a
+restart fails, the earlier installation's peer is started again.
+
+Machines may share a home directory and yet be upgraded one at a time. `~/.local/bin/grid` therefore
+only looks up this machine's link in `~/.local/share/peergrid/machines`, which leads to its release.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import getpass
+import json
+import os
+import shutil
+import socket
+import subprocess
+import sys
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any, Final
+
+import psutil
+from msgspec.structs import replace
+
+from cli.adding.bootstrap import UNUSED, ask, tell
+from cli.adding.rollout import account
+from cli.peer_process import service
+from cli.peer_process.join_options import as_arguments
+from cli.peer_process.setting_flags import SettingFlags
+from grid import __version__
+from grid.ipc.answers.machines import Trust
+from grid.ipc.control_client import Client, ControlError, NoPeer
+from grid.ipc.release import order
+from grid.peer.home import NEVER, SAVED, Home, JoinOptions
+from grid.peer.members.membership import identity_of, read
+from grid.storage.disk import write_file
+from grid.transport.join.failures import UNANSWERED
+
+PROBE_S: Final = 30.0
+"""The time limit for a program that is only asked something, such as the user's login shell."""
+OWN: Final = Path(sys.prefix)
+"""The folder of the release that runs this module."""
+LINKS: Final = OWN.parent.with_name("machines")
+LAUNCHER: Final = b"""\
+#!/bin/sh
+# grid add wrote this file. Each machine that shares this home directory runs its own release.
+links=~/.local/share/peergrid/machines
+for program in "$links/$(uname -n)/bin/grid" ~/.local/bin/grid.before "$links"/*/bin/grid; do
+    [ -x "$program" ] && exec "$program" "$@"
+done
+echo "peergrid is not installed in $links" >&2
+exit 127
+"""
+HINTS: Final = dict.fromkeys(
+    UNANSWERED,
+    "open this machine's port to it, or give an address that it can dial with --via. If only this "
+    "machine can dial, type there: grid join -d --wait - <<<INVITE, and here: grid admit HOST",
+) | {
+    "peer-failed": "type there: grid doctor",
+    "home-foreign": "give it a folder on its own disk with --home DIR",
+}
+"""The remedies for those errors of a host whose own advice doesn't suit a user of `grid add`."""
+
+
+def _last_line(*words: str | Path) -> str:
+    """Run a program, and return the last line of its output, or "" if it fails."""
+    with contextlib.suppress(OSError, subprocess.SubprocessError):
+        options: Any = {"input": b"", "timeout": PROBE_S, "start_new_session": True}
+        output = subprocess.check_output(words, stderr=subprocess.DEVNULL, **options)
+        return os.fsdecode(output).strip().rpartition("\n")[2]
+    return ""
+
+
+def _login_variables() -> dict[str, str]:
+    """Return the variables that the user has after logging in, such as PATH and GRID_HOME."""
+    shell = os.environ.get("SHELL", "sh")
+    dump = "import json, os; print(); print(json.dumps(dict(os.environ)))"
+    flags = "-ic" if shell.endswith("csh") else "-ilc"
+    line = _last_line(shell, flags, f"exec '{sys.executable}' -I -c '{dump}'")
+    return dict(json.loads(line)) if line.startswith('{"') else {}
+
+
+def _is_release(release: str, since_s: float, *program: str | Path) -> bool:
+    """Return whether a `grid` program is this release, and has been since the time `since_s`."""
+    found, _, changed_s = _last_line(*program, "add", "--identify").partition(" ")
+    return found == release and float(changed_s) <= since_s
+
+
+def _grid(python: str, env: Mapping[str, str], *words: str, stdin: str = "") -> None:
+    """Run a command of the installation that has this Python. Raises ControlError."""
+    line = [python, "-P", "-m", "cli", words[0], "--json", *words[1:]]
+    env = {name: value for name, value in env.items() if name != "PYTHONPATH"}
+    done = subprocess.run(line, input=stdin, env=env, capture_output=True, text=True)
+    if done.returncode:
+        last = done.stdout.strip().rpartition("\n")[2] or "{}"
+        crash = {"code": "peer-failed", "message": done.stderr.strip().rpartition("\n")[2]}
+        raise ControlError(**json.loads(last).get("error", crash))
+
+
+def _running(home: Home) -> str:
+    """Return the version of the home's peer, or "" if that is not running."""
+    with contextlib.suppress(NoPeer), Client.open(home.path) as client:
+        return client.peer_version()
+    return ""
+
+
+def _why_no_service(home: Home) -> str:
+    """Return why a service would not outlast this session, or "" if the peer is to be one."""
+    try:
+        service.check_available()
+    except ControlError:
+        return "it has no systemd user session"
+    user = getpass.getuser()
+    _last_line("loginctl", "--no-ask-password", "enable-linger")
+    lingers = _last_line("loginctl", "show-user", user, "--property=Linger") == "Linger=yes"
+    return (
+        ""
+        if lingers or service.unit_path(home).exists()
+        else "lingering is off, so a service would stop at logout. For a service, type there: "
+        f"sudo loginctl enable-linger {user}; grid leave; grid join --service"
+    )
+
+
+def _start(home: Home, options: JoinOptions, invite: str) -> None:
+    """Start the peer, as a service if possible. Raises ControlError."""
+    why = _why_no_service(home)
+    words = [
+        "-d" if why else "--service",
+        *as_arguments(replace(options, invite=invite, invites=NEVER)),
+    ]
+    _grid(sys.executable, os.environ, "join", *words, stdin=invite)
+    if why:
+        tell("note", text=f"its peer won't start again after a reboot, because {why}")
+
+
+def _update(home: Home, options: JoinOptions, release: str) -> str:
+    """Bring the running peer to this release and these settings, and return the outcome.
+
+    The peer keeps its variables, such as PATH and CUDA_VISIBLE_DEVICES. Raises ControlError.
+    """
+    lock = home.path / "lock"
+    peer = psutil.Process(int(lock.read_text()))
+    python, env = peer.cmdline()[0], peer.environ() | {"GRID_HOME": str(home.path)}
+    # An installation by hand may have been replaced since its peer took the lock.
+    is_current = python == sys.executable or _is_release(
+        release, lock.stat().st_mtime, python, "-P", "-m", "cli"
+    )
+    wanted, saved = (_saved(home.settle(each, save=False)) for each in (options, JoinOptions()))
+    is_set = json.dumps(wanted) == json.dumps(saved)
+    if not (is_current and is_set):
+        ask("restart")
+    how = "--service" if service.unit_path(home).exists() else "-d"
+    try:
+        if not is_current:
+            _grid(sys.executable, env, "set", "--restart")
+    except ControlError as error:
+        if not _running(home):
+            _grid(python, env, "join", how)
+        message = f"{error.message}. It was not upgraded, and its earlier peer is running"
+        raise ControlError(error.code, message, error.hint) from None
+    _link(release)
+    # If the peer can't start with these settings, it returns to its earlier ones by itself.
+    if not is_set:
+        _grid(sys.executable, env, "set", *as_arguments(JoinOptions(**_saved(options))))
+    return "upgraded" if not is_current else "current" if is_set else "changed"
+
+
+def _saved(options: JoinOptions) -> dict[str, Any]:
+    return {name: getattr(options, name) for name in SAVED}
+
+
+def _is_used(release: Path) -> bool:
+    """Return whether any machine's link leads to this release, or another process runs it."""
+    users = [str(link.resolve()) for link in LINKS.glob("*")]
+    others = (each for each in psutil.process_iter(["cmdline"]) if each.pid != os.getpid())
+    users += [word for each in others for word in each.info["cmdline"] or ()]
+    return any(release.name in each for each in users)
+
+
+def _link(release: str) -> None:
+    """Make `grid` run this release on this machine, and remove the release that it ran before."""
+    link, launcher = LINKS / socket.gethostname(), Path.home() / ".local/bin/grid"
+    before = link.resolve()
+    if before.name != OWN.name:
+        LINKS.mkdir(exist_ok=True)
+        link.unlink(missing_ok=True)
+        link.symlink_to(f"../releases/{OWN.name}")
+        if before.exists() and before.parent.samefile(OWN.parent) and not _is_used(before):
+            # What can't be deleted must not look like an installation.
+            shutil.rmtree(before.rename(before.with_name(f".{os.getpid()}")), ignore_errors=True)
+    is_ours = launcher.exists() and launcher.read_bytes() == LAUNCHER
+    if not (is_ours or _is_release(release, float("inf"), launcher)):
+        launcher.parent.mkdir(parents=True, exist_ok=True)
+        with contextlib.suppress(FileNotFoundError):
+            launcher.rename(launcher.with_name("grid.before"))
+        write_file(launcher, LAUNCHER, 0o755)
+    if shutil.which("grid") is None:
+        # uv knows tcsh only as csh, whose startup files it also reads.
+        shell = os.environ.get("SHELL", "").replace("tcsh", "csh")
+        variables = f"SHELL={shell}", f"UV_TOOL_BIN_DIR={launcher.parent}"
+        _last_line("env", *variables, OWN / "bin/uv", "tool", "update-shell")
+        os.environ["PATH"] = _login_variables().get("PATH", os.environ["PATH"])
+    if not (found := shutil.which("grid")) or not launcher.samefile(found):
+        tell("note", text=f"to type grid there, put {launcher.parent} first on its PATH")
+
+
+def _enrol() -> str:
+    """Do what the host needs, and return the outcome. Raises ControlError and OSError."""
+    orders = ask("orders")
+    os.environ.update(_login_variables())
+    given = orders["home"] or os.environ.get("GRID_HOME")
+    home = Home.open(given)
+    if given:
+        os.environ["GRID_HOME"] = str(home.path)
+    elif orders["account"] == account():
+        return "skipped"
+    options = SettingFlags(**orders["settings"]).checked(is_change=True)
+    saved = read(home, identity_of(home)) if home.joined and not home.out.exists() else None
+    if saved and saved[0].grid.hex() != orders["grid"]:
+        raise ControlError(
+            "other-grid",
+            f"it is in another grid ({saved[0].grid.hex()[:8]}), and was left alone",
+            "to move it to this one, type there: grid leave --forget, and run this again",
+        )
+    if saved and not ask("member", peer=identity_of(home).id.hex(), name=socket.gethostname()):
+        return "skipped"
+    if order(version := _running(home)) > order(__version__):
+        message = f"it runs the newer peergrid {version}, and was left alone"
+        raise ControlError("newer", message, "upgrade this machine first")
+    if version:
+        outcome = _update(home, options, orders["release"])
+    else:
+        # If the host can't join, its user needs the program to find out why.
+        _link(orders["release"])
+        _start(home, options, "" if saved else ask("invite"))
+        outcome = "started" if saved else "added"
+    if not saved:
+        ask("member", peer=identity_of(home).id.hex(), name=socket.gethostname())
+    with Client.open(home.path) as client:
+        if warning := client.ask(Trust, "trust", peers=options.trust).warning:
+            tell("note", text=f"{warning}. For the remedy, type there: grid doctor")
+    return outcome
+
+
+def main() -> int:
+    """Report the outcome, and return the exit status for `bootstrap.py`."""
+    try:
+        tell("done", outcome=_enrol())
+    except ControlError as error:
+        tell(
+            "failed", code=error.code, message=error.message, hint=HINTS.get(error.code, error.hint)
+        )
+    except (OSError, EOFError, psutil.Error) as error:
+        tell("failed", code="os", message=str(error), hint="mend that, and run this again")
+    return 0 if _is_used(OWN) else UNUSED
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,135 @@
+"""Identifies the release that runs here, and packs it with its dependencies for another machine.
+
+Two checkouts may have the same version number and different code, so a release is identified by
+the content of its files and the versions of its dependencies. The files are taken from where this
+process imports them, which works for every way of installing, including an editable one.
+
+A host needs no package index. It gets copies of the dependencies that are installed here, or, if
+those would not load there, the same versions as this machine downloads them for its platform.
+"""
+
+from __future__ import annotations
+
+import functools
+import hashlib
+import io
+import platform
+import re
+import subprocess
+import sys
+import sysconfig
+import tarfile
+import tempfile
+from importlib import metadata
+from pathlib import Path
+from typing import Final
+
+from packaging.requirements import Requirement
+
+import grid
+from grid.ipc.control_client import ControlError
+from grid.ipc.release import order
+from grid.packing.packages.wheels import FETCH_S_MAX, files_in
+from grid.worker.processes.tools import uv_program
+
+PACKAGES: Final = "grid", "dht", "cli"
+LEFT_OUT: Final = re.compile(
+    r"(.*/)?\..*|.*(\.pyc|~)|_\w*peergrid\.pth|.*\.dist-info/(direct_url|uv_\w+)\.json"
+)
+"""Matches the files that only make sense on this machine: hidden files, caches, backups, the
+pointers of an editable installation, and the scripts in `../../../bin`, which name this Python.
+"""
+
+
+def _source() -> dict[str, Path]:
+    """Return the files of peergrid's packages, by their names in site-packages."""
+    root = Path(grid.__file__).parents[1]
+    return {
+        f"{package}/{name}": path
+        for package in PACKAGES
+        for name, path in files_in(root / package).items()
+        if not LEFT_OUT.fullmatch(name)
+    }
+
+
+@functools.cache
+def _distributions() -> dict[str, metadata.Distribution]:
+    """Return peergrid and all that it depends on here, each by a requirement of its version."""
+    queue = [("peergrid", "")]
+    for name, extra in queue:
+        for needed in map(Requirement, metadata.requires(name) or ()):
+            if needed.marker is None or needed.marker.evaluate({"extra": extra}):
+                queue += sorted({(needed.name, each) for each in ("", *needed.extras)} - {*queue})
+    found = (metadata.distribution(name) for name, _ in queue)
+    return {f"{each.name}=={each.version}": each for each in found}
+
+
+@functools.cache
+def identity() -> tuple[str, float]:
+    """Return the hash that identifies this release, and the time at which a file last changed."""
+    files = sorted(_source().items())
+    hashes = [(name, hashlib.sha256(path.read_bytes()).digest()) for name, path in files]
+    digest = hashlib.sha256(repr((hashes, sorted(_distributions()))).encode()).hexdigest()
+    return digest[:16], max(path.stat().st_ctime for _, path in files)
+
+
+@functools.lru_cache(maxsize=4)
+def archive(abi: str, python: str, machine: str, glibc: str) -> bytes:
+    """Return a compressed tar file of site-packages for a host's Python, with uv as `bin/uv`.
+
+    `glibc` is a version such as "2.36", or "" for another C library. Raises ControlError.
+    """
+    own, *others = _distributions().values()
+    fits = (
+        abi == sysconfig.get_config_var("SOABI")
+        and order(f"{glibc}.0") >= order(f"{platform.libc_ver()[1]}.0")
+        # The packages of conda and of distributions link to libraries outside of site-packages.
+        and all((each.read_text("INSTALLER") or "").strip() in ("uv", "pip") for each in others)
+    )
+    files = {
+        str(file): Path(str(file.locate()))
+        for each in ((own, *others) if fits else (own,))
+        for file in each.files or ()
+        # Wheels keep their shared libraries in folders such as `.libs`.
+        if not LEFT_OUT.fullmatch(str(file)) or ".libs" in file.parts
+    }
+    packed = io.BytesIO()
+    with tempfile.TemporaryDirectory(prefix="grid-") as folder:
+        if fits:
+            files["bin/uv"] = Path(uv_program())
+        else:
+            files |= _download(Path(folder), python, _target(abi, machine, glibc))
+        with tarfile.open(fileobj=packed, mode="w:gz", compresslevel=1) as tar:
+            for name, path in (files | _source()).items():
+                entry, content = tarfile.TarInfo(name), path.read_bytes()
+                entry.size = len(content)
+                entry.mode = 0o755 if path.stat().st_mode & 0o100 else 0o644
+                tar.addfile(entry, io.BytesIO(content))
+    return packed.getvalue()
+
+
+def _target(abi: str, machine: str, glibc: str) -> str:
+    """Return uv's name for a platform. Of the versions of glibc, uv knows only some."""
+    minor = int(glibc.partition(".")[2] or 0)
+    linux = f"manylinux_2_{min(minor, 40) if minor >= 31 else 28 if minor >= 28 else 17}"
+    system = "apple-darwin" if "darwin" in abi else linux if glibc else "unknown-linux-musl"
+    return f"{machine.replace('arm64', 'aarch64')}-{system}"
+
+
+def _download(folder: Path, python: str, target: str) -> dict[str, Path]:
+    """Install the dependencies for another platform below `folder`, and return their files."""
+    (folder / "pins.txt").write_text("\n".join(_distributions()))
+    # The requirements are listed, and not peergrid itself, which an index must never supply.
+    needed = [text for text in metadata.requires("peergrid") or () if "extra ==" not in text]
+    words = [uv_program(), "pip", "install", "--only-binary", ":all:", "--no-progress", "--quiet"]
+    words += ["--python", sys.executable, "--python-version", python, "--python-platform", target]
+    words += ["--project", "/", "--target", "site", "--constraint", "pins.txt", *needed]
+    done = subprocess.run(words, cwd=folder, capture_output=True, text=True, timeout=FETCH_S_MAX)
+    if done.returncode:
+        raise ControlError(
+            "no-packages",
+            f"this machine can't download the packages for its Python {python} on {target}: "
+            f"{' '.join(done.stderr.split())[:300]}",
+            "check this machine's package index, or install this machine's version of Python there",
+        )
+    return files_in(folder / "site")

@@ -1,0 +1,179 @@
+"""Takes the hosts of one `grid add` through their steps, one host at a time.
+
+A restart takes one copy of a job's log and files away for a moment. The rule is therefore that a
+peer may restart only if the grid has recovered from the restart before: that peer is back, each
+running job has a leader and as many live replicas as it had, and no blob waits for a copy.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import socket
+import time
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from functools import partial
+from pathlib import Path
+from typing import Any, Final
+
+import psutil
+
+from cli.adding import release
+from cli.adding.session import converse
+from cli.display.console import console
+from cli.options import call_peer
+from cli.records import Added
+from grid.ipc.answers.following import Problem
+from grid.ipc.answers.jobs import Description, JobRow
+from grid.ipc.answers.status import Status
+from grid.ipc.control_client import ControlError, typed
+
+INVITE_S: Final = 300.0
+"""The lifetime of a host's invite, which is used at once."""
+BACK_S: Final = 60.0
+"""The time in which a host's peer must answer this machine after it has started."""
+SAFE_S: Final = 600.0
+"""The time that the grid has to recover from a restart. A gigabit network copies 60 GB in it."""
+POLL_S: Final = 0.5
+
+
+def account() -> str:
+    """Return a text that tells this user on this machine from any other, even on a cloned disk."""
+    return f"{socket.gethostname()} {psutil.boot_time():.0f} {Path.home()}"
+
+
+def _status() -> Status:
+    return typed(Status, call_peer("status"))
+
+
+def _alive(status: Status) -> set[str]:
+    return {each.id for each in status.peers if each.state == "alive"}
+
+
+def _running(status: Status) -> list[JobRow]:
+    return [each for each in status.jobs if each.state in ("pending", "running")]
+
+
+def _wait(obstacle: Callable[[], str], deadline_s: float) -> str:
+    """Wait until `obstacle` returns "" or the deadline has passed, and return its last answer."""
+    shown = ""
+    while (why := obstacle()) and time.monotonic() < deadline_s:
+        if why != shown:
+            console.say(f"  waiting: {why}", "dim")
+        shown = why
+        time.sleep(POLL_S)
+    return why
+
+
+@dataclass
+class Rollout:
+    """The state that one `grid add` keeps from host to host."""
+
+    settings: dict[str, Any]
+    """The values of the options of `grid join`, which each host checks for itself."""
+    terms: dict[str, Any]
+    """The parameters of the request for an invite."""
+    python: str | None
+    home: str | None
+    _names: dict[str, str] = field(default_factory=dict)
+    """The host name of each peer that has had its turn, by its id."""
+    _restarted: Added | None = None
+    _replicas: dict[str, int] = field(default_factory=dict)
+    """The number of live replicas that each job had before the last restart."""
+    _deadline_s: float = 0.0
+    """The end of the wait for recovery. All hosts share it, so a stuck grid costs only one wait."""
+
+    def __post_init__(self) -> None:
+        status = _status()
+        self._names[status.me] = socket.gethostname()
+        self._orders = {
+            "grid": status.grid,
+            "release": release.identity()[0],
+            "account": account(),
+            "home": self.home,
+            "settings": self.settings,
+        }
+
+    def add(self, host: str) -> Added:
+        """Install, join or upgrade one host. A failure is returned, and not raised."""
+        result = Added(host, "failed", "", [], None)
+        try:
+            done = converse(host, self.python, partial(self._answer, result))
+            if done["outcome"] != "skipped" and _wait(
+                lambda: self._absence(result, _status()), time.monotonic() + BACK_S
+            ):
+                message = "its peer is running, but this machine gets no answer from it"
+                raise ControlError("unreachable", message, "type there: grid doctor")
+            result.outcome = done["outcome"]
+        except ControlError as error:
+            result.problem = Problem(error.code, error.message, error.hint)
+        return result
+
+    def _answer(self, result: Added, step: str, facts: Any) -> bytes:
+        """Return the answer to a message of a host. Raises ControlError to end its session."""
+        answer: object = None
+        match step:
+            case "release":
+                answer = self._orders["release"]
+            case "size":
+                console.say("  installing", "dim")
+                answer = len(release.archive(**facts))
+            case "archive":
+                return release.archive(**facts)
+            case "note":
+                result.notes.append(facts["text"])
+                return b""
+            case "orders":
+                answer = self._orders
+            case "member":
+                answer = self._is_new(result, **facts)
+            case "invite":
+                console.say("  joining", "dim")
+                answer = call_peer("invite", uses=1, expires_s=INVITE_S, **self.terms)["invite"]
+            case "restart":
+                self._permit_restart(result)
+        return json.dumps(answer).encode() + b"\n"
+
+    def _is_new(self, result: Added, peer: str, name: str) -> bool:
+        """Note the host's peer, and return whether it has not had its turn under another name."""
+        result.peer, is_new = peer, peer not in self._names
+        if (first := self._names.setdefault(peer, name)) != name:
+            raise ControlError(
+                "twin",
+                f"it has the same peer's home as {first}, whose disk or machine id it shares",
+                "give it a home of its own with --home DIR, on its own disk",
+            )
+        return is_new
+
+    def _permit_restart(self, result: Added) -> None:
+        """Return when the host's peer may restart. Raises ControlError if it must not."""
+        self._deadline_s = self._deadline_s or time.monotonic() + SAFE_S
+        replicas: dict[str, int] = {}
+        if why := _wait(lambda: self._danger(replicas), self._deadline_s):
+            hint = "see: grid status. When that is mended, run this again"
+            raise ControlError("unsafe", f"its peer was not restarted, because {why}", hint)
+        # Such a job is usually a session of `grid.connect()`, which would end with the peer.
+        for job in _running(_status()):
+            if job.leader == result.peer and job.replicas <= 1:
+                message = f"its peer was not restarted, because only it has the job {job.name}"
+                raise ControlError("jobs-here", message, "run this again when that job has ended")
+        self._restarted, self._replicas, self._deadline_s = result, replicas, 0.0
+        console.say("  updating its peer", "dim")
+
+    def _danger(self, replicas: dict[str, int]) -> str:
+        """Return why no peer may restart, or "". `replicas` gets the count for each job."""
+        status = _status()
+        alive = _alive(status)
+        for job in _running(status):
+            shown = Description()
+            with contextlib.suppress(ControlError):
+                shown = typed(Description, call_peer("show", job=job.id))
+            replicas[job.id] = len(alive & {*shown.replicas}) if shown.leader in alive else 0
+            wanted = min(self._replicas.get(job.id, 0), len(alive))
+            if shown.uncopied_bytes or (replicas[job.id] < wanted and not shown.ended_s):
+                return f"the job {job.name} lacks some of its copies"
+        return self._absence(self._restarted, status) if self._restarted else ""
+
+    def _absence(self, result: Added, status: Status) -> str:
+        return "" if result.peer in _alive(status) else f"{result.host} is not back in the grid"

@@ -1,0 +1,138 @@
+"""Runs the user's `ssh` for one host, and exchanges messages with the programs at its far end.
+
+No option here concerns authentication or host keys, so the user's configuration decides those, and
+`ssh` asks its questions on the terminal. The options only bound the waits, and turn off what a
+configuration may have for interactive logins.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import socket
+import subprocess
+import sysconfig
+import tempfile
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any, Final
+
+from cli.adding import bootstrap
+from cli.adding.bootstrap import MARK
+from grid.ipc.control_client import ControlError
+
+CONNECT_S, CONNECT_ASKED_S = 20, 60
+"""The time to reach a host. On a terminal, it includes typing the password of a jump host.
+Logging in may take three times as long.
+"""
+SILENT_S: Final = 600.0
+"""The limit on one step of a host, such as handing over its part of grid://. `ssh` itself notices
+within a minute if the host has died.
+"""
+END_S: Final = 30.0
+"""The time that a host has to tidy up after its last message."""
+SSH_FAILED: Final = 255
+"""The exit status of `ssh` itself, as opposed to that of the remote command."""
+LINE_BYTES_MAX: Final = 64 << 10
+OPTIONS: Final = (
+    "ServerAliveInterval=15",
+    "ServerAliveCountMax=4",
+    "RemoteCommand=none",
+    "ClearAllForwardings=yes",
+)
+VERSIONS: Final = "3.14", "3.13", "3.12", "3.11"
+PYTHONS: Final = " ".join(
+    (
+        *(f"python{version}" for version in VERSIONS),
+        "python3 ~/.local/bin/python3* ~/.local/share/uv/python/*/bin/python3",
+        "~/.pyenv/versions/*/bin/python3 ~/*conda*/bin/python3 ~/*forge*/bin/python3",
+    )
+)
+"""The places at which a host's Python is sought, as patterns of `sh`."""
+
+
+def remote_command(python: str | None) -> str:
+    """Return the command that finds a Python on the host, and runs the next line of stdin in it.
+
+    This machine's version is preferred, because its jobs need that. The host's login shell parses
+    the command first. It has no backslash, exclamation mark or newline, and so means the same to
+    sh, tcsh, fish and zsh.
+    """
+    check = "import sys; sys.exit(sys.implementation.cache_tag[-3:] not in sys.argv[1:])"
+    wanted = f'{sysconfig.get_python_version()} "{" ".join(VERSIONS)}"'.replace(".", "")
+    return (
+        f"sh -c 'for v in {wanted}; do for p in {python or PYTHONS}; do "
+        f'"$p" -I -c "{check}" $v </dev/null >/dev/null 2>&1 '
+        f'&& echo {MARK} python && exec "$p" -I -c "exec(eval(input()))"; done; done; '
+        f"echo {MARK} no-python'"
+    )
+
+
+def converse(host: str, python: str | None, answer: Callable[[str, Any], bytes]) -> Any:
+    """Run `bootstrap.py` on the host, and return the facts of its message "done".
+
+    `answer` gets the step and the facts of each other message, and returns the bytes to send back.
+    Raises ControlError.
+    """
+    may_ask = any(map(os.isatty, (0, 1, 2))) or "SSH_ASKPASS" in os.environ
+    connect_s = CONNECT_ASKED_S if may_ask else CONNECT_S
+    options = (*OPTIONS, f"ConnectTimeout={connect_s}", *["BatchMode=yes"] * (not may_ask))
+    words = ["ssh", "-T", *(f"-o{each}" for each in options), "--", host, remote_command(python)]
+    # Unlike a pipe, a socket has a timeout. A file takes stderr, because the master process of a
+    # shared connection keeps that open.
+    ours, theirs = socket.socketpair()
+    with ours, tempfile.TemporaryFile() as errors:
+        with theirs:
+            end = theirs.fileno()
+            process = subprocess.Popen(words, stdin=end, stdout=end, stderr=errors)
+        try:
+            ours.settimeout(3 * connect_s)
+            with contextlib.suppress(ConnectionError):
+                return _exchange(ours, answer)
+        except TimeoutError:
+            process.kill()
+            message = f"it has not answered for {ours.gettimeout():.0f} s"
+            raise ControlError(
+                "silent", message, f"check that this works: ssh {host} true"
+            ) from None
+        finally:
+            ours.close()
+            with contextlib.suppress(subprocess.TimeoutExpired):
+                process.wait(END_S)
+            process.kill()
+            process.wait()
+        errors.seek(0)
+        said = errors.read().decode(errors="replace").strip().rpartition("\n")[2]
+    said = said or f"the session ended with status {process.returncode}"
+    if process.returncode == SSH_FAILED:
+        raise ControlError("ssh", said, f"check that this works: ssh {host} true")
+    hint = "check that it runs sh for you, or name another Python with --python"
+    raise ControlError("host-failed", said, hint)
+
+
+def _exchange(connection: socket.socket, answer: Callable[[str, Any], bytes]) -> Any:
+    """Answer messages until the last one. Raises ConnectionError if the session ends before."""
+    with connection.makefile("rb") as lines:
+        while line := lines.readline(LINE_BYTES_MAX):
+            step, _, text = line.partition(f"{MARK} ".encode())[2].decode().strip().partition(" ")
+            facts = json.loads(text or "{}")
+            if step == "done":
+                return facts
+            if step == "failed":
+                raise ControlError(**facts)
+            if step == "no-python":
+                raise ControlError(
+                    "no-python",
+                    f"it has no Python {VERSIONS[-1]} to {VERSIONS[0]}",
+                    "install one there (without root: uv python install), or name it with --python",
+                )
+            if step == "python":
+                connection.settimeout(SILENT_S)
+                connection.sendall(f"{Path(bootstrap.__file__).read_text('utf-8')!a}\n".encode())
+            elif step:
+                # The timeout of `sendall` would cover a whole archive, however slow the link is.
+                left = memoryview(answer(step, facts))
+                while left:
+                    left = left[connection.send(left) :]
+    raise ConnectionError

@@ -1,0 +1,1 @@
+"""Tests `grid add` without real peers."""

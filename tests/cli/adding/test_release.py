@@ -1,0 +1,40 @@
+"""Tests what identifies a release, and what is packed for a host."""
+
+from __future__ import annotations
+
+import subprocess
+from importlib import metadata
+
+import pytest
+
+import grid
+from cli.adding import release
+from grid.ipc.control_client import ControlError
+
+
+def test_release_is_identified_by_its_code_and_not_by_its_caches(tmp_path, monkeypatch):
+    monkeypatch.setattr(grid, "__file__", str(tmp_path / "grid/__init__.py"))
+    (tmp_path / "cli/__pycache__").mkdir(parents=True)
+
+    def digest_with(name, text):
+        (tmp_path / "cli" / name).write_text(text)
+        return release.identity.__wrapped__()[0]
+
+    first = digest_with("main.py", "1")
+    assert digest_with("__pycache__/main.pyc", "") == digest_with(".main.py.swp", "") == first
+    assert digest_with("main.py", "2") != first
+
+
+def test_other_platform_gets_the_same_versions_and_peergrid_is_never_asked_for(monkeypatch):
+    asked = {}
+
+    def run(words, cwd, **options):
+        asked.update(words=words, pins=(cwd / "pins.txt").read_text().split())
+        return subprocess.CompletedProcess(words, 1, "", "error: no\n  index")
+
+    monkeypatch.setattr(subprocess, "run", run)
+    with pytest.raises(ControlError, match="aarch64-manylinux_2_28: error: no index"):
+        release.archive("cpython-312-aarch64-linux-gnu", "3.12", "aarch64", "2.28")
+    assert f"sniffio=={metadata.version('sniffio')}" in asked["pins"]
+    assert not [pin for pin in asked["pins"] if pin.startswith("pytest")]
+    assert not [word for word in asked["words"] if word.startswith(("peergrid", "dask"))]
