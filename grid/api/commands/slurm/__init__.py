@@ -12,8 +12,10 @@ from __future__ import annotations
 import contextlib
 import os
 import re
+import shlex
 import shutil
 import tempfile
+from pathlib import Path
 from typing import IO, Final, NamedTuple
 
 from grid.api.commands import plan, process
@@ -54,13 +56,15 @@ def execute(call: plan.Call, argv: list[str], stdin: str, timeout_s: float) -> p
     processes.limit_allocations(0)
     with contextlib.ExitStack() as stack:
         own = stack.enter_context(tempfile.TemporaryDirectory(ignore_cleanup_errors=True))
-        # An installed package may have lost its executable bits.
-        for name in os.listdir(tools := shutil.copytree(f"{__path__[0]}/bin", f"{own}/bin")):
-            os.chmod(f"{tools}/{name}", 0o700)
-        os.chmod(tools, 0o700)
         os.mkdir(temporary := f"{own}/tmp")
+        os.mkdir(tools := f"{own}/bin")
         env = {**variables, **os.environ, "TMPDIR": temporary, "SLURM_TMPDIR": temporary}
         env["PATH"] = os.pathsep.join([tools, *os.get_exec_path()])
+        for tool in Path(__file__).with_name("bin").iterdir():
+            # An installed package may have lost its executable bits.
+            os.chmod(path := shutil.copyfile(tool, f"{tools}/{tool.name}"), 0o700)
+            # This exported function outlasts a login shell's profile, which replaces PATH.
+            env[f"BASH_FUNC_{tool.name}%%"] = f'() {{ {shlex.quote(path)} "$@"; }}'
         os.makedirs(batch.directory, exist_ok=True)
         out = stack.enter_context(_open(batch, batch.output, variables))
         err = stack.enter_context(_open(batch, batch.error, variables)) if batch.error else out

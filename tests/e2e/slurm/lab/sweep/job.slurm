@@ -13,6 +13,6 @@ rate=$(awk -v id=$SLURM_ARRAY_TASK_ID '$1 == id {print $2}' $config)
 echo "$SLURM_JOB_NAME: $MODEL model at rate $rate"
 echo "$SLURM_ARRAY_TASK_COUNT from $SLURM_ARRAY_TASK_MIN to $SLURM_ARRAY_TASK_MAX" \
     "in steps of $SLURM_ARRAY_TASK_STEP"
-srun --mpi=none sh -c 'echo "rank $SLURM_PROCID of $SLURM_NTASKS"' | sort
+srun -l --mpi=none sh -c 'echo "rank $SLURM_PROCID of $SLURM_NTASKS"' | sort
 srun -n 1 --exact -o 'step-%a.%s-%2t.txt' echo "$rate"
 #SBATCH --array=1
