@@ -329,8 +329,9 @@ def _report_detached(job: Job, accepted: Accepted, warning: str) -> None:
     id_, copies = accepted.job, accepted.copies
     if console.json:
         console.record(Submitted(id_, accepted.can_close))
-        if warning:
-            console.say(f"warning: {warning}", "yellow")
+        for note in [f"warning: {warning}"] * bool(warning) + job.notes:
+            if note.startswith("warning:"):
+                console.say(note, "yellow")
         return
     for_people = is_terminal(sys.stderr)
     # On a terminal, the message below already includes the id.

@@ -79,7 +79,7 @@ def as_batch(
     symbols = {"%a": INDEX, "%x": variables["SLURM_JOB_NAME"]}
     words = [SYMBOL.sub(lambda match: symbols.get(match[0], UNKNOWN), each) for each in read]
     named = inputs.find(program, words, batch.directory, options, lines.notes)
-    if not program.is_python and LOADS_MODULE.search(text):
+    if not program.is_python and "requirements" not in options and LOADS_MODULE.search(text):
         lines.notes.append(
             "`module load` does nothing on the grid: each machine needs the programs on its PATH. "
             "To send them with the job, add -r environment.yml"
