@@ -73,6 +73,8 @@ def test_every_recorded_json_key_is_documented_with_its_type():
                     keys |= json_keys(page, heading)
         # The row of an array or of a mapping also gives the type of its items.
         described = keys.get(key) or keys.get(key.removesuffix("[]").removesuffix(".*"), "")
+        if (above := keys.get(key.rpartition(".")[0], "")).startswith("object of"):
+            described = described or above
         if key != "exit status" and (kind or "null") not in described:
             wrong.append(f"{fact} is {kind}, but json.md says {described!r}")
     assert wrong == []

@@ -205,7 +205,7 @@ class Offer(Struct):
     """The time by which the running peer leaves (`--until`), or null."""
     restarted: bool = False
     """True if the command has restarted the peer."""
-    settings: dict[str, str | bool | int | float | list[str] | None] = {}
+    settings: dict[str, str | bool | float | list[str] | None] = {}
     """The other settings, by the names of their options, such as `listen` and `when-idle`. Sizes
     are in bytes, `keep` is in seconds, and null stands for a default that was never changed.
     """
