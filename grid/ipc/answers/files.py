@@ -17,8 +17,8 @@ class Store(Named):
     damaged: int
     """The number of its copies that are damaged and not repaired yet."""
     cache_bytes: int | None = None
-    """The size of its [read cache](../use/filesystem.md#the-read-cache). It is null for a release
-    before 0.6.
+    """The size of its [read cache](../use/filesystem.md#the-read-cache). It is null if the
+    machine is too old to tell.
     """
     cache_limit_bytes: int | None = None
     """The limit of that cache."""
