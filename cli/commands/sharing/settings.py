@@ -42,6 +42,10 @@ class Setting(NamedTuple):
     default: str
     text: Callable[[Any], str] = str
 
+    def show(self, value: object) -> str:
+        """Return the text for a value, which is `default` for None or an empty value."""
+        return (value is not None and self.text(value)) or self.default
+
 
 def _yes(value: bool) -> str:
     return "yes" if value else "no"
@@ -144,7 +148,12 @@ def _restart_if_needed(
 ) -> bool:
     """Restart the peer if `given` changes one of `SETTINGS`, and return whether it has."""
     after = home.settle(given, save=False)
-    fields = [*(each.field for each in SETTINGS.values()), *given.reset]
+    # `--hours off` changes nothing on a machine that never had hours.
+    fields = [
+        each.field
+        for each in SETTINGS.values()
+        if {each.show(getattr(side, each.field)) for side in (before, after)} != {each.default}
+    ] + list(given.reset)
     is_changed = any(getattr(after, name) != getattr(before, name) for name in fields)
     is_changed |= bool(flags.via or (flags.until and given.until_s != until_of(home)))
     if not (is_changed or flags.restart):
@@ -198,10 +207,7 @@ def _show(offer: Offer, options: JoinOptions) -> None:
         "gpus": ",".join(offer.gpus) or "none",
         "tags": " ".join(map(quoted_tag, offer.tags)) or "none",
         "until": in_words(offer.until_s, time.time()) if offer.until_s else "off",
-    } | {
-        name: (value is not None and SETTINGS[name].text(value)) or SETTINGS[name].default
-        for name, value in offer.settings.items()
-    }
+    } | {name: SETTINGS[name].show(value) for name, value in offer.settings.items()}
     console.lines([[(f"{name:15}", "dim"), (clean(text), "")] for name, text in values.items()])
     if not offer.running:
         console.say("No peer is running here. These values apply at the next grid join")

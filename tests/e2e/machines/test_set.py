@@ -90,7 +90,9 @@ def test_only_machine_restarts_with_new_settings_and_keeps_its_job(grid, tmp_pat
         "restarted"
     ]
     assert machine.status()["peers"][0]["name"] == "ws1"
-    assert not machine("set", "--json", "--name", "ws1", "--slots", "2").json["restarted"]
+    assert not machine("set", "--json", "--name", "ws1", "--slots", "2", "--relay").json[
+        "restarted"
+    ]
 
     # The peer's own port can't be tried beforehand, so here the peer fails and falls back.
     for address in (("127.0.0.1", 0), ("127.0.0.2", machine.address[1])):
