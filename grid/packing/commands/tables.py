@@ -50,6 +50,9 @@ def table(data: bytes, source: str, *, has_headings: bool) -> Items:
             else f"{source}, line 1: the table is empty",
             "write the headings on the first line, and then one row for each command",
         )
+    # A separator at the end of each line makes no further column.
+    while not any(row[-1] for row in rows):
+        rows = [row[:-1] for row in rows]
     headings = rows.pop(0) if has_headings else ("",) * len(rows[0])
     return Items([tuple(map(as_argument, row)) for row in rows], headings)
 
