@@ -82,9 +82,9 @@ class TaskRunner:
         self.separates_gpu_tasks = False
         """True if only the tasks that ask for a GPU may see one, so that they need own workers."""
         self.closed = False
-        self.counts_reruns = True
-        """False if a task's attempt counts only its failures. Shell commands compare that number
-        with their retries.
+        self.runs_commands = False
+        """True in a job of shell commands. A task's attempt then counts only its failures, because
+        a command compares that number with its retries.
         """
         self.stores_results: Callable[[], bool] = bool
         """A function that returns the current value for `wire.Run.stores_results`."""
@@ -194,7 +194,7 @@ class TaskRunner:
     def running(self) -> list[tuple[int, int, int]]:
         """Return the stage, number and attempt of the task that each busy worker has begun."""
         runs = []
-        for worker in self.workers if self.counts_reruns else ():
+        for worker in () if self.runs_commands else self.workers:
             if (bundle := worker.running) is not None and bundle.at < bundle.hi:
                 stage, index = worker.child.running()
                 is_ahead = stage == bundle.stage and bundle.at < index < bundle.hi
@@ -203,7 +203,7 @@ class TaskRunner:
 
     def task_begins(self) -> None:
         """Tell the scheduler at once that a task has begun, unless that happens too often."""
-        if self.counts_reruns and self._starts.allows(None, trio.current_time()):
+        if not self.runs_commands and self._starts.allows(None, trio.current_time()):
             self.scheduler.began()
 
     @property
@@ -472,9 +472,13 @@ class TaskRunner:
         return 1
 
     def _runs_long(self, stage: int) -> bool:
-        """Return True unless a task of this stage is known to take at most `GRAIN_S`."""
+        """Return True unless a task of this stage is known to take at most `GRAIN_S`.
+
+        That is never known of a command. One may fail at once and the next run for hours, and a
+        command that waited behind it would get no second copy elsewhere.
+        """
         pace = self.store.stages[stage].pace.per_task_s
-        return pace is None or pace > limits.GRAIN_S
+        return pace is None or pace > limits.GRAIN_S or self.runs_commands
 
     def would_outlast(self, stage: int) -> bool:
         """Return True if the stage's tasks are known to take longer than this machine stays."""

@@ -67,7 +67,7 @@ class SupervisedRunner(Protocol):
     tracer: WorkerTracer
     checkpoints: CheckpointCourier
     closed: bool
-    counts_reruns: bool
+    runs_commands: bool
     separates_gpu_tasks: bool
 
     def task_begins(self) -> None: ...
@@ -385,7 +385,7 @@ class WorkerSupervisor:
         tracer = self._runner.tracer
         death = tracer.noted(worker, culprit, worker.death(culprit, index)) if culprit else None
         tracer.ended(worker, death)
-        if not blamed and self._runner.counts_reruns and worker.child.why == "dropped":
+        if not blamed and not self._runner.runs_commands and worker.child.why == "dropped":
             self._count_rerun(worker.running, index)
         for bundle in bundles:
             worker.close(bundle)

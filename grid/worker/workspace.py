@@ -426,7 +426,7 @@ class _Builder:
             Party.of(self._job, spec),
         )
         runner.tracer.open(data.lane)
-        runner.counts_reruns = features.COMMANDS not in spec.needs
+        runner.runs_commands = features.COMMANDS in spec.needs
         # The leader must compare verified results, and can't restart a connected process in order
         # to compute a lost one again.
         if not spec.options.verify and not _is_connected(spec):

@@ -49,6 +49,31 @@ def test_gzip_with_odd_names_survives_the_leader(grid: Grid, tmp_path: Path, cou
     }
 
 
+@pytest.mark.clocks("failures")
+def test_limit_and_failed_count_survive_the_leader(grid: Grid, tmp_path: Path) -> None:
+    leader, other, _ = grow(grid, 3)
+    script = f"""[ $1 != 2 ] || exit 3; touch {tmp_path}/began-$1
+        until [ -e {tmp_path}/go-$1 ]; do sleep 0.2; done; echo $1"""
+    job = leader("submit", "-d", "-j2", "--array", "1-5", "--", "sh", "-c", script, "_").out.strip()
+
+    def has_reached(done: int, began: str) -> bool:
+        found = "".join(sorted(path.name[-1] for path in tmp_path.glob("began-*")))
+        assert set(found) <= set(began), "more commands have begun than the limit allows"
+        counts = [
+            (each["done"], each["failed"], each["total"]) for each in other.show(job)["stages"]
+        ]
+        return (found, counts) == (began, [(done, 1, 5)])
+
+    until(lambda: has_reached(0, "13"), "the failure counts while the first command runs")
+    leader.kill()
+    (tmp_path / "go-3").touch()
+    until(lambda: has_reached(1, "134"), "the new leader has started one more command")
+    for number in "145":
+        (tmp_path / f"go-{number}").touch()
+    done = other("result", job)
+    assert (done.status, done.out, has_reached(4, "1345")) == (1, "1\n3\n4\n5\n", True)
+
+
 def test_machines_that_lack_the_program_are_skipped(grid: Grid, tmp_path: Path) -> None:
     (tmp_path / "bin").mkdir()
     program = tmp_path / "bin" / "rare"
