@@ -38,9 +38,15 @@ PLACEHOLDERS: Final = {
     r"\{%\}": "there are no slot numbers. {#} numbers the items, and --gpus 1 assigns GPUs",
     r"\{\d*=.*=\}": "put the computed values into a column of --each-row FILE",
 }
+NO_ITEMS: Final = {
+    r"^\{[./]*\}$": "there are no items. To read them from stdin, put --each-line - first",
+}
 COLUMNS: Final = {
     r"(?<![\w$\])])\{[12](\.|/|//|/\.)?\}": "write {} for the item, or use --each-row FILE",
 }
+"""These four tables map patterns in a command's words to the advice for them."""
+FILLERS: Final = frozenset({"parallel", "xargs", "find", "fd"})
+"""These programs fill in placeholders themselves."""
 
 
 def advice(option: str) -> str:
@@ -53,10 +59,10 @@ def warnings(words: list[str], command: Command | None) -> list[str]:
 
     `command` is None for a Python job.
     """
-    if not words or "parallel" in map(os.path.basename, words):
+    if not words or not FILLERS.isdisjoint(map(os.path.basename, words)):
         return []
     has_items = command is not None and command.items is not None
-    known = SOURCES | (PLACEHOLDERS if has_items else {})
+    known = SOURCES | (PLACEHOLDERS if has_items else NO_ITEMS if command else {})
     known |= COLUMNS if command and has_items and command.headings is None else {}
     found = [
         f"warning: {match[0]} reaches the command as plain text: {text}"

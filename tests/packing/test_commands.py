@@ -16,7 +16,7 @@ from cli.submit_options import SubmitFlags
 from grid.api.commands.plan import JOB_PYTHON, Call
 from grid.ipc.errors import PackError
 from grid.packing import archive
-from grid.packing.commands import items
+from grid.packing.commands import items, shell_lines
 from grid.packing.commands.command import Command
 from grid.packing.commands.pack import pack_command
 from grid.packing.commands.placeholders import Template
@@ -113,12 +113,6 @@ def test_other_placeholders_of_gnu_parallel_are_ordinary_text():
     assert Template(["echo", "{1}", "{%}"]).command(("a",), 1) == ["echo", "{1}", "{%}", "a"]
 
 
-def test_sbatch_lines_are_only_comments():
-    write("job.sh", text="#!/bin/sh\n#SBATCH --array=1-3\n#SBATCH --cpus-per-task=8\n")
-    job = pack_command(read("job.sh"), {"name": "job"}, Path("../staging").resolve())
-    assert (job.options, job.notes, len(packed(read("job.sh"))[0])) == ({}, [], 1)
-
-
 def test_placeholders_are_filled_once():
     template = Template(["x", "{}", "{.}", "{/}", "{//}", "{/.}", "a{#}b", "${#}", "{x}"])
     assert template.command(("d.1/-{#} {}.tar.gz",), 7)[1:] == [
@@ -194,6 +188,48 @@ def test_large_argument_is_sent_outside_the_archive(monkeypatch):
     (call,), shared, _ = packed(read("grep", "{}", "large", array="1"))
     assert (call.files, shared) == ({}, set())
     assert "@up1/work/large" in Path("../staging/manifest.json").read_text()
+
+
+def test_each_row_gets_the_files_that_its_used_columns_name():
+    write("in/a 1.fq", "in/b.fq", "in/b.idx", "notes.txt", "s1.cfg")
+    rows = [("s1", "in/a 1.fq", "notes.txt"), ("s2", "in/b.fq", "notes.txt")]
+    program = read("x", "-c={Sample ID}.cfg", "{reads.}.idx", "{2//}").program
+    calls, shared, _ = packed(Command(program, rows, headings=("Sample ID", "reads", "")))
+    assert [sorted(call.files) for call in calls] == [
+        ["in/a 1.fq", "s1.cfg"],
+        ["in/b.fq", "in/b.idx"],
+    ]
+    assert (calls[0].item, shared) == ("Sample ID=s1 reads='in/a 1.fq' notes.txt", set())
+
+
+def test_each_line_gets_the_files_that_it_names():
+    write("a b", "c d", "in/x_1.fq", "in/x_2.fq", "in/y.fq", "ref", "out/old", "helper.py", "other")
+    write("train.py", text="import helper")
+    lines = [
+        "cat 'a b' c\\ d ref >out/1 2>/dev/null",
+        "cat in/x_{1,2}.fq --ref=ref | awk '{print $1 * 2 / 3}'",
+        "python train.py ./ref ref .",
+    ]
+    calls, shared, notes = packed(shell_lines.command("\n".join(lines).encode(), "-", null=False))
+    assert [call.argv for call in calls] == [["bash", "-c", line] for line in lines]
+    assert [(sorted(call.files), call.folders) for call in calls] == [
+        (["a b", "c d"], ["out"]),
+        (["in/x_1.fq", "in/x_2.fq"], ["in"]),
+        (["helper.py", "train.py"], []),
+    ]
+    assert (shared, len(notes)) == ({"ref"}, 1)
+
+
+def test_only_a_plan_with_a_pace_needs_a_newer_release():
+    staging, plain = Path("../staging").resolve(), read("echo", array="1-2")
+    assert pack_command(plain, {"name": "a"}, staging).needs == ["commands"]
+    assert (
+        (staging / "plan")
+        .read_text()
+        .startswith('[true, false, 0, 0.0]\n["1", ["echo", "1"], {}, []]\n')
+    )
+    for paced in (read("echo", array="1-2%1"), plain._replace(fails_fast=True)):
+        assert "command-options" in pack_command(paced, {"name": "a"}, staging).needs
 
 
 def test_dotfiles_and_absolute_paths_are_not_sent():

@@ -23,9 +23,10 @@ from grid.ipc.wire import DIED
 from grid.protocol import limits
 from grid.protocol.errors import RefusedError
 from grid.protocol.signed import StageOptions
+from grid.replication.state.job_state import JobState
 from grid.scheduler.producer import Producer, post_body
 from grid.scheduler.scheduler import Scheduler
-from grid.scheduler.summary import progress_of
+from grid.scheduler.summary import logged_progress, progress_of
 from grid.scheduler.tasks.dispatcher import HelperHooks
 from grid.storage import payload as payloads
 from grid.storage.payload import FileSlice, Payload
@@ -382,6 +383,22 @@ def finished_map(world: World, number: int, fails: bool = False) -> None:
     if fails:
         world.fails(0, stage=number)
     world.done(0, 2, stage=number)
+
+
+async def test_failed_commands_count_as_failed_on_the_leader_and_in_the_log(world: World) -> None:
+    log = JobState()
+    world.scheduler.recorder.note = log.notes.__setitem__
+    log.dropped.first, log.dropped.tallies = 0, ((THIEF, 3),)
+    world.producer.handle(wire.CommandCounts(10, 0, 10), b"")
+    world.open()
+    world.page(4)
+    world.done(1, 4)
+    assert world.driver.results() == [(1, 4)]
+    # After a stop, the script has seen only two of the three results.
+    for done_max, done in ((9, 2), (1, 1)):
+        world.producer.handle(wire.CommandCounts(10, 1, done_max), b"")
+        for (stage,) in (progress_of(world.scheduler).stages, logged_progress(log).stages):
+            assert (stage.done, stage.failed, stage.total, stage.open) == (done, 1, 10, False)
 
 
 async def test_old_finished_stages_are_summed_up_and_removed(

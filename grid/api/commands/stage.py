@@ -73,6 +73,10 @@ class CommandStage(MapStage):
             self.input_error = None
         self._report()
 
+    def on_cancelled(self, lo: int, hi: int) -> None:
+        # An earlier leader has stopped these commands. The replay must still get to the failure.
+        self._arrive(Arrived(lo, hi - lo))
+
     def _report(self) -> None:
         done_max = (self._returned if self._is_stopped else self._total) - self._failures
         if current().setup.counts_commands:
@@ -82,7 +86,10 @@ class CommandStage(MapStage):
         while self._next not in self._held and not self._is_stopped:
             if (arrived := super()._take(deadline)) is None:
                 break
-            self._hold(arrived)
+            if arrived.body or arrived.path or arrived.error:
+                self._hold(arrived)
+            if not self._is_stopped:
+                self._permits.release(arrived.tasks)
         # After a stop, the commands that never ended leave gaps.
         while self._held and self._next not in self._held:
             self._next += 1
@@ -106,5 +113,3 @@ class CommandStage(MapStage):
                 arrived = arrived._replace(body=b"", path=self.session.requests.spool([data]))
         self._held[arrived.lo] = arrived
         self._held_bytes += len(arrived.body)
-        if not self._is_stopped:
-            self._permits.release(arrived.tasks)

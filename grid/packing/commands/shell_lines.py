@@ -54,7 +54,9 @@ def words_of(line: str) -> list[str]:
             words += sorted(glob.glob(word))
         elif word.endswith(".py") and not os.path.isabs(word) and os.path.isfile(word):
             words += _modules(Path(os.path.abspath(word)))
-    return [word for word in dict.fromkeys(words) if not word.startswith(SYSTEMS)]
+    return [
+        word for word in dict.fromkeys(words) if word.strip("/") and not word.startswith(SYSTEMS)
+    ]
 
 
 @functools.lru_cache(maxsize=SCRIPTS_MAX)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import copy
 import gzip
 import os
+import shlex
 import shutil
 from pathlib import Path
 
@@ -75,6 +76,21 @@ def test_failed_command_counts_as_failed_and_its_large_file_arrives(peer: Peer) 
     (stage,) = job["stages"]
     assert (job["state"], stage["done"], stage["failed"]) == ("failed", 0, 2)
     assert "2 of 2 commands failed" in peer("logs").err
+
+
+def test_first_failure_stops_a_file_of_commands_which_reuse_then_finishes(
+    peer: Peer, tmp_path: Path
+) -> None:
+    lines = [f"echo {n} | tee {n}.out -a {tmp_path}/ran" for n in (1, 2, 3)]
+    lines[1] += f"; test -e {tmp_path}/mended"
+    peer.script("\n".join(lines), "lines.txt")
+    failed = peer("submit", "-j", "1", "--fail-fast", "--commands", "lines.txt")
+    assert (failed.status, failed.out) == (1, "1\n2\n"), failed.err
+    assert "--fail-fast has stopped or skipped 1 command\n" in failed.err
+    assert sorted(os.listdir(peer.folder)) == ["1.out", "2.out", "lines.txt"]
+    (tmp_path / "mended").touch()
+    runs(peer(*shlex.split(failed.err.rpartition(": grid ")[2])), "1\n2\n3\n")
+    assert (tmp_path / "ran").read_text() == "1\n2\n2\n3\n"
 
 
 def test_output_folder_exists_only_if_it_exists_at_home(peer: Peer) -> None:
