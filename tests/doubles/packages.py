@@ -142,6 +142,9 @@ def serve(folder: Path, password: str = "") -> Iterator[Index]:
         def do_HEAD(self) -> None:
             self.do_GET()
 
+        def do_CONNECT(self) -> None:
+            self.do_GET()
+
         def log_message(self, format: str, *args: object) -> None:
             pass
 

@@ -28,7 +28,6 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from packaging.requirements import Requirement
-from packaging.version import Version
 
 from grid.ipc.errors import PackError
 from grid.ipc.phrases import series
@@ -156,16 +155,21 @@ class _Chooser:
         resolver.python = solved.python.rpartition(".")[0]
         if not named and not self._files:
             return Choice(resolver)
-        # conda has satisfied the dependencies of its own packages. With this setting, uv neither
-        # adds those again, nor builds a package such as GDAL in order to learn them.
-        known = [dict(package.entry) for package in solved.provided]
-        resolver.settings = {**self._settings(), "dependency-metadata": known}
-        found = resolver.resolve(Request(named, self._files, preferred=solved.provided))
-        has = {(each.name, Version(each.version)) for each in solved.provided}
-        return Choice(
-            resolver,
-            [each for each in found if (each.name, Version(each.version or "0")) not in has],
-        )
+        resolver.settings = self._settings()
+        request = Request(named, self._files, installed=solved.provided)
+        pins = [each.pin for each in solved.provided if self._allows(each.name, each.version)]
+        try:
+            found = resolver.resolve(replace(request, constraints=pins))
+        # conda's packages are compiled against each other, so replacing one is the last resort.
+        except PackError:
+            found = resolver.resolve(request)
+        has = {each.name: each.version for each in solved.provided}
+        notes = [
+            f"{each.name} {each.version} from pip replaces conda's {has[each.name]}"
+            for each in found
+            if each.name in has
+        ]
+        return Choice(resolver, found, notes)
 
     def _without_conda(self) -> Choice:
         wanted, resolver = self._wanted, self._resolver

@@ -19,6 +19,7 @@ import sys
 import tempfile
 import time
 import weakref
+import zipfile
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
@@ -30,6 +31,7 @@ import platformdirs
 import tomli_w
 from packaging.requirements import InvalidRequirement, Requirement
 from packaging.utils import canonicalize_name
+from packaging.version import Version
 
 from grid.ipc.errors import PackError
 from grid.packing.packages import pinned, settings
@@ -70,6 +72,10 @@ class Request:
     """The folder that relative paths in `files` refer to, if it is not the working folder."""
     options: Sequence[str] = ()
     """The options of uv that select extras and groups of a `pyproject.toml`."""
+    installed: Sequence[Package] = ()
+    """Packages that the job has already, with all that they depend on. No index needs to have them.
+    One is in the result only if a requirement rules its version out.
+    """
 
 
 @dataclass
@@ -266,10 +272,13 @@ class Resolver:
         named = [text for text in request.requirements if name_of(text)]
         with self.scratch_project(named) as folder:
             lists = {
-                "unnamed.txt": [text for text in request.requirements if text not in named],
+                "unnamed.txt": [text for text in request.requirements if text not in named]
+                + ([f"--find-links {folder.as_uri()}"] if request.installed else []),
                 "constraints.txt": request.constraints,
                 "excludes.txt": [OWN_NAME],
             }
+            for package in request.installed:
+                _write_stub(package, folder)
             for name, lines in lists.items():
                 (folder / name).write_text("".join(f"{line}\n" for line in lines), "utf-8")
             words = ["pip", "compile", platforms, "--no-header", "--no-annotate", *request.options]
@@ -279,10 +288,11 @@ class Resolver:
             words.append("--no-deps" if request.complete else "--deps")
             cwd = request.folder or Path.cwd()
             # uv prefers the versions that its output file has already.
-            output = pinned.write(request.preferred, folder)
+            output = pinned.write([*request.preferred, *request.installed], folder)
             try:
                 self.run([*words, "-o", str(output)], folder, variables, cwd=cwd)
                 found = pinned.read(output.read_text("utf-8"), folder)
+                found = [each for each in found if not _is_among(each, request.installed)]
                 origins = dict.fromkeys((package.name for package in found), PYPI)
                 urls = (file.get("url", "") for package in found for file in package.files)
                 if not all(url.startswith(PYPI_FILES) for url in urls):
@@ -358,6 +368,22 @@ def _check_hashes(packages: Iterable[Package], files: Sequence[Path]) -> None:
                 f"hashes in {', '.join(map(os.path.relpath, files))}, so it is another package",
                 "name its index in the file: --extra-index-url URL",
             )
+
+
+def _write_stub(package: Package, folder: Path) -> None:
+    """Write an empty wheel into `folder`, which lets uv choose the package without an index."""
+    stem = f"{package.name.replace('-', '_')}-{package.version}"
+    with zipfile.ZipFile(folder / f"{stem}-py3-none-any.whl", "w") as wheel:
+        text = f"Metadata-Version: 2.1\nName: {package.name}\nVersion: {package.version}\n"
+        for name, content in ("METADATA", text), ("WHEEL", "Wheel-Version: 1.0\n"), ("RECORD", ""):
+            wheel.writestr(f"{stem}.dist-info/{name}", content)
+
+
+def _is_among(package: Package, others: Iterable[Package]) -> bool:
+    return any(
+        each.name == package.name and Version(each.version) == Version(package.version or "0")
+        for each in others
+    )
 
 
 def _origins(text: str) -> dict[str, str]:

@@ -95,7 +95,7 @@ async def solve(
         try:
             records = await rattler.solve(
                 channels,
-                specs,
+                [*map(_spec, specs)],
                 gateway,
                 [platform, "noarch"],
                 virtual_packages=[
@@ -114,8 +114,6 @@ async def solve(
                 json.loads(each.to_json()) | {"channel": each.channel, "fn": each.file_name}
                 for each in records
             ]
-        except exceptions.InvalidMatchSpecError as error:
-            raise ValueError(f"{error}, in one of: {', '.join(specs)}") from None
         except exceptions.SolverError:
             if not systems:
                 raise
@@ -154,7 +152,7 @@ async def link(archives: list[str], prefix: str, runs_scripts: bool) -> dict[str
     # On the same mount as the prefix, the unpacked files are linked instead of copied.
     unpacked = Path(prefix, ".unpacked")
     await rattler.install(records, prefix, unpacked, show_progress=False)
-    shutil.rmtree(unpacked)
+    shutil.rmtree(unpacked, ignore_errors=True)
     # py-rattler could run the scripts too, but it would ignore their failures.
     skipped = []
     for record in rattler.PackageRecord.sort_topologically(records):
@@ -189,6 +187,14 @@ async def adopt(source: str, site: str) -> None:
     for folder in Path(site).glob("*.dist-info"):
         if not (folder / "METADATA").exists():
             shutil.rmtree(folder)
+
+
+def _spec(text: str) -> Any:
+    """Parse a requirement as leniently as conda. `rattler.solve` would reject `jq=1.7=h0_0`."""
+    try:
+        return rattler.MatchSpec(text)
+    except exceptions.InvalidMatchSpecError as error:
+        raise ValueError(f"{text} is not a valid requirement: {error}") from None
 
 
 def _system() -> dict[str, str]:
