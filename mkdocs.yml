@@ -42,6 +42,7 @@ nav:
       - use/commands.md
       - use/slurm.md
       - use/projects.md
+      - use/conda.md
       - use/output-files.md
       - use/notify.md
       - use/failures.md

@@ -98,7 +98,7 @@ class SandboxSpec:
                 *visible.libraries(environment.library_path),
             ]
         elif environment.is_conda:
-            # All in conda's folder is untrusted, even its Python, so no link there is followed.
+            # conda's folder is untrusted, including its Python, so no link in it is followed.
             programs, imported = [], [environment.prefix]
         else:
             # This environment may contain untrusted packages, which may have added symbolic links

@@ -35,6 +35,9 @@ def test_machine_without_the_packages_is_skipped(grid: Grid, tmp_path: Path) -> 
         (tmp_path / "go").touch()
         runs(having("result", job), "set 1\nset 2\nset 3\n")
 
+        done = having("submit", having.script("conda activate lab", "lab.sh"))
+        assert "warning: `conda activate lab` needs conda on each machine" in done.err
+
         server.add("gone").unlink()
         having.script("dependencies: [gone]", "environment.yml")
         done = having(*words, "gone", **settings)

@@ -21,6 +21,7 @@ import trio
 
 from grid.ipc import script_header
 from grid.ipc.errors import PackError
+from grid.packing.commands.pack import _about_conda
 from grid.packing.packages import conda
 from grid.packing.packages.choose import Wanted
 from grid.packing.packages.shipment import Shipment, pack_packages
@@ -401,3 +402,25 @@ def test_pip_section_is_installed_for_condas_python(
         "msgspec": "own",
     }
     assert Path(built.prefix, "seen").read_text() == ""
+
+
+# ---- shell scripts ----
+
+
+@pytest.mark.parametrize(
+    ("line", "has_file", "advice"),
+    [
+        ("cd x && conda activate lab", False, "add -r environment.yml"),
+        ("  source activate lab", False, "add -r environment.yml"),
+        ("# conda activate lab", False, ""),
+        ("source .venv/bin/activate", False, ""),
+        ("conda activate lab", True, ""),
+        ('. "$HOME/miniforge3/etc/profile.d/conda.sh"', True, "remove that line"),
+        ("source /opt/anaconda3/bin/activate lab", True, "remove that line"),
+    ],
+)
+def test_script_that_needs_its_users_conda_gets_a_warning(
+    line: str, has_file: bool, advice: str
+) -> None:
+    warnings = _about_conda(f"#!/bin/bash\n{line}\nsamtools view\n", has_file)
+    assert [advice in each for each in warnings] == [True] * bool(advice)

@@ -1,7 +1,7 @@
 """Defines how a job's lock lists its conda packages.
 
-They take up the lock's first line, which is a comment in pip's format, so all that reads the rest
-of a lock can ignore them. A lock is untrusted. The patterns in this file keep its names from being
+They take up the lock's first line, which is a comment in pip's format, so the code that reads the
+rest can ignore them. A lock is untrusted. The patterns in this file keep its names from being
 paths or options, and `channels.py` decides which channels a machine contacts.
 """
 

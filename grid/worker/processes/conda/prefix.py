@@ -8,8 +8,8 @@ final place, beside the job's virtual environment, and counts as complete once t
 - Unpacking, post-link scripts and activation scripts run in a sandbox that can write only to the
   prefix. It has a network only if the job's packages may be built here. Without a sandbox,
   post-link scripts are skipped.
-- All in a prefix is untrusted, including its Python and its symbolic links. The peer neither runs
-  nor reads any of it.
+- Everything in a prefix is untrusted, including its Python and its symbolic links. The peer neither
+  runs nor reads any of it.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ import tempfile
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, Final
+from typing import Annotated, Any, Final
 
 import msgspec
 import trio
@@ -42,7 +42,12 @@ _START: Final = f"import asyncio, runpy; asyncio.run(runpy.run_path({_TOOL!r})['
 
 
 class _Linked(msgspec.Struct):
-    variables: dict[str, str]
+    """The result of the step `link`, which a package may have forged."""
+
+    variables: dict[
+        Annotated[str, msgspec.Meta(pattern=r"\A[^=\0]+\Z")],
+        Annotated[str, msgspec.Meta(pattern=r"\A[^\0]*\Z")],
+    ]
     skipped: list[str]
 
 
@@ -100,7 +105,7 @@ async def install(
         linked = msgspec.json.decode(answer, type=_Linked)
     except msgspec.DecodeError:
         raise tools.EnvironmentFailed(
-            f"{tools.CANT_BUILD}its conda packages have set too many variables"
+            f"{tools.CANT_BUILD}its conda packages set too many or invalid variables"
         ) from None
     if linked.skipped:
         log.warning("no sandbox, so no post-link script is run for: %s", ", ".join(linked.skipped))
