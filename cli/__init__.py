@@ -11,8 +11,7 @@ daemon that `grid join` runs on each machine, and they print the answer.
 - `parameters.py` reads plain command lines, and `application.py` gives all others to typer.
 - `options.py` declares shared options.
 - `submit_options.py` declares the options of `grid submit`, and `command_jobs.py` has its parts
-  for programs and shell scripts. `command_items.py` reads their items, and `gnu_parallel.py` has
-  advice for users of that program.
+  for programs and shell scripts. `command_items.py` reads their items.
 - `records.py` declares the keys of `--json` that are not part of the peer's answers. Those answers
   are declared in `grid.ipc.answers`.
 - `errors.py` maps errors to exit statuses, and `interrupts.py` handles signals.

@@ -13,9 +13,10 @@ from typing import Annotated, Any, cast
 import typer
 from typer.core import TyperGroup
 
-from cli import gnu_parallel, parameters
+from cli import parameters
 from cli.commands import COMMANDS, EXIT_STATUS, FIRST_WEEK, Command
 from cli.errors import DETACHED, UsageError
+from grid.packing.commands import gnu_parallel
 
 HELP_ALL = "--help-all"
 

@@ -28,7 +28,7 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from cli import command_jobs, gnu_parallel
+from cli import command_jobs
 from cli import reuse as reusing
 from cli.command_jobs import CommandFollower
 from cli.commands.results import report_end
@@ -45,6 +45,7 @@ from cli.records import Submitted
 from cli.submit_options import SubmitFlags
 from grid.ipc.answers.following import Accepted, Copying, Note, PackageIndex, Result
 from grid.ipc.control_client import Client, ControlError, NoPeer, Stream, plain, typed
+from grid.packing.commands import gnu_parallel
 from grid.packing.commands.command import Command
 from grid.peer.home import Home
 from grid.protocol import features

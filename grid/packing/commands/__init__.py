@@ -9,5 +9,6 @@
 - `tables.py` reads those of `--each-row` and `--each-value`, which have columns.
 - `shell_lines.py` reads the file of `--commands`.
 - `placeholders.py` puts an item into a command's words.
+- `gnu_parallel.py` has advice for users who type that program's syntax.
 - `slurm/` applies the `#SBATCH` lines of a script.
 """

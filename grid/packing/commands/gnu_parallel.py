@@ -35,7 +35,7 @@ SOURCES: Final = {
     r"^::::?\+$": "for values that belong together, put --each-row FILE before the command",
 }
 PLACEHOLDERS: Final = {
-    r"\{%\}": "there are no slot numbers. {#} numbers the items, and --gpus 1 assigns GPUs",
+    r"\{%\}": "there are no slot numbers, but {#} is the item's number",
     r"\{\d*=.*=\}": "put the computed values into a column of --each-row FILE",
 }
 NO_ITEMS: Final = {
