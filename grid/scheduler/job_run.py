@@ -678,7 +678,7 @@ class JobRun:
         spec = self.spec
         if spec.options.timeout_s:
             gone_s = max(0.0, time.time() - spec.created_s) if self.epoch > 1 else 0.0
-            nursery.start_soon(self._time_out, max(0.0, spec.options.timeout_s - gone_s))
+            nursery.start_soon(self._time_out, spec.options.timeout_s, gone_s)
         for _ in range(min(2, self._services.slots.free)):
             place.runner.start_worker()
         if scheduler.replayer is not None:
@@ -797,8 +797,8 @@ class JobRun:
                 f"idle:{reason[:64]}", f"{self._services.name_of(peer)} can't help: {reason}"
             )
 
-    async def _time_out(self, timeout_s: float) -> None:
-        await trio.sleep(timeout_s)
+    async def _time_out(self, timeout_s: float, gone_s: float) -> None:
+        await trio.sleep(max(0.0, timeout_s - gone_s))
         self.end(
             FAILED,
             EXIT_TIMEOUT,
