@@ -126,39 +126,17 @@ class Follower:
         self.client.close()
         if self._throwaway or not self.job:
             raise ConnectionLost
-        console.say(
-            "Lost the connection to this machine's peer; the job continues on the other machines. "
-            "Waiting for the peer …",
-            "yellow",
-        )
-        deadline = time.monotonic() + RECONNECT_S
-        while True:
-            try:
-                self.client = Client.open(self._home)
-                if self.staging:
-                    self.staging.begin(self.client)
-                offsets = {f"from_{name}": each.at for name, each in self._shown.items()}
-                shown = [span for each in self._shown.values() for span in each.spans()]
-                return self.client.stream(
-                    "follow", job=self.job, prints=True, shown=shown, **offsets, **self._print_at
-                )
-            except NotAMember:
-                raise
-            except (NoPeer, ConnectionLost):
-                if time.monotonic() > deadline:
-                    if self.staging:
-                        self.staging.mention()
-                    raise self._lost() from None
-            time.sleep(RETRY_INTERVAL_S)
+        return reconnect(self.job, self._ask_again, self.staging)
 
-    def _lost(self) -> Failure:
-        """Return the error for a peer that did not come back. The job may still be running."""
-        how = (
-            f"on another machine of the grid: grid logs -f {short(self.job)}; or follow it here, "
-            "after restarting the peer with grid join -d"
+    def _ask_again(self) -> Stream:
+        self.client = Client.open(self._home)
+        if self.staging:
+            self.staging.begin(self.client)
+        offsets = {f"from_{name}": each.at for name, each in self._shown.items()}
+        shown = [span for each in self._shown.values() for span in each.spans()]
+        return self.client.stream(
+            "follow", job=self.job, prints=True, shown=shown, **offsets, **self._print_at
         )
-        text = "this machine's peer is gone; the job continues if another machine has a copy"
-        return Failure("peer-lost", text, f"follow it {how}", status=GRID_FAILED)
 
     def _leave(self) -> None:
         """Disconnect, tell the user what happens to the job, and raise Detached."""
@@ -176,3 +154,33 @@ class Follower:
         if self.staging:
             self.staging.mention()
         raise Detached
+
+
+def reconnect(job: str, ask: Callable[[], Stream], staging: Staging | None) -> Stream:
+    """Call `ask` until it reaches this machine's peer again, and return its stream.
+
+    Raises Failure if the peer doesn't come back within `RECONNECT_S`. The job may still be running.
+    """
+    console.say(
+        "Lost the connection to this machine's peer; the job continues on the other machines. "
+        "Waiting for the peer …",
+        "yellow",
+    )
+    deadline = time.monotonic() + RECONNECT_S
+    while True:
+        try:
+            return ask()
+        except NotAMember:
+            raise
+        except (NoPeer, ConnectionLost):
+            if time.monotonic() > deadline:
+                break
+        time.sleep(RETRY_INTERVAL_S)
+    if staging:
+        staging.mention()
+    how = (
+        f"on another machine of the grid: grid logs -f {short(job)}; or follow it here, "
+        "after restarting the peer with grid join -d"
+    )
+    text = "this machine's peer is gone; the job continues if another machine has a copy"
+    raise Failure("peer-lost", text, f"follow it {how}", status=GRID_FAILED)

@@ -7,9 +7,12 @@ The commands get their data from this machine's peer. `grid submit` and `grid sq
 from __future__ import annotations
 
 import signal
+import time
+from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
-from typing import Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any
 
 from cli.display.console import console
 from cli.display.text import Line, files_line, short
@@ -28,9 +31,12 @@ from cli.records import LogPiece, NamedFile, OfJob, Output
 from cli.reuse import offer
 from grid.ipc.answers.following import Ending, Logs, Piece, Result
 from grid.ipc.answers.jobs import Description
-from grid.ipc.control_client import Client, ControlError, Stream, typed
+from grid.ipc.control_client import Client, ConnectionLost, ControlError, Stream, typed
 from grid.ipc.phrases import format_duration, plural
 from grid.peer.home import parse_duration
+
+if TYPE_CHECKING:
+    from cli.staging import Staging
 
 STDERR_LINES = 8
 """A failed job is explained with this many lines of its stderr, which hold its last exception."""
@@ -54,35 +60,57 @@ def logs(
     """Print the output of a job's script, or of one of its tasks."""
     stage, index = parse_task(task) if task else (None, None)
     with open_job(job) as (home, client, full):
-        stream = client.stream("logs", job=full, follow=follow, stage=stage, index=index)
-        outcome = typed(Logs, _watch(stream, full)).outcome
+        ask = partial(client.stream, "logs", job=full, follow=follow, stage=stage, index=index)
+        outcome = typed(Logs, _watch(client, full, ask)).outcome
         if outcome and not json and (follow or outcome.state == "failed"):
             report_end(client, full, outcome)
             if status_of_outcome(outcome):
                 offer(home, client, full)
 
 
-def _watch(stream: Stream, job: str, text: bytearray | None = None) -> Any:
-    """Show the output and progress that arrive in `stream`, and return the peer's final reply.
+def _watch(
+    client: Client,
+    job: str,
+    ask: Callable[[], Stream],
+    text: bytearray | None = None,
+    staging: Staging | None = None,
+) -> Any:
+    """Show the output and progress that the request `ask` brings, and return its final reply.
 
-    If `text` is given, the output is appended to it instead of being printed.
+    If the peer restarts, the request is repeated, and the output that was shown is left out. If
+    `text` is given, the output is appended to it instead of being printed.
     """
     from cli.display.progress import Progress
 
+    def again() -> Stream:
+        client.reopen()
+        return ask()
+
     progress = Progress(console, lasting=False)
+    stream, shown = ask(), {"stdout": 0, "stderr": 0}
+    skipped = dict(shown)
     try:
-        for name, data, body in stream:
-            if name in ("stdout", "stderr"):
-                _log(name, typed(Piece, data), body, text)
-            else:
-                progress.take(name, data)
+        while True:
+            try:
+                for name, data, body in stream:
+                    if name not in shown:
+                        progress.take(name, data)
+                        continue
+                    offset = typed(Piece, data).offset
+                    if new := body[max(skipped[name] - offset, 0) :]:
+                        shown[name] = offset + len(body)
+                        _log(name, Piece(shown[name] - len(new)), new, text)
+                return stream.result
+            except ConnectionLost:
+                from cli.follow import reconnect
+
+                stream, skipped = reconnect(job, again, staging), dict(shown)
     except KeyboardInterrupt:
         progress.close()
         console.say(f"The job keeps running. To cancel it: grid cancel {short(job)}")
         raise Exit(DETACHED) from None
     finally:
         progress.close()
-    return stream.result
 
 
 def _log(name: str, piece: Piece, body: bytes, text: bytearray | None) -> None:
@@ -105,9 +133,14 @@ def wait(
     debug: Debug = False,
 ) -> None:
     """Wait until a job ends, and exit with its script's exit status."""
-    timeout_s = parse_duration(timeout) if timeout else None
+    deadline = time.monotonic() + parse_duration(timeout) if timeout else None
     with open_job(job) as (home, client, full):
-        answer = _watch(client.stream("wait", job=full, timeout_s=timeout_s), full)
+
+        def ask() -> Stream:
+            left_s = None if deadline is None else max(deadline - time.monotonic(), 0.0)
+            return client.stream("wait", job=full, timeout_s=left_s)
+
+        answer = _watch(client, full, ask)
         outcome = typed(Ending, answer)
         if outcome.state in ("pending", "running"):
             text = f"job {short(full)} is still {outcome.state} after {timeout}"
@@ -138,11 +171,16 @@ def result(
     from cli.staging import Staging
 
     with open_job(job) as (home, client, full):
-        if staging := output and Staging(full, output):
-            staging.begin(client)
+        staging = Staging(full, output) if output else None
+
+        def ask() -> Stream:
+            if staging:
+                staging.begin(client)
+            return client.stream("result", job=full, stdout=True)
+
         text = bytearray() if json else None
         try:
-            answer = _watch(client.stream("result", job=full, stdout=True), full, text)
+            answer = _watch(client, full, ask, text, staging)
         except Exit:
             if staging:
                 staging.mention()

@@ -223,6 +223,12 @@ class Client:
         connection.settimeout(None)
         return cls(connection, home)
 
+    def reopen(self) -> None:
+        """Connect again, as after a restart of the peer. Raises NoPeer."""
+        self.close()
+        new = Client.open(self._home)
+        self._socket, self._channel, self._version = new._socket, new._channel, ""
+
     def call(self, method: str, /, **params: Any) -> Any:
         """Send a request and return its result, ignoring any events. Raises ControlError."""
         stream = self.stream(method, **params)

@@ -114,6 +114,20 @@ def test_only_machine_restarts_with_new_settings_and_keeps_its_job(grid, tmp_pat
     assert "--force" in machine._command([sys.executable, "-c", session]).finish().error
 
 
+def test_commands_that_follow_a_job_outlast_a_restart(grid, tmp_path):
+    gate = Gate(tmp_path / "gate")
+    machine = grid.found()
+    script = "import grid; print(0, flush=True); grid.submit(gate).result(); print(1)"
+    job = machine.detached(GATE + script, *gate.options)
+    followers = [machine.begin(*words, job) for words in (["logs", "-f"], ["result"])]
+    for follower in followers:
+        assert follower.lines_until("stdout", "0") == "0"
+    assert machine("set", "--json", "--name", "ws1").json["restarted"]
+    gate.open()
+    for follower in followers:
+        assert (follower.wait(), follower.read("stdout")) == (0, "1\n")
+
+
 def test_useless_memory_is_refused_and_excessive_memory_gets_a_warning(grid):
     machine = grid.home()
     done = machine("set", "--memory", "8")
