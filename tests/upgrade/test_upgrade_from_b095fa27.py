@@ -4,7 +4,6 @@ import contextlib
 
 import pytest
 
-import grid as api
 from grid.protocol.features import HISTORY
 from grid.replication.state.history import Volume
 from grid.scheduler.actors.record import URGENT_BYTES
@@ -279,9 +278,7 @@ def test_trace_and_reusable_results_of_an_ended_job_open_whole(tmp_path, release
 
         done = machine.job(TYPO.rpartition("grid.submit")[0], "--reuse", job)
         runs(done, "36100\n")
-        # Results are reused only by the version that computed them.
-        stale = "0 of 20; not reused: 20 changed packages or Python"
-        assert summary(done) == ("20 of 20" if api.__version__ == "0.8.0" else stale)
+        assert summary(done) == "20 of 20"
 
 
 def test_old_peer_reads_the_trace_and_reuses_the_results_of_a_job_with_volumes(tmp_path, release):
@@ -300,5 +297,4 @@ def test_old_peer_reads_the_trace_and_reuses_the_results_of_a_job_with_volumes(t
         done = old.job(LONG_TYPO.rpartition("grid.submit")[0], "--reuse", job, *gate.options)
         runs(done, f"{6 * MAPS * RESULT_BYTES}\n")
         count = f"{6 * MAPS:,}"
-        stale = f"0 of {count}; not reused: {count} changed packages or Python"
-        assert summary(done) == (f"{count} of {count}" if api.__version__ == "0.8.0" else stale)
+        assert summary(done) == f"{count} of {count}"

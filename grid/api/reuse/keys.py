@@ -16,7 +16,6 @@ import time
 from collections.abc import Callable
 from typing import Final, NamedTuple, TypeVar
 
-import grid
 from grid.api.analysis.lost_updates import DOUBTFUL
 from grid.api.folders import folder
 from grid.api.pickling.functions import States, unwrap
@@ -40,7 +39,11 @@ LOOKING_S: Final = 0.05
 LOOKING_SHARE: Final = 0.01
 """Looking for temporary files may take `LOOKING_S`, plus this share of the script's run time."""
 _OUTLINED: Final = ("setups", "modules", "process", "main", "folder")
-_RELEASE: Final = repr((sys.version_info, grid.__version__)).encode()
+SAME_RESULTS_SINCE: Final = "0.8.0"
+"""The first release of peergrid under which a call gives the same result as under this one. Set it
+to the new version when a release changes what a task computes, so that older results aren't reused.
+"""
+_RELEASE: Final = repr((sys.version_info, SAME_RESULTS_SINCE)).encode()
 
 
 class Key(NamedTuple):
