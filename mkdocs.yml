@@ -34,8 +34,16 @@ markdown_extensions:
 
 nav:
   - The first week:
+      - index.md
       - start/install.md
       - start/machines.md
+      - start/python.md
+      - start/sweeps.md
+      - start/slurm.md
+      - start/packages.md
+      - start/following.md
+      - start/sharing.md
+      - start/trouble.md
   - Running jobs:
       - use/jobs.md
       - use/watching.md
