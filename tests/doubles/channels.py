@@ -37,13 +37,14 @@ class Server:
         version: str = "1.0",
         depends: Sequence[str] = (),
         channel: str = "conda-forge",
+        build: str = "0",
     ) -> Path:
         """Publish a package, and return its file. A `Path` in `files` is a symbolic link's target.
 
         By default, the package has one program, which prints its name and version.
         """
         files = files or {f"bin/{name}": f"#!/bin/sh\necho {name} {version}\n"}
-        record = {"name": name, "version": version, "build": "0", "build_number": 0}
+        record = {"name": name, "version": version, "build": build, "build_number": 0}
         record |= {"depends": [*depends], "subdir": "noarch", "noarch": "generic"}
         paths = [
             {"_path": path, "path_type": "softlink" if isinstance(text, Path) else "hardlink"}
@@ -51,7 +52,7 @@ class Server:
             for path, text in files.items()
         ]  # fmt: skip
         info = {"info/index.json": record, "info/paths.json": {"paths": paths, "paths_version": 1}}
-        file = self.folder / channel / "noarch" / f"{name}-{version}-0.tar.bz2"
+        file = self.folder / channel / "noarch" / f"{name}-{version}-{build}.tar.bz2"
         file.parent.mkdir(parents=True, exist_ok=True)
         with tarfile.open(file, "w:bz2") as archive:
             for path, text in {**files, **{key: json.dumps(info[key]) for key in info}}.items():

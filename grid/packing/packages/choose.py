@@ -155,6 +155,11 @@ class _Chooser:
         resolver.python = solved.python.rpartition(".")[0]
         if not named and not self._files:
             return Choice(resolver)
+        if solved.is_free_threaded:
+            raise PackError(
+                f"{files} has a free-threaded Python, for which a job can't have packages from pip",
+                "add the package python-gil to the file",
+            )
         resolver.settings = self._settings()
         request = Request(named, self._files, installed=solved.provided)
         pins = [each.pin for each in solved.provided if self._allows(each.name, each.version)]

@@ -24,10 +24,11 @@ from typing import Any, Final, Literal
 import msgspec
 import trio
 import yaml
+from packaging.specifiers import SpecifierSet
 from packaging.utils import canonicalize_name
 
 from grid.ipc.errors import PackError
-from grid.packing.packages import settings, sources
+from grid.packing.packages import settings
 from grid.packing.packages.pinned import Package
 from grid.packing.packages.resolver import CACHE_S, RESOLVE_S_MAX, Resolver
 from grid.worker.processes import environment
@@ -38,7 +39,8 @@ from grid.worker.processes.tools import CANT_BUILD, EnvironmentFailed
 COMMON_PLATFORM: Final = "linux-64"
 USUAL_CHANNEL: Final = "conda-forge"
 """The channel that is used if neither the file nor the user's settings name one."""
-SUPPORTED_PYTHON: Final = "python >=3.11,<3.15"
+SCRIPTS_PYTHON: Final = ">=3.11,<3.15"
+"""The versions on which peergrid runs. It doesn't run on their free-threaded builds."""
 PYPI_NAMES: Final = {
     "dask-core": "dask",
     "matplotlib-base": "matplotlib",
@@ -102,6 +104,7 @@ class Solved:
     """The full version of their Python, or "" if they include none."""
     provided: list[Package]
     """The Python packages among them, under their names on PyPI."""
+    is_free_threaded: bool
 
 
 def read(paths: Sequence[Path]) -> Declared:
@@ -163,12 +166,13 @@ def solve(declared: Declared, resolver: Resolver, runs_script: bool) -> Solved:
         attempt = partial(_records, declared, channels, resolver, platform)
         try:
             records = attempt(limits)
-            if runs_script and not _can_run_scripts(python := _python(records)):
+            if runs_script and not _can_run_scripts(records):
                 try:
-                    records = attempt([SUPPORTED_PYTHON])
+                    records = attempt([f"python[version='{SCRIPTS_PYTHON}', build='^.*[^t]$']"])
                 except PackError:
                     raise PackError(
-                        f"{declared.names} has Python {python}, but a script needs 3.11 to 3.14",
+                        f"{declared.names} has Python {_python(records)}"
+                        f"{'t' * _is_free_threaded(records)}, but a script needs 3.11 to 3.14",
                         "a script that doesn't import grid can run as a command: "
                         "grid submit -r FILE -- python SCRIPT",
                     ) from None
@@ -177,7 +181,9 @@ def solve(declared: Declared, resolver: Resolver, runs_script: bool) -> Solved:
             continue
         found[platform] = records
         # Machines exchange pickles, so all need the same version of Python.
-        limits = [f"python {version}.*" for version in [_python(records)] if version]
+        limits = [
+            f"python {version.rpartition('.')[0]}.*" for version in [_python(records)] if version
+        ]
     if not found:
         raise failures[0]
     first = next(iter(found.values()))
@@ -195,7 +201,12 @@ def solve(declared: Declared, resolver: Resolver, runs_script: bool) -> Solved:
         and re.fullmatch(r"\d+(\.\d+)*((a|b|rc|\.post|\.dev)\d+)*", each.version)
     ]
     python = _python(first)
-    return Solved(lock.Lock(solutions, runs_script and bool(python)), python, provided)
+    return Solved(
+        lock.Lock(solutions, runs_script and bool(python)),
+        python,
+        provided,
+        _is_free_threaded(first),
+    )
 
 
 def _records(
@@ -274,5 +285,12 @@ def _python(records: list[_Record]) -> str:
     return re.sub(r"[a-z].*", "", version)
 
 
-def _can_run_scripts(python: str) -> bool:
-    return not python or sources.allows(SUPPORTED_PYTHON.split()[1], python, "in peergrid")
+def _is_free_threaded(records: list[_Record]) -> bool:
+    return any(re.fullmatch(r"python-.*_cp\d+t\..*", each.fn) for each in records)
+
+
+def _can_run_scripts(records: list[_Record]) -> bool:
+    version = _python(records)
+    return not version or (
+        version in SpecifierSet(SCRIPTS_PYTHON) and not _is_free_threaded(records)
+    )

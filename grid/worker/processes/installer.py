@@ -246,7 +246,7 @@ class Installer:
             try:
                 if wheels:
                     command = [*confined, *self._command(wheels, venv, True), "--no-build"]
-                    await tools.run(command, work, env, limits=self._limits)
+                    await tools.run(command, work, env, limits=self.build_limits)
             except EnvironmentFailed as error:
                 names = _NO_WHEEL.findall(str(error))
                 more = [pin for pin in wheels if pin.name in names]
@@ -322,11 +322,11 @@ class Installer:
             pid_max=self.limits.pid_max,
         ) as command:
             command.argv.insert(command.argv.index("--seccomp"), "--as-pid-1")
-            return await tools.run(command.argv, work, env, command.fds, self._limits)
+            return await tools.run(command.argv, work, env, command.fds, self.build_limits)
 
     @property
-    def _limits(self) -> Limits:
-        # Installed packages don't count against the limit for a job's scratch files.
+    def build_limits(self) -> Limits:
+        """The limits for an installation, whose files do not count as a job's scratch files."""
         return replace(self.limits, scratch_bytes=None)
 
 

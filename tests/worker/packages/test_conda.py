@@ -233,6 +233,17 @@ def test_impossible_file_gets_one_line(lab: Lab, server: Server, text: str, word
     assert "\n" not in caught.value.message
 
 
+def test_script_gets_a_python_that_can_run_it(lab: Lab, server: Server, public: Index) -> None:
+    wheel(public.folder, "msgspec")
+    for version in ("3.9.1", "3.12.1", "3.99.1"):
+        add_python(server, version)
+    server.add("python", version="3.14.1", build="h0_cp314t")
+    assert lab.pack("dependencies: [python]", runs_script=True).python == "3.12"
+    assert "python-3.99.1" in lab.pack("dependencies: [python]").lock
+    with pytest.raises(PackError, match="free-threaded"):
+        lab.pack("dependencies: [python=3.14, pip: [msgspec]]")
+
+
 def test_packages_suit_older_machines_and_others_say_why_not(
     lab: Lab, server: Server, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -292,6 +303,11 @@ def test_private_channel_needs_each_machines_own_password(lab: Lab, home: Path) 
             lab.install(shipment, builds=True)
         (home / ".condarc").write_text(f"channels: ['{url}']")
         assert run(lab.install(shipment), "tool") == "tool 1.0\n"
+        (home / ".condarc").unlink()
+        (home / ".netrc").write_text(f"machine 127.0.0.1 login {USER} password secret\n")
+        private.add("other", channel="lab")
+        shipment = lab.pack(f"channels: ['{private.url}/lab']\ndependencies: [other]")
+        assert run(lab.install(shipment, builds=True), "other") == "other 1.0\n"
 
 
 def test_file_with_another_hash_is_not_kept(lab: Lab, server: Server) -> None:

@@ -30,6 +30,7 @@ from grid.worker.processes import tools
 from grid.worker.processes.conda.channels import Channels
 from grid.worker.processes.conda.lock import Solution
 from grid.worker.processes.installer import Installer, Prefix
+from grid.worker.processes.watch import Limits
 from grid.worker.processes.wheels import Wheel
 
 log = logging.getLogger(__name__)
@@ -52,7 +53,13 @@ class _Linked(msgspec.Struct):
 
 
 async def ask(
-    rattler: str, channels: Channels, folder: Path, step: str, /, **arguments: Any
+    rattler: str,
+    channels: Channels,
+    folder: Path,
+    step: str,
+    limits: Limits | None = None,
+    /,
+    **arguments: Any,
 ) -> Any:
     """Run a step of `tool.py` with this machine's credentials, and return its result.
 
@@ -63,7 +70,7 @@ async def ask(
     with tempfile.TemporaryDirectory(".tmp", dir=folder) as name:
         argv = _command(rattler, Path(name), step, arguments)
         env = tools.install_variables() | channels.variables()
-        answer = await tools.run(argv, Path(name), env, kept_bytes=ANSWER_BYTES_MAX)
+        answer = await tools.run(argv, Path(name), env, limits=limits, kept_bytes=ANSWER_BYTES_MAX)
     return msgspec.json.decode(answer)
 
 
@@ -84,7 +91,7 @@ async def install(
     for made in (store, path):
         made.mkdir(parents=True, exist_ok=True)
     download = {"files": missing, "system": solution.system, "store": str(store)}
-    await ask(rattler, channels, store.parent, "download", **download)
+    await ask(rattler, channels, store.parent, "download", installer.build_limits, **download)
     for each in solution.packages:
         os.link(store / each.sha256, folder / each.file)
     prefix = Prefix(str(path), solution.python)

@@ -106,7 +106,7 @@ async def solve(
                     )
                     for name, version in systems.pop(0).items()
                 ],
-                constraints=limits,
+                constraints=[*map(_spec, limits)],
                 channel_priority=getattr(rattler.ChannelPriority, priority),
                 add_pip_as_python_dependency=True,
             )
