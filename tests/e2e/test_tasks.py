@@ -261,7 +261,7 @@ def test_job_over_its_time(one: Peer) -> None:
     done = one.job("import time\nprint('begun', flush=True)\ntime.sleep(1000)", "--timeout", "1s")
     assert done.status == 124
     assert "begun\n".startswith(done.out)
-    assert "1 s" in done.error
+    assert "time limit of 1 s" in done.error
     assert one.show("last")["state"] == "failed"
 
 

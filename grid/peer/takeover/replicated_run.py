@@ -152,9 +152,7 @@ class ReplicatedRun(JobRun):
         """
         if (timeout_s := self.spec.options.timeout_s) and not self._has_timer:
             self._has_timer = True
-            nursery.start_soon(
-                self._time_out, max(0.0, self.spec.created_s + timeout_s - time.time())
-            )
+            nursery.start_soon(self._time_out, timeout_s, time.time() - self.spec.created_s)
 
     @property
     def _is_startable(self) -> bool:
