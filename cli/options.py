@@ -27,7 +27,7 @@ def requirements_option(panel: str | None = None) -> Any:
         "--requirements",
         "-r",
         metavar="FILE",
-        help="Install the packages in this requirements file. Repeatable.",
+        help="Install the packages in this requirements.txt or conda environment.yml. Repeatable.",
         rich_help_panel=panel,
     )
 

@@ -267,9 +267,11 @@ async def ensure(
     # conda packages contain their own path, and their scripts may do less without a network.
     contents += f"\n{cache_dir} {chosen.builds} {chosen.sandbox is None}" if conda else ""
     key = environment_key(contents, python if python != python_minor() else "")
-    if conda and _open(cache_dir, key, python) is None:
+    found = _open(cache_dir, key, python)
+    if conda and found is None:
+        # This is a build of its own, so it can't happen while `packages` has the build lock.
         tool = await rattler(cache_dir, nursery)
-    found = await _cached(packages, python, cache_dir, key, nursery)
+    found = found or await _cached(packages, python, cache_dir, key, nursery)
     return _with_conda(found, conda.runs_job) if conda else found
 
 

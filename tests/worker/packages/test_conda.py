@@ -295,6 +295,7 @@ def test_private_channel_needs_each_machines_own_password(lab: Lab, home: Path) 
         url = f"{private.url}/lab".replace("//", f"//{USER}:secret@")
         shipment = lab.pack(f"channels: ['{url}']\ndependencies: [tool]")
         assert "secret" not in shipment.lock
+        assert [b"secret" in file.read_bytes() for file in lab.root.glob("locks/*")] == [False]
         private.requests.clear()
         with pytest.raises(EnvironmentFailed, match="is not one of this machine's"):
             lab.install(shipment)
