@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from cli.display.console import console
 from cli.display.text import short
 from cli.errors import UsageError
-from grid.ipc.answers.jobs import Description, Stage
+from grid.ipc.answers.jobs import Description
 from grid.ipc.control_client import Client, ControlError
 from grid.storage.disk import write_file
 
@@ -45,10 +45,21 @@ def check_options(reuse: str | None, kept: Sequence[str] | None, local: int | No
         )
 
 
-def check_programs(command: Command | None, kept: Sequence[str]) -> None:
-    """Raise UsageError if `--keep-results-of` names a program that `command` doesn't run."""
+def check_programs(
+    command: Command | None, reuse: str | None, kept: Sequence[str], notes: list[str]
+) -> None:
+    """Raise UsageError if `--keep-results-of` names a program that `command` doesn't run.
+
+    Add a warning to `notes` if `--reuse` would keep nothing for lack of that option.
+    """
     from grid.api.commands.plan import runs
 
+    if command is not None and reuse is not None and not kept:
+        notes.append(
+            "warning: all commands run again, because --reuse can't tell what a program depends "
+            "on. To keep the finished ones, add: "
+            f"--keep-results-of {shlex.quote(_program(command))}"
+        )
     for name in kept:
         if command is not None and not runs(command.program.words, name):
             raise UsageError(
@@ -101,21 +112,27 @@ def _offers(home: Home) -> dict[str, Offer]:
 
 
 def offer(home: Home, client: Client, job: str) -> None:
-    """Print the command that runs a failed job again without its finished tasks.
+    """Print the command that runs a failed or cancelled job again without its finished tasks.
 
-    Nothing is printed if the job has no finished task, or was submitted on another machine.
+    Nothing is printed for any other job, for one without a finished task, or for one that was
+    submitted on another machine.
     """
     saved = _offers(home).get(job)
-    stages: list[Stage] = []
+    shown = Description()
     with suppress(ControlError):
-        stages = client.ask(Description, "show", job=job).stages if saved else []
-    if saved is None or not any(stage.done for stage in stages):
+        shown = client.ask(Description, "show", job=job) if saved else shown
+    stages, is_cancelled = shown.stages, shown.state == "cancelled"
+    if saved is None or not (is_cancelled or shown.state == "failed"):
         return
-    failed = [stage.name for stage in stages if stage.failed and stage.done]
-    if failed and not saved.is_command:
+    if not any(stage.done for stage in stages):
+        return
+    # A function whose task has failed or hung is likely to be changed.
+    unfinished = [stage.name for stage in stages if stage.failed and stage.done]
+    unfinished += [stage.name for stage in stages if is_cancelled and 0 < stage.done < stage.total]
+    if unfinished and not saved.is_command:
         console.say(
-            f"If you change {failed[0]} and its finished results stay good, "
-            f"add --keep-results-of {shlex.quote(failed[0])} after the job's id."
+            f"If you change {unfinished[0]} and its finished results stay good, "
+            f"add --keep-results-of {shlex.quote(unfinished[0])} after the job's id."
         )
     if saved.is_command:
         console.say(

@@ -42,6 +42,10 @@ def status(
         full = None if job is None else resolve_job(home, client, job)
         if not watch:
             _print(home, client, full)
+            if full and not json:
+                from cli.reuse import offer
+
+                offer(home, client, full)
             return
         from cli.display.keys import closed_by_q
 

@@ -88,7 +88,7 @@ def submit(flags: SubmitFlags, line: Sequence[str]) -> None:
         with termination_raises():
             job = _job_of(flags, options, line)
             job = replace(job, command=command_jobs.paced(job.command, flags))
-            reusing.check_programs(job.command, job.kept)
+            reusing.check_programs(job.command, job.reuse, job.kept, job.notes)
             status = _dry_run(job) if flags.dry_run else _submit(job, flags.local, flags.notify)
     except KeyboardInterrupt:
         console.say("Interrupted before the job was accepted: nothing runs")

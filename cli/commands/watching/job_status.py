@@ -20,6 +20,7 @@ from grid.ipc.control_client import Client, typed
 from grid.ipc.phrases import plural
 from grid.peer import notification
 from grid.peer.home import Home
+from grid.protocol import features
 
 REASONS_MAX: Final = 6
 TASKS_MAX: Final = 3
@@ -95,7 +96,8 @@ def _warnings(found: NotableTasks) -> Iterator[Line]:
 def _steps(shown: Description, rows: list[TaskRun]) -> Iterator[tuple[str, str]]:
     """Yield the commands that the user may want next, each after its purpose."""
     id_ = short(shown.id)
-    if shown.state == "running":
+    # A stack has only frames of Python, which say nothing about a command.
+    if shown.state == "running" and features.COMMANDS not in shown.needs:
         yield "see where it is now", f"grid stack {id_}"
     for row in rows:
         yield f"output of task {task_name(row)}", f"grid logs {id_} --task {task_name(row)}"

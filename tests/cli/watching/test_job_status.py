@@ -67,6 +67,14 @@ def with_running(*seconds: float, finished_s: float = 1.0) -> MadeJob:
     return job
 
 
+def test_hanging_command_leads_to_its_output_and_not_to_a_stack(status: Status):
+    found = with_running(50).trace()
+    found.job.needs = ["commands"]
+    text = status(found)
+    assert "grid logs abababab --task 0:4" in text
+    assert "grid stack" not in text
+
+
 @pytest.mark.parametrize("finished_s", [0.001, 1.0])
 def test_hanging_tasks_are_named_with_the_next_commands(status: Status, finished_s: float):
     text = status(with_running(50, 60, 0.5, finished_s=finished_s).trace())

@@ -47,7 +47,8 @@ main()
 @pytest.mark.journey
 def test_after_a_typo_the_offered_command_runs_no_task_again(peer: Peer) -> None:
     job = peer.detached(TYPO, "--env", "MODE=fast")
-    offers = {peer(*words, job).err.splitlines()[-1] for words in (["wait"], ["logs", "-f"])}
+    commands = ["wait"], ["logs", "-f"], ["status"]
+    offers = {peer(*words, job).err.splitlines()[-1] for words in commands}
     failed = peer("result", job, "-o", ".")
     typed = f"grid submit --reuse {job[:8]} -d --env MODE=fast job.py"
     assert offers == {failed.err.splitlines()[-1]} == {f"To run only what is missing: {typed}"}
@@ -114,6 +115,9 @@ def test_only_the_commands_that_failed_or_are_new_run_again(peer: Peer) -> None:
     done = peer("submit", *kept, "--array", "0-4", "--", "sh", "-c", "echo {} new")
     runs(done, "0 new\n1 old\n2 old\n3 new\n4 old\n")
     assert summary(done).startswith("3 of 5")
+    done = peer("submit", *AGAIN, "--array", "1", "--", "sh", "-c", "echo {} newer")
+    assert (done.out, done.status) == ("1 newer\n", 0)
+    assert "To keep the finished ones, add: --keep-results-of sh" in done.err
 
 
 @pytest.mark.parametrize(
