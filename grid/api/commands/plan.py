@@ -39,7 +39,7 @@ class Settings(NamedTuple):
 
 
 class Pace(NamedTuple):
-    """The rules by which commands are started. Only the job's script knows them."""
+    """The settings of `--jobs` and `--fail-fast`. The job's script applies them, not the leader."""
 
     limit: int = 0
     """At most this many commands run at once. 0 means that there is no limit."""
@@ -64,6 +64,16 @@ class Call(NamedTuple):
         """True if the call uses a field that needs the feature "command-options"."""
         return bool(self.slurm)
 
+    @property
+    def shown(self) -> list[str]:
+        """The words by which users see the command.
+
+        The runs of a Slurm array may all have the same arguments, so their index comes first.
+        """
+        words = [self.argv[0] or "python", *self.argv[1:]]
+        is_array = self.slurm and "SLURM_ARRAY_TASK_COUNT" in self.slurm[0]
+        return [f"SLURM_ARRAY_TASK_ID={int(self.item)}", *words] if is_array else words
+
 
 def first_line(settings: Settings, pace: Pace) -> str:
     """Return the first line of a plan."""
@@ -71,7 +81,7 @@ def first_line(settings: Settings, pace: Pace) -> str:
 
 
 def read_first_line(line: str) -> tuple[Settings, Pace]:
-    """Return what `first_line` was given."""
+    """Parse the first line of a plan."""
     fields, count = json.loads(line), len(Settings._fields)
     return Settings(*fields[:count]), Pace(*fields[count:])
 

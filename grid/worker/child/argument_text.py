@@ -28,6 +28,7 @@ from itertools import islice
 from pathlib import PurePath
 from typing import Any, Final
 
+from grid.api.commands import plan
 from grid.ipc import segment_format
 
 CHARS_MAX: Final = 200
@@ -105,8 +106,8 @@ class ArgumentText:
         if name == "grid.api.actors.serving.serve":
             return "(...)"  # The constructor's arguments are still pickled.
         if name == "grid.api.commands.task.run":
-            program, *words = json.loads(args[1])[1]
-            command = shlex.join(map(self._ends, [program or "python", *words[:CHARS_MAX]]))
+            words = plan.Call(*json.loads(args[1])).shown
+            command = shlex.join(map(self._ends, words[:CHARS_MAX]))
             return f"({_shortened(command, CHARS_MAX - 2)})"
         named = [(f"{key}=", value) for key, value in islice(kwargs.items(), ITEMS_MAX + 1)]
         return f"({self._parts([*_unlabelled(args), *named], CHARS_MAX - 2, 0)})"
