@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     from cli.submit_options import SubmitFlags
 
 LATER_COLUMN: Final = re.compile(r"(?<!\$)\{[2-9][./]*\}")
+"""Matches a placeholder for any column but the first."""
 
 
 def with_items(
@@ -29,13 +30,14 @@ def with_items(
 ) -> Command:
     """Return the job that runs `program` for each item. Raises UsageError or PackError.
 
-    `line` is the command line, which alone tells the order of the options.
+    `line` is the command line. It gives the order of the options, which `flags` has lost.
     """
     given = {option: [*texts] for option, texts in flags.sources.items()}
-    # All patterns together are one list.
+    # All patterns of --each form a single list, which `_source` reads from `flags`.
     given |= {"--each": [""]} if flags.each else {}
     (option, texts), *others = given.items()
-    # Programs may rely on it that the last value of these two options overrides the others.
+    # In earlier releases the last value of these two options overrides the others, and users'
+    # scripts may rely on that. Only a placeholder such as {2} asks for the combinations.
     overrides = option in ("--each-line", "--array") and not others and len(texts) > 1
     if overrides and not any(map(LATER_COLUMN.search, program.words)):
         del texts[:-1]

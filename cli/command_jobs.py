@@ -22,6 +22,7 @@ from cli.submit_options import SubmitFlags
 from grid.ipc.answers.following import Printed
 from grid.ipc.control_client import Client
 from grid.ipc.errors import PackError
+from grid.packing.commands import gnu_parallel
 from grid.packing.commands.command import Command
 
 STDIN_SILENT_S = 3.0
@@ -58,6 +59,8 @@ def command_of(
         if not sources and programs.is_python_script(first):
             return words
     elif not (sources or has_dashes) or _must_be_file(first):
+        if word := next(filter(gnu_parallel.SOURCES.__contains__, words), None):
+            raise UsageError(f"{word} is GNU parallel's syntax", gnu_parallel.SOURCES[word])
         if not has_dashes and "/" not in first and shutil.which(first):
             raise PackError(
                 f"{first} is not a file" if os.path.exists(first) else f"no such script: {first}",
@@ -92,8 +95,7 @@ def print_commands(command: Command) -> None:
     from grid.packing.commands.pack import calls_of
 
     lines = [
-        call.item if command.lines_file else shlex.join([call.argv[0] or "python", *call.argv[1:]])
-        for call in calls_of(command)
+        call.item if command.lines_file else shlex.join(call.shown) for call in calls_of(command)
     ]
     console.raw(os.fsencode("\n".join(lines) + "\n"))
 

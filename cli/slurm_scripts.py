@@ -6,10 +6,11 @@
 from __future__ import annotations
 
 import contextlib
+import re
 from typing import Any
 
 from cli.submit_options import SubmitFlags
-from grid.ipc.answers.machines import Gpu, Machine, SlotUse
+from grid.ipc.answers.machines import Machine
 from grid.ipc.answers.status import Status
 from grid.ipc.control_client import Client, NoPeer
 from grid.ipc.phrases import series
@@ -22,16 +23,19 @@ from grid.protocol import features
 
 FEATURE = features.COMMAND_OPTIONS
 INDEX_VARIABLE = "SLURM_ARRAY_TASK_ID"
+GRID_BY_NAME = re.compile(r"""grid://|(?:backend|scheduler|filesystem)\W+["']grid["']""")
+"""Matches the ways to use the grid through joblib, Dask or fsspec, which need no `import grid`."""
 
 
 def adapt(
     found: Command | list[str], flags: SubmitFlags, options: dict[str, Any], notes: list[str]
 ) -> Command | list[str]:
-    """Return what `command_of` has found, changed to run as under Slurm if it was written for that.
+    """Make a script that was written for Slurm run as it would there. Return other jobs unchanged.
 
-    That is so for a script with `#SBATCH` lines or one of Slurm's usual suffixes. A command that is
-    given `--array` and mentions Slurm's index gets the variables, but no output files. The script's
-    needs are added to `options`, and messages for the user to `notes`.
+    `found` is the result of `command_of`. A script counts as Slurm's if it has `#SBATCH` lines or a
+    suffix such as `.sbatch`. A command that is given `--array` and mentions Slurm's index gets the
+    variables, but no output files. The script's needs are added to `options`, and messages for the
+    user to `notes`.
     """
     command = found if isinstance(found, Command) else Command(programs.program_of(found), None)
     program = command.program
@@ -47,9 +51,10 @@ def adapt(
         from grid.packing.commands.pack import imports_grid
         from grid.packing.commands.slurm.job import as_batch
 
-        if imports_grid(program):
+        # A command can't reach the grid, so such a script must remain a Python job.
+        if imports_grid(program) or (isinstance(found, list) and _names_grid(program)):
             notes.append(
-                f"{lines.script} imports grid, so its #SBATCH lines are ignored: "
+                f"{lines.script} uses the grid itself, so its #SBATCH lines are ignored: "
                 "give options such as --cpus and --memory to grid submit"
             )
             return found
@@ -61,6 +66,11 @@ def adapt(
                 "grid status shows which machines to update",
             )
             return found
+        if "%" in str(flags.output):
+            notes.append(
+                f"warning: --output {flags.output} names a folder for all of the job's files: "
+                "to name the file of each run, write #SBATCH --output in the script"
+            )
         found = as_batch(command, lines, array, options, machines, has_files=is_batch)
     is_array = array or (command.items is None and "array" in lines.values)
     if has_index and not is_array and INDEX_VARIABLE not in options.get("env", ()):
@@ -72,6 +82,14 @@ def adapt(
     return found
 
 
+def _names_grid(program: programs.Program) -> bool:
+    """Return whether a Python script, its modules or its arguments give a library the grid."""
+    from grid.packing.commands.python_files import used_by
+
+    texts = map(text_of, [program.file, *used_by(program.file)])
+    return any(map(GRID_BY_NAME.search, [*program.words, *texts]))
+
+
 def _machines(local: int | None, tags: list[str]) -> list[Machine] | None:
     """Return the running machines that could run the script under Slurm's rules.
 
@@ -81,7 +99,7 @@ def _machines(local: int | None, tags: list[str]) -> list[Machine] | None:
         if local is None:
             with Client.open(Home.open().path) as client:
                 peers = client.ask(Status, "status").peers
-            # The rows leave out the automatic tags, such as "machine:desk".
+            # A machine's `tags` don't include the automatic ones, such as "machine:desk".
             wanted = {tag for tag in tags if not tag.startswith(("peer:", "machine:"))}
             serving = [each for each in peers if each.state == "alive" and each.slots.total]
             # The features of a machine that isn't connected are unknown.
@@ -89,9 +107,6 @@ def _machines(local: int | None, tags: list[str]) -> list[Machine] | None:
             if FEATURE not in (peers[0].features or ()) or (serving and not able):
                 return None
             return [each for each in able if wanted <= {*(each.tags or ())}]
-    from grid.platform import capacity, resources
-    from grid.worker.gpu_devices import available
+    from grid.packing.commands.slurm.resources import local_peer
 
-    slots = SlotUse(max(1, capacity.cpus() // (local or 1)))
-    gpus = [Gpu(device, "", 0) for device in available() or ()]
-    return [Machine("", "", slots=slots, memory_bytes=resources.machine_bytes()[0], gpus=gpus)]
+    return [local_peer(local or 1)]

@@ -327,6 +327,19 @@ class SubmitFlags(msgspec.Struct, frozen=True):
         return {key: value for key, value in options.items() if value is not None}
 
 
+def check_local(options: dict[str, Any]) -> None:
+    """Raise UsageError if a throwaway grid would have too few GPUs for the job's `--gpus`."""
+    if not (wanted := options.get("gpus")):
+        return
+    from grid.worker.gpu_devices import available
+
+    if wanted > (found := len(available() or ())):
+        raise UsageError(
+            f"the job has --gpus {wanted:g}, but a throwaway grid finds {found} here",
+            "submit it on a grid that has GPUs, or with --gpus 0",
+        )
+
+
 def _verify_mode(text: str | None) -> str | None:
     """Return `text` unchanged if it is a valid value of `--verify`, or raise UsageError."""
     try:

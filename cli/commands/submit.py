@@ -42,7 +42,7 @@ from cli.notify import notifying
 from cli.options import resolve_job
 from cli.parameters import options_of
 from cli.records import Submitted
-from cli.submit_options import SubmitFlags
+from cli.submit_options import SubmitFlags, check_local
 from grid.ipc.answers.following import Accepted, Copying, Note, PackageIndex, Result
 from grid.ipc.control_client import Client, ControlError, NoPeer, Stream, plain, typed
 from grid.packing.commands import gnu_parallel
@@ -216,7 +216,7 @@ def _submit(job: Job, local: int | None, notify: str | None) -> int:
         # The script is packed while the first peer is starting, to save time.
         submission = pack_job(job, staging)
         console.busy("Starting a throwaway grid")
-        _check_local_gpus(submission["options"].get("gpus", 0))
+        check_local(submission["options"])
         grid.ready()
         with (
             Client.open(grid.home) as client,
@@ -224,19 +224,6 @@ def _submit(job: Job, local: int | None, notify: str | None) -> int:
         ):
             job = replace(job, on_accepted=on_accepted)
             return _follow(job, grid.home, client, submission, throwaway=True)
-
-
-def _check_local_gpus(wanted: float) -> None:
-    """Raise UsageError if a throwaway grid would have too few GPUs for the job's `--gpus`."""
-    if not wanted:
-        return
-    from grid.worker.gpu_devices import available
-
-    if wanted > (found := len(available() or ())):
-        raise UsageError(
-            f"the job has --gpus {wanted:g}, but a throwaway grid finds {found} here",
-            "submit it on a grid that has GPUs, or with --gpus 0",
-        )
 
 
 def _run(job: Job, home: Home, client: Client, staging: Path) -> int:

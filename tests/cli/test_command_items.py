@@ -96,6 +96,11 @@ def test_file_of_commands_has_comments_but_no_placeholders(grid):
     assert commands(grid, "--commands t", data) == ["find . -exec ls {} + # all", "echo 'a' > b"]
 
 
+def test_dry_run_of_a_slurm_array_shows_the_indexes(grid):
+    found = commands(grid, "t", "#!/bin/sh\n#SBATCH -a 3,5")
+    assert found == [f"SLURM_ARRAY_TASK_ID={index} /bin/sh ./t" for index in (3, 5)]
+
+
 def test_dry_run_of_a_python_job_runs_nothing(grid):
     assert commands(grid, "t 'a b'", "open('ran', 'w')") == ["python t 'a b'"]
     assert not (grid.folder / "ran").exists()
@@ -121,6 +126,10 @@ def test_dry_run_of_a_python_job_runs_nothing(grid):
         ("--halt=now,fail=1 x", "--fail-fast"),
         ("--joblog log x", "grid tasks"),
         ("--pipe x", "split"),
+        ("gzip ::: a b", "--each-value a,b,c"),
+        ("'gzip {}' :::: t", "--each-line FILE"),
+        ("-a 1-3 t", "--array"),
+        ("--time=5 t", "--task-timeout"),
     ],
 )
 def test_mistake_gets_one_line(grid, line, text):

@@ -133,6 +133,9 @@ def test_lines_become_options(lines, options):
         ("--nodes=2", "several nodes"),
         ("--gres=gpu:8", "add --gpus 8"),
         ("--mem=1T", "add --memory"),
+        ("-o logs/", "names a folder"),
+        ("-e .", "names a folder"),
+        ("-i missing", "no such file"),
         ("-D /", "submit the script from there"),
         ("-o /scratch/me/%j.log", "uses %j.log here"),
     ],
@@ -190,7 +193,36 @@ def test_python_script_is_a_command_unless_it_imports_grid():
     assert (len(job.calls), job.options, job.batch.variables["SLURM_CPUS_ON_NODE"]) == (2, {}, "3")
     job = submit("#SBATCH -a 1-2 -c 2\nimport grid", script="job.py")
     assert (job.command, job.options) == (["job.py"], {})
-    assert "imports grid, so its #SBATCH lines are ignored" in job.notes[0]
+    assert "uses the grid itself, so its #SBATCH lines are ignored" in job.notes[0]
+
+
+@pytest.mark.parametrize(
+    ("code", "argument", "is_python_job"),
+    [
+        ("joblib.parallel_config(backend='grid')", "", True),
+        ('dask.config.set({"scheduler": "grid"})', "", True),
+        ("pandas.read_csv('grid://a.csv')", "", True),
+        ("", "grid://a.csv", True),
+        ("search(method='grid')", "", False),
+    ],
+)
+def test_script_that_uses_the_grid_through_a_library_stays_a_python_job(
+    code, argument, is_python_job
+):
+    write("lib.py", text=code)
+    job = submit("#SBATCH -c 2\nimport lib", argument, script="job.py")
+    assert isinstance(job.command, list) == is_python_job
+
+
+def test_output_option_with_a_pattern_of_sbatch_gets_a_warning():
+    assert "names a folder" in submit("#SBATCH -c 2", output=Path("log_%j")).notes[0]
+
+
+def test_warning_about_a_program_that_is_not_sent_names_the_command():
+    notes, flags = [], SubmitFlags()
+    found = command_of(["sh", "-c", "echo $SLURM_ARRAY_TASK_ID"], True, flags, (), notes)
+    slurm_scripts.adapt(found, flags, {}, notes)
+    assert notes[0].startswith("warning: the command uses SLURM_ARRAY_TASK_ID")
 
 
 def test_script_still_runs_on_a_grid_of_earlier_releases(peers):
@@ -216,6 +248,23 @@ def test_inputs_are_found_through_variables_lists_and_python():
     assert [[*call.files] for call in calls] == [["run_1/in"], ["run_2/in"]]
     assert "warning: the job can't see /scratch/me/*" in " ".join(notes)
     assert "add --file ../above" in " ".join(notes)
+
+
+@pytest.mark.parametrize(
+    ("line", "needed"),
+    [
+        ("cd case_$(printf %03d $SLURM_ARRAY_TASK_ID)", {"case_001/in"}),
+        ("sed -n ${SLURM_ARRAY_TASK_ID}p lines | sh", {"lines", "fit.py", "lib.py", "table.csv"}),
+        ("python -m tool.run", {"tool/__init__.py", "tool/run.py", "lib.py", "table.csv"}),
+        ("mail -m nobody", set()),
+    ],
+)
+def test_inputs_are_found_behind_computed_names_and_other_programs(line, needed):
+    write("case_001/in", "table.csv", "tool/__init__.py", "other")
+    write("fit.py", "tool/run.py", text="import lib")
+    write("lib.py", text="open('table.csv')")
+    write("lines", text="python fit.py 1")
+    assert sent(submit(f"#SBATCH -a 1\n{line}"))[0] == {*needed, "job.sh"}
 
 
 def test_large_inputs_are_sent_or_named_in_a_warning(monkeypatch):

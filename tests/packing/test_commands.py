@@ -204,7 +204,8 @@ def test_each_row_gets_the_files_that_its_used_columns_name():
 
 def test_each_line_gets_the_files_that_it_names():
     write("a b", "c d", "in/x_1.fq", "in/x_2.fq", "in/y.fq", "ref", "out/old", "helper.py", "other")
-    write("train.py", text="import helper")
+    write("train.py", text="import helper; open('rates.csv')")
+    write("rates.csv")
     lines = [
         "cat 'a b' c\\ d ref >out/1 2>/dev/null",
         "cat in/x_{1,2}.fq --ref=ref | awk '{print $1 * 2 / 3}'",
@@ -215,9 +216,9 @@ def test_each_line_gets_the_files_that_it_names():
     assert [(sorted(call.files), call.folders) for call in calls] == [
         (["a b", "c d"], ["out"]),
         (["in/x_1.fq", "in/x_2.fq"], ["in"]),
-        (["helper.py", "train.py"], []),
+        (["train.py"], []),
     ]
-    assert (shared, len(notes)) == ({"ref"}, 1)
+    assert (shared, len(notes)) == ({"ref", "helper.py", "rates.csv"}, 1)
 
 
 def test_only_a_plan_with_a_pace_needs_a_newer_release():

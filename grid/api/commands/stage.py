@@ -1,4 +1,4 @@
-"""The map of a job's commands, which counts their failures and keeps to the job's pace.
+"""Maps a job's commands over the grid, counts their failures, and applies the job's `Pace`.
 
 The problem: A failed command is an ordinary result, because an exception can't carry all of its
 output and files. The leader never unpickles results, so only the script can tell that a command has
@@ -65,7 +65,7 @@ class CommandStage(MapStage):
         return ((self._positions.popleft(), result) for result in self.results())
 
     def add_failures(self, count: int) -> None:
-        """Count results as failed, and stop all other commands if the job's pace says so."""
+        """Count results as failed, and stop all other commands if the job has `--fail-fast`."""
         self._failures += count
         if self._fails_fast:
             self._is_stopped = True
@@ -78,11 +78,13 @@ class CommandStage(MapStage):
         self._arrive(Arrived(lo, hi - lo))
 
     def _report(self) -> None:
+        """Tell the leader the counts that users see, since it takes every result for a success."""
         done_max = (self._returned if self._is_stopped else self._total) - self._failures
         if current().setup.counts_commands:
             current().send(wire.CommandCounts(self._total, self._failures, done_max))
 
     def _take(self, deadline: float | None) -> Arrived | None:
+        """Return the next result in the order of the items, and hold those that arrive early."""
         while self._next not in self._held and not self._is_stopped:
             if (arrived := super()._take(deadline)) is None:
                 break
@@ -100,6 +102,7 @@ class CommandStage(MapStage):
         return arrived
 
     def _hold(self, arrived: Arrived) -> None:
+        """Count the failures among these results, and keep the results until their turn."""
         if arrived.error is not None:
             # The leader has counted this failure itself.
             self.add_failures(0)

@@ -8,7 +8,8 @@
 - `items.py` reads the items of `--each`, `--each-line` and `--array`.
 - `tables.py` reads those of `--each-row` and `--each-value`, which have columns.
 - `shell_lines.py` reads the file of `--commands`.
+- `python_files.py` finds the files of the Python programs that a shell starts.
 - `placeholders.py` puts an item into a command's words.
-- `gnu_parallel.py` has advice for users who type that program's syntax.
+- `gnu_parallel.py` has advice for users who type the syntax of that program or of sbatch.
 - `slurm/` applies the `#SBATCH` lines of a script.
 """

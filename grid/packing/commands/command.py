@@ -26,7 +26,9 @@ class Command(NamedTuple):
     adjust: Callable[[Call], Call] | None = None
     """Changes each entry of the plan before it is written, for example to set its variables."""
     named: Sequence[str] = ()
-    """Further paths and patterns that the script may read. One with a placeholder is an item's."""
+    """Further paths and patterns that the script may read. A path with a placeholder names a
+    different file for each item.
+    """
     fails_fast: bool = False
     """True if the first command that fails stops all others."""
     headings: Row | None = None
@@ -47,7 +49,9 @@ class Command(NamedTuple):
 
     @property
     def mentioned(self) -> list[str]:
-        """The texts in which the user has named paths. Output files may go to these paths."""
+        """The words and items in which the user has named paths. Output files may be saved at these
+        paths, even above the working folder.
+        """
         values = [value for row in self.items or () for value in row if "../" in value]
         if self.lines_file:
             return values

@@ -1,7 +1,7 @@
-"""Tells users of GNU parallel how to write what `grid submit` doesn't accept in its spelling.
+"""Tells users of GNU parallel and sbatch how to spell what they have typed for `grid submit`.
 
-An unknown option is an error anyway. Within a command, GNU parallel's syntax is ordinary text that
-a program may well expect, so it only gets a warning.
+An unknown option is an error anyway, and gets the advice as its hint. Within a command, GNU
+parallel's syntax is ordinary text that a program may well expect, so it only gets a warning.
 """
 
 from __future__ import annotations
@@ -14,26 +14,42 @@ from grid.packing.commands.command import Command
 
 OPTIONS: Final = {
     "--colsep -C --header --csv --link": "for a CSV or TSV table, write: --each-row FILE",
-    "--arg-file -a": "write: --each-line FILE",
+    "--arg-file": "write: --each-line FILE",
+    "-a": "for sbatch's option, write: --array NUMBERS. For parallel's, write: --each-line FILE",
     "--delimiter": "for items that end in NUL, write: -0 --each-line FILE",
     "--halt --halt-on-error": "to stop at the first failure, write: --fail-fast",
     "--max-procs -P": "write: --jobs N",
     "--joblog --results": "each job has a log, which you see with: grid tasks JOB",
     "--resume --resume-failed --retry-failed": "write: --reuse JOB --keep-results-of PROGRAM",
     "--pipe --pipepart --pipe-part --block": "cut the input with split, and write: --each 'x*'",
-    "--max-args -n -N -X --xargs": "put each command's arguments into a row of --each-row FILE",
+    "--max-args -X --xargs": "put each command's arguments into a row of --each-row FILE",
+    "-n -N": "for cores, write: --cpus N. For several arguments at a time, write: --each-row FILE",
     "--keep-order -k": "leave it out, because the output is always in the order of the items",
     "--bar --eta --progress": "leave it out, because a terminal always shows the progress",
     "--sshlogin -S --sshloginfile --slf": "all machines take part, unless you write: --tag T",
     "--transfer --return --trc --basefile": "named files are sent. For others, write: --file PATH",
     "--dryrun": "write: --dry-run",
+    # The remaining options are sbatch's.
+    "--cpus-per-task -c --ntasks": "write: --cpus N",
+    "--mem --mem-per-cpu": "for all the memory of one run, write: --memory SIZE",
+    "--gres -G": "write: --gpus N",
+    "--time -t": "for the time limit of each run, write it as in: --task-timeout 90m",
+    "--job-name -J": "write: --name NAME",
+    "--export": "write: --env NAME=VALUE",
+    "--partition -p --constraint": "all machines take part, unless you write: --tag T",
+    "--dependency": "run grid wait JOB first",
+    "--mail-type --mail-user": "write: --notify COMMAND",
+    "--wrap": "write: -- sh -c COMMAND",
+    "-o -e --error": "name the files for a script's output in its #SBATCH lines",
 }
-"""Maps groups of GNU parallel's options to the advice for them."""
+"""Maps groups of options to the advice for them."""
 SOURCES: Final = {
-    "^:::$": "for a list of values, put --each-value a,b,c before the command",
-    "^::::$": "for the lines of a file, put --each-line FILE before the command",
-    r"^::::?\+$": "for values that belong together, put --each-row FILE before the command",
+    ":::": "for a list of values, put --each-value a,b,c before the command",
+    "::::": "for the lines of a file, put --each-line FILE before the command",
+    ":::+": "for values that belong together, put --each-row FILE before the command",
+    "::::+": "for lines that belong together, put --each-row FILE before the command",
 }
+"""Maps the words that begin GNU parallel's lists of items to the advice for them."""
 PLACEHOLDERS: Final = {
     r"\{%\}": "there are no slot numbers, but {#} is the item's number",
     r"\{\d*=.*=\}": "put the computed values into a column of --each-row FILE",
@@ -44,7 +60,9 @@ NO_ITEMS: Final = {
 COLUMNS: Final = {
     r"(?<![\w$\])])\{[12](\.|/|//|/\.)?\}": "write {} for the item, or use --each-row FILE",
 }
-"""These four tables map patterns in a command's words to the advice for them."""
+"""These three tables map patterns in a command's words to the advice for them. They apply to jobs
+with items, to jobs without items, and to jobs whose items have no columns.
+"""
 FILLERS: Final = frozenset({"parallel", "xargs", "find", "fd"})
 """These programs fill in placeholders themselves."""
 
@@ -62,7 +80,8 @@ def warnings(words: list[str], command: Command | None) -> list[str]:
     if not words or not FILLERS.isdisjoint(map(os.path.basename, words)):
         return []
     has_items = command is not None and command.items is not None
-    known = SOURCES | (PLACEHOLDERS if has_items else NO_ITEMS if command else {})
+    known = {f"^{re.escape(word)}$": text for word, text in SOURCES.items()}
+    known |= PLACEHOLDERS if has_items else NO_ITEMS if command else {}
     known |= COLUMNS if command and has_items and command.headings is None else {}
     found = [
         f"warning: {match[0]} reaches the command as plain text: {text}"

@@ -49,7 +49,8 @@ class Template:
             *((n, name) for n, name in columns if name.strip("./#")),
             *((n, str(n)) for n, _ in columns),
         ]
-        # Later entries win: a number over a heading, and the heading "No." over "No" and a dot.
+        # Later entries replace earlier ones. So {2} is the second column even if another has the
+        # heading "2", and {No.} is the column "No." and not the column "No" without its extension.
         for modifier in reversed(MODIFIERS):
             for column, name in names:
                 self._meanings[name + modifier] = column, modifier
@@ -96,7 +97,7 @@ class Template:
         return [filled for word in self.words for filled in self._filled(word, row, number)]
 
     def paths(self, row: Row, number: int) -> list[str]:
-        """Return the `own_paths` of an item."""
+        """Return `own_paths`, with their placeholders filled in for one item."""
         # The folder of an item holds the other items, which this command should not get.
         return [
             filled + "/." * path.rstrip("/").endswith("//}")
@@ -105,7 +106,7 @@ class Template:
         ]
 
     def _filled(self, word: str, row: Row, number: int) -> list[str]:
-        """Replace a word's placeholders. One for all columns that is a whole word gives several."""
+        """Replace a word's placeholders. A word such as `{}` becomes one word for each column."""
 
         def replaced(match: re.Match[str]) -> str:
             if match[1] in self._meanings:

@@ -18,7 +18,7 @@ from grid.ipc.phrases import plural
 from grid.packing.commands.items import Items, Row, as_argument
 
 SEPARATORS: Final = "\t;,"
-"""The separators in the order of preference. A heading is most likely to contain the last."""
+"""The separators in the order of preference. The comma is last, since headings may have one."""
 FIRST_ROW: Final = re.compile(r'\s*(?:sep=(.)[\r\n]+)?((?:"[^"]*"|[^\r\n])*)')
 """Matches a table's first row, and the line before it by which Excel may be told the separator."""
 NOT_TEXT: Final = re.compile("[\0\udc80-\udcff]")

@@ -20,7 +20,7 @@ from grid.packing.commands import items
 PREFIX: Final = "#SBATCH"
 SIZE: Final = re.compile(r"([0-9]{1,12})(?:([KMGT])B?)?", re.IGNORECASE)
 TIME: Final = re.compile(r"(?:([0-9]{1,6})-)?([0-9]{1,9}(?::[0-9]{1,9}){0,2})")
-GPUS: Final = re.compile(r"(?:gres[:/])?gpu(?::(?![0-9]+$)[^:]+)?(?::([0-9]{1,9}))?")
+GRES: Final = re.compile(r"(?:gres[:/])?gpu(?::(?![0-9]+$)[^:]+)?(?::([0-9]{1,9}))?")
 """Matches an entry of `--gres` that asks for GPUs. A type may be a name such as 2080ti."""
 
 
@@ -54,11 +54,12 @@ def _seconds(text: str) -> int:
 def _gres(text: str) -> int | None:
     """Return the number of GPUs in a list of generic resources, or None if it names no GPU."""
     entries = [entry for entry in text.split(",") if re.match(r"(gres[:/])?gpu\b", entry)]
-    counts = [int(_match(GPUS, entry, "gpu:1 or gpu:a100:2")[1] or 1) for entry in entries]
+    counts = [int(_match(GRES, entry, "gpu:1 or gpu:a100:2")[1] or 1) for entry in entries]
     return sum(counts) if counts else None
 
 
-def _gpus(text: str) -> int:
+def _typed_counts(text: str) -> int:
+    """Return the sum of a list of counts that may have types, such as "2" or "a100:2,v100:1"."""
     return sum(int(_match("(?:.+:)?([0-9]{1,9})", e, "1 or a100:2")[1]) for e in text.split(","))
 
 
@@ -81,7 +82,7 @@ READERS: Final[dict[str, Callable[[str], Any]]] = {
     "open-mode": lambda text: _match("[aAtT].*", text, "append or truncate")[0][0] in "aA",
     **dict.fromkeys(("cpus-per-task", "cpus-per-gpu", "ntasks", "ntasks-per-node"), _count),
     **dict.fromkeys(("mem", "mem-per-cpu", "mem-per-gpu"), _mebibytes),
-    **dict.fromkeys(("gpus", "gpus-per-node", "gpus-per-task", "gpus-per-socket"), _gpus),
+    **dict.fromkeys(("gpus", "gpus-per-node", "gpus-per-task", "gpus-per-socket"), _typed_counts),
     **dict.fromkeys(("job-name", "output", "error", "input", "chdir", "export"), _text),
 }
 """The options that have a meaning on the grid. Each function raises PackError for a bad value."""
@@ -115,7 +116,7 @@ class Directives:
     """The options in the `#SBATCH` lines of the script at `path`, whose content is `text`."""
 
     def __init__(self, path: str, text: str, notes: list[str]) -> None:
-        self.script = os.path.relpath(path or ".")
+        self.script = os.path.relpath(path) if path else "the command"
         self.notes = notes
         self.values: dict[str, Any] = {}
         """Maps the keys of `READERS` to the values that the script gives them."""
@@ -146,7 +147,7 @@ class Directives:
             self.notes.append(f"warning: {place} is ignored: {str(error).lower()}: correct it")
             return
         for spelling, value, written in options:
-            # A long option may be cut to any beginning that no other option has.
+            # A long option may be abbreviated, as long as only one option begins that way.
             is_cut = spelling not in NAMES and spelling.startswith("--")
             found = [n for n in NAMES if (n.startswith(spelling) if is_cut else n == spelling)]
             try:
@@ -169,7 +170,7 @@ def _options(words: list[str]) -> Iterator[tuple[str, str, str]]:
             written = written[:2]
         is_short = re.match("-[^-]", written)
         spelling, value = (written[:2], written[2:]) if is_short else written.partition("=")[::2]
-        # The next word is the value, unless it is an option. Only `--time -1` has a dash.
+        # The next word is the value, unless it is an option. The -1 of `--time -1` is a value.
         if spelling == written and words and not re.match("-[^0-9]", words[0]):
             value = words.pop(0)
             written += f" {value}"

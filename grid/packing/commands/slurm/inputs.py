@@ -10,7 +10,7 @@ Python script that it starts. For example:
 
 This needs samples.txt and the files that it lists, fit.py with its modules, and data/start_{}.csv.
 Every word is only a candidate, which counts if such a file exists. A wrong candidate therefore
-costs at most a file that is sent in vain. Nothing outside the working folder is sent for it.
+costs at most a file that is sent needlessly. Nothing outside the working folder is sent for it.
 """
 
 from __future__ import annotations
@@ -22,10 +22,10 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, Final
 
-from grid.ipc.errors import PackError
 from grid.ipc.phrases import first_few, format_size
-from grid.packing import checks, imports
+from grid.packing import checks
 from grid.packing.auto_files import SHOWN_MAX, FileCollector, is_hidden
+from grid.packing.commands import python_files
 from grid.packing.commands.placeholders import paths_in
 from grid.packing.commands.programs import Program
 from grid.packing.path_literals import SHELL_VARIABLE, UNKNOWN
@@ -37,6 +37,7 @@ TEXT_BYTES_MAX: Final = 4 << 20
 VARIABLE: Final = re.compile(r"\$(?:(\w+)|\{(\w+)(?::?[-=]([^{}$]*))?\})")
 """Matches the use of a variable, with its default value if it has one."""
 COMPUTED: Final = re.compile(r"\$\(\([^()]*\)\)|[$<]\([^()]*\)|\$\{[^{}]*\}|`[^`]*`")
+"""Matches an innermost expansion whose value is known only when the script runs, as in `$(ls)`."""
 ASSIGNMENT: Final = re.compile(r"""\b(\w+)=("[^"]*"|'[^']*'|[^\s;]*)""")
 ABSOLUTE: Final = re.compile(
     r"(?!/(?:bin|dev|etc|lib|lib64|proc|sbin|sys|usr)/)(?:~|/[\w.-]+)/[\w.-].*"
@@ -63,7 +64,7 @@ def find(
 ) -> list[str]:
     """Return the texts that may name the script's inputs, with INDEX for the array's index.
 
-    `words` are further candidates, and the script starts in `directory`. Single files that the
+    `words` are further candidates. The script starts in `directory`. Single files that the
     script or a list names are added to the option "files", and so are sent whatever their size.
     """
     text = "" if program.is_python else text_of(program.file)
@@ -71,15 +72,14 @@ def find(
     paths = [*dict.fromkeys(path for word in words for path in _places(word, directory))]
     collector = FileCollector(Path.cwd(), Path(program.file))
     collector.variables = dict.fromkeys(SHELL_VARIABLE.findall(text))
-    listed: dict[str, None] = {}
-    for path in [*paths, *[program.file] * program.is_python]:
-        if path.endswith(".py") or path == program.file:
-            paths += _used_by_python(path, directory)
-        elif not is_hidden(path) and (content := text_of(path)):
-            listed |= dict.fromkeys([*re.split("[\t\n,]", content), *paths_in(content)])
+    # Any text file that the script names may be a list of inputs, or another shell script.
+    lists = "\n".join(text_of(p) for p in paths if not p.endswith(".py") and not is_hidden(p))
+    listed = dict.fromkeys([*re.split("[\t\n,]", lists), *paths_in(lists)] if lists else ())
     entries = sorted({os.path.normpath(os.path.join(directory, entry)) for entry in listed})
     entries = [path for path in entries if not os.path.isabs(path) and os.path.exists(path)]
-    # Small files that the script names are sent anyway.
+    paths += python_files.used_by_shell([*paths, *entries], f"{text}\n{lists}", directory)
+    paths += python_files.used_by(program.file, directory) if program.is_python else []
+    # `pack` sends the small files that the script names, but would leave out the large ones.
     large = [p for p in paths if os.path.isfile(p) and os.path.getsize(p) > TEXT_BYTES_MAX]
     files = {
         path: os.path.getsize(path)
@@ -102,18 +102,21 @@ def find(
 
 
 def _words(text: str, arguments: list[str]) -> Iterator[str]:
-    """Yield the words of a shell script, with the values of the variables that it sets plainly."""
+    """Yield the words of a shell script, with each variable replaced by its value if that is known.
+
+    Every other expansion is replaced by UNKNOWN, and the words inside it are yielded too.
+    """
     known = {str(number): word for number, word in enumerate(arguments)}
     known |= {"SLURM_ARRAY_TASK_ID": INDEX, "HOME": "~"}
     for line in text.replace("\\\n", "").split("\n"):
-        # The folder of `mkdir -p logs` is for output, and holds that of earlier runs.
+        # Drop comments, and also `mkdir -p logs`, because that folder holds only earlier output.
         rest = re.sub(r"(^|\s)#.*|\bmkdir\s[^;&|]*", "", line)
         rest = VARIABLE.sub(lambda use: known.get(use[1] or use[2], use[3] or UNKNOWN), rest)
         parts = []
         while computed := COMPUTED.findall(rest):
             parts += computed
             rest = COMPUTED.sub(UNKNOWN, rest)
-        # A value that is too long for a path would only let later values grow without bounds.
+        # Values are cut to the length of a path, because lines such as A=$A$A double them.
         known.update((name, value.strip("\"'")[:4096]) for name, value in ASSIGNMENT.findall(rest))
         for part in (rest, *parts):
             yield from (*paths_in(part), *re.split("[\"']", part)[1::2])
@@ -126,15 +129,3 @@ def _places(word: str, directory: str) -> list[str]:
     if not path.strip(f"{UNKNOWN}*./") or path.startswith(("/", "~")):
         return []
     return [os.path.normpath(os.path.join(folder, path)) for folder in (directory, ".")]
-
-
-def _used_by_python(path: str, directory: str) -> list[str]:
-    """Return the local modules of a Python script, and the paths that their code mentions."""
-    if not os.path.isfile(path):
-        return []
-    collector = FileCollector(Path(directory).absolute(), Path(path).absolute())
-    try:
-        modules = imports.walk(imports.parse(collector.script)[1], collector).files
-    except PackError:  # Python itself reports a syntax error when the script runs.
-        return []
-    return [os.path.relpath(each) for each in (*map(str, modules), *collector.groups)]

@@ -26,6 +26,8 @@ from grid.packing.commands.slurm.inputs import INDEX
 from grid.packing.path_literals import UNKNOWN
 
 LOADS_MODULE: Final = re.compile(r"^[^#\n]*\b(module\s+(load|add|restore)|ml)\s+\w", re.MULTILINE)
+NUMBERED_FOLDER: Final = re.compile(rf"\w[^/.]*{UNKNOWN}[^.]*")
+"""Matches a path such as `case_$number`. It has no suffix, so `FileCollector` would ignore it."""
 FIXED: Final = {
     "NNODES": 1,
     "JOB_NUM_NODES": 1,
@@ -35,6 +37,7 @@ FIXED: Final = {
     "CLUSTER_NAME": "grid",
     "JOB_PARTITION": "grid",
 }
+"""The variables that are the same for every job, without their prefix "SLURM_"."""
 
 
 def as_batch(
@@ -75,6 +78,7 @@ def as_batch(
         options["env"] = exported | options.get("env", {})
 
     batch = _with_files(Batch(variables), lines, bool(array)) if has_files else Batch(variables)
+    # The run reads its stdin and the files that it appends to, so these are inputs too.
     read = [batch.input, *[batch.output, batch.error] * batch.appends]
     symbols = {"%a": INDEX, "%x": variables["SLURM_JOB_NAME"]}
     words = [SYMBOL.sub(lambda match: symbols.get(match[0], UNKNOWN), each) for each in read]
@@ -95,10 +99,15 @@ def as_batch(
 
 
 def _as_input(path: str, array: str | None) -> str:
-    """Return a path with a placeholder for the index, or else a pattern that matches any index."""
+    """Return a path that `inputs.find` has found, in the form that `Command.named` needs.
+
+    A path that depends only on the index gets a placeholder, so each run fetches just its own file.
+    In a path such as `case_$number`, the unknown parts become wildcards.
+    """
     if array and not re.search(f"[{UNKNOWN}*?[]", path) and inputs.is_inside(path):
         return path.replace(INDEX, "{}")
-    return re.sub(f"[{UNKNOWN}{INDEX}]+", "*", path) if INDEX in path else path
+    is_pattern = INDEX in path or NUMBERED_FOLDER.fullmatch(path)
+    return re.sub(f"[{UNKNOWN}{INDEX}]+", "*", path) if is_pattern else path
 
 
 def _array_variables(array: str | None) -> dict[str, int]:
@@ -115,7 +124,10 @@ def _array_variables(array: str | None) -> dict[str, int]:
 
 
 def _exported(text: str) -> dict[str, str]:
-    """Return the variables that `--export` names. After ALL, a value that is set here wins."""
+    """Return the variables that `--export` names, with their values.
+
+    As with sbatch, `ALL,NAME=VALUE` prefers the value that NAME has in the user's environment.
+    """
     words = [word.partition("=") for word in text.split(",")]
     has_all = words[0][0].upper() == "ALL"
     here = [name for name, equals, _ in words if name in os.environ and (has_all or not equals)]
@@ -137,6 +149,10 @@ def _with_files(batch: Batch, lines: Directives, is_array: bool) -> Batch:
         path = os.path.join(directory, pattern)
         if pattern.lower() == "none" or pattern.startswith("/dev/"):
             paths[name] = os.devnull
+        elif pattern.endswith("/") or os.path.isdir(path):
+            lines.warn(name, "is ignored, because it names a folder: add a file's name")
+        elif name == "input" and "%" not in pattern and not os.path.exists(path):
+            lines.warn(name, "is ignored, because there is no such file: correct its name")
         elif inputs.is_inside(path):
             paths[name] = os.path.relpath(os.path.realpath(path), directory)
         else:

@@ -1,8 +1,8 @@
 """Works out the cores, memory, GPUs and time that each run of a Slurm script gets.
 
 A run stays on one machine, so its cores are those of all of Slurm's tasks together. A request that
-no machine can meet is dropped with a warning, because the job would wait for ever. The same request
-on the command line does wait.
+no machine can meet is dropped with a warning, because the job would wait for ever. If the same
+request is made on the command line, the job does wait for a suitable machine.
 """
 
 from __future__ import annotations
@@ -11,9 +11,12 @@ import math
 from collections.abc import Mapping
 from typing import Any, Final
 
-from grid.ipc.answers.machines import Machine
+from grid.ipc.answers.machines import Gpu, Machine, SlotUse
 from grid.ipc.phrases import format_size, plural
 from grid.packing.commands.slurm.directives import Directives
+from grid.platform import capacity
+from grid.platform.resources import machine_bytes
+from grid.worker.gpu_devices import available
 
 MIB: Final = 1 << 20
 MEMORY_BYTES_MIN: Final = 128 * MIB
@@ -28,7 +31,7 @@ def request(
     """Return the job's options for the script's resources, and the variables that describe them.
 
     The options in `given` win over the script's. `machines` are those that may run the job. If none
-    is known, every request stands. The variables lack the prefix "SLURM_", and those that are None
+    is known, no request is dropped. The variables lack the prefix "SLURM_", and those that are None
     are not to be set.
     """
     asked = lines.values
@@ -94,6 +97,13 @@ def request(
     elif asked.get(size):
         variables["MEM_PER_NODE" if size == "mem" else size.upper().replace("-", "_")] = asked[size]
     return {key: value for key, value in options.items() if value}, variables
+
+
+def local_peer(peers: int) -> Machine:
+    """Return the offer of one peer in a throwaway grid of this many `peers` on this machine."""
+    slots = SlotUse(max(1, capacity.cpus() // peers))
+    gpus = [Gpu(device, "", 0) for device in available() or ()]
+    return Machine("", "", slots=slots, memory_bytes=machine_bytes()[0], gpus=gpus)
 
 
 def _last(asked: Mapping[str, Any], *names: str) -> str:

@@ -1,0 +1,57 @@
+"""Finds the files that Python programs need when a shell starts them.
+
+A Slurm script or a line of `--commands` may run `python fit.py` or `python -m tool.fit`. Such a
+program needs its local modules, and the files that their code mentions.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import re
+from collections.abc import Iterable
+from pathlib import Path
+from typing import Final
+
+from grid.ipc.errors import PackError
+from grid.packing import imports
+from grid.packing.auto_files import FileCollector
+from grid.packing.own_code import runnable
+
+MODULE: Final = re.compile(r"\s-m\s+((\w+)[\w.]*)")
+"""Matches the option `-m` with a module's name, and the first part of that name."""
+SCRIPTS_MAX: Final = 256
+"""At most this many scripts are analysed, because a list may name thousands of Python files."""
+
+
+def used_by_shell(paths: Iterable[str], text: str, directory: str = ".") -> list[str]:
+    """Return the paths that the Python scripts among `paths` use, when they run in `directory`.
+
+    The result also covers the local modules that the shell code `text` runs with `-m`.
+    """
+    scripts = [path for path in dict.fromkeys(paths) if path.endswith(".py") and path[0] != "/"]
+    scripts = [*filter(os.path.isfile, scripts)][:SCRIPTS_MAX]
+    found = [path for script in scripts for path in used_by(script, directory)]
+    for name, top in dict.fromkeys(MODULE.findall(text)):
+        # Other programs have an option -m too, so the name may not be a module's.
+        with contextlib.suppress(PackError):
+            if os.path.isdir(top) or os.path.isfile(f"{top}.py"):
+                module = runnable.find(name)
+                found += [os.path.relpath(module.file), *used_by(module.file, directory, module)]
+    return found
+
+
+def used_by(
+    script: str | Path, directory: str = ".", module: runnable.Runnable | None = None
+) -> list[str]:
+    """Return the local modules of a Python script, and the paths and patterns that they mention.
+
+    `module` is given if the script is run with `-m`.
+    """
+    collector = FileCollector(Path(os.path.abspath(directory)), Path(os.path.abspath(script)))
+    try:
+        files = imports.walk(imports.parse(collector.script)[1], collector, module=module).files
+    # Python itself reports a syntax error or a missing file when the script runs.
+    except (PackError, OSError):
+        return []
+    return [os.path.relpath(each) for each in (*map(str, files), *collector.groups)]
