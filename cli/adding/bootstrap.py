@@ -57,7 +57,12 @@ def install(folder: Path, packed: bytes) -> None:
         python = shlex.quote(str(folder / "bin/python"))
         (new / "bin/grid").write_text(f'#!/bin/sh\nexec {python} -P -m cli "$@"\n')
         (new / "bin/grid").chmod(0o755)
-        new.rename(folder)
+        try:
+            new.rename(folder)
+        except OSError:
+            # Another `grid add` may have been faster, here or on a machine with this home folder.
+            if not folder.exists():
+                raise
 
 
 def main() -> None:

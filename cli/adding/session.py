@@ -79,25 +79,29 @@ def converse(host: str, python: str | None, answer: Callable[[str, Any], bytes])
     connect_s = CONNECT_ASKED_S if may_ask else CONNECT_S
     options = (*OPTIONS, f"ConnectTimeout={connect_s}", *["BatchMode=yes"] * (not may_ask))
     words = ["ssh", "-T", *(f"-o{each}" for each in options), "--", host, remote_command(python)]
-    # Unlike a pipe, a socket has a timeout. A file takes stderr, because the master process of a
-    # shared connection keeps that open.
-    ours, theirs = socket.socketpair()
-    with ours, tempfile.TemporaryFile() as errors:
-        with theirs:
-            end = theirs.fileno()
-            process = subprocess.Popen(words, stdin=end, stdout=end, stderr=errors)
+    # Unlike pipes, sockets have timeouts. Each direction needs its own, because `ssh` makes its
+    # stdout non-blocking, which would break a wrapper script that reads the same socket. Stderr is
+    # a file, because the master process of a shared connection would keep a pipe open.
+    (outgoing, stdin), (incoming, stdout) = socket.socketpair(), socket.socketpair()
+    with outgoing, incoming, tempfile.TemporaryFile() as errors:
+        with stdin, stdout:
+            process = subprocess.Popen(
+                words, stdin=stdin.fileno(), stdout=stdout.fileno(), stderr=errors
+            )
         try:
-            ours.settimeout(3 * connect_s)
+            incoming.settimeout(3 * connect_s)
+            outgoing.settimeout(SILENT_S)
             with contextlib.suppress(ConnectionError):
-                return _exchange(ours, answer)
+                return _exchange(incoming, outgoing, answer)
         except TimeoutError:
             process.kill()
-            message = f"it has not answered for {ours.gettimeout():.0f} s"
+            message = f"it has not answered for {incoming.gettimeout():.0f} s"
             raise ControlError(
                 "silent", message, f"check that this works: ssh {host} true"
             ) from None
         finally:
-            ours.close()
+            outgoing.close()
+            incoming.close()
             with contextlib.suppress(subprocess.TimeoutExpired):
                 process.wait(END_S)
             process.kill()
@@ -111,9 +115,11 @@ def converse(host: str, python: str | None, answer: Callable[[str, Any], bytes])
     raise ControlError("host-failed", said, hint)
 
 
-def _exchange(connection: socket.socket, answer: Callable[[str, Any], bytes]) -> Any:
+def _exchange(
+    incoming: socket.socket, outgoing: socket.socket, answer: Callable[[str, Any], bytes]
+) -> Any:
     """Answer messages until the last one. Raises ConnectionError if the session ends before."""
-    with connection.makefile("rb") as lines:
+    with incoming.makefile("rb") as lines:
         while line := lines.readline(LINE_BYTES_MAX):
             step, _, text = line.partition(f"{MARK} ".encode())[2].decode().strip().partition(" ")
             facts = json.loads(text or "{}")
@@ -128,11 +134,11 @@ def _exchange(connection: socket.socket, answer: Callable[[str, Any], bytes]) ->
                     "install one there (without root: uv python install), or name it with --python",
                 )
             if step == "python":
-                connection.settimeout(SILENT_S)
-                connection.sendall(f"{Path(bootstrap.__file__).read_text('utf-8')!a}\n".encode())
+                incoming.settimeout(SILENT_S)
+                outgoing.sendall(f"{Path(bootstrap.__file__).read_text('utf-8')!a}\n".encode())
             elif step:
                 # The timeout of `sendall` would cover a whole archive, however slow the link is.
                 left = memoryview(answer(step, facts))
                 while left:
-                    left = left[connection.send(left) :]
+                    left = left[outgoing.send(left) :]
     raise ConnectionError

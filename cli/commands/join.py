@@ -148,8 +148,9 @@ def _prepare_for_invite(place: Home, invite: str, new_identity: bool) -> None:
         forget_if_out(place)
         if not new_identity and (role := role_despite(place, invite)):
             console.say(
-                f"warning: this machine is in that grid already, and keeps its role ({role}). "
-                "To take the invite's role: grid set --new-identity - <<<INVITE",
+                f"warning: this machine is in that grid already, and keeps its role ({role}) and "
+                "its owner. To take those of the invite, type grid leave, and then: "
+                "grid join -d --new-identity - <<<INVITE",
                 "yellow",
             )
 

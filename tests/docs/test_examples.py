@@ -25,6 +25,7 @@ import pytest
 from cli import application
 from tests import PATIENCE_S
 from tests.docs import markdown
+from tests.program import ROOT
 
 PROMPT = re.compile(r"[\w.@-]*\$ ")
 WITH_GRID = re.compile(r"(^|[\s(])grid ")
@@ -132,6 +133,14 @@ def test_code_compiles_and_commands_parse(page):
         elif block.language == "output" and not (before and before.language == "python"):
             mistakes.append(f"{where}: no complete script comes before this output")
     assert mistakes == []
+
+
+def test_messages_advise_only_options_that_the_command_has():
+    files = [path for package in ("cli", "dht", "grid") for path in (ROOT / package).rglob("*.py")]
+    text = "".join(path.read_text("utf-8") for path in files)
+    advised = set(re.findall(r"\bgrid (add|invite|join|leave|set) (?:-d )?(--[a-z-]+)", text))
+    assert len(advised) > 20
+    assert [each for each in advised if "No such option" in mistake(list(each))] == []
 
 
 def test_commands_are_found_in_shell_syntax():

@@ -6,9 +6,11 @@ Without a peer, a change is only saved. A command changes either all of its sett
 
 from __future__ import annotations
 
+import fcntl
+import os
 import time
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from typing import Annotated, Any, NamedTuple
 
 from msgspec.structs import replace
@@ -27,7 +29,7 @@ from cli.peer_process.restart import relaunch, restart, until_of
 from cli.peer_process.setting_flags import SettingFlags, rare
 from grid.ipc.answers.machines import Offer
 from grid.ipc.control_client import Client, ControlError, NoPeer, plain, typed
-from grid.ipc.phrases import format_duration, format_size, plural
+from grid.ipc.phrases import format_size, plural
 from grid.ipc.release import NOTICE
 from grid.peer.home import Home, JoinOptions, parse_address
 from grid.peer.metrics_option import OFF
@@ -51,6 +53,13 @@ def _yes(value: bool) -> str:
     return "yes" if value else "no"
 
 
+def _as_typed(duration_s: float) -> str:
+    """Return a duration as `--keep` takes it, such as "30d" or "36h"."""
+    units = {86400: "d", 3600: "h", 60: "m", 1: "s"}
+    unit_s = next((each for each in units if duration_s % each == 0), 1)
+    return f"{duration_s / unit_s:.12g}{units[unit_s]}"
+
+
 SETTINGS = {
     "name": Setting("name", ""),
     "when-idle": Setting("when_idle", "no", _yes),
@@ -60,7 +69,7 @@ SETTINGS = {
     "cores": Setting("cores", "all"),
     "scratch": Setting("scratch_bytes", "90% of the free space", format_size),
     "storage": Setting("storage_bytes", "40% of the free space", format_size),
-    "keep": Setting("keep_s", "30d 0h", format_duration),
+    "keep": Setting("keep_s", "30d", _as_typed),
     "listen": Setting("listen", ""),
     "advertise": Setting("advertised", "none", " ".join),
     "discovery": Setting("discovery", "yes", _yes),
@@ -107,6 +116,18 @@ def set_(flags: SetFlags) -> None:
     For other settings the peer restarts. Its jobs continue, but its running tasks start again.
     """
     home = Home.open()
+    with ExitStack() as stack:
+        # Commands take turns, or a second one could replace the change with which the peer is about
+        # to restart. The lock is on the folder itself, which a machine that never joined lacks.
+        with suppress(OSError):
+            folder = os.open(home.path, os.O_RDONLY)
+            stack.callback(os.close, folder)
+            fcntl.flock(folder, fcntl.LOCK_EX)
+        _show(_apply(home, flags), home.settle(JoinOptions(), save=False))
+
+
+def _apply(home: Home, flags: SetFlags) -> Offer:
+    """Make the changes in `flags`, and return what the machine then offers. Raises ControlError."""
     given = flags.checked(is_service=service.unit_path(home).exists(), is_change=True)
     before = home.settle(JoinOptions(), save=False)
     slots = before.slots if given.no_work is False and not given.slots else given.slots
@@ -127,12 +148,11 @@ def set_(flags: SetFlags) -> None:
     except NoPeer:
         if flags.restart or flags.until or flags.trust or flags.via:
             raise
-        offer = _without_peer(home, given)
-    else:
-        is_restarted = _restart_if_needed(home, flags, given, before)
-        offer = typed(Offer, call_peer("set", change=plain(Change() if is_restarted else change)))
-        offer.restarted = is_restarted
-    _show(offer, home.settle(JoinOptions(), save=False))
+        return _without_peer(home, given)
+    is_restarted = _restart_if_needed(home, flags, given, before)
+    offer = typed(Offer, call_peer("set", change=plain(Change() if is_restarted else change)))
+    offer.restarted = is_restarted
+    return offer
 
 
 def _fields(names: list[str]) -> tuple[str, ...]:
@@ -148,7 +168,8 @@ def _restart_if_needed(
 ) -> bool:
     """Restart the peer if `given` changes one of `SETTINGS`, and return whether it has."""
     after = home.settle(given, save=False)
-    # `--hours off` changes nothing on a machine that never had hours.
+    # A default that is typed out, such as `--hours off`, differs from no saved value, but is not
+    # worth a restart.
     fields = [
         each.field
         for each in SETTINGS.values()
@@ -170,6 +191,11 @@ def _restart_if_needed(
     if is_changed or given != JoinOptions():
         until_s = given.until_s if flags.until else until_of(home)
         ready = restart(home, replace(given, until_s=until_s), force=flags.force)
+    # If the peer is killed before it has saved the change, systemd starts it with the old settings.
+    saved = home.settle(JoinOptions(), save=False)
+    if any(getattr(after, name) != getattr(saved, name) for name in fields):
+        message = "the peer died while it was restarting, and runs with its earlier settings"
+        raise ControlError("peer-failed", message, "run this again")
     remark(ready)
     return True
 

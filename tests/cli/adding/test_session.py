@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from cli.adding import session
+from cli.adding import bootstrap, session
 from cli.main import main
 from grid.ipc.control_client import ControlError
 
@@ -80,7 +80,7 @@ def test_reason_of_ssh_is_passed_on_and_no_check_of_host_keys_is_weakened(ssh, t
 
 
 def test_silent_host_is_given_up(ssh, monkeypatch):
-    ssh("exec cat > /dev/null")
+    ssh("read line")
     monkeypatch.setattr(session, "CONNECT_S", 0.01)
     monkeypatch.setattr(session, "CONNECT_ASKED_S", 0.01)
     assert failure().code == "silent"
@@ -91,6 +91,22 @@ def test_host_whose_python_does_not_fit_is_told_so_despite_a_talkative_shell(ssh
     (tmp_path / "old").chmod(0o755)
     ssh(f"printf 'Welcome \\377\\nno end of line'; {LOGIN}")
     assert failure(python=str(tmp_path / "old")).code == "no-python"
+
+
+def test_wrapper_may_read_stdin_although_ssh_makes_stdout_non_blocking(ssh):
+    check = "import os; os.set_blocking(1, False); exit(str(os.get_blocking(0)))"
+    ssh(f"exec {sys.executable} -I -c '{check}'")
+    assert failure().message == "True"
+
+
+def test_installation_that_another_command_finished_first_is_kept(tmp_path):
+    packed = io.BytesIO()
+    with tarfile.open(fileobj=packed, mode="w:gz") as tar:
+        tar.addfile(tarfile.TarInfo("bin/uv"))
+    bootstrap.install(tmp_path / "release", packed.getvalue())
+    (tmp_path / "release/first").touch()
+    bootstrap.install(tmp_path / "release", packed.getvalue())
+    assert list(tmp_path.glob("*/first")) == [each / "first" for each in tmp_path.iterdir()]
 
 
 def test_command_has_nothing_that_tcsh_or_fish_reads_differently():

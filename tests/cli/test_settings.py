@@ -1,0 +1,41 @@
+"""Tests `grid set` without a real peer: what it prints, and changes that could get lost."""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import re
+from unittest import mock
+
+import pytest
+
+from cli.commands.sharing import settings
+
+
+@pytest.mark.parametrize("typed", ["30d", "36h", "90m", "100s", "1.5s", "3650d"])
+def test_keep_is_shown_as_it_is_typed(grid, typed):
+    assert re.search(rf"(?m)^keep +{typed}$", grid("set", "--keep", typed).stdout)
+
+
+def test_commands_take_turns(grid, monkeypatch):
+    assert grid("set", "--slots", "1").returncode == 0
+    folder = os.open(grid.home, os.O_RDONLY)
+    save = settings._without_peer
+
+    def save_while_another_command_tries(home, given):
+        with pytest.raises(BlockingIOError):
+            fcntl.flock(folder, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        return save(home, given)
+
+    monkeypatch.setattr(settings, "_without_peer", save_while_another_command_tries)
+    assert grid("set", "--slots", "2").returncode == 0
+    fcntl.flock(folder, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    os.close(folder)
+
+
+def test_peer_that_comes_back_without_the_change_fails_the_command(grid, monkeypatch):
+    for name in ("Client", "until_of", "restart"):
+        monkeypatch.setattr(settings, name, mock.Mock())
+    done = grid("set", "--name", "ws1")
+    assert (done.returncode, done.stdout) == (1, "")
+    assert "runs with its earlier settings" in done.stderr
