@@ -54,8 +54,8 @@ def notifying(
 ) -> Iterator[Callable[[str], None]]:
     """Yield a function that stores the command for the job whose id it is given.
 
-    The command doesn't start during the block, in which the caller saves the job's files. A
-    throwaway grid ends after the block, so its job is then cancelled and the command is awaited.
+    A file lock keeps the command from starting while the caller saves the job's files in the block.
+    A throwaway grid ends after the block, so its job is then cancelled and the command is awaited.
 
     Raises ControlError at the start if the peer is of a release that would never run the command.
     """

@@ -11,8 +11,9 @@ at the far end of that session:
 On this machine, `rollout.py` answers their requests, and decides when a peer may restart. Start
 reading there. `command.py` declares the options and prints the results.
 
-The host speaks first, and each request gets one answer. Nothing is therefore ever waiting on stdin
-when one program passes it on to the next, or for a shell's startup file to read.
+This machine writes to the session only to answer a request of the host. The host's stdin is
+therefore empty at all other times, so neither a shell's startup file nor the input buffer of one of
+these programs can swallow data that is meant for the next program.
 
 Code travels only through the user's SSH session. Peers have no message that carries it.
 """

@@ -1,4 +1,4 @@
-"""Makes a host a member of the grid that runs this release. It runs on that host.
+"""The part of `grid add` that runs on a host, and joins it to the grid or upgrades its peer.
 
 The peer is started and restarted with the ordinary commands, `grid join` and `grid set`. If a
 restart fails, the earlier installation's peer is started again.
@@ -39,10 +39,11 @@ from grid.storage.disk import write_file
 from grid.transport.join.failures import UNANSWERED
 
 PROBE_S: Final = 30.0
-"""The time limit for a program that is only asked something, such as the user's login shell."""
+"""The time limit for a helper program, such as `loginctl` or the user's login shell."""
 OWN: Final = Path(sys.prefix)
 """The folder of the release that runs this module."""
 LINKS: Final = OWN.parent.with_name("machines")
+"""The folder that has a link from each machine's host name to the release that it runs."""
 LAUNCHER: Final = b"""\
 #!/bin/sh
 # grid add wrote this file. Each machine that shares this home directory runs its own release.
@@ -61,7 +62,7 @@ HINTS: Final = dict.fromkeys(
     "peer-failed": "type there: grid doctor",
     "home-foreign": "give it a folder on its own disk with --home DIR",
 }
-"""The remedies for those errors of a host whose own advice doesn't suit a user of `grid add`."""
+"""Replacements for the hints of errors, by code. The usual hints assume a user at the host."""
 
 
 def _last_line(*words: str | Path) -> str:
@@ -83,13 +84,13 @@ def _login_variables() -> dict[str, str]:
 
 
 def _is_release(release: str, since_s: float, *program: str | Path) -> bool:
-    """Return whether a `grid` program is this release, and has been since the time `since_s`."""
+    """Return whether a `grid` program is `release`, with no file changed after time `since_s`."""
     found, _, changed_s = _last_line(*program, "add", "--identify").partition(" ")
     return found == release and float(changed_s) <= since_s
 
 
 def _grid(python: str, env: Mapping[str, str], *words: str, stdin: str = "") -> None:
-    """Run a command of the installation that has this Python. Raises ControlError."""
+    """Run `grid WORDS` from the installation of the interpreter `python`. Raises ControlError."""
     line = [python, "-P", "-m", "cli", words[0], "--json", *words[1:]]
     env = {name: value for name, value in env.items() if name != "PYTHONPATH"}
     done = subprocess.run(line, input=stdin, env=env, capture_output=True, text=True)
@@ -107,7 +108,7 @@ def _running(home: Home) -> str:
 
 
 def _why_no_service(home: Home) -> str:
-    """Return why a service would not outlast this session, or "" if the peer is to be one."""
+    """Return why the peer can't run as a service that outlasts this login, or "" if it can."""
     try:
         service.check_available()
     except ControlError:
@@ -143,7 +144,8 @@ def _update(home: Home, options: JoinOptions, release: str) -> str:
     lock = home.path / "lock"
     peer = psutil.Process(int(lock.read_text()))
     python, env = peer.cmdline()[0], peer.environ() | {"GRID_HOME": str(home.path)}
-    # An installation by hand may have been replaced since its peer took the lock.
+    # If the user has reinstalled peergrid since the peer started, the files on disk are new but the
+    # peer still runs the old code. The lock file's time is that of the peer's start.
     is_current = python == sys.executable or _is_release(
         release, lock.stat().st_mtime, python, "-P", "-m", "cli"
     )
@@ -188,7 +190,8 @@ def _link(release: str) -> None:
         link.unlink(missing_ok=True)
         link.symlink_to(f"../releases/{OWN.name}")
         if before.exists() and before.parent.samefile(OWN.parent) and not _is_used(before):
-            # What can't be deleted must not look like an installation.
+            # Deleting may fail halfway, as on NFS. After the rename, `bootstrap.py` can't mistake
+            # the remains for a whole installation.
             shutil.rmtree(before.rename(before.with_name(f".{os.getpid()}")), ignore_errors=True)
     is_ours = launcher.exists() and launcher.read_bytes() == LAUNCHER
     if not (is_ours or _is_release(release, float("inf"), launcher)):
@@ -207,7 +210,10 @@ def _link(release: str) -> None:
 
 
 def _enrol() -> str:
-    """Do what the host needs, and return the outcome. Raises ControlError and OSError."""
+    """Join, start or update the host's peer, and return a key of `command.OUTCOMES`.
+
+    Raises ControlError and OSError.
+    """
     orders = ask("orders")
     os.environ.update(_login_variables())
     given = orders["home"] or os.environ.get("GRID_HOME")
@@ -232,7 +238,7 @@ def _enrol() -> str:
     if version:
         outcome = _update(home, options, orders["release"])
     else:
-        # If the host can't join, its user needs the program to find out why.
+        # Link first, so that the user can type `grid doctor` there if the join fails.
         _link(orders["release"])
         _start(home, options, "" if saved else ask("invite"))
         outcome = "started" if saved else "added"

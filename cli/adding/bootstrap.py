@@ -27,13 +27,13 @@ from pathlib import Path
 from typing import Any, Final
 
 MARK: Final = "@peergrid-add"
-"""Begins each message of a host, and tells it from what the shell's startup files print."""
+"""The prefix that tells a host's messages from the output of its shell's startup files."""
 UNUSED: Final = 3
-"""The agent's exit status if nothing uses its release."""
+"""The agent's exit status if no machine runs its release. A new installation is then removed."""
 
 
 def tell(step: str, **facts: object) -> None:
-    """Send a message to `grid add`. A restart goes on to its end even if the session is lost."""
+    """Send a message to `grid add`. Errors are ignored, so a lost session can't abort a restart."""
     with contextlib.suppress(OSError):
         os.write(1, f"\n{MARK} {step} {json.dumps(facts)}\n".encode())
 

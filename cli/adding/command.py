@@ -20,7 +20,9 @@ from grid.ipc.control_client import ControlError
 from grid.peer.home import parse_size
 
 HOST: Final = re.compile(r"(ssh://)?\w[\w.@%+:\[\]\\-]*(?<!@)|[\[:][\da-fA-F:.\]]+", re.ASCII)
-"""Matches a destination of `ssh`. Some versions of `ssh` pass it to a shell in `ProxyCommand`."""
+"""Matches a destination of `ssh`. Other characters are refused, because some versions of `ssh` pass
+the name unquoted to the shell that runs `ProxyCommand`.
+"""
 OUTCOMES: Final = {
     "added": "joined the grid",
     "upgraded": "upgraded",
@@ -61,7 +63,7 @@ class AddFlags(SettingFlags, frozen=True):
     json: Json = False
     debug: Debug = False
     identify: Annotated[bool, Option("--identify", hidden=True)] = False
-    """True if the command only prints `release.identity`, which is how a host is asked for it."""
+    """Only print `release.identity`. The agent uses this to recognize a host's installation."""
 
 
 def add(flags: AddFlags) -> None:
@@ -78,7 +80,7 @@ def add(flags: AddFlags) -> None:
     hosts = _checked_hosts(flags)
     if flags.until:
         raise UsageError("--until can't be used with grid add, whose peers stay as services")
-    # Only a host knows its folders and its memory.
+    # Each host checks `--share` and `--memory` against its own folders and its own memory.
     replace(flags, share=None, memory=None).checked(is_change=True)
     if flags.memory not in (None, "all"):
         parse_size(str(flags.memory))

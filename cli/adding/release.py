@@ -54,7 +54,7 @@ def _source() -> dict[str, Path]:
 
 @functools.cache
 def _distributions() -> dict[str, metadata.Distribution]:
-    """Return peergrid and all that it depends on here, each by a requirement of its version."""
+    """Return peergrid and its installed dependencies, transitively, keyed by "name==version"."""
     queue = [("peergrid", "")]
     for name, extra in queue:
         for needed in map(Requirement, metadata.requires(name) or ()):
@@ -109,7 +109,7 @@ def archive(abi: str, python: str, machine: str, glibc: str) -> bytes:
 
 
 def _target(abi: str, machine: str, glibc: str) -> str:
-    """Return uv's name for a platform. Of the versions of glibc, uv knows only some."""
+    """Return uv's name for a platform, with glibc rounded down to a version that uv knows."""
     minor = int(glibc.partition(".")[2] or 0)
     linux = f"manylinux_2_{min(minor, 40) if minor >= 31 else 28 if minor >= 28 else 17}"
     system = "apple-darwin" if "darwin" in abi else linux if glibc else "unknown-linux-musl"
@@ -119,7 +119,7 @@ def _target(abi: str, machine: str, glibc: str) -> str:
 def _download(folder: Path, python: str, target: str) -> dict[str, Path]:
     """Install the dependencies for another platform below `folder`, and return their files."""
     (folder / "pins.txt").write_text("\n".join(_distributions()))
-    # The requirements are listed, and not peergrid itself, which an index must never supply.
+    # We ask for peergrid's requirements, since a package "peergrid" in an index may be anybody's.
     needed = [text for text in metadata.requires("peergrid") or () if "extra ==" not in text]
     words = [uv_program(), "pip", "install", "--only-binary", ":all:", "--no-progress", "--quiet"]
     words += ["--python", sys.executable, "--python-version", python, "--python-platform", target]

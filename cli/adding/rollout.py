@@ -39,7 +39,10 @@ POLL_S: Final = 0.5
 
 
 def account() -> str:
-    """Return a text that tells this user on this machine from any other, even on a cloned disk."""
+    """Return a text that identifies this account on this machine, so that it can skip itself.
+
+    The boot time tells apart clones that have the same host name.
+    """
     return f"{socket.gethostname()} {psutil.boot_time():.0f} {Path.home()}"
 
 
@@ -77,8 +80,9 @@ class Rollout:
     python: str | None
     home: str | None
     _names: dict[str, str] = field(default_factory=dict)
-    """The host name of each peer that has had its turn, by its id."""
+    """The host name of each peer that this command has handled, by the peer's id."""
     _restarted: Added | None = None
+    """The host whose peer was restarted last."""
     _replicas: dict[str, int] = field(default_factory=dict)
     """The number of live replicas that each job had before the last restart."""
     _deadline_s: float = 0.0
@@ -136,7 +140,10 @@ class Rollout:
         return json.dumps(answer).encode() + b"\n"
 
     def _is_new(self, result: Added, peer: str, name: str) -> bool:
-        """Note the host's peer, and return whether it has not had its turn under another name."""
+        """Record the host's peer, and return False if this command has handled it already.
+
+        Raises ControlError if another machine has reported the same peer.
+        """
         result.peer, is_new = peer, peer not in self._names
         if (first := self._names.setdefault(peer, name)) != name:
             raise ControlError(
@@ -153,7 +160,8 @@ class Rollout:
         if why := _wait(lambda: self._danger(replicas), self._deadline_s):
             hint = "see: grid status. When that is mended, run this again"
             raise ControlError("unsafe", f"its peer was not restarted, because {why}", hint)
-        # Such a job is usually a session of `grid.connect()`, which would end with the peer.
+        # A job without a second replica usually belongs to `grid.connect()`, and would end with
+        # the peer that leads it.
         for job in _running(_status()):
             if job.leader == result.peer and job.replicas <= 1:
                 message = f"its peer was not restarted, because only it has the job {job.name}"
@@ -162,7 +170,10 @@ class Rollout:
         console.say("  updating its peer", "dim")
 
     def _danger(self, replicas: dict[str, int]) -> str:
-        """Return why no peer may restart, or "". `replicas` gets the count for each job."""
+        """Return why no peer may restart now, or "" if one may.
+
+        The number of live replicas of each running job is written into `replicas`.
+        """
         status = _status()
         alive = _alive(status)
         for job in _running(status):

@@ -23,8 +23,8 @@ from cli.adding.bootstrap import MARK
 from grid.ipc.control_client import ControlError
 
 CONNECT_S, CONNECT_ASKED_S = 20, 60
-"""The time to reach a host. On a terminal, it includes typing the password of a jump host.
-Logging in may take three times as long.
+"""The time to connect to a host, without and with a user who can answer questions. The longer one
+leaves time to type the password of a jump host. The whole login may take three times as long.
 """
 SILENT_S: Final = 600.0
 """The limit on one step of a host, such as handing over its part of grid://. `ssh` itself notices

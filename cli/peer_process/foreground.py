@@ -50,6 +50,7 @@ FOOTER = "Add a machine: grid invite     Stop helping: Ctrl-C (jobs continue els
 LOG_LINES_LEAST = 6
 """The number of terminal lines above the overview that are reserved for the peer's log."""
 Successor: TypeAlias = tuple[JoinOptions, JoinOptions | None]
+"""The options for the peer's next start, and those to fall back on if that start fails."""
 
 
 class Report:
@@ -146,10 +147,10 @@ def run_peer(home: Home, options: JoinOptions) -> None:
 def _serve(
     home: Home, options: JoinOptions, report: Report, fallback: JoinOptions | None
 ) -> Successor | None:
-    """Run one life of the peer, and return the options for the next life and for its fallback.
+    """Run the peer until it stops, and return how to start it again, or None if it is to stay off.
 
-    If the peer can't start, the next life has the options in `fallback`. Without those, the error
-    is raised.
+    If the peer can't start with `options`, its next start has those in `fallback`. Without a
+    fallback, the error is raised.
     """
 
     def on_event(event: Mapping[str, object]) -> None:

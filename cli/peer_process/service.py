@@ -115,7 +115,8 @@ def _command(home: Home) -> str:
 def adopt(home: Home) -> None:
     """Make the unit run this installation of peergrid from its next start, on this machine only.
 
-    Raises ControlError if systemd can't be reached.
+    The units of earlier releases lack `ConditionHost`, so every machine that shares the home
+    directory would start them. Raises ControlError if systemd can't be reached.
     """
     unit, line = unit_path(home), f"ExecStart={_command(home)}"
     text = re.sub(r"(?m)^ExecStart=.*", lambda _: line, unit.read_text("utf-8"))
@@ -222,9 +223,9 @@ def remove(home: Home) -> bool:
 
 
 def started(home: Home, invites: str = NEVER) -> Ready:
-    """Wait for a peer that systemd or its own process is starting, and return its "ready" event.
+    """Wait for a peer that systemd is starting or that is restarting, and return its "ready" event.
 
-    Raises ControlError if it doesn't start, or if it has had to drop a change of its settings.
+    Raises ControlError if it doesn't start, or if it has fallen back to its earlier settings.
     """
     deadline = time.monotonic() + START_S_MAX
     while time.monotonic() < deadline and not home.out.exists():

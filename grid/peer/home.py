@@ -203,9 +203,9 @@ class JoinOptions(msgspec.Struct, frozen=True):
     reset: tuple[str, ...] = ()
     """The names of the saved options that return to their defaults."""
     invites: str = ALWAYS
-    """The cases in which the "ready" event has an invite. People get one only while the grid has
-    no other member, and programs that read JSON always do. A service gets none, because other users
-    may be able to read its journal.
+    """The cases in which the "ready" event has an invite. `grid join` uses `IF_ALONE`, which means
+    while the grid has no other member, and `ALWAYS` with `--json`. A service uses `NEVER`, because
+    other users may be able to read its journal.
     """
     next_invite: bool = False
     """True if the peer should report another invite whenever the one that it reported is used."""

@@ -195,7 +195,7 @@ class Peer:
         self.stop.cancel()
 
     async def _restart(self, leaving: Leaving, call: Call) -> None:
-        """Hand the work over, and stop. The end of the connection is the answer.
+        """Hand the work over, and stop. No answer is sent: the command sees its connection close.
 
         The parameter "options" has the options for the next start. Without it, the command starts
         the next peer itself. Files in grid:// stay here, because the machine is back in seconds.

@@ -108,8 +108,9 @@ class Reports:
     async def _invite(self, when: str) -> str:
         """Return a new invite, or "" if none is wanted or this machine may not invite.
 
-        The person who starts a grid adds her own machines next, so that invite has her owner. It
-        has the role member. Her laptop can then invite, but its thief can't revoke her desk.
+        While the grid has no other member, the invite gives this machine's owner, because people
+        add their own machines first. Its role is member and not admin, so that a stolen laptop
+        can't revoke the desk.
         """
         is_alone = not self._ready.members
         if when == ALWAYS or (when == IF_ALONE and is_alone):

@@ -87,7 +87,7 @@ class Notifications:
             self.nursery.start_soon(self._watch, job)
 
     async def _watch(self, job: str) -> None:
-        """Bring the notification of a job to its end, unless another task is doing that."""
+        """Run a job's command when it is due and record any failure, unless a task already does."""
         path = self.home / FOLDER / job
         if job in self._watched or (found := load(path)) is None:
             return
@@ -134,7 +134,8 @@ class Notifications:
         async with self._turns:
             try:
                 await trio.to_thread.run_sync(store, path, Notification(found.name, RUNNING))
-            # A full disk may be why the job has ended. Removing the file also rules out a rerun.
+            # The command must also run on a full disk, which may be why the job has ended. Removing
+            # the file needs no space, and prevents a second run just as well.
             except OSError:
                 await trio.Path(path).unlink()
             return await _run(found, env, text)
