@@ -96,6 +96,11 @@ def test_file_of_commands_has_comments_but_no_placeholders(grid):
     assert commands(grid, "--commands t", data) == ["find . -exec ls {} + # all", "echo 'a' > b"]
 
 
+def test_heading_that_the_shell_has_split_is_refused(grid):
+    done = dry(grid, "--each-row t x {n} out/{Sample ID}.csv", "Sample ID,n\na,1")
+    assert (done.returncode, "as in '{Sample ID}'" in error_line(done)) == (2, True)
+
+
 def test_dry_run_of_a_slurm_array_shows_the_indexes(grid):
     found = commands(grid, "t", "#!/bin/sh\n#SBATCH -a 3,5")
     assert found == [f"SLURM_ARRAY_TASK_ID={index} /bin/sh ./t" for index in (3, 5)]

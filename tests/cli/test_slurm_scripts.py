@@ -19,6 +19,7 @@ from grid.ipc.answers.machines import Gpu, Machine, SlotUse
 from grid.ipc.answers.status import Status
 from grid.packing import archive
 from grid.packing.commands.pack import calls_of, pack_command
+from grid.packing.submission import ARCHIVE
 from grid.protocol import features
 
 MIB, GIB = 1 << 20, 1 << 30
@@ -265,6 +266,18 @@ def test_inputs_are_found_behind_computed_names_and_other_programs(line, needed)
     write("lib.py", text="open('table.csv')")
     write("lines", text="python fit.py 1")
     assert sent(submit(f"#SBATCH -a 1\n{line}"))[0] == {*needed, "job.sh"}
+
+
+def test_temporary_files_and_earlier_outputs_are_no_inputs():
+    write("notes.txt", "out/a.sorted", "logs/1", "all.csv", "ref.fa")
+    job = submit("""#SBATCH -a 1
+        sort $TMPDIR/$s.txt > "out/$s.sorted" 2>logs/$SLURM_ARRAY_TASK_ID
+        grep ">" ref.fa >> all.csv""")
+    files, (call,), notes = sent(job)
+    assert (files, call.files) == ({"job.sh", "ref.fa", "all.csv"}, {})
+    assert not [note for note in notes if note.startswith("warning")]
+    with tarfile.open(f"../staging/{ARCHIVE}") as tar:
+        assert {"out", "logs"} <= {os.path.basename(each.name) for each in tar if each.isdir()}
 
 
 def test_large_inputs_are_sent_or_named_in_a_warning(monkeypatch):

@@ -199,7 +199,7 @@ def test_each_row_gets_the_files_that_its_used_columns_name():
         ["in/a 1.fq", "s1.cfg"],
         ["in/b.fq", "in/b.idx"],
     ]
-    assert (calls[0].item, shared) == ("Sample ID=s1 reads='in/a 1.fq' notes.txt", set())
+    assert (calls[0].item, shared) == ('Sample ID=s1 reads="in/a 1.fq" notes.txt', set())
 
 
 def test_each_line_gets_the_files_that_it_names():

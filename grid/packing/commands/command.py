@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import shlex
 from collections.abc import Callable, Sequence
@@ -24,7 +25,7 @@ class Command(NamedTuple):
     limit: int = 0
     """At most this many commands run at once in the whole grid. 0 means that there is no limit."""
     adjust: Callable[[Call], Call] | None = None
-    """Changes each entry of the plan before it is written, for example to set its variables."""
+    """For a Slurm script, the function that adds Slurm's settings to each entry of the plan."""
     named: Sequence[str] = ()
     """Further paths and patterns that the script may read. A path with a placeholder names a
     different file for each item.
@@ -66,5 +67,7 @@ class Command(NamedTuple):
         """Return the text that stands for an item in messages, and by which `--reuse` finds it."""
         if len(row) == 1:
             return row[0]
-        pairs = zip(self.headings or (), map(shlex.quote, row), strict=True)
+        # Messages put the whole label in single quotes, so its values get double ones.
+        values = (v if shlex.quote(v) == v else json.dumps(v, ensure_ascii=False) for v in row)
+        pairs = zip(self.headings or (), values, strict=True)
         return " ".join(f"{name}={value}" if name else value for name, value in pairs)

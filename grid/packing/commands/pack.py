@@ -230,7 +230,9 @@ def _collect(
     if _is_shell_script(program) and os.path.getsize(program.file) <= auto_files.TEXT_BYTES_MAX:
         scripts.append(Path(program.file).read_text("utf-8", "replace").replace("\0", ""))
     for script in scripts:
-        for word in dict.fromkeys(placeholders.paths_in(EXPANSION.sub(UNKNOWN, script))):
+        text = EXPANSION.sub(UNKNOWN, script)
+        text = placeholders.without_outputs(text) if command.adjust else text
+        for word in dict.fromkeys(placeholders.paths_in(text)):
             if varies(word):
                 continue
             if "." in word or "/" in word or os.path.isfile(word.replace(UNKNOWN, "*")):

@@ -32,6 +32,8 @@ PLAIN: Final = re.compile(r"[\w@%+:,./][\w@%+:,./-]*")
 SCRIPT_OPTION: Final = re.compile(r"-[a-z]*c[a-z]*")
 SEPARATORS: Final = re.compile(r"[\s;|&<>()=`,]+")
 """Matches the characters between the paths in an argument or a shell script."""
+OVERWRITTEN: Final = re.compile(r"""((?<![>\\])>\s*"?(?:[^\s;|&<>()]*/)?)[^\s;|&<>()/"']+""")
+"""Matches a redirection that replaces a file. The group ends before the last part of the path."""
 
 
 class Template:
@@ -55,6 +57,12 @@ class Template:
             for column, name in names:
                 self._meanings[name + modifier] = column, modifier
         words = [BRACES.sub(self._numbered, word) for word in words]
+        # Each whole name has become a number, so a name that remains is split over several words.
+        if split := [text for text in self._placeholders(" ".join(words)) if " " in text]:
+            raise PackError(
+                f"the shell has split {{{split[0]}}} at its space",
+                f"put it in quotes, as in '{{{split[0]}}}'",
+            )
         self.words = words if any(map(self.varies, words)) else [*words, "{}"]
         self._scripts = shell_scripts(self.words)
         varying = [word for word in self.words if self.varies(word)]
@@ -131,6 +139,14 @@ class Template:
 def paths_in(text: str) -> list[str]:
     """Split an argument or a shell script into the words that may be paths."""
     return SEPARATORS.split(text.replace('"', "").replace("'", ""))
+
+
+def without_outputs(script: str) -> str:
+    """Return a shell script in which the targets of `>` name no existing file.
+
+    Those files are no inputs. Their folders remain in the text, because the job must create them.
+    """
+    return OVERWRITTEN.sub(r"\1new-output", script)
 
 
 def shell_scripts(words: list[str]) -> list[str]:

@@ -191,6 +191,7 @@ def test_program_that_no_machine_has_fails_the_job(peer: Peer) -> None:
     done = peer("submit", "--", "no-such-program")
     assert done.status == 125
     assert "the program no-such-program is not installed" in done.error
+    assert "add -r environment.yml" in done.error
 
 
 def test_wrong_options_are_refused_in_one_line_before_anything_is_sent(peer: Peer) -> None:

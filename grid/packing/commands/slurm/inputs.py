@@ -26,7 +26,7 @@ from grid.ipc.phrases import first_few, format_size
 from grid.packing import checks
 from grid.packing.auto_files import SHOWN_MAX, FileCollector, is_hidden
 from grid.packing.commands import python_files
-from grid.packing.commands.placeholders import paths_in
+from grid.packing.commands.placeholders import paths_in, without_outputs
 from grid.packing.commands.programs import Program
 from grid.packing.path_literals import SHELL_VARIABLE, UNKNOWN
 
@@ -108,6 +108,8 @@ def _words(text: str, arguments: list[str]) -> Iterator[str]:
     """
     known = {str(number): word for number, word in enumerate(arguments)}
     known |= {"SLURM_ARRAY_TASK_ID": INDEX, "HOME": "~"}
+    # A run's temporary folder begins empty, so no path in it is an input.
+    known |= dict.fromkeys(("TMPDIR", "SLURM_TMPDIR"), os.devnull)
     for line in text.replace("\\\n", "").split("\n"):
         # Drop comments, and also `mkdir -p logs`, because that folder holds only earlier output.
         rest = re.sub(r"(^|\s)#.*|\bmkdir\s[^;&|]*", "", line)
@@ -118,7 +120,7 @@ def _words(text: str, arguments: list[str]) -> Iterator[str]:
             rest = COMPUTED.sub(UNKNOWN, rest)
         # Values are cut to the length of a path, because lines such as A=$A$A double them.
         known.update((name, value.strip("\"'")[:4096]) for name, value in ASSIGNMENT.findall(rest))
-        for part in (rest, *parts):
+        for part in map(without_outputs, (rest, *parts)):
             yield from (*paths_in(part), *re.split("[\"']", part)[1::2])
 
 
