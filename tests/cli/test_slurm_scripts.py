@@ -185,7 +185,7 @@ def test_command_line_wins_and_its_array_is_also_an_argument():
 def test_script_without_lines_gets_its_index_or_a_warning():
     assert submit("echo $SLURM_ARRAY_TASK_ID", array=["1"]).batch.output == os.devnull
     assert "add one, as in --array" in submit("echo $SLURM_ARRAY_TASK_ID").notes[0]
-    assert not submit("echo $1", array=["1"]).calls[0].is_extended
+    assert not submit("echo $1", array=["1"]).calls[0].slurm
 
 
 def test_python_script_is_a_command_unless_it_imports_grid():
@@ -229,7 +229,7 @@ def test_warning_about_a_program_that_is_not_sent_names_the_command():
 def test_script_still_runs_on_a_grid_of_earlier_releases(peers):
     peers[0].slots, peers[1].features = SlotUse(), [features.COMMANDS]
     job = submit("#SBATCH -a 1-2 -c 2")
-    assert (job.options, [call.is_extended for call in job.calls]) == ({}, [False])
+    assert (job.options, [call.slurm for call in job.calls]) == ({}, [()])
     assert "too old" in job.notes[0]
 
 

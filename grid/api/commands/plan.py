@@ -3,7 +3,7 @@
 The plan is a file with one line of JSON for the `Settings` and the `Pace`, and then one for each
 `Call`. JSON's escapes preserve file names that are not valid UTF-8.
 
-Only machines with the feature "command-options" can read a `Pace`, or the optional fields of a
+Only machines with the feature "command-options" can read a `Pace`, or the field `slurm` of a
 `Call`. These are left out unless they are used, so that other jobs still run on all machines.
 
 The plan, the commands' stdin and the files of single commands are input files of the job. Their
@@ -60,11 +60,6 @@ class Call(NamedTuple):
     """The fields of a `slurm.Batch`, if the command is to run as it would under Slurm."""
 
     @property
-    def is_extended(self) -> bool:
-        """True if the call uses a field that needs the feature "command-options"."""
-        return bool(self.slurm)
-
-    @property
     def shown(self) -> list[str]:
         """The words by which users see the command.
 
@@ -88,7 +83,7 @@ def read_first_line(line: str) -> tuple[Settings, Pace]:
 
 def line_of(call: Call) -> str:
     """Return a call's line of the plan."""
-    return json.dumps(call if call.is_extended else call[: -len(Call._field_defaults)]) + "\n"
+    return json.dumps(call if call.slurm else call[:-1]) + "\n"
 
 
 def runs(argv: Iterable[str], program: str) -> bool:

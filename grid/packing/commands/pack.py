@@ -128,7 +128,7 @@ def pack_command(
     if program.file in archived and (runnable := _runnable_copy(program, staging, notes)):
         snapshot.substitutes[snapshot.name(script)] = runnable
     needs = job_path.add(snapshot, collector, found, staging)
-    needs += [features.COMMAND_OPTIONS] * (any(pace) or any(c.is_extended for c in calls))
+    needs += [features.COMMAND_OPTIONS] * (any(pace) or any(call.slurm for call in calls))
     if program.is_python:
         snapshot.hide_header_urls(collector.script, staging)
     snapshot.write(staging / ARCHIVE)

@@ -29,9 +29,12 @@ def used_by_shell(paths: Iterable[str], text: str, directory: str = ".") -> list
 
     The result also covers the local modules that the shell code `text` runs with `-m`.
     """
-    scripts = [path for path in dict.fromkeys(paths) if path.endswith(".py") and path[0] != "/"]
-    scripts = [*filter(os.path.isfile, scripts)][:SCRIPTS_MAX]
-    found = [path for script in scripts for path in used_by(script, directory)]
+    scripts = [
+        path
+        for path in dict.fromkeys(paths)
+        if path.endswith(".py") and not os.path.isabs(path) and os.path.isfile(path)
+    ]
+    found = [path for script in scripts[:SCRIPTS_MAX] for path in used_by(script, directory)]
     for name, top in dict.fromkeys(MODULE.findall(text)):
         # Other programs have an option -m too, so the name may not be a module's.
         with contextlib.suppress(PackError):

@@ -528,9 +528,8 @@ def _why_missing(program: str, path: str) -> str:
     if found := shutil.which(program, path=path):
         folder = shlex.quote(os.path.dirname(os.path.realpath(found)))
         return f"the sandbox hides the program {program}: to show it, join with --share {folder}"
-    hint = "to send it from conda with the job, add -r environment.yml"
-    where = "" if "/" in program else f", or is not on the peer's PATH ({hint})"
-    return f"the program {program} is not installed{where}"
+    advice = ", or is not on the peer's PATH (to send it from conda, add -r environment.yml)"
+    return f"the program {program} is not installed{'' if '/' in program else advice}"
 
 
 def with_root(setup: wire.Setup, name: str) -> wire.Setup:
