@@ -5,18 +5,15 @@ daemon that `grid join` runs on each machine, and they print the answer.
 
 - `main.py` is the entry point. Start there.
 - `commands/` lists and implements the commands.
+- `submitting/` has the parts of `grid submit`, and `adding/` those of `grid add`.
 - `display/` formats and prints all output.
 - `peer_process/` starts peers and prepares their data folders.
 - `trace/` reads the traces of jobs, and `ui/` is the page of `grid ui` with its server.
 - `parameters.py` reads plain command lines, and `application.py` gives all others to typer.
 - `options.py` declares shared options.
-- `submit_options.py` declares the options of `grid submit`, and `command_jobs.py` has its parts
-  for programs and shell scripts. `command_items.py` reads their items.
 - `records.py` declares the keys of `--json` that are not part of the peer's answers. Those answers
   are declared in `grid.ipc.answers`.
 - `errors.py` maps errors to exit statuses, and `interrupts.py` handles signals.
-- `reuse.py` checks `--reuse`, and offers it after a failed job.
-- `notify.py` hands the command of `--notify` to the peer.
 - `follow.py` shows a submitted job until it ends.
 - `download.py` fetches a job's output files, and `destination.py` writes them safely.
   `project_files.py` recognizes those that would choose a later submission's packages.

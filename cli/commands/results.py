@@ -28,7 +28,7 @@ from cli.options import (
 )
 from cli.parameters import Option
 from cli.records import LogPiece, NamedFile, OfJob, Output
-from cli.reuse import offer
+from cli.submitting.reruns import offer
 from grid.ipc.answers.following import Ending, Logs, Piece, Result
 from grid.ipc.answers.jobs import Description
 from grid.ipc.control_client import Client, ConnectionLost, ControlError, Stream, typed

@@ -43,7 +43,7 @@ def status(
         if not watch:
             _print(home, client, full)
             if full and not json:
-                from cli.reuse import offer
+                from cli.submitting.reruns import offer
 
                 offer(home, client, full)
             return

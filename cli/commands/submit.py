@@ -7,8 +7,8 @@ With `--detach`, it instead returns as soon as the job can continue without this
 With `--local`, or if this machine has not joined a grid, the job runs on a throwaway grid. That is
 a temporary grid on this machine, which ends with the command.
 
-`cli.submit_options` declares the options, and `cli.command_jobs` has the parts that concern only
-programs and shell scripts.
+`cli.submitting.submit_options` declares the options, and `cli.submitting.command_jobs` has the
+parts that concern only programs and shell scripts.
 """
 
 from __future__ import annotations
@@ -28,9 +28,6 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from cli import command_jobs
-from cli import reuse as reusing
-from cli.command_jobs import CommandFollower
 from cli.commands.results import report_end
 from cli.display.console import console, is_terminal
 from cli.display.progress import Transfer
@@ -38,11 +35,14 @@ from cli.display.text import listed, short
 from cli.errors import DETACHED, GRID_FAILED, Exit, Failure, UsageError, status_of_outcome
 from cli.follow import Detached, Follower
 from cli.interrupts import termination_raises
-from cli.notify import notifying
 from cli.options import resolve_job
 from cli.parameters import options_of
 from cli.records import Submitted
-from cli.submit_options import SubmitFlags, check_local
+from cli.submitting import command_jobs, reruns
+from cli.submitting import reuse as reusing
+from cli.submitting.command_jobs import CommandFollower
+from cli.submitting.notify import notifying
+from cli.submitting.submit_options import SubmitFlags, check_local
 from grid.ipc.answers.following import Accepted, Copying, Note, PackageIndex, Result
 from grid.ipc.control_client import Client, ControlError, NoPeer, Stream, plain, typed
 from grid.packing.commands import gnu_parallel
@@ -124,7 +124,7 @@ class Job:
 
     def remember(self, home: Home, id_: str) -> None:
         """Save the command line, so that it can be offered again if the job fails."""
-        reusing.remember(home, id_, self.typed, len(self.arguments), self.command)
+        reruns.remember(home, id_, self.typed, len(self.arguments), self.command)
 
     @property
     def called(self) -> str:
@@ -139,7 +139,7 @@ class Job:
 
 def _job_of(flags: SubmitFlags, options: dict[str, Any], line: Sequence[str]) -> Job:
     """Return the script, module or command that the user has named. Raises as `command_of`."""
-    from cli import slurm_scripts
+    from cli.submitting import slurm_scripts
 
     # `flags.script` can't serve as the first word, because a Path drops the "./" of "./program".
     before, *words = line[-1 - bool(flags.script) - len(flags.arguments or ()) :]
@@ -395,7 +395,7 @@ def _follow(
         _download_files(follower, job, output, status)
         if status and home is not None:
             job.remember(home, follower.job)
-            reusing.offer(home, follower.client, follower.job)
+            reruns.offer(home, follower.client, follower.job)
     except Detached:
         if home is not None:
             job.remember(home, follower.job)

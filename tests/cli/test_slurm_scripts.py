@@ -10,9 +10,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from cli import slurm_scripts
-from cli.command_jobs import command_of
-from cli.submit_options import SubmitFlags
+from cli.submitting import slurm_scripts
+from cli.submitting.command_jobs import command_of
+from cli.submitting.submit_options import SubmitFlags
 from grid.api.commands import slurm
 from grid.api.commands.plan import Call
 from grid.ipc.answers.machines import Gpu, Machine, SlotUse

@@ -10,9 +10,9 @@ from pathlib import Path
 
 import pytest
 
-from cli.command_jobs import command_of
 from cli.errors import UsageError
-from cli.submit_options import SubmitFlags
+from cli.submitting.command_jobs import command_of
+from cli.submitting.submit_options import SubmitFlags
 from grid.api.commands.plan import JOB_PYTHON, Call
 from grid.ipc.errors import PackError
 from grid.packing import archive

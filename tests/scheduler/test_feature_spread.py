@@ -25,7 +25,7 @@ FEATURES = {
     "actors": Feature("actors?", 29),
     "checkpoints": Feature("checkpoint(s|ed)?", 27),
     "gpus": Feature("gpus?", 62),
-    "reuse": Feature("reus(e|er|able)", 30),
+    "reuse": Feature("reus(e|er|able)", 29),
     "tracing": Feature("trac(es?|er|ed|ing)", 40),
     "verification": Feature("verif(y|ying|ier|ication)", 38),
 }

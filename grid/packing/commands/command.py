@@ -49,6 +49,11 @@ class Command(NamedTuple):
         return text if len(text) <= NAME_CHARS_MAX else text[: NAME_CHARS_MAX - 1] + "…"
 
     @property
+    def program_name(self) -> str:
+        """The name by which `--keep-results-of` knows the program."""
+        return os.path.basename(self.program.words[0])
+
+    @property
     def mentioned(self) -> list[str]:
         """The words and items in which the user has named paths. Output files may be saved at these
         paths, even above the working folder.

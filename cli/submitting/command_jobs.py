@@ -1,7 +1,8 @@
 """The part of `grid submit` that deals with commands: programs and shell scripts.
 
 It decides whether a command line is a command or a Python script, and shows a command's output
-while it runs. `cli.command_items` reads its items, and `grid.packing.commands` packs the job.
+while it runs. `cli.submitting.command_items` reads its items, and `grid.packing.commands` packs the
+job.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ from pathlib import Path
 from cli.display.console import console, is_terminal
 from cli.errors import UsageError
 from cli.follow import Follower
-from cli.submit_options import SubmitFlags
+from cli.submitting.submit_options import SubmitFlags
 from grid.ipc.answers.following import Printed
 from grid.ipc.control_client import Client
 from grid.ipc.errors import PackError
@@ -42,7 +43,7 @@ def command_of(
 
     Raises UsageError or PackError.
     """
-    from cli import command_items
+    from cli.submitting import command_items
     from grid.packing.commands import programs
 
     if (path := flags.commands) is not None:

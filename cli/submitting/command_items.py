@@ -19,7 +19,7 @@ from grid.packing.commands.items import Items
 from grid.packing.commands.programs import Program
 
 if TYPE_CHECKING:
-    from cli.submit_options import SubmitFlags
+    from cli.submitting.submit_options import SubmitFlags
 
 LATER_COLUMN: Final = re.compile(r"(?<!\$)\{[2-9][./]*\}")
 """Matches a placeholder for any column but the first."""

@@ -9,7 +9,7 @@ import contextlib
 import re
 from typing import Any
 
-from cli.submit_options import SubmitFlags
+from cli.submitting.submit_options import SubmitFlags
 from grid.ipc.answers.machines import Machine
 from grid.ipc.answers.status import Status
 from grid.ipc.control_client import Client, NoPeer

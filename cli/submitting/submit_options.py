@@ -9,11 +9,11 @@ from typing import Annotated, Any
 
 import msgspec
 
-from cli import notify
 from cli.errors import UsageError
 from cli.options import Debug, requirements_option
 from cli.parameters import Argument, Option
-from cli.reuse import check_options
+from cli.submitting import notify
+from cli.submitting.reuse import check_options
 from grid.ipc.units import GPUS_MAX, PRIORITY_MAX, checked_gpus
 from grid.ipc.verification import parse_mode
 from grid.peer.home import parse_duration, parse_size

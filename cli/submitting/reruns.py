@@ -1,4 +1,4 @@
-"""Checks the options `--reuse` and `--keep-results-of`, and offers them after a failed job."""
+"""Remembers the command lines of jobs, and offers the one that runs only what a job has missed."""
 
 from __future__ import annotations
 
@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from cli.display.console import console
 from cli.display.text import short
-from cli.errors import UsageError
 from grid.ipc.answers.jobs import Description
 from grid.ipc.control_client import Client, ControlError
 from grid.storage.disk import write_file
@@ -27,49 +26,6 @@ OFFERS_MAX: Final = 50
 SHOWN_CHARS_MAX: Final = 7
 """A longer value of `--env` may be a secret, so it is neither saved nor shown."""
 _OWN = ("--reuse", "--keep-results-of")
-
-
-def check_options(reuse: str | None, kept: Sequence[str] | None, local: int | None) -> None:
-    """Raise UsageError if these values of the options don't go together."""
-    if kept and reuse is None:
-        raise UsageError(
-            "--keep-results-of needs --reuse, which names the job that has the results",
-            f"for your latest job, write: --reuse last --keep-results-of {shlex.quote(kept[0])}",
-        )
-    if reuse == "" or "" in (kept or ()):
-        raise UsageError("--reuse and --keep-results-of need a name", "list jobs with: grid jobs")
-    if reuse is not None and local is not None:
-        raise UsageError(
-            "a throwaway grid has no earlier jobs, so --local can't be combined with --reuse",
-            "leave out --local",
-        )
-
-
-def check_programs(
-    command: Command | None, reuse: str | None, kept: Sequence[str], notes: list[str]
-) -> None:
-    """Raise UsageError if `--keep-results-of` names a program that `command` doesn't run.
-
-    Add a warning to `notes` if `--reuse` would keep nothing for lack of that option.
-    """
-    from grid.api.commands.plan import runs
-
-    if command is not None and reuse is not None and not kept:
-        notes.append(
-            "warning: all commands run again, because --reuse can't tell what a program depends "
-            "on. To keep the finished ones, add: "
-            f"--keep-results-of {shlex.quote(_program(command))}"
-        )
-    for name in kept:
-        if command is not None and not runs(command.program.words, name):
-            raise UsageError(
-                f"the command doesn't run {name}",
-                f"write: --keep-results-of {shlex.quote(_program(command))}",
-            )
-
-
-def _program(command: Command) -> str:
-    return os.path.basename(command.program.words[0])
 
 
 class Offer(NamedTuple):
@@ -94,7 +50,7 @@ def remember(
         return
     has_script = not (command and command.lines_file)
     first, end = typed.index("submit") + 1, len(typed) - arguments - has_script
-    kept = ["--keep-results-of", _program(command)] if command else []
+    kept = ["--keep-results-of", command.program_name] if command else []
     options, hidden = _other_options(typed[first:end])
     offers = dict(list(_offers(home).items())[1 - OFFERS_MAX :])
     with suppress(OSError):
@@ -148,7 +104,7 @@ def offer(home: Home, client: Client, job: str) -> None:
 
 
 def _other_options(options: Sequence[str]) -> tuple[list[str], list[str]]:
-    """Return the options except for this module's own, and `Offer.hidden`."""
+    """Return the options except for those that `offer` adds, and `Offer.hidden`."""
     words, others, hidden = iter(options), [], []
     for word in words:
         name, equals, value = word.partition("=")

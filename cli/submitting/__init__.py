@@ -1,0 +1,8 @@
+"""The parts of `grid submit` that read its command line. `cli.commands.submit` puts them together.
+
+- `submit_options.py` declares the options.
+- `command_jobs.py` handles programs and shell scripts, and `command_items.py` reads their items.
+- `slurm_scripts.py` recognises scripts for Slurm.
+- `reuse.py` checks `--reuse`, and `reruns.py` offers it after a job has failed.
+- `notify.py` hands the command of `--notify` to the peer.
+"""

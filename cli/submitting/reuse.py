@@ -1,0 +1,51 @@
+"""Checks the options `--reuse` and `--keep-results-of`."""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Sequence
+from typing import TYPE_CHECKING
+
+from cli.errors import UsageError
+
+if TYPE_CHECKING:
+    from grid.packing.commands.command import Command
+
+
+def check_options(reuse: str | None, kept: Sequence[str] | None, local: int | None) -> None:
+    """Raise UsageError if these values of the options don't go together."""
+    if kept and reuse is None:
+        raise UsageError(
+            "--keep-results-of needs --reuse, which names the job that has the results",
+            f"for your latest job, write: --reuse last --keep-results-of {shlex.quote(kept[0])}",
+        )
+    if reuse == "" or "" in (kept or ()):
+        raise UsageError("--reuse and --keep-results-of need a name", "list jobs with: grid jobs")
+    if reuse is not None and local is not None:
+        raise UsageError(
+            "a throwaway grid has no earlier jobs, so --local can't be combined with --reuse",
+            "leave out --local",
+        )
+
+
+def check_programs(
+    command: Command | None, reuse: str | None, kept: Sequence[str], notes: list[str]
+) -> None:
+    """Raise UsageError if `--keep-results-of` names a program that `command` doesn't run.
+
+    Add a warning to `notes` if `--reuse` would keep nothing for lack of that option.
+    """
+    from grid.api.commands.plan import runs
+
+    if command is not None and reuse is not None and not kept:
+        notes.append(
+            "warning: all commands run again, because --reuse can't tell what a program depends "
+            "on. To keep the finished ones, add: "
+            f"--keep-results-of {shlex.quote(command.program_name)}"
+        )
+    for name in kept:
+        if command is not None and not runs(command.program.words, name):
+            raise UsageError(
+                f"the command doesn't run {name}",
+                f"write: --keep-results-of {shlex.quote(command.program_name)}",
+            )
