@@ -10,6 +10,7 @@ only looks up this machine's link in `~/.local/share/peergrid/machines`, which l
 from __future__ import annotations
 
 import contextlib
+import fcntl
 import getpass
 import json
 import os
@@ -252,6 +253,10 @@ def _enrol() -> str:
 
 def main() -> int:
     """Report the outcome, and return the exit status for `bootstrap.py`."""
+    # After Ctrl-C, an earlier agent may still be restarting the peer. Agents therefore take turns,
+    # by a lock that lasts until the process ends.
+    with contextlib.suppress(OSError):
+        fcntl.flock(os.open(OWN.parent, os.O_RDONLY), fcntl.LOCK_EX)
     try:
         tell("done", outcome=_enrol())
     except ControlError as error:

@@ -14,6 +14,7 @@ from __future__ import annotations
 import getpass
 import sys
 import time
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Annotated
 
@@ -33,6 +34,7 @@ from cli.peer_process.join_options import (
 from cli.peer_process.migrating import open_migrated
 from cli.peer_process.setting_flags import SettingFlags, network, rare
 from cli.peer_process.spawn import detach
+from grid.ipc.control_client import ControlError
 from grid.peer.home import ALWAYS, IF_ALONE, NEVER, Home, JoinOptions
 from grid.peer.rest.times import in_words
 from grid.transport.codes.code import resembles_code
@@ -141,10 +143,29 @@ def join(flags: JoinFlags) -> None:
 
 
 def _prepare_for_invite(place: Home, invite: str, new_identity: bool) -> None:
-    """Forget a membership that has ended, and warn if a current one overrides the invite's role."""
-    from grid.peer.members.membership import forget_if_out, role_despite
+    """Forget a membership that has ended, and warn if a current one overrides the invite's role.
 
-    with place.lock():
+    Raises ControlError if the peer is running. The error then says which grid the machine is in.
+    """
+    from dht.core.invite import Invite
+    from grid.peer.members.membership import forget_if_out, identity_of, read, role_despite
+
+    with ExitStack() as stack:
+        try:
+            stack.enter_context(place.lock())
+        except ControlError as error:
+            saved, wanted = read(place, identity_of(place)), Invite.decode(invite).grid
+            if saved is None:
+                raise
+            if saved[0].grid == wanted:
+                message = "this machine is in that grid already, and its peer is running"
+                raise ControlError(error.code, message, "see: grid status") from None
+            raise ControlError(
+                error.code,
+                f"this home belongs to grid {saved[0].grid.hex()[:8]}, but the invite is for grid "
+                f"{wanted.hex()[:8]}",
+                "type grid leave --forget, and use the invite again. To be in both: --home DIR",
+            ) from None
         forget_if_out(place)
         if not new_identity and (role := role_despite(place, invite)):
             console.say(

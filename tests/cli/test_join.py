@@ -10,9 +10,15 @@ import time
 from pathlib import Path
 
 import pytest
+import trio
+from msgspec.structs import replace
 
+from cli.main import main
 from cli.peer_process.foreground import raise_descriptor_limit
 from dht.core.invite import Invite
+from dht.network import RealNetwork
+from grid.peer.home import Home
+from grid.peer.members.membership import enrol, identity_of
 from tests import PATIENCE_S
 from tests.cli.conftest import Grid, error_line
 from tests.cli.test_submit import eventually, processes_of
@@ -63,6 +69,16 @@ def test_second_peer_in_the_home(peer: Grid) -> None:
     pid = (peer.home / "lock").read_text().strip()
     assert f"already runs in {peer.home} (pid {pid})" in error_line(done)
     assert f"(pid {pid})" in error_line(peer("join"))
+
+
+def test_invite_on_a_running_member_says_which_grid_it_is_in(grid: Grid, capsys) -> None:
+    home = Home.open(grid.home, create=True)
+    member, _ = trio.run(enrol, home, None, identity_of(home), RealNetwork())
+    own = replace(Invite.decode(INVITE), grid=member.grid).encode()
+    with home.lock():
+        for invite, advice in ((INVITE, "grid leave --forget"), (own, "in that grid already")):
+            assert main(["join", "-d", "--home", str(home.path), invite]) == 1
+            assert advice in capsys.readouterr().err
 
 
 def test_background_as_json(grid: Grid) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import fcntl
+import json
 import os
 import re
 from unittest import mock
@@ -10,11 +11,31 @@ from unittest import mock
 import pytest
 
 from cli.commands.sharing import settings
+from grid.ipc.control_client import plain
+from grid.peer.home import JoinOptions
+from grid.peer.offered import Change, describe
 
 
 @pytest.mark.parametrize("typed", ["30d", "36h", "90m", "100s", "1.5s", "3650d"])
 def test_keep_is_shown_as_it_is_typed(grid, typed):
     assert re.search(rf"(?m)^keep +{typed}$", grid("set", "--keep", typed).stdout)
+
+
+def test_changes_are_named(grid):
+    done = grid("set", "--keep", "9d", "--no-work", "--relay", "--memory", "all")
+    assert "Changed: slots, keep\n" in done.stderr
+    assert "Changed" not in grid("set", "--keep", "9d").stderr
+
+
+def test_settings_that_change_at_once_are_also_reset_at_once(grid, monkeypatch):
+    assert grid("set", "--memory", "1G", "--tag", "a").returncode == 0
+    ask = mock.Mock(return_value=plain(describe(JoinOptions(), ())))
+    monkeypatch.setattr(settings, "Client", mock.Mock())
+    monkeypatch.setattr(settings, "call_peer", ask)
+    done = grid("set", "--json", "--reset", "memory", "--reset", "tags", "--add-tag", "b")
+    assert json.loads(done.stdout)["restarted"] is False
+    change = Change(memory_bytes=0, tags=(), added_tags=("b",))
+    ask.assert_called_once_with("set", change=plain(change))
 
 
 def test_commands_take_turns(grid, monkeypatch):

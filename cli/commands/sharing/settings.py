@@ -33,7 +33,7 @@ from grid.ipc.phrases import format_size, plural
 from grid.ipc.release import NOTICE
 from grid.peer.home import Home, JoinOptions, parse_address
 from grid.peer.metrics_option import OFF
-from grid.peer.offered import Change, describe
+from grid.peer.offered import Change, describe, slots_of
 from grid.peer.rest.times import in_words
 
 
@@ -84,6 +84,8 @@ FIELDS = {"slots": "slots", "memory": "memory_bytes", "gpus": "gpus", "tags": "t
     name: setting.field for name, setting in SETTINGS.items()
 }
 """The field of `JoinOptions` for each name that `--reset` takes."""
+LIVE_DEFAULTS: dict[str, Any] = {"memory_bytes": 0, "gpus": "none", "tags": ()}
+"""The values that mean the same as no saved value. Resetting these fields needs no restart."""
 
 
 class SetFlags(SettingFlags, frozen=True):
@@ -123,13 +125,17 @@ def set_(flags: SetFlags) -> None:
             folder = os.open(home.path, os.O_RDONLY)
             stack.callback(os.close, folder)
             fcntl.flock(folder, fcntl.LOCK_EX)
-        _show(_apply(home, flags), home.settle(JoinOptions(), save=False))
+        before = home.settle(JoinOptions(), save=False)
+        _show(_apply(home, flags, before), before, home.settle(JoinOptions(), save=False))
 
 
-def _apply(home: Home, flags: SetFlags) -> Offer:
+def _apply(home: Home, flags: SetFlags, before: JoinOptions) -> Offer:
     """Make the changes in `flags`, and return what the machine then offers. Raises ControlError."""
     given = flags.checked(is_service=service.unit_path(home).exists(), is_change=True)
-    before = home.settle(JoinOptions(), save=False)
+    reset = _fields(flags.reset or [])
+    for field in reset & LIVE_DEFAULTS.keys():
+        if getattr(given, field) is None:
+            given = replace(given, **{field: LIVE_DEFAULTS[field]})
     slots = before.slots if given.no_work is False and not given.slots else given.slots
     change = Change(
         0 if given.no_work else slots,
@@ -139,7 +145,7 @@ def _apply(home: Home, flags: SetFlags) -> Offer:
         tuple(flags.add_tag or ()),
         tuple(flags.drop_tag or ()),
     )
-    given = replace(given, reset=_fields(flags.reset or []), **change.applied_to(before))
+    given = replace(given, reset=tuple(reset - LIVE_DEFAULTS.keys()), **change.applied_to(before))
     if flags.restart:
         # The warning about a peer of another release advises this very command.
         NOTICE.show = lambda text: None
@@ -155,12 +161,12 @@ def _apply(home: Home, flags: SetFlags) -> Offer:
     return offer
 
 
-def _fields(names: list[str]) -> tuple[str, ...]:
+def _fields(names: list[str]) -> set[str]:
     for name in names:
         if name not in FIELDS:
             raise UsageError(f"there is no setting {name!r}", f"choose from: {', '.join(FIELDS)}")
     # `--slots 0` is saved as `--no-work`.
-    return *(FIELDS[name] for name in names), *["no_work"] * ("slots" in names)
+    return {FIELDS[name] for name in names} | ({"no_work"} if "slots" in names else set())
 
 
 def _restart_if_needed(
@@ -222,7 +228,15 @@ def _without_peer(home: Home, given: JoinOptions) -> Offer:
     return describe(options, devices)
 
 
-def _show(offer: Offer, options: JoinOptions) -> None:
+def _comparable(options: JoinOptions) -> dict[str, object]:
+    """Return the saved settings by name, in a form in which the ways to say "default" are equal."""
+    live = {"memory": options.memory_bytes or 0, "gpus": options.gpus or "none"}
+    shown = {name: each.show(getattr(options, each.field)) for name, each in SETTINGS.items()}
+    return {"slots": slots_of(options), **live, "tags": options.tags, **shown}
+
+
+def _show(offer: Offer, before: JoinOptions, options: JoinOptions) -> None:
+    """Print all settings, and name those that differ from `before`."""
     offer.settings = {name: getattr(options, each.field) for name, each in SETTINGS.items()}
     if console.json:
         console.record(offer)
@@ -235,6 +249,9 @@ def _show(offer: Offer, options: JoinOptions) -> None:
         "until": in_words(offer.until_s, time.time()) if offer.until_s else "off",
     } | {name: SETTINGS[name].show(value) for name, value in offer.settings.items()}
     console.lines([[(f"{name:15}", "dim"), (clean(text), "")] for name, text in values.items()])
+    old, new = _comparable(before), _comparable(options)
+    if changed := [name for name in new if new[name] != old[name]]:
+        console.say(f"Changed: {', '.join(changed)}", "green")
     if not offer.running:
         console.say("No peer is running here. These values apply at the next grid join")
     elif offer.busy > offer.slots:

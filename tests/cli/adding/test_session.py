@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import fcntl
 import io
 import os
 import sys
@@ -10,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from cli.adding import bootstrap, session
+from cli.adding import agent, bootstrap, session
 from cli.main import main
 from grid.ipc.control_client import ControlError
 
@@ -107,6 +108,20 @@ def test_installation_that_another_command_finished_first_is_kept(tmp_path):
     (tmp_path / "release/first").touch()
     bootstrap.install(tmp_path / "release", packed.getvalue())
     assert list(tmp_path.glob("*/first")) == [each / "first" for each in tmp_path.iterdir()]
+
+
+def test_agents_of_one_host_take_turns(tmp_path, monkeypatch, capfd):
+    def enrol():
+        with pytest.raises(BlockingIOError):
+            fcntl.flock(other, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        return "current"
+
+    other = os.open(tmp_path, os.O_RDONLY)
+    monkeypatch.setattr(agent, "OWN", tmp_path / "release")
+    monkeypatch.setattr(agent, "_enrol", enrol)
+    agent.main()
+    os.close(other)
+    assert "current" in capfd.readouterr().out
 
 
 def test_command_has_nothing_that_tcsh_or_fish_reads_differently():
