@@ -396,4 +396,7 @@ async def test_job_that_could_not_run_here_is_tried_again(
         await trio.sleep(5.0)
     first, second, third = tries
     assert third - second > second - first > 20.0
+    # A leader that heard of the first failure only would believe that the second attempt goes on.
+    told = [each for _, each in world.outgoing.sent if isinstance(each, Claims) and each.blocked]
+    assert len(told) == 2
     assert world.helper.idle_because() == ""

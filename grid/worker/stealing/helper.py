@@ -29,7 +29,7 @@ Further rules:
   until no leader has been heard from for `JOB_FORGET_S`. It survives a change of leader.
 - A job may be unable to run here, for example because its packages can't be installed. The cause
   may be temporary, so the job is retried with exponential backoff. Each leader receives the reason
-  once.
+  once for each attempt.
 - A machine that rests returns its waiting tasks to their leaders. A borrowed machine does the same
   with tasks that it would not finish before it leaves.
 - If this peer becomes the leader of a job that it is helping with, it closes the workspace and
@@ -550,12 +550,9 @@ class Helper:
                 before = self.unfit.pop(job, None)
                 first_s = RETRY_LIMIT_S if isinstance(cause_of(error), LimitError) else RETRY_S_MIN
                 backoff = before.backoff if before is not None else Backoff(first_s, RETRY_S_MAX)
-                self.unfit[job] = Unfit(
-                    reason,
-                    backoff,
-                    trio.current_time() + backoff.take(),
-                    before.reported_to if before else None,
-                )
+                # Every failure is reported, because the leader may have heard meanwhile that this
+                # peer is installing the job's packages, and would keep waiting for it.
+                self.unfit[job] = Unfit(reason, backoff, trio.current_time() + backoff.take())
                 self._stop_asking(job)
                 self._report_unfit(job, entry)
         finally:
