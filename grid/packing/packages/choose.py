@@ -133,7 +133,7 @@ class _Chooser:
 
         wanted, resolver = self._wanted, self._resolver
         declared = conda.read(files)
-        self._files = [file for file in self._files if file not in files]
+        self._files = [file for file in self._files if file not in files] + declared.pip_files
         for text, folder in declared.pip:
             self._declared += _requirements([text], folder)
         if declared.pip_options:
@@ -161,7 +161,7 @@ class _Chooser:
                 "add the package python-gil to the file",
             )
         resolver.settings = self._settings()
-        request = Request(named, self._files, installed=solved.provided)
+        request = Request(named, self._files, installed=solved.provided, caches_files=True)
         pins = [each.pin for each in solved.provided if self._allows(each.name, each.version)]
         try:
             found = resolver.resolve(replace(request, constraints=pins))

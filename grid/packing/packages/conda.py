@@ -1,8 +1,8 @@
 """Reads conda's environment files, and chooses the exact packages for them.
 
 The choice is made for this machine's platform, and for x86-64 Linux, which most machines that do a
-grid's work have. Like uv's, it is cached for `CACHE_S` seconds. `grid.worker.processes.conda`
-installs the result.
+grid's work have. It is cached for `CACHE_S` seconds, and `grid.worker.processes.conda` installs
+the result.
 
 The `pip:` section is resolved by uv like any other requirements. As under pip, a package that conda
 provides is not installed again, unless a requirement rules its version out.
@@ -40,7 +40,7 @@ COMMON_PLATFORM: Final = "linux-64"
 USUAL_CHANNEL: Final = "conda-forge"
 """The channel that is used if neither the file nor the user's settings name one."""
 SCRIPTS_PYTHON: Final = ">=3.11,<3.15"
-"""The versions on which peergrid runs. It doesn't run on their free-threaded builds."""
+"""The versions of Python on which peergrid runs. It doesn't run on their free-threaded builds."""
 PYPI_NAMES: Final = {
     "dask-core": "dask",
     "matplotlib-base": "matplotlib",
@@ -53,14 +53,14 @@ PYPI_NAMES: Final = {
     "pytorch": "torch",
     "seaborn-base": "seaborn",
 }
-"""The names on PyPI of common packages that conda calls otherwise."""
+"""The names on PyPI of common packages that have another name in conda."""
 PRIORITIES: Final = {"strict": "Strict", "disabled": "VersionFirst", "false": "VersionFirst"}
 """py-rattler's names for the values of `channel_priority`, other than "flexible"."""
 _PATH_OPTION: Final = re.compile(r"(-[rcf]|--requirement|--constraint|--find-links)[\s=]*(file:)?")
 
 
 class _File(msgspec.Struct):
-    """The parts of an environment file that matter. `name` and `prefix` don't."""
+    """The contents of an environment file. Other keys, such as `name`, are ignored."""
 
     dependencies: list[str | dict[Literal["pip"], list[str] | Literal[""]]]
     channels: list[str] = []
@@ -86,13 +86,16 @@ class Declared:
     names: str
     """The files' paths, for messages."""
     text: str = ""
+    """The files' text. A lock may spell out a channel's URL only if this text does."""
     specs: list[str] = field(default_factory=list)
     channels: list[str] = field(default_factory=list)
     variables: dict[str, str] = field(default_factory=dict)
     pip: list[tuple[str, Path]] = field(default_factory=list)
     """The requirements in the `pip:` sections, each with the folder of its file."""
+    pip_files: list[Path] = field(default_factory=list)
+    """The files that those sections include with `-r`."""
     pip_options: list[str] = field(default_factory=list)
-    """The other lines of those sections, such as `-r FILE`, with absolute paths."""
+    """The other lines of those sections, such as `-c FILE`, with absolute paths."""
 
 
 @dataclass
@@ -121,7 +124,10 @@ def read(paths: Sequence[Path]) -> Declared:
         for line in (line.strip() for section in sections for line in section):
             # An editable install would only point to its folder, which doesn't travel.
             line = re.sub(r"^(-e|--editable)[\s=]*", "", line)
-            if (option := _PATH_OPTION.match(line)) and "://" not in line:
+            option = None if "://" in line else _PATH_OPTION.match(line)
+            if option and option[1] in ("-r", "--requirement"):
+                found.pip_files.append(path.parent / line[option.end() :])
+            elif option:
                 found.pip_options.append(f"{option[1]} {path.parent / line[option.end() :]}")
             elif line.startswith("-") or " --" in line:
                 found.pip_options.append(line)
@@ -153,7 +159,7 @@ def _parse(text: str, name: str) -> _File:
 
 
 def solve(declared: Declared, resolver: Resolver, runs_script: bool) -> Solved:
-    """Choose the packages for all platforms that can have them. Raises PackError.
+    """Choose the packages for each platform. Raises PackError if that fails for all platforms.
 
     `runs_script` means that their Python, if they include one, must be able to run peergrid.
     """

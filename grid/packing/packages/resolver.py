@@ -21,7 +21,7 @@ import time
 import weakref
 import zipfile
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import cached_property
 from pathlib import Path
 from typing import Any, Final
@@ -76,6 +76,9 @@ class Request:
     """Packages that the job has already, with all that they depend on. No index needs to have them.
     One is in the result only if a requirement rules its version out.
     """
+    caches_files: bool = False
+    """True if the result is cached even if there are `files`. It is then reused until they change.
+    """
 
 
 @dataclass
@@ -118,7 +121,7 @@ class Resolver:
 
     def resolve(self, request: Request) -> list[Package]:
         """Return the packages that satisfy a request. Raises PackError."""
-        path = None if request.files else self._cache_file(request)
+        path = None if request.files and not request.caches_files else self._cache_file(request)
         with contextlib.suppress(OSError, ValueError):
             if path and 0 <= time.time() - path.stat().st_mtime < CACHE_S:
                 return pinned.read(path.read_text("utf-8"), self.cache)
@@ -320,6 +323,9 @@ class Resolver:
         uv, env = self._uv
         variables = sorted(item for item in env.items() if item[0].startswith("UV_"))
         texts = [settings.text_of(file) for file in indexes.uv_files(env) if os.path.isfile(file)]
+        # The files count by their contents, because a temporary one has a new path each time.
+        texts += [text for _, text in settings.with_included(request.files)]
+        request = replace(request, files=())
         key = repr((request, self.python, self.settings, self.machine, uv, variables, texts))
         return self.cache / f"{hashlib.sha256(os.fsencode(key)).hexdigest()[:32]}.toml"
 

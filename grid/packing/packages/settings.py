@@ -129,7 +129,7 @@ def default_index_in(files: Iterable[Path]) -> str:
     uv would ignore this option on a machine that has a default index of its own, and would then
     install a private package's public namesake. pip obeys the file, and so do we.
     """
-    for file, text in _with_included(files):
+    for file, text in with_included(files):
         for option, value in _OPTION.findall(text):
             if option in ("-i", "--index-url"):
                 return str(_absolute(value.strip("'\""), file.parent, "url"))
@@ -139,20 +139,20 @@ def default_index_in(files: Iterable[Path]) -> str:
 def logins_in(files: Iterable[Path]) -> list[str]:
     """Return the servers that these files name with a password, as "https://user:password@host"."""
     pattern = r"https?://[^\s/'\"]+@[^\s/'\"]+"
-    return [url for _, text in _with_included(files) for url in re.findall(pattern, text)]
+    return [url for _, text in with_included(files) for url in re.findall(pattern, text)]
 
 
 def hashes_in(files: Iterable[Path]) -> dict[str, set[str]]:
     """Return the SHA-256 hashes that these requirements files allow, by the packages' names."""
     found: dict[str, set[str]] = {}
-    for _, text in _with_included(files):
+    for _, text in with_included(files):
         for name, rest in _HASHED.findall(re.sub(r"\\\r?\n", " ", text)):
             for digest in re.findall(r"sha256:(\w+)", rest):
                 found.setdefault(canonicalize_name(name), set()).add(digest)
     return found
 
 
-def _with_included(files: Iterable[Path]) -> Iterator[tuple[Path, str]]:
+def with_included(files: Iterable[Path]) -> Iterator[tuple[Path, str]]:
     """Yield requirements files and those that they include, each with its expanded text."""
     queue = list(files)
     for file in islice(queue, INCLUDED_MAX):
