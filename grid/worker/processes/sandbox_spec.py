@@ -16,6 +16,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
 
+from grid.worker.processes.conda import home
 from grid.worker.processes.environment import Environment
 from grid.worker.processes.watch import Limits
 from grid.worker.sandbox import visible
@@ -123,4 +124,5 @@ class SandboxSpec:
             gpu=self.gpu,
             temporary=temporary,
             pid_max=self.limits.pid_max if self.limits else 0,
+            home_links=home.links(environment.conda.path) if environment.conda else None,
         )

@@ -17,7 +17,7 @@ import os
 import stat
 import sys
 import tempfile
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Final, NamedTuple, TypeAlias
 
@@ -138,6 +138,7 @@ class Sandbox:
         gpu: bool = False,
         temporary: Path | None = None,
         pid_max: int = 0,
+        home_links: Mapping[str, str] | None = None,
     ) -> Iterator[Command]:
         """Yield the command that runs `argv` in a new sandbox. Start it inside the `with` block.
 
@@ -147,7 +148,9 @@ class Sandbox:
         `protected` stay read-only even inside a writable shared folder.
 
         If `temporary` is given, TMPDIR is a link to it. A `pid_max` other than 0 limits the number
-        of process ids (see `launcher.py`). Raises OSError if the private folders can't be created.
+        of process ids (see `launcher.py`). `home_links` maps names in the home folder to the
+        targets of symbolic links. A link is left out if the sandbox shows anything at or below its
+        path. Raises OSError if the private folders can't be created.
         """
         settings = self._accounts | ({} if network else visible.hosts())
         mounts = [
@@ -163,9 +166,12 @@ class Sandbox:
         gpus = visible.matching(visible.GPU_DEVICES) if gpu else []
         mounts += show(visible.matching(visible.GPU_FILES) if gpus else ())
         mounts += [] if temporary is None else [Mount(TMPDIR, Kind.LINK, str(temporary))]
-        layout = plan_mounts(
-            [*mounts, *show(readable, Kind.READABLE), *show(writable, Kind.WRITABLE)]
-        )
+        mounts += [*show(readable, Kind.READABLE), *show(writable, Kind.WRITABLE)]
+        for name, target in (home_links or {}).items():
+            link = os.path.join(os.path.realpath(os.path.expanduser("~")), name)
+            if not any(is_within(mount.path, link) for mount in mounts):
+                mounts.append(Mount(link, Kind.LINK, target))
+        layout = plan_mounts(mounts)
         devices = [*visible.DEVICES, *gpus] if os.geteuid() == 0 else []
         fd = anonymous_file("seccomp")
         try:

@@ -148,7 +148,7 @@ def test_exported_file_is_read_as_windows_saves_it(tmp_path: Path, encoding: str
     found = conda.read([tmp_path / "env.yml"])
     assert (found.specs, found.variables) == (["jq=1.7=hd590300_0"], {"VERSION": "3.10"})
     assert found.pip == [("six==1.17", tmp_path), (".", tmp_path)]
-    assert found.pip_options == [f"-r {tmp_path}/more.txt", "--no-binary six"]
+    assert (found.pip_files, found.pip_options) == ([tmp_path / "more.txt"], ["--no-binary six"])
 
 
 # ---- channels and locks ----
@@ -219,6 +219,7 @@ def test_proxies_and_certificates_come_from_condarc(server: Server, home: Path) 
         ("dependencies: [tool=1, user]", "tool"),
         ("dependencies: [tool==]", "tool=="),
         ("{channels: [typo], dependencies: [tool]}", "typo"),
+        ("dependencies: [tool, pip: [-r absent.txt]]", "absent.txt can't be read"),
         ("dependencies: [python=3.9]", "has Python 3.9.1, but a script needs 3.11"),
     ],
 )
@@ -421,7 +422,45 @@ def test_pip_section_is_installed_for_condas_python(
     assert Path(built.prefix, "seen").read_text() == ""
 
 
+def test_pip_section_with_files_is_chosen_again_only_if_they_change(
+    lab: Lab, server: Server, public: Index
+) -> None:
+    add_python(server, "3.12.1")
+    wheel(public.folder, "first")
+    wheel(public.folder, "second")
+    Path("outer.txt").write_text("-r inner.txt\n")
+    Path("inner.txt").write_text("first\n")
+    text = "dependencies: [python, pip: [-r outer.txt, --prefer-binary]]"
+    chosen = lab.pack(text).lock
+    public.requests.clear()
+    assert (lab.pack(text).lock, public.requests) == (chosen, [])
+    Path("inner.txt").write_text("second\n")
+    assert "second==" in lab.pack(text).lock
+
+
 # ---- shell scripts ----
+
+
+@sandboxed
+def test_script_that_loads_its_users_conda_runs_as_it_is(
+    lab: Lab, server: Server, home: Path
+) -> None:
+    server.add("tool")
+    built = lab.install(lab.pack("dependencies: [tool]"))
+    (home / ".bashrc").write_text("echo private")
+    (shared := home / "anaconda3" / "data").mkdir(parents=True)
+    (job := lab.root / "job").mkdir()
+    script = """source ~/.bashrc; source ~/miniconda3/etc/profile.d/conda.sh
+        . $HOME/miniforge3/etc/profile.d/mamba.sh; source ~/mambaforge/bin/activate lab
+        conda activate lab; conda --version; conda env list; conda list; tool; ls ~/anaconda3
+        conda install more"""
+    spec = SandboxSpec(Sandbox(probe().bwrap, shares=[str(shared)]), job)
+    with spec.command(["bash", "-euc", script], built) as command:
+        done = subprocess.run(
+            command.argv, pass_fds=command.fds, env=built.variables(), capture_output=True
+        )
+    assert done.stdout.decode() == f"{built.conda.path}\ntool-1.0-0\ntool 1.0\ndata\n"
+    assert (done.returncode, b"conda install is not available" in done.stderr) == (1, True)
 
 
 @pytest.mark.parametrize(

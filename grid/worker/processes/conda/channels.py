@@ -5,7 +5,8 @@ name, such as "conda-forge", and a machine looks that name up on its own mirror,
 credentials. A channel without a name appears in the lock in one of two forms:
 
 - If the environment file spells its URL out, the lock has the URL without credentials. A machine
-  contacts it only if its own settings list it too, or if it would give the job's builds a network.
+  contacts it only if its own settings list it too, it trusts the submitter, or it has
+  `--allow-network`.
 - Any other URL could have a secret in any part, so the lock has only its host and its hash. Only a
   machine whose settings list that channel can use it.
 """

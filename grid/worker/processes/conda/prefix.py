@@ -3,11 +3,11 @@
 A prefix can't be moved, because its path is written into its files. It is therefore built in its
 final place, beside the job's virtual environment, and counts as complete once that exists.
 
-- Downloading needs this machine's credentials. It opens no package, and keeps a file only under
-  its hash. All prefixes share these files by hard links, so each is downloaded once.
+- Downloading needs this machine's credentials. It unpacks nothing, and names each file by its
+  verified hash. All prefixes share these files by hard links, so each is downloaded once.
 - Unpacking, post-link scripts and activation scripts run in a sandbox that can write only to the
-  prefix. It has a network only if the job's packages may be built here. Without a sandbox,
-  post-link scripts are skipped.
+  prefix. It has a network only if this machine trusts the submitter or has `--allow-network`.
+  Without a sandbox, post-link scripts are skipped.
 - Everything in a prefix is untrusted, including its Python and its symbolic links. The peer neither
   runs nor reads any of it.
 """
@@ -43,7 +43,7 @@ _START: Final = f"import asyncio, runpy; asyncio.run(runpy.run_path({_TOOL!r})['
 
 
 class _Linked(msgspec.Struct):
-    """The result of the step `link`, which a package may have forged."""
+    """The result of the step `link`. It is untrusted, because that step runs packages' code."""
 
     variables: dict[
         Annotated[str, msgspec.Meta(pattern=r"\A[^=\0]+\Z")],

@@ -7,7 +7,7 @@ with the step's arguments, and prints the step's result as JSON.
 handle the packages' contents, so they run in a sandbox that can write only to the new environment.
 """
 
-# A step is the only task in its process, so it may block.
+# Each step is the only task in its process, so its blocking calls delay nothing.
 # ruff: noqa: ASYNC230, ASYNC240
 
 from __future__ import annotations
@@ -33,21 +33,25 @@ MESSAGE_CHARS_MAX: Final = 500
 STAND_IN: Final = """\
 #!/bin/sh
 case "$1" in
-activate | deactivate | init | shell | shell.*) ;;
+activate | deactivate | init | shell | shell.* | -V | --version) ;;
 info) echo "$CONDA_PREFIX" ;;
+list) ls "$CONDA_PREFIX/conda-meta" | sed -n 's/[.]json$//p' ;;
 run)
     shift
     while :; do
         case "$1" in -n | --name | -p | --prefix) shift 2 ;; -*) shift ;; *) exec "$@" ;; esac
     done ;;
 *)
-    echo "${0##*/} $1: the job's environment is read-only: list its packages in the file of -r" >&2
+    [ "$1 $2" = "env list" ] && exec echo "$CONDA_PREFIX"
+    echo "${0##*/} $1 is not available in a job: list the packages in its environment file" >&2
     exit 1 ;;
 esac
 """
+"""The script that replaces conda. It answers the queries that scripts print to their logs."""
 STAND_INS: Final = {
     **dict.fromkeys(("bin/conda", "bin/mamba", "bin/micromamba"), STAND_IN),
-    **dict.fromkeys(("bin/activate", "bin/deactivate", "etc/profile.d/conda.sh"), "#!/bin/sh\n"),
+    **dict.fromkeys(("bin/activate", "bin/deactivate"), "#!/bin/sh\n"),
+    **dict.fromkeys(("etc/profile.d/conda.sh", "etc/profile.d/mamba.sh"), ""),
 }
 """The files that make `conda activate NAME` and its variants do nothing. Scripts that were written
 for a cluster have such lines, but a job's environment is active already.
@@ -80,16 +84,21 @@ async def solve(
     checks_tls: bool,
     cache: str,
 ) -> list[dict[str, Any]]:
-    """Return the records of the packages that satisfy `specs`, and `limits` where those apply.
+    """Return the records of the packages that satisfy `specs`.
 
-    The other machines may be older than this one, so the packages are chosen for an old system.
-    Only if that fails are they chosen for this one. As under conda, this machine's CUDA counts.
+    `limits` restrict the versions of packages, without asking for those packages. The other
+    machines may be older than this one, so the packages are first chosen for an old system. If that
+    fails, they are chosen for this machine. As under conda, CUDA builds are chosen only if this
+    machine has the driver.
     """
-    own, modest = _system(), {"__unix": "0", "__linux": "4.18", "__archspec": "1", "__glibc": GLIBC}
-    modest["__glibc"] = str(min(map(rattler.Version, (GLIBC, own.get("__glibc", GLIBC)))))
-    modest |= {name: own[name] for name in own if name.startswith("__cuda")}
-    systems = [modest] * platform.startswith("linux")
-    systems += [modest | own] * (platform == str(rattler.Subdir.current()))
+    own, baseline = (
+        _system(),
+        {"__unix": "0", "__linux": "4.18", "__archspec": "1", "__glibc": GLIBC},
+    )
+    baseline["__glibc"] = str(min(map(rattler.Version, (GLIBC, own.get("__glibc", GLIBC)))))
+    baseline |= {name: own[name] for name in own if name.startswith("__cuda")}
+    systems = [baseline] * platform.startswith("linux")
+    systems += [baseline | own] * (platform == str(rattler.Subdir.current()))
     gateway = rattler.Gateway(Path(cache), client=_client(checks_tls))
     while True:
         try:
@@ -120,9 +129,10 @@ async def solve(
 
 
 async def download(files: dict[str, str], system: list[str], checks_tls: bool, store: str) -> None:
-    """Check the requirements `system`, and put `files` into `store`, each under its hash.
+    """Download packages into the folder `store`, where each is named by its SHA-256 hash.
 
-    `files` maps SHA-256 hashes to URLs. The store never gets a file that has another hash.
+    `files` maps those hashes to URLs. Raises ValueError if a file has another hash, or if this
+    machine doesn't meet the requirements in `system`, such as "__glibc >=2.28".
     """
     own = _system()
     for spec in map(rattler.MatchSpec, system):
@@ -174,12 +184,12 @@ async def link(archives: list[str], prefix: str, runs_scripts: bool) -> dict[str
 
 
 async def adopt(source: str, site: str) -> None:
-    """Move the Python packages in the folder `source` to `site`, in place of conda's namesakes."""
+    """Move the Python packages in `source` to `site`, and remove conda's versions of them."""
     for new in [*metadata.distributions(path=[source])]:
         for old in [*metadata.distributions(name=new.name, path=[site])]:
             for file in old.files or ():
                 Path(site, file).unlink(missing_ok=True)
-        # The list has the package's programs too, as "../../../bin/NAME".
+        # These files include the package's programs, as "../../../bin/NAME".
         for file in new.files or ():
             Path(site, file).parent.mkdir(parents=True, exist_ok=True)
             Path(site, file).unlink(missing_ok=True)

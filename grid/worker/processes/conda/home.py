@@ -1,0 +1,20 @@
+"""Lists the links that stand in for a user's own conda in the home folder of a job's sandbox.
+
+A script that was written for a cluster loads its user's conda with a line such as
+`source ~/miniconda3/etc/profile.d/conda.sh` or `source ~/.bashrc`. A sandbox's home folder is
+empty, so under `set -e` that line would end the script. With these links, it finds the stand-ins
+that `tool.py` has put among the job's packages.
+"""
+
+from __future__ import annotations
+
+import os
+from typing import Final
+
+FOLDERS: Final = "miniconda3", "miniconda", "anaconda3", "miniforge3", "mambaforge"
+"""The folders in which conda's installers put it by default."""
+
+
+def links(prefix: str) -> dict[str, str]:
+    """Map names in the home folder to their targets. `prefix` holds the job's conda packages."""
+    return dict.fromkeys(FOLDERS, prefix) | {".bashrc": os.devnull}
