@@ -251,6 +251,12 @@ def test_inputs_are_found_through_variables_lists_and_python():
     assert "add --file ../above" in " ".join(notes)
 
 
+@pytest.mark.parametrize(("file", "warns"), [("environment.yml", False), ("pins.txt", True)])
+def test_users_conda_is_missed_only_without_an_environment_file(file, warns):
+    text = "#SBATCH -a 1-2\nsource ~/.bashrc\nsource ~/miniconda3/etc/profile.d/conda.sh"
+    assert ("the job can't see" in " ".join(submit(text, requirements=[file]).notes)) == warns
+
+
 @pytest.mark.parametrize(
     ("line", "needed"),
     [

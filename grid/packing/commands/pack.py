@@ -40,6 +40,7 @@ from grid.packing.path_literals import UNKNOWN
 from grid.packing.staging import Recipient
 from grid.packing.submission import ARCHIVE, Submission, assemble, merge_options, wanted_by
 from grid.protocol import features
+from grid.worker.processes.conda import home
 
 SCRIPT: Final = ".grid/commands.py"
 """The job's script in the archive. It is above the working folder, out of the commands' sight."""
@@ -242,6 +243,7 @@ def _collect(
 
 def _about_conda(script: str, has_conda: bool) -> list[str]:
     """Return a warning if a shell script relies on a conda that other machines lack."""
+    script = home.PROVIDED.sub("", script) if has_conda else script
     found = LOADS_CONDA.search(script) or (not has_conda and ACTIVATES.search(script))
     advice = (
         "remove that line, since the job's conda packages are active already"

@@ -453,7 +453,7 @@ def test_script_that_loads_its_users_conda_runs_as_it_is(
     script = """source ~/.bashrc; source ~/miniconda3/etc/profile.d/conda.sh
         . $HOME/miniforge3/etc/profile.d/mamba.sh; source ~/mambaforge/bin/activate lab
         conda activate lab; conda --version; conda env list; conda list; tool; ls ~/anaconda3
-        conda install more"""
+        : $CONDA_DEFAULT_ENV; conda install more"""
     spec = SandboxSpec(Sandbox(probe().bwrap, shares=[str(shared)]), job)
     with spec.command(["bash", "-euc", script], built) as command:
         done = subprocess.run(
@@ -471,7 +471,9 @@ def test_script_that_loads_its_users_conda_runs_as_it_is(
         ("# conda activate lab", False, ""),
         ("source .venv/bin/activate", False, ""),
         ("conda activate lab", True, ""),
-        ('. "$HOME/miniforge3/etc/profile.d/conda.sh"', True, "remove that line"),
+        ('. "$HOME/miniforge3/etc/profile.d/conda.sh"', True, ""),
+        ("source ~/miniconda3/etc/profile.d/conda.sh", False, "add -r environment.yml"),
+        ("source ~/tools/conda/etc/profile.d/conda.sh", True, "remove that line"),
         ("source /opt/anaconda3/bin/activate lab", True, "remove that line"),
     ],
 )

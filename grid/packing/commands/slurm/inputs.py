@@ -28,7 +28,9 @@ from grid.packing.auto_files import SHOWN_MAX, FileCollector, is_hidden
 from grid.packing.commands import python_files
 from grid.packing.commands.placeholders import paths_in, without_outputs
 from grid.packing.commands.programs import Program
+from grid.packing.packages.choose import CONDA_SUFFIXES
 from grid.packing.path_literals import SHELL_VARIABLE, UNKNOWN
+from grid.worker.processes.conda import home
 
 INDEX: Final = "\2"
 """Stands for the array's index in a word."""
@@ -68,6 +70,8 @@ def find(
     script or a list names are added to the option "files", and so are sent whatever their size.
     """
     text = "" if program.is_python else text_of(program.file)
+    if any(str(file).lower().endswith(CONDA_SUFFIXES) for file in options.get("requirements", ())):
+        text = home.PROVIDED.sub("", text)
     words = [*dict.fromkeys([*words, *program.words[1:], *_words(text, program.words)])]
     paths = [*dict.fromkeys(path for word in words for path in _places(word, directory))]
     collector = FileCollector(Path.cwd(), Path(program.file))

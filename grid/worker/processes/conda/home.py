@@ -9,10 +9,15 @@ that `tool.py` has put among the job's packages.
 from __future__ import annotations
 
 import os
+import re
 from typing import Final
 
 FOLDERS: Final = "miniconda3", "miniconda", "anaconda3", "miniforge3", "mambaforge"
 """The folders in which conda's installers put it by default."""
+PROVIDED: Final = re.compile(
+    rf"""(~|\$\{{?HOME\}}?"?)/(\.bashrc\b|({"|".join(FOLDERS)})/(bin|etc)\b[\w./]*)"""
+)
+"""Matches a path that these links provide, about which `grid submit` therefore needn't warn."""
 
 
 def links(prefix: str) -> dict[str, str]:

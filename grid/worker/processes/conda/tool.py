@@ -233,7 +233,7 @@ def _client(checks_tls: bool) -> Any:
 
 def _activation(prefix: str) -> dict[str, str]:
     """Return the variables that activation sets. PATH has only the folders that it adds."""
-    before = {"PATH": os.defpath, "HOME": os.path.expanduser("~")}
+    before = {"PATH": os.defpath, "HOME": os.path.expanduser("~"), "CONDA_DEFAULT_ENV": prefix}
     output = _run_activated(prefix, "/usr/bin/env -0", "sh", before, "an activation script")
     after = dict(entry.split("=", 1) for entry in output.split("\0") if entry)
     after["PATH"] = ":".join(dict.fromkeys(after["PATH"].replace(f":{os.defpath}", "").split(":")))
