@@ -55,6 +55,8 @@ done
 echo "peergrid is not installed in $links" >&2
 exit 127
 """
+SHELL_LIKE: Final = {"tcsh": "csh", "sh": "ksh", "dash": "ksh"}
+"""For each login shell that uv doesn't know, one that it knows and that has the same profile."""
 HINTS: Final = dict.fromkeys(
     UNANSWERED,
     "open this machine's port to it, or give an address that it can dial with --via. If only this "
@@ -201,9 +203,8 @@ def _link(release: str) -> None:
             launcher.rename(launcher.with_name("grid.before"))
         write_file(launcher, LAUNCHER, 0o755)
     if shutil.which("grid") is None:
-        # uv knows tcsh only as csh, whose startup files it also reads.
-        shell = os.environ.get("SHELL", "").replace("tcsh", "csh")
-        variables = f"SHELL={shell}", f"UV_TOOL_BIN_DIR={launcher.parent}"
+        shell = Path(os.environ.get("SHELL", "sh")).name
+        variables = f"SHELL={SHELL_LIKE.get(shell, shell)}", f"UV_TOOL_BIN_DIR={launcher.parent}"
         _last_line("env", *variables, OWN / "bin/uv", "tool", "update-shell")
         os.environ["PATH"] = _login_variables().get("PATH", os.environ["PATH"])
     if not (found := shutil.which("grid")) or not launcher.samefile(found):
