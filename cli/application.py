@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import importlib.util
 import inspect
+import sys
 from collections.abc import Container, Sequence
 from typing import Annotated, Any, cast
 
@@ -15,25 +16,39 @@ from typer.core import TyperGroup
 
 from cli import parameters
 from cli.commands import COMMANDS, EXIT_STATUS, FIRST_WEEK, Command
+from cli.display.console import is_terminal
 from cli.errors import DETACHED, UsageError
 from grid.packing.commands import gnu_parallel
 
 HELP_ALL = "--help-all"
+COMPLETION_HELP = {
+    "install_completion": "Install completion for this shell.",
+    "show_completion": "Print the script for completion.",
+}
+"""Shorter texts for typer's own options, so that each fits on one line."""
 
 
-class _BriefGroup(TyperGroup):
-    """The program with a help that fits on one screen.
+class _Group(TyperGroup):
+    """The program, whose help has the commands of the first week on its first screen.
 
-    The other commands are hidden only while the help is printed, because typer would also leave
-    hidden commands out of completions.
+    On a terminal, the others would scroll those out of sight, so they are left out. A pager, `grep`
+    or a script gets them all. They are removed only while the help is printed, because typer would
+    also leave hidden commands out of completions.
     """
 
+    is_brief = False
+
     def format_help(self, ctx: Any, formatter: Any) -> None:
-        self.commands = {name: self.commands[name] for name in FIRST_WEEK if name in self.commands}
-        for name, command in self.commands.items():
+        first = {name: self.commands[name] for name in FIRST_WEEK if name in self.commands}
+        for name, command in first.items():
             vars(command).update(short_help=FIRST_WEEK[name], rich_help_panel=None)
-        self.params = [each for each in self.params if "completion" not in str(each.name)]
-        self.epilog = None
+        for option in self.params:
+            vars(option)["help"] = COMPLETION_HELP.get(str(option.name), vars(option)["help"])
+        if self.is_brief:
+            self.commands, self.epilog = first, None
+            self.params = [each for each in self.params if each.name not in COMPLETION_HELP]
+        else:
+            self.commands = first | {**self.commands}
         super().format_help(ctx, formatter)
 
 
@@ -44,7 +59,7 @@ def build(loaded: Container[str] = COMMANDS, line: Sequence[str] = ()) -> Any:
     the others are merely listed with their docstrings.
     """
     app = typer.Typer(
-        cls=TyperGroup if HELP_ALL in line else _BriefGroup,
+        cls=_Group,
         help="Run Python scripts and commands on all your machines. Start with: grid join",
         epilog=EXIT_STATUS,
         pretty_exceptions_enable=False,
@@ -55,7 +70,7 @@ def build(loaded: Container[str] = COMMANDS, line: Sequence[str] = ()) -> Any:
     def root(
         version: bool = typer.Option(False, "--version", "-V", help="Print the version."),
         _all: bool = typer.Option(
-            False, HELP_ALL, help="List all commands, also for files, SQL and members."
+            False, HELP_ALL, help="List all commands, also for files and SQL."
         ),
     ) -> None:
         if version:
@@ -72,6 +87,7 @@ def build(loaded: Container[str] = COMMANDS, line: Sequence[str] = ()) -> Any:
             epilog=command.epilog,
         )(_for_typer(command.load(), line) if name in loaded else lambda: None)
     group: Any = typer.main.get_command(app)
+    group.is_brief = HELP_ALL not in line and is_terminal(sys.stdout)
     context = typer.Context(group, **group.context_settings)
     for each in (group, *group.commands.values()):
         for option in each.get_params(context):

@@ -56,8 +56,8 @@ FIRST_WEEK = {
     "ui": "Watch the machines and jobs in a browser.",
     "doctor": "Check this machine, and say how to mend what is wrong.",
 }
-"""The commands that `grid --help` lists, each with a summary that fits on one line. That help must
-fit on a screen of 24 lines by 80 columns. `grid --help-all` lists every command.
+"""The commands that `grid --help` lists first, each with a summary that fits on one line. They must
+fit on a screen of 24 lines by 80 columns.
 """
 
 COMMANDS = {

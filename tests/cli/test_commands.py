@@ -29,23 +29,15 @@ def test_version(grid: Grid) -> None:
     assert grid("--version").stdout.startswith("grid 0.")
 
 
-def test_full_help_names_every_command(grid: Grid) -> None:
-    from cli.commands import COMMANDS
-
-    text = grid("--help-all").stdout
-    assert all(f" {name} " in text for name in COMMANDS)
-    assert "--install-completion" in text
-    assert "Exit status" in text
-
-
-def test_help_fits_on_one_screen(grid: Grid) -> None:
+def test_help_in_a_pipe_names_every_command_after_those_of_the_first_week(grid: Grid) -> None:
     from cli.commands import COMMANDS, FIRST_WEEK
 
     text = grid("--help").stdout
-    assert len(text.splitlines()) < 24
-    assert max(map(len, text.splitlines())) <= 80
-    assert {name for name in COMMANDS if f"│ {name} " in text} == FIRST_WEEK.keys() & COMMANDS
-    assert "--help-all" in text
+    assert all(f"│ {name} " in text for name in COMMANDS)
+    assert "--install-completion" in text
+    assert "Exit status" in text
+    screen = "\n".join(text.splitlines()[:24])
+    assert {name for name in COMMANDS if f"│ {name} " in screen} == FIRST_WEEK.keys()
     alone = grid()
     assert (alone.stdout, alone.stderr, alone.returncode) == (text, "", 0)
 

@@ -113,6 +113,14 @@ def test_long_and_wide_names_break_no_table() -> None:
     assert second == "名前" + " " * 26 + "  failed"  # each character takes two columns
 
 
+def test_help_fits_on_one_screen(terminal: Callable[..., Terminal]) -> None:
+    brief, full = (terminal(option).read_all() for option in ("--help", "--help-all"))
+    assert len(brief.splitlines()) < 24
+    assert "submit" in brief
+    assert "help-all" in re.sub(r"\x1b\[[0-9;]*m", "", brief)
+    assert ("fsck" in brief, "fsck" in full) == (False, True)
+
+
 def test_watch(terminal: Callable[..., Terminal]) -> None:
     screen = terminal("status", "--watch")
     screen.read_until("2 of 8 cores busy")
