@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import signal
 import socket
 import sys
 
@@ -122,9 +123,12 @@ def test_commands_that_follow_a_job_outlast_a_restart(grid, tmp_path):
     followers = [machine.begin(*words, job) for words in (["logs", "-f"], ["result"])]
     for follower in followers:
         assert follower.lines_until("stdout", "0") == "0"
+        # A follower's patience is limited, so it must not notice the restart before that has ended.
+        follower.send_signal(signal.SIGSTOP)
     assert machine("set", "--json", "--name", "ws1").json["restarted"]
     gate.open()
     for follower in followers:
+        follower.send_signal(signal.SIGCONT)
         assert (follower.wait(), follower.read("stdout")) == (0, "1\n")
 
 
