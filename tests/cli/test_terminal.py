@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import codecs
 import contextlib
 import io
 import os
@@ -44,6 +45,8 @@ class Terminal:
         )  # fmt: skip
         os.close(slave)
         self.text = ""
+        # A read may end in the middle of a character.
+        self._decode = codecs.getincrementaldecoder("utf-8")().decode
 
     def read_until(self, pattern: str, timeout_s: float = PATIENCE_S) -> str:
         """Read until the pattern was shown; returns all text so far."""
@@ -52,14 +55,14 @@ class Terminal:
             assert select.select([self._master], [], [], max(deadline - time.monotonic(), 0))[0], (
                 self.text
             )
-            self.text += os.read(self._master, 65536).decode()
+            self.text += self._decode(os.read(self._master, 65536))
         return self.text
 
     def read_all(self, timeout_s: float = PATIENCE_S) -> str:
         """Read to the end."""
         with contextlib.suppress(OSError):  # EIO: the last holder of the terminal is gone
             while select.select([self._master], [], [], timeout_s)[0]:
-                self.text += os.read(self._master, 65536).decode()
+                self.text += self._decode(os.read(self._master, 65536))
         assert self.process.wait(timeout_s) is not None
         return self.text
 
