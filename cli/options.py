@@ -122,7 +122,10 @@ def resolve_job(home: Home, client: Client, text: str, *, own: bool = False) -> 
     """
     if text == "last":
         return home.last_job or _job_of_grid([] if own else job_rows(client.call("jobs")))
-    return client.ask(Resolved, "resolve", prefix=text).id
+    found = client.ask(Resolved, "resolve", prefix=text)
+    if found.warning:
+        console.say(f"warning: {clean(found.warning)}", "yellow")
+    return found.id
 
 
 @contextlib.contextmanager

@@ -77,6 +77,7 @@ def job_list(*told: Any) -> JobList:
         node,
         mesh,
         PRESENCE,
+        SimpleNamespace(owner=b"me"),
     )
 
 

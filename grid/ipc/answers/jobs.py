@@ -240,6 +240,8 @@ class Resolved(Struct):
     """The answer to "resolve": the full id of the job that a name or a prefix stands for."""
 
     id: str
+    warning: str = ""
+    """A sentence for the user if the name may have been meant for another job."""
 
 
 class Cancelled(Struct):

@@ -82,7 +82,7 @@ class Leadership:
         self.queries = JobQueries(self._answers(), mesh, membership.grid)
         self.owner_requests: OwnerRequests = OwnerRequests(jobs, self.queries, membership, overseer)
         self.reuse: ReuseRequests = ReuseRequests(self.queries, store, net.fetcher, membership)
-        self.job_list = JobList(jobs, net.node, mesh, net.presence)
+        self.job_list = JobList(jobs, net.node, mesh, net.presence, membership)
         self.hosted: HostedJobs = HostedJobs(
             jobs, self.led, self.queries, work.helper, store, copies, overseer, self._replicas
         )

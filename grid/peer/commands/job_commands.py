@@ -345,7 +345,7 @@ class Commands:
 
     async def resolve(self, call: Call) -> Resolved:
         """Return the full id of the job whose name, or the start of whose id, is "prefix"."""
-        return Resolved(await self.job_list.resolve(str(call.params["prefix"])))
+        return await self.job_list.resolve(str(call.params["prefix"]))
 
     async def explain(self, call: Call) -> Explanation:
         """Return the reasons why a job's tasks are waiting, and the outdated machines."""

@@ -14,7 +14,8 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 import trio
 
 from dht.core.identity import PeerId
-from grid.ipc.answers.jobs import JobRow
+from dht.core.membership import Membership
+from grid.ipc.answers.jobs import JobRow, Resolved
 from grid.ipc.control_client import ControlError
 from grid.peer.archive.archive import BATCH_JOBS, REMOVED
 from grid.peer.asking import for_each
@@ -74,6 +75,7 @@ class JobList:
     node: Node
     mesh: Mesh
     presence: Presence
+    membership: Membership
 
     async def rows(self, leaders: set[str] | None = None, older: bool = False) -> list[JobRow]:
         """Return a row for each running or recent job, newest first.
@@ -119,7 +121,7 @@ class JobList:
         ]
         return row
 
-    async def resolve(self, text: str) -> str:
+    async def resolve(self, text: str) -> Resolved:
         """Return the full id of the job that `text` refers to.
 
         This is the newest job named `text`, or else the job whose id starts with `text`. Other
@@ -127,7 +129,7 @@ class JobList:
         if several ids start with `text`.
         """
         if len(text) == ID_CHARS and not set(text) - set("0123456789abcdef"):
-            return text
+            return Resolved(text)
         here = self.jobs.known(self.jobs.archived.matching(text, MATCHES_MAX))
         # JSON can't hold lone surrogates, so we escape them with backslashes. The archive's index
         # of job names escapes them in the same way.
@@ -137,8 +139,9 @@ class JobList:
             if elsewhere:
                 rows = [each.row for each in (await self._elsewhere(match=match)).values()]
             rows.sort(key=lambda row: -row.submitted_s)
-            named = [row.id for row in rows if row.name == text]
-            found = named[:1] or [row.id for row in rows if row.id.startswith(text.lower())]
+            if named := [row for row in rows if row.name == text]:
+                return Resolved(named[0].id, self._namesake_warning(named))
+            found = [row.id for row in rows if row.id.startswith(text.lower())]
             if len(found) > 1:
                 some = " or ".join(job[:12] for job in found[:4])
                 raise ControlError(
@@ -147,10 +150,19 @@ class JobList:
                     "type more of the id",
                 )
             if found:
-                return found[0]
+                return Resolved(found[0])
         raise ControlError(
             "unknown-job", f"no job {text!r} is known to this grid", "list jobs with: grid jobs"
         )
+
+    def _namesake_warning(self, named: list[JobRow]) -> str:
+        """Return a warning if another owner's job, the first in `named`, hides one of ours."""
+        newest, owner = named[0], self.membership.owner.hex()
+        own = next((row for row in named if row.owner == owner), newest)
+        if own is newest:
+            return ""
+        label = self.jobs.owners.label(newest.owner, newest.owner_name)
+        return f"the newest {newest.name} is {label}'s. For your own, give its id: {own.id[:8]}"
 
     async def _elsewhere(
         self, leaders: set[str] | None = None, **question: Any
