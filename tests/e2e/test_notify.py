@@ -8,11 +8,7 @@ import pytest
 
 from tests.e2e.gates import GATE, Gate
 from tests.e2e.grids import Grid, until
-
-
-def files_with(text: str, folder: Path) -> list[Path]:
-    files = (path for path in folder.rglob("*") if path.is_file())
-    return [path for path in files if text.encode() in path.read_bytes()]
+from tests.homes import files_with
 
 
 @pytest.mark.clocks("failures")
@@ -26,7 +22,7 @@ def test_job_ends_while_the_submitter_is_off(grid: Grid, tmp_path: Path) -> None
     job = laptop(*words, HOOK="named-hook", TOKEN="needless-secret").out.strip()
     assert laptop("status", "--json", job).json["notify"] == "waiting"
     laptop.kill()
-    assert files_with("needless-secret", laptop.home) == []
+    assert files_with(b"needless-secret", laptop.home) == []
     gate.open()
     assert desk("wait", job).status == 0
     assert desk("status", "job.py").out.startswith("job.py finished")
@@ -36,7 +32,7 @@ def test_job_ends_while_the_submitter_is_off(grid: Grid, tmp_path: Path) -> None
     assert told.read_text() == "named-hook finished\nthe result\n"
     laptop.stop()
     desk.stop()
-    assert files_with(">> told", desk.home) == files_with("named-hook", desk.home) == []
+    assert files_with(b">> told", desk.home) == files_with(b"named-hook", desk.home) == []
 
 
 def test_throwaway_grid_saves_the_files_and_awaits_the_command(grid: Grid) -> None:

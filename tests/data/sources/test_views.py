@@ -23,6 +23,7 @@ from tests.e2e.grids import runs, until
 from tests.e2e.survival import jobs
 from tests.examples.conftest import three_peers as three_peers
 from tests.examples.harness import INSTALL_S, ThreePeers
+from tests.homes import files_with
 
 TWICE = """
 import grid
@@ -94,13 +95,8 @@ def test_password_stays_on_its_machine_and_rows_outlive_it(
     job.kill(first)
     job.gate.open()
     assert three_peers.result(job).out == "[{'n': 15}]\n" * 2
-    holding = []
-    for path in (
-        path for peer in three_peers.peers for path in (peer.log, *peer.home.glob("**/*"))
-    ):
-        # The path may be a socket or a folder, or may have been deleted.
-        with contextlib.suppress(OSError):
-            holding += [path] * (b"sesame" in path.read_bytes())
+    places = [place for peer in three_peers.peers for place in (peer.log, peer.home)]
+    holding = files_with(b"sesame", *places)
     assert holding == [first.home / "secrets" / "shop"]
     runs(second("view", "drop", "total"), "")
 

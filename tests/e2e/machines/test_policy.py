@@ -5,7 +5,6 @@ A job's `--env` values must be readable only on the machines that run the job.
 
 from __future__ import annotations
 
-import contextlib
 import subprocess
 import sys
 from pathlib import Path
@@ -16,6 +15,7 @@ from tests import PATIENCE_S
 from tests.e2e.gates import GATE, Gate
 from tests.e2e.grids import NO_PACKAGES, Grid, Peer, runs, until
 from tests.e2e.survival import jobs
+from tests.homes import files_with
 
 pytestmark = [pytest.mark.real, pytest.mark.long]
 
@@ -132,9 +132,8 @@ def test_env_values_are_on_no_disk_and_outlive_all_who_first_had_them(
     )
     assert guest.id not in shown(desk, job, "replicas")
     assert "sesame" not in guest("show", "--json", job).out
-    for path in (path for peer in grid.peers for path in (peer.log, *peer.home.glob("**/*"))):
-        with contextlib.suppress(OSError):  # a socket, a folder, or gone
-            assert b"sesame" not in path.read_bytes(), path
+    for peer in grid.peers:
+        assert files_with(b"sesame", peer.log, peer.home) == []
     assert desk("leave").status == 0
     until(lambda: shown(late, job, "replicas") == [late.id], "the newcomer is alone with the job")
     late.kill()

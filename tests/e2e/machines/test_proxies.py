@@ -13,6 +13,7 @@ from grid.worker.sandbox import network
 from grid.worker.sandbox.probe import probe
 from tests.e2e.grids import Grid, runs
 from tests.e2e.survival import jobs
+from tests.homes import files_with
 
 CERTIFICATE = "-----BEGIN CERTIFICATE-----\n"
 KEY = "-----BEGIN PRIVATE KEY-----\n"
@@ -69,9 +70,9 @@ def test_job_has_the_proxies_and_certificates_of_each_machine(grid: Grid, tmp_pa
         [other, "FAR,ADDED", "", "GIVEN", other, True, ["public.pem"]],
     ]
     runs(near.job("import os\nprint('https_proxy' in os.environ)"), "False\n")
-    stored = [path for peer in (near, far) for path in (peer.home / "jobs").rglob("*")]
-    assert stored
-    assert not [path for path in stored if path.is_file() and b"decoy-" in path.read_bytes()]
+    stored = near.home / "jobs", far.home / "jobs"
+    assert files_with(b".", *stored)
+    assert files_with(b"decoy-", *stored) == []
 
 
 @pytest.mark.parametrize("value", ["me:p@ss/word@proxy:1", "socks5h://me:word@proxy:1"])

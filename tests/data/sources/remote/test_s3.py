@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
-import re
 import ssl
 from collections.abc import Iterator
 from pathlib import Path
@@ -29,6 +27,7 @@ from tests.data.sources.test_lakes import append, write_delta, write_delta_with_
 from tests.data.sources.test_lakes import iceberg as iceberg
 from tests.e2e.grids import Grid, Peer, runs
 from tests.examples.harness import INSTALL_S, sharing_peers
+from tests.homes import files_with
 
 pytestmark = pytest.mark.long
 
@@ -229,11 +228,7 @@ def test_keys_stay_on_their_machine(minio: Minio, two_peers: list[Peer]) -> None
     if not first.trusts_all:
         assert first("trust", second.id).status == 0
     runs(second("sql", "SELECT n FROM total"), answer)
-    holding = []
-    for peer in two_peers:
-        for path in (peer.log, *peer.home.glob("**/*")):
-            # The path may be a socket or a folder, or may have been deleted.
-            with contextlib.suppress(OSError):
-                holding += [path] * bool(re.search(rb"sesame\W*4711", path.read_bytes()))
+    places = [place for peer in two_peers for place in (peer.log, peer.home)]
+    holding = files_with(rb"sesame\W*4711", *places)
     assert holding == [first.home / "secrets" / "lake"]
     runs(second("view", "drop", "total"), "")
