@@ -56,7 +56,7 @@ echo "peergrid is not installed in $links" >&2
 exit 127
 """
 SHELL_LIKE: Final = {"tcsh": "csh", "sh": "ksh", "dash": "ksh"}
-"""For each login shell that uv doesn't know, one that it knows and that has the same profile."""
+"""uv doesn't know these login shells, so it is given a shell that reads the same startup file."""
 HINTS: Final = dict.fromkeys(
     UNANSWERED,
     "open this machine's port to it, or give an address that it can dial with --via. If only this "

@@ -22,7 +22,7 @@ class Notification(NamedTuple):
     name: str
     state: str
     failure: str = ""
-    """What went wrong, as the end of a sentence whose subject is the command."""
+    """This says how the command has failed, as in "was killed after 10m". It is empty otherwise."""
     command: str = ""
     """The shell command. It and the next two fields are kept only until the command starts."""
     folder: str = ""

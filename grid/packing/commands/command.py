@@ -25,7 +25,7 @@ class Command(NamedTuple):
     limit: int = 0
     """At most this many commands run at once in the whole grid. 0 means that there is no limit."""
     adjust: Callable[[Call], Call] | None = None
-    """For a Slurm script, the function that adds Slurm's settings to each entry of the plan."""
+    """This function adds a Slurm script's settings to each entry of the plan."""
     named: Sequence[str] = ()
     """Further paths and patterns that the script may read. A path with a placeholder names a
     different file for each item.
@@ -35,7 +35,7 @@ class Command(NamedTuple):
     headings: Row | None = None
     """The names of the items' columns, or None if `{1}` and `{name}` are ordinary text."""
     lines_file: str = ""
-    """With `--commands`, the name of that file. Each item is then a line for the shell."""
+    """This names the file of `--commands`, if there is one. Each item is then a shell command."""
 
     @property
     def name(self) -> str:
