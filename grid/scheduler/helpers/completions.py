@@ -9,7 +9,7 @@ large result, the batch has only the hash of a blob, which the leader fetches.
 - Each batch counts once, however often it is sent.
 - A helper may forget its results once they are acknowledged. But a later leader of the job will
   still need those results. A batch is therefore acknowledged only when all its results have arrived
-  and the job's log has committed them.
+  and the job's log has committed them. `Completions._stop_withholding` explains the one exception.
 - An invalid result, such as one for tasks that were not assigned to the sender, is skipped. The
   rest of its batch still counts.
 - Receiving a batch never blocks. Large results are fetched in the background, a few at a time from
@@ -19,7 +19,7 @@ large result, the batch has only the hash of a blob, which the leader fetches.
 from __future__ import annotations
 
 import logging
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, NamedTuple
@@ -176,11 +176,9 @@ class Completions:
                 self._outgoing.post(peer, Accepted(self._scheduler.job, last, number))
 
     def _end(self, batch: _Batch) -> None:
-        """Count one of `batch.parts` as finished, and acknowledge the batch if none is left."""
-        batch.parts -= 1
-        if batch.parts == 0:
-            batch.session.taken.add(batch.number, batch.number + 1)
-            self._acknowledge(batch.key, batch.session)
+        """Note that all results of a batch have arrived, and acknowledge as much as possible."""
+        batch.session.taken.add(batch.number, batch.number + 1)
+        self._acknowledge(batch.key, batch.session)
 
     def _acknowledge(self, key: tuple[PeerId, int], session: _Session) -> None:
         peer, number = key
@@ -199,7 +197,7 @@ class Completions:
     ) -> None:
         """Pass a result to the scheduler, or keep it until its tasks are declared again."""
         if self._may_be_declared(result):
-            batch.parts += 1
+            batch.session.undeclared[batch.number] += 1
             self._undeclared.setdefault(result.stage, deque()).append(
                 _Undeclared(peer, result, body, stored, batch)
             )
@@ -251,7 +249,39 @@ class Completions:
         self._undeclared_count -= len(waiting)
         for each in waiting:
             self._complete(*each)
-            self._end(each.batch)
+            each.batch.session.forget_undeclared(each.batch.number)
+            self._acknowledge(each.batch.key, each.batch.session)
+
+    def _stop_withholding(self) -> None:
+        """Acknowledge the undeclared results of each helper that claims a task which is awaited.
+
+        A helper should keep such results, because they are in no log yet. But an acknowledgement
+        covers all batches up to a number, so the helper's later batches wait too, and it keeps
+        claiming their tasks. That is harmless only while the script waits for none of those.
+
+        Suppose that a helper offers results for tasks 7 and 9. The restarted script declares task 7
+        with other arguments, so that result is refused, and it will declare task 9 only when 7 is
+        done. Task 7 runs again only once the helper has stopped claiming it, which needs the
+        acknowledgement. The same cycle arises if a failure came too early, if a large result could
+        not be fetched, or if the helper has reached its limit of unacknowledged batches.
+
+        The results stay here, and are used if their tasks are declared. If this leader dies before
+        that, those tasks run again.
+        """
+        for key, session in self._sessions.items() if self._undeclared else ():
+            if session.withholds and session.undeclared and self._claims_awaited(key[0]):
+                session.withholds = False
+                self._acknowledge(key, session)
+
+    def _claims_awaited(self, peer: PeerId) -> bool:
+        """Return True if the peer claims a task that is declared and has no result yet."""
+        ledger = self._scheduler.ledger
+        return any(
+            claimed.touches(*tasks)
+            for stage, claimed in self._scheduler.claims.table(peer).items()
+            if stage in ledger
+            for tasks in ledger.missing(stage)
+        )
 
     def _fail(self, peer: PeerId, failure: TaskFailure, epoch: int) -> None:
         failed = wire.Failed(
@@ -311,8 +341,9 @@ class Completions:
     def sweep(self) -> list[Arrival]:
         """Cancel the transfers that are not needed any more, and estimate when the others will end.
 
-        Call this once per heartbeat.
+        Call this once per heartbeat. It also sends the acknowledgements that the job waits for.
         """
+        self._stop_withholding()
         rate, size = self._data.bytes_per_s, 0
         # Blobs are downloaded in chunks of `CHUNK_BYTES`. If no rate has been measured, not even
         # one chunk has arrived yet. The rate is then at most one chunk in the time since the oldest
@@ -360,10 +391,6 @@ class _Batch:
     session: _Session
     number: int
     public_key: bytes
-    parts: int = 1
-    """The number of steps left before the batch can be acknowledged. Receiving the batch is one
-    step, and each of its `_Undeclared` results adds another.
-    """
 
 
 class _Undeclared(NamedTuple):
@@ -385,13 +412,24 @@ class _Session:
     received: RangeSet = field(default_factory=RangeSet)
     """The numbers of the batches that have arrived."""
     taken: RangeSet = field(default_factory=RangeSet)
-    """The numbers of the batches that have been processed completely."""
+    """The numbers of the batches whose results have all arrived."""
+    undeclared: Counter[int] = field(default_factory=Counter)
+    """The number of `_Undeclared` results in each batch that has any."""
+    withholds: bool = True
+    """True while batches with `_Undeclared` results, and all later ones, stay unacknowledged."""
     fetches: trio.Semaphore = field(default_factory=lambda: trio.Semaphore(FETCHES_MAX))
     fetching: int = 0
     """The number of batches whose large results are not all fetched yet."""
 
+    def forget_undeclared(self, number: int) -> None:
+        """Note that one `_Undeclared` result of batch `number` has stopped waiting."""
+        self.undeclared[number] -= 1
+        if not self.undeclared[number]:
+            del self.undeclared[number]
+
     @property
     def through(self) -> int:
-        """The highest number up to which all batches are processed. Batches are numbered from 1."""
+        """The highest number up to which all batches may be acknowledged. The first one is 1."""
         lo, hi = next(iter(self.taken), (0, 1))
-        return hi - 1 if lo <= 1 else 0
+        withheld = self.undeclared if self.withholds else ()
+        return min([hi, *withheld]) - 1 if lo <= 1 else 0

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any, cast
 
 import pytest
@@ -229,6 +230,75 @@ async def test_everything_is_collected_for_a_leadership_of_this_peer(job: Handov
         (6, 9),
     ]
     assert [completion.number for completion in collected] == [1, 2]
+
+
+# ---- what the restarted script has not declared yet ----
+
+
+async def offer_early(job: Handover) -> None:
+    """Let the helper offer task 799 to a second leader whose script has declared 0 to 399."""
+    await job.page(400, 399, 1)
+    job.second.scheduler.replayer = SimpleNamespace(expect_claim=lambda: None, knows=lambda _: True)
+    job.second.page(400)
+    job.report(799, 800)
+    job.over()
+    await job.send()
+    await beat(job)
+
+
+async def beat(job: Handover) -> None:
+    """Let the helper send a heartbeat, and the second leader look for what it waits for."""
+    job.thief.remote._claim()
+    await job.deliver()
+    job.second.helpers._completions.sweep()
+    await job.deliver()
+
+
+async def test_early_result_stays_with_its_helper_until_it_is_declared(job: Handover) -> None:
+    await offer_early(job)
+    assert list(job.thief.remote.completions.ranges()) == [(0, 799, 800)]
+    job.second.page(399, 1)
+    job.second.scheduler.hooks.redeclared(0)
+    await job.deliver()
+    assert 799 in job.second.scheduler.ledger.stage(0).settled
+    assert job.thief.remote.completions.settled
+
+
+async def test_result_declared_in_part_is_acknowledged_and_still_used_later(job: Handover) -> None:
+    await offer_early(job)
+    job.report(400, 799)
+    await job.send()
+    job.second.page(200)
+    job.second.scheduler.hooks.redeclared(0)
+    await beat(job)
+    assert not job.thief.remote.held()
+    job.second.page(199, 1)
+    job.second.scheduler.hooks.redeclared(0)
+    assert job.second.scheduler.ledger.missing(0) == [(0, 400)]
+
+
+async def test_early_result_does_not_keep_an_early_failure_claimed(job: Handover) -> None:
+    await offer_early(job)
+    job.thief.runner.queue.remove(0, 400, 799)
+    failed = wire.Failed(0, 400, "raised", "ValueError", "no", "trace", 1, False)
+    job.thief.remote.failure(0, failed, b"")
+    await job.send()
+    await beat(job)
+    job.second.page(399)
+    await beat(job)
+    assert not job.thief.remote.held()
+
+
+async def test_early_result_does_not_hold_back_results_behind_a_full_window(job: Handover) -> None:
+    await offer_early(job)
+    job.second.page(399)
+    for index in range(400, 399 + UNACKNOWLEDGED_MAX):
+        job.report(index, index + 1)
+        await job.send()
+    job.report(399 + UNACKNOWLEDGED_MAX, 799)
+    assert not job.thief.remote.completions.ready
+    await beat(job)
+    assert job.thief.remote.completions.ready
 
 
 # ---- what is held ----

@@ -33,6 +33,7 @@ from grid.scheduler.recorder import EventRecorder
 from grid.scheduler.replay.reading import Recorded
 from grid.scheduler.replay.replayer import Replayer
 from grid.scheduler.scheduler import Scheduler
+from grid.scheduler.tasks.speculation import Speculator
 from grid.storage import payload as payloads
 from grid.worker.stealing.remote_scheduler import RemoteScheduler
 from tests import seeds
@@ -186,8 +187,13 @@ class Leadership:
         )
         nursery.start_soon(self.helpers.run)
 
-    async def drive(self, pages: list[tuple[int, ...]], pause_s: float, ordered: bool) -> None:
-        """Act as the script, which makes the same calls in every run but at a varying speed."""
+    async def drive(
+        self, pages: list[tuple[int, ...]], pause_s: float, ordered: bool, waits: bool = False
+    ) -> None:
+        """Act as the script, which makes the same calls in every run but at a varying speed.
+
+        If `waits` is true, it sends a page only when it has the results of all earlier ones.
+        """
         self.producer.handle(wire.Define(0, "f"), FUNCTION)
         self.producer.handle(wire.Stage(0, 0, "f", ordered, wire.Options()), b"")
         at = 0
@@ -201,6 +207,8 @@ class Leadership:
                 wire.Page(0, first, sizes, tuple(map(len, pieces))), b"".join(pieces)
             )
             await trio.sleep(pause_s)
+            while waits and self.scheduler.unsettled:
+                await self.scheduler.progress.park()
         self.producer.handle(wire.Page(0, at, (), (), final=True), b"")
 
     @property
@@ -248,6 +256,8 @@ class World:
         while sum(map(sum, self.pages)) < TASKS:
             self.pages.append(tuple(self.rng.randint(1, 20) for _ in range(self.rng.randint(1, 4))))
         self.total = sum(map(sum, self.pages))
+        self.varies = False
+        """True if a restarted script waits for each page, and cuts some into other segments."""
 
     def send(self, by: PeerId, to: PeerId, item: Any) -> None:
         queue = self.wires.get((by, to))
@@ -342,9 +352,11 @@ class World:
                     lead.helpers.handle(identity.id, message)
                 for other in self.peers.values():
                     self.nursery.start_soon(self.tell, other, lead)
-                nursery.start_soon(
-                    lead.drive, self.pages, self.rng.choice([0.0, 0.005]), self.ordered
-                )
+                pages, waits = self.pages, self.varies and epoch > 1
+                if waits:
+                    pages = [self.rng.choice([sizes, sizes[::-1]]) for sizes in pages]
+                pause_s = self.rng.choice([0.0, 0.005])
+                nursery.start_soon(lead.drive, pages, pause_s, self.ordered, waits)
                 while not lead.complete:
                     await lead.scheduler.progress.park()
                 scope.deadline = float("inf")
@@ -406,6 +418,22 @@ async def test_no_result_is_lost_when_leaders_and_helpers_die(
     async with trio.open_nursery() as nursery:
         world = World(nursery, tmp_path, seed, ordered=seed % 2 == 0)
         nursery.start_soon(world.trouble)
+        await succession(world)
+        nursery.cancel_scope.cancel()
+
+
+@pytest.mark.parametrize("seed", seeds(2, 6))
+async def test_script_that_waits_before_it_calls_again_finishes_without_speculation(
+    tmp_path: Path,
+    autojump_clock: trio.testing.MockClock,
+    monkeypatch: pytest.MonkeyPatch,
+    seed: int,
+) -> None:
+    """Helpers offer results for calls that are still to come, beside results that are outdated."""
+    monkeypatch.setattr(Speculator, "sweep", lambda *_: False)
+    async with trio.open_nursery() as nursery:
+        world = World(nursery, tmp_path, seed, ordered=seed % 2 == 0)
+        world.varies = True
         await succession(world)
         nursery.cancel_scope.cancel()
 
