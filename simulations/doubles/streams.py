@@ -77,6 +77,12 @@ class Pipe:
     def is_cut(self) -> bool:
         return self.severed or self.world.is_cut(self.source, self.target)
 
+    async def wait_while_cut(self) -> None:
+        """Wait until the link may have been restored, or the state of this pipe changes."""
+        async with trio.open_nursery() as nursery:
+            for event in (self.world.changed, self.changed):
+                nursery.start_soon(_first_of, event, nursery.cancel_scope)
+
     def arrival_s(self, size: int = 0) -> float:
         sent_s = self.world.send_s(self.source, self.target, self.number, size)
         at_s = trio.current_time() + sent_s + self.world.delay_s(self.source, self.target)
@@ -142,7 +148,7 @@ class MemoryStream(HalfCloseableStream):
                     self._push(bytes(rest[:room]))
                     rest = rest[room:]
                 else:
-                    await self._wait(self._out, self._in.reset_at_s)
+                    await self._wait_for_room()
                 self._check_open()
         finally:
             self._sending = False
@@ -165,15 +171,20 @@ class MemoryStream(HalfCloseableStream):
             # Move the receiver's deadline, so that it doesn't wake before the data arrives.
             self._out.reader.advance(at_s)
 
-    async def _wait(self, pipe: Pipe, at_s: float | None) -> None:
-        with trio.move_on_at(float("inf") if at_s is None else max(at_s, trio.current_time())):
-            await pipe.changed.wait()
+    async def _wait_for_room(self) -> None:
+        """Wait until the buffer may have room, or a reset may have arrived."""
+        reset_at_s = self._in.reset_at_s
+        if reset_at_s is not None and self._in.is_cut():
+            await self._out.wait_while_cut()
+            return
+        with trio.move_on_at(math.inf if reset_at_s is None else reset_at_s):
+            await self._out.changed.wait()
 
     async def wait_send_all_might_not_block(self) -> None:
         await trio.lowlevel.checkpoint()
         self._check_open()
         while self._out.waiting_bytes >= STREAM_BUFFER_BYTES:
-            await self._wait(self._out, self._in.reset_at_s)
+            await self._wait_for_room()
             self._check_open()
 
     async def receive_some(self, max_bytes: int | None = None) -> bytes:
@@ -222,10 +233,7 @@ class MemoryStream(HalfCloseableStream):
     async def _wait_input(self) -> None:
         pipe = self._in
         if pipe.is_cut():
-            # Wait until the link is restored or the state of this end changes.
-            async with trio.open_nursery() as nursery:
-                for event in (pipe.world.changed, pipe.changed):
-                    nursery.start_soon(_first_of, event, nursery.cancel_scope)
+            await pipe.wait_while_cut()
             return
         await pipe.reader.sleep_until(pipe.next_event_s())
 
