@@ -149,12 +149,24 @@ class GroupRepair:
         """
         replica = self._replica
         if replica.leads() and (
-            provisional.met(replica.voters, replica.revoked())
+            provisional.met(self._joined(), replica.revoked())
             or replica.is_submitter_revoked
             or self._alone_s >= replica.spec.options.alone_after_s
         ):
             with suppress(NotLeadingError):
                 replica.propose([Confirmed()])
+
+    def _joined(self) -> list[bytes]:
+        """Return the voters that have stored the current list of voters.
+
+        Only that list makes a voter refuse rival branches (see `Replica.standing_branch`).
+        """
+        raft = self._replica.raft
+        return [
+            node.peer
+            for node in raft.log.config.voters
+            if node == self._replica.node or raft.progress[node].match >= raft.log.config_index
+        ]
 
     # ---- needs ----
 

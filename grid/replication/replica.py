@@ -21,7 +21,7 @@ from __future__ import annotations
 import logging
 import random
 import time
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final, Protocol
@@ -226,13 +226,29 @@ class Replica:
 
         A new branch is provisional, and its output is held back until the branch is confirmed. That
         happens when most of the old branch's voters have joined it, or after a timeout. For a
-        confirmed branch, the field `Branch.shown` of the returned copy is set to say that the
-        output may be shown.
+        branch that may be confirmed, the field `Branch.shown` of the returned copy is set to say
+        that users may have seen its output.
         """
         branch = self.info.branch
-        if self.empty or self.job_state.provisional is not None:
+        if self.empty or not self._may_be_confirmed():
             return branch
         return msgspec.structs.replace(branch, shown=len(branch.ancestors))
+
+    def _may_be_confirmed(self) -> bool:
+        """Return whether the branch is confirmed, or may be so without this replica's knowledge.
+
+        Only a leader knows for certain. Another replica may have lost contact just before the
+        confirmation, and a restart forgets which entries were committed. It therefore judges by its
+        log, which has either the confirmation or enough old voters for one. If it joined a rival
+        instead, its peer would count towards confirming both branches.
+        """
+        provisional = self.job_state.provisional
+        if provisional is None or self.leads():
+            return provisional is None
+        unapplied = self._events_after(max(self.applied_index, self.raft.log.snapshot.index))
+        return provisional.met(self.voters, self.revoked()) or any(
+            isinstance(event, events.Confirmed) for batch in unapplied for event in batch
+        )
 
     @property
     def node(self) -> NodeId:
@@ -550,16 +566,18 @@ class Replica:
         new branch must get its own confirmation before it is allowed to show output or end the job.
         The events `Confirmed` and `Ended` are therefore left out.
         """
-        raft_log = self.raft.log
-        if raft_log.last_index <= self.applied_index:
-            return ()
-        entries = raft_log.slice(self.applied_index + 1, raft_log.last_index)
-        batches = (events_of(entry) for entry in entries if entry.kind is Kind.DATA)
         kept = (
             [event for event in each if not isinstance(event, events.Confirmed | events.Ended)]
-            for each in batches
+            for each in self._events_after(self.applied_index)
         )
         return tuple(events.encode(each) for each in kept if each)
+
+    def _events_after(self, index: int) -> Iterator[tuple[JobEvent, ...]]:
+        """Yield the events of each entry that follows the entry `index` in the log."""
+        raft_log = self.raft.log
+        if index < raft_log.last_index:
+            entries = raft_log.slice(index + 1, raft_log.last_index)
+            yield from (events_of(entry) for entry in entries if entry.kind is Kind.DATA)
 
     # ---- leadership ----
 

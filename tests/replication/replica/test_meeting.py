@@ -218,3 +218,93 @@ async def test_shown_output_outlives_a_branch_that_is_lost_just_after_its_announ
         world.cut.clear()
         assert await _confirmed_lengths(world, job, 1, 4, 5) == [6, 6, 6]
         nursery.cancel_scope.cancel()
+
+
+async def _split_with_host_1_ahead(world: World, job: JobId, *sides: tuple[int, ...]) -> None:
+    """Let each side open a branch. Host 1's has an uncommitted byte, and so the lowest name."""
+    _, replica = await world.led(job)
+    await world.say(replica, 0, b"a")
+    await trio.sleep(1)
+    for side in sides:
+        world.isolate(*side)
+    replica.propose([output(1, b"x")])
+    numbers = [number for side in sides for number in side]
+    await world.until(lambda: len(_branched(world, job, *numbers)) == len(numbers))
+
+
+async def test_confirmed_branch_outlives_a_rival_after_its_last_replica_has_restarted(
+    peers: Peers, autojump_clock: object
+) -> None:
+    async with peers(3) as world, trio.open_nursery() as nursery:
+        job = await world.found(alone_after_s=90.0)
+        nursery.start_soon(Gossip(world, job).run)
+        await _split_with_host_1_ahead(world, job, (1,), (2,), (3,))
+        world.cut.clear()
+        world.isolate(1)
+        await _confirmed_lengths(world, job, 2, 3)
+        (replica,) = [each for n in (2, 3) if (each := world[n].replica(job)).leads()]
+        await world.say(replica, 1, b"shown")
+        await world.kill(2, 3)
+        world[3].news.clear()
+        world.cut.clear()
+        await world.start(3)
+        assert await _confirmed_lengths(world, job, 1, 3) == [6, 6]
+        nursery.cancel_scope.cancel()
+
+
+async def test_branch_confirmed_by_waiting_outlives_a_rival_after_a_restart(
+    peers: Peers, autojump_clock: object
+) -> None:
+    async with peers(5) as world, trio.open_nursery() as nursery:
+        job = await world.found(alone_after_s=60.0)
+        nursery.start_soon(Gossip(world, job).run)
+        await world.led(job)
+        await world.kill(5)
+        await _split_with_host_1_ahead(world, job, (1, 4), (2, 3))
+        await world.kill(1, 4)
+        await _confirmed_lengths(world, job, 2, 3)
+        _, replica = await world.led(job)
+        await world.say(replica, 1, b"shown")
+        await world.kill(2, 3)
+        world[3].news.clear()
+        world.cut.clear()
+        await world.start(1, 3, 4)
+        assert await _confirmed_lengths(world, job, 1, 3, 4) == [6, 6, 6]
+        nursery.cancel_scope.cancel()
+
+
+@pytest.mark.parametrize("knows_its_vote", [False, True])
+async def test_old_voter_that_changes_sides_confirms_only_one_of_two_branches(
+    peers: Peers, autojump_clock: object, knows_its_vote: bool
+) -> None:
+    async with peers(5) as world, trio.open_nursery() as nursery:
+        job = await world.found(alone_after_s=600.0)
+        nursery.start_soon(Gossip(world, job).run)
+        await world.led(job)
+        await world.kill(5)
+        await _split_with_host_1_ahead(world, job, (1, 4), (2, 3))
+
+        def has_vote() -> bool:
+            first = world[2].replica(job).branch.name
+            held = [world[number].replica(job) for number in ((5,) if knows_its_vote else (2, 3))]
+            return any(
+                each and each.branch.name == first and world[5].id in each.voters for each in held
+            )
+
+        # Host 5 joins the branch of hosts 2 and 3, and hears no more of it once it has a vote.
+        world.watch = lambda sender, to, message: to.number != 5 or not has_vote()
+        world.cut.clear()
+        world.isolate(1, 4)
+        await world.start(5)
+        await world.until(has_vote)
+        await trio.sleep(1)
+        world.cut.clear()
+        world.isolate(2, 3)
+        world.watch = lambda sender, to, message: True
+        await trio.sleep(90)
+        is_confirmed = [
+            any(state.provisional is None for state in _branched(world, job, *side))
+            for side in ((2, 3), (1, 4))
+        ]
+        assert is_confirmed == [knows_its_vote, not knows_its_vote]
+        nursery.cancel_scope.cancel()
