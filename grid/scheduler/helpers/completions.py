@@ -209,8 +209,12 @@ class Completions:
                 raise RefusedError(
                     f"results that start at task {result.first} can't include task {result.lo}"
                 )
+            # The arguments of settled tasks are freed, so only an unsettled task can be checked. If
+            # its segment is the result's, then that segment holds the result's other tasks too.
+            awaited = scheduler.ledger.stage(result.stage).settled.gaps(result.lo, result.hi)
             if result.segment:
-                scheduler.check_segment(result.stage, result.lo, result.segment)
+                task = awaited[0][0] if awaited else result.lo
+                scheduler.check_segment(result.stage, task, result.segment)
             scheduler.gate.helper_result(peer, batch.public_key, result, body, stored)
         except RefusedError as error:
             log.debug("a result from %s was refused: %s", peer.hex()[:8], error)
@@ -220,7 +224,8 @@ class Completions:
         """Return True if the result should be kept until its tasks are declared.
 
         This applies to tasks that an earlier leader assigned. Their result is kept as long as the
-        restarted script might declare them again.
+        restarted script might declare them again. A segment is declared as a whole, so a result
+        that is declared only in part comes from other arguments, and is not kept.
         """
         if (
             self._scheduler.replayer is None
@@ -232,7 +237,7 @@ class Completions:
             stage = self._scheduler.ledger.stage(result.stage)
         except RefusedError:
             return not self._scheduler.is_dropped(result.stage)
-        return 0 <= result.lo < result.hi and not stage.has(result.lo, result.hi)
+        return 0 <= result.lo < result.hi and not stage.has(result.lo, result.lo + 1)
 
     def replay_ended(self) -> None:
         """Stop keeping results for undeclared tasks.
@@ -262,11 +267,12 @@ class Completions:
         Suppose that a helper offers results for tasks 7 and 9. The restarted script declares task 7
         with other arguments, so that result is refused, and it will declare task 9 only when 7 is
         done. Task 7 runs again only once the helper has stopped claiming it, which needs the
-        acknowledgement. The same cycle arises if a failure came too early, if a large result could
-        not be fetched, or if the helper has reached its limit of unacknowledged batches.
+        acknowledgement. The same cycle arises if a task's failure arrived before the task was
+        declared, if a large result could not be fetched, or if the helper has reached its limit of
+        unacknowledged batches.
 
-        The results stay here, and are used if their tasks are declared. If this leader dies before
-        that, those tasks run again.
+        The results stay here, and are used if their tasks are declared with the same arguments. If
+        this leader dies before that, those tasks run again.
         """
         for key, session in self._sessions.items() if self._undeclared else ():
             if session.withholds and session.undeclared and self._claims_awaited(key[0]):
@@ -341,7 +347,7 @@ class Completions:
     def sweep(self) -> list[Arrival]:
         """Cancel the transfers that are not needed any more, and estimate when the others will end.
 
-        Call this once per heartbeat. It also sends the acknowledgements that the job waits for.
+        Call this once per heartbeat. It also runs `_stop_withholding`.
         """
         self._stop_withholding()
         rate, size = self._data.bytes_per_s, 0

@@ -239,6 +239,8 @@ async def offer_early(job: Handover) -> None:
     """Let the helper offer task 799 to a second leader whose script has declared 0 to 399."""
     await job.page(400, 399, 1)
     job.second.scheduler.replayer = SimpleNamespace(expect_claim=lambda: None, knows=lambda _: True)
+    job.second.scheduler.recorder.keeps = True  # Only a job with a log compares the arguments.
+    job.second.nursery.start_soon(job.second.helpers._completions.run)
     job.second.page(400)
     job.report(799, 800)
     job.over()
@@ -251,6 +253,7 @@ async def beat(job: Handover) -> None:
     job.thief.remote._claim()
     await job.deliver()
     job.second.helpers._completions.sweep()
+    await settle()
     await job.deliver()
 
 
@@ -259,12 +262,12 @@ async def test_early_result_stays_with_its_helper_until_it_is_declared(job: Hand
     assert list(job.thief.remote.completions.ranges()) == [(0, 799, 800)]
     job.second.page(399, 1)
     job.second.scheduler.hooks.redeclared(0)
-    await job.deliver()
+    await beat(job)
     assert 799 in job.second.scheduler.ledger.stage(0).settled
     assert job.thief.remote.completions.settled
 
 
-async def test_result_declared_in_part_is_acknowledged_and_still_used_later(job: Handover) -> None:
+async def test_early_result_does_not_keep_an_outdated_one_claimed(job: Handover) -> None:
     await offer_early(job)
     job.report(400, 799)
     await job.send()
@@ -274,7 +277,28 @@ async def test_result_declared_in_part_is_acknowledged_and_still_used_later(job:
     assert not job.thief.remote.held()
     job.second.page(199, 1)
     job.second.scheduler.hooks.redeclared(0)
-    assert job.second.scheduler.ledger.missing(0) == [(0, 400)]
+    assert job.second.scheduler.ledger.missing(0) == [(0, 799)]
+
+
+@pytest.mark.parametrize("arrives_early", [False, True])
+async def test_outdated_result_is_refused_after_its_first_tasks_have_run_again(
+    job: Handover, arrives_early: bool
+) -> None:
+    leader = job.second.scheduler
+    leader.replayer = SimpleNamespace(expect_claim=lambda: None, knows=lambda _: True)
+    leader.recorder.keeps = True
+    await job.page(10, 10)
+    job.second.page(10, 5, filler=1)
+    job.report(10, 20)
+    job.over()
+    await job.send()
+    if arrives_early:
+        await beat(job)
+    leader.result(0, 10, 15, result_bytes(10, 15), 1)
+    job.second.page(5, filler=1)
+    leader.hooks.redeclared(0)
+    await job.deliver()
+    assert leader.ledger.missing(0) == [(0, 10), (15, 20)]
 
 
 async def test_early_result_does_not_keep_an_early_failure_claimed(job: Handover) -> None:
