@@ -71,8 +71,8 @@ class Branch(msgspec.Struct, array_like=True, frozen=True):
     bases: tuple[tuple[int, int], ...] = ()
     """The (epoch, version) at which this history left each ancestor but the parent, root first."""
     shown: int = 0
-    """The index in `path(branch)` of the last confirmed branch, which is this branch or an
-    ancestor.
+    """The index in `path(branch)` of the last branch that is confirmed or may be. That is this
+    branch or an ancestor.
 
     A new branch withholds the job's output from users until the branch is confirmed. It is
     confirmed when most of the former voters have joined it, or after a waiting time that is set by

@@ -237,18 +237,19 @@ class Replica:
     def _may_be_confirmed(self) -> bool:
         """Return whether the branch is confirmed, or may be so without this replica's knowledge.
 
-        Only a leader knows for certain. Another replica may have lost contact just before the
-        confirmation, and a restart forgets which entries were committed. It therefore judges by its
-        log, which has either the confirmation or enough old voters for one. If it joined a rival
-        instead, its peer would count towards confirming both branches.
+        A replica may have lost contact just before the confirmation was committed, and a restart
+        forgets which entries were. If it then joined a rival, its peer would count towards
+        confirming both branches. So any confirmation in the log counts. For a replica that doesn't
+        lead, a majority of the old voters among the present ones counts too, because the leader may
+        have confirmed the branch since.
         """
         provisional = self.job_state.provisional
-        if provisional is None or self.leads():
-            return provisional is None
+        if provisional is None:
+            return True
+        if not self.leads() and provisional.met(self.voters, self.revoked()):
+            return True
         unapplied = self._events_after(max(self.applied_index, self.raft.log.snapshot.index))
-        return provisional.met(self.voters, self.revoked()) or any(
-            isinstance(event, events.Confirmed) for batch in unapplied for event in batch
-        )
+        return any(isinstance(event, events.Confirmed) for batch in unapplied for event in batch)
 
     @property
     def node(self) -> NodeId:

@@ -51,8 +51,8 @@ class Provisional(msgspec.Struct, array_like=True, frozen=True):
     If most copies of a job's log become unreachable, the remaining machines continue the job in a
     new Raft group, which is called a branch. The unreachable machines may still be running the job
     too. The branch's output is therefore held back from the user until the branch is confirmed. The
-    leader confirms the branch when `met` returns True, or after waiting for
-    `JobOptions.alone_after_s` seconds.
+    leader confirms the branch when `met` holds for the voters that have joined it, or after waiting
+    for `JobOptions.alone_after_s` seconds.
     """
 
     lengths: tuple[int, int]

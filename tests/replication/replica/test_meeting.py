@@ -18,6 +18,7 @@ from trio.testing import MockClock
 from grid.protocol.branches import Standing, wins
 from grid.protocol.errors import NotLeadingError
 from grid.protocol.job import JobId
+from grid.replication.state.events import Confirmed
 from grid.replication.state.job_state import JobState
 from grid.replication.state.snapshot import encode_state
 from tests.replication.replica.conftest import Peers
@@ -307,4 +308,39 @@ async def test_old_voter_that_changes_sides_confirms_only_one_of_two_branches(
             for side in ((2, 3), (1, 4))
         ]
         assert is_confirmed == [knows_its_vote, not knows_its_vote]
+        nursery.cancel_scope.cancel()
+
+
+async def test_leader_that_has_proposed_a_confirmation_does_not_change_sides(
+    peers: Peers, autojump_clock: object
+) -> None:
+    async with peers(5) as world, trio.open_nursery() as nursery:
+        job = await world.found(alone_after_s=600.0)
+        gossip = Gossip(world, job)
+        nursery.start_soon(gossip.run)
+        await world.led(job)
+        await world.kill(5)
+        await _split_with_host_1_ahead(world, job, (1, 4), (2, 3))
+        await trio.sleep(1)
+        leader, follower = sorted((2, 3), key=lambda number: not world[number].replica(job).leads())
+        replica = world[leader].replica(job)
+
+        def has_proposed() -> bool:
+            batches = replica._events_after(replica.applied_index)
+            return any(Confirmed() in batch for batch in batches)
+
+        # The followers store the confirmation, but their answers are lost.
+        world.watch = lambda sender, to, message: to.number != leader or not has_proposed()
+        world.cut.clear()
+        world.isolate(1, 4)
+        await world.start(5)
+        await world.until(has_proposed)
+        await trio.sleep(0.1)
+        world.cut.clear()
+        world.isolate(follower, 5)
+        world.watch = lambda sender, to, message: True
+        gossip.hear(world[leader], world[1], (world[1].replica(job).standing_branch, 1, 99, False))
+        await trio.sleep(90)
+        assert [state.provisional for state in _branched(world, job, follower, 5)] == [None, None]
+        assert all(state.provisional for state in _branched(world, job, 1, 4))
         nursery.cancel_scope.cancel()
