@@ -49,6 +49,7 @@ class Leaving:
                     await note(f"handing over {run.spec.name}")
             self.hosted.replicas.hand_over()
             await self.hosted.given_up()
+            await self.hosted.replicas.await_successors()
         self.profile.slots.draining = True
         helper = self.hosted.helper
         if helped := list(helper.jobs.values()):

@@ -68,6 +68,7 @@ from grid.replication.repair import GroupRepair
 from grid.replication.replica import Founding, Hooks, Replica, boot_time_s
 from grid.replication.state import events
 from grid.replication.store import ReplicaStore
+from grid.replication.survey import RECOVERY_S
 from grid.storage.blobs.disk import Disk
 from grid.transport.mesh import Mesh
 
@@ -671,3 +672,23 @@ class ReplicaManager:
         """Resign from leading all jobs, so that other peers take them over."""
         for replica in self.all():
             replica.resign()
+
+    async def await_successors(self) -> None:
+        """Wait until each job that is changing its leader has committed an entry under another peer.
+
+        Only then can that peer remove this one from the group. If this peer left sooner, a group of
+        two would lose its majority, and hold the job's output back for minutes.
+        """
+        for replica in self.all():
+            while self._is_changing_leader(replica):
+                await replica.progress.park()
+
+    def _is_changing_leader(self, replica: Replica) -> bool:
+        if replica.closed.is_set() or replica.job_state.outcome is not None:
+            return False
+        has_successor = (
+            replica.leader not in (None, self.me)
+            and replica.raft.log.term_at(replica.applied_index) == replica.term
+        )
+        was_led = self._clock() - replica.loop.heard_s < RECOVERY_S
+        return len(replica.voters) > 1 and was_led and not has_successor

@@ -107,6 +107,20 @@ def test_output_is_not_held_back_if_the_job_has_returned_to_the_detached_laptop(
     play(plot, 2)
 
 
+@pytest.mark.parametrize("latency_s", [0.001, 0.05])
+def test_output_is_not_held_back_if_the_leader_of_two_machines_leaves(latency_s):
+    async def plot(story, laptop, desk):
+        await story.detach(**PATIENT)
+        await trio.sleep(1)
+        story.network.delay_s = lambda a, b: latency_s
+        await desk.leave()
+        assert await seconds_until(lambda: replica_on(laptop).voters == (laptop.identity.id,)) < 2
+        assert not replica_on(laptop).branch.name
+        assert await story.finishes(laptop, 90) == laptop.name
+
+    play(plot, 2)
+
+
 def test_a_strict_job_of_two_machines_stays_and_pauses():
     async def plot(story, laptop, desk):
         assert not (await story.detach(strict=True))["can_close"]
