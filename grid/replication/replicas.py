@@ -674,9 +674,9 @@ class ReplicaManager:
             replica.resign()
 
     async def await_successors(self) -> None:
-        """Wait until each job that is changing its leader has committed an entry under another peer.
+        """Wait until each job whose leader is changing has committed an entry under a successor.
 
-        Only then can that peer remove this one from the group. If this peer left sooner, a group of
+        Only then can the successor remove this peer from the group. If it left sooner, a group of
         two would lose its majority, and hold the job's output back for minutes.
         """
         for replica in self.all():
