@@ -239,9 +239,9 @@ class Replica:
 
         A replica may have lost contact just before the confirmation was committed, and a restart
         forgets which entries were. If it then joined a rival, its peer would count towards
-        confirming both branches. So any confirmation in the log counts. For a replica that doesn't
-        lead, a majority of the old voters among the present ones counts too, because the leader may
-        have confirmed the branch since.
+        confirming both branches. Any confirmation in the log therefore counts. A follower also
+        assumes one once the branch's voters include a majority of the old voters, because the
+        leader may have confirmed the branch since.
         """
         provisional = self.job_state.provisional
         if provisional is None:

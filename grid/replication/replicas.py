@@ -684,6 +684,7 @@ class ReplicaManager:
                 await replica.progress.park()
 
     def _is_changing_leader(self, replica: Replica) -> bool:
+        """Return whether the group had a leader lately, and no other peer has taken over yet."""
         if replica.closed.is_set() or replica.job_state.outcome is not None:
             return False
         has_successor = (
