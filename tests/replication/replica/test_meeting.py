@@ -233,6 +233,19 @@ async def _split_with_host_1_ahead(world: World, job: JobId, *sides: tuple[int, 
     await world.until(lambda: len(_branched(world, job, *numbers)) == len(numbers))
 
 
+async def _rivals_without_host_5(
+    world: World, nursery: trio.Nursery, alone_after_s: float
+) -> tuple[JobId, Gossip]:
+    """Found a job, kill host 5, and let hosts 1 and 4 open one branch and 2 and 3 another."""
+    job = await world.found(alone_after_s=alone_after_s)
+    gossip = Gossip(world, job)
+    nursery.start_soon(gossip.run)
+    await world.led(job)
+    await world.kill(5)
+    await _split_with_host_1_ahead(world, job, (1, 4), (2, 3))
+    return job, gossip
+
+
 async def test_confirmed_branch_outlives_a_rival_after_its_last_replica_has_restarted(
     peers: Peers, autojump_clock: object
 ) -> None:
@@ -257,11 +270,7 @@ async def test_branch_confirmed_by_waiting_outlives_a_rival_after_a_restart(
     peers: Peers, autojump_clock: object
 ) -> None:
     async with peers(5) as world, trio.open_nursery() as nursery:
-        job = await world.found(alone_after_s=60.0)
-        nursery.start_soon(Gossip(world, job).run)
-        await world.led(job)
-        await world.kill(5)
-        await _split_with_host_1_ahead(world, job, (1, 4), (2, 3))
+        job, _ = await _rivals_without_host_5(world, nursery, alone_after_s=60.0)
         await world.kill(1, 4)
         await _confirmed_lengths(world, job, 2, 3)
         _, replica = await world.led(job)
@@ -279,11 +288,7 @@ async def test_old_voter_that_changes_sides_confirms_only_one_of_two_branches(
     peers: Peers, autojump_clock: object, knows_its_vote: bool
 ) -> None:
     async with peers(5) as world, trio.open_nursery() as nursery:
-        job = await world.found(alone_after_s=600.0)
-        nursery.start_soon(Gossip(world, job).run)
-        await world.led(job)
-        await world.kill(5)
-        await _split_with_host_1_ahead(world, job, (1, 4), (2, 3))
+        job, _ = await _rivals_without_host_5(world, nursery, alone_after_s=600.0)
 
         def has_vote() -> bool:
             first = world[2].replica(job).branch.name
@@ -315,12 +320,7 @@ async def test_leader_that_has_proposed_a_confirmation_does_not_change_sides(
     peers: Peers, autojump_clock: object
 ) -> None:
     async with peers(5) as world, trio.open_nursery() as nursery:
-        job = await world.found(alone_after_s=600.0)
-        gossip = Gossip(world, job)
-        nursery.start_soon(gossip.run)
-        await world.led(job)
-        await world.kill(5)
-        await _split_with_host_1_ahead(world, job, (1, 4), (2, 3))
+        job, gossip = await _rivals_without_host_5(world, nursery, alone_after_s=600.0)
         await trio.sleep(1)
         leader, follower = sorted((2, 3), key=lambda number: not world[number].replica(job).leads())
         replica = world[leader].replica(job)

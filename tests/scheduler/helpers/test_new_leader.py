@@ -235,11 +235,16 @@ async def test_everything_is_collected_for_a_leadership_of_this_peer(job: Handov
 # ---- what the restarted script has not declared yet ----
 
 
+def pretend_replay(job: Handover) -> None:
+    """Make the second leader keep early results and compare arguments, as in a job with a log."""
+    job.second.scheduler.replayer = SimpleNamespace(expect_claim=lambda: None, knows=lambda _: True)
+    job.second.scheduler.recorder.keeps = True
+
+
 async def offer_early(job: Handover) -> None:
     """Let the helper offer task 799 to a second leader whose script has declared 0 to 399."""
     await job.page(400, 399, 1)
-    job.second.scheduler.replayer = SimpleNamespace(expect_claim=lambda: None, knows=lambda _: True)
-    job.second.scheduler.recorder.keeps = True  # Only a job with a log compares the arguments.
+    pretend_replay(job)
     job.second.nursery.start_soon(job.second.helpers._completions.run)
     job.second.page(400)
     job.report(799, 800)
@@ -285,8 +290,7 @@ async def test_outdated_result_is_refused_after_its_first_tasks_have_run_again(
     job: Handover, arrives_early: bool
 ) -> None:
     leader = job.second.scheduler
-    leader.replayer = SimpleNamespace(expect_claim=lambda: None, knows=lambda _: True)
-    leader.recorder.keeps = True
+    pretend_replay(job)
     await job.page(10, 10)
     job.second.page(10, 5, filler=1)
     job.report(10, 20)
