@@ -209,10 +209,10 @@ class Completions:
                 raise RefusedError(
                     f"results that start at task {result.first} can't include task {result.lo}"
                 )
-            # The arguments of settled tasks are freed, so only an unsettled task can be checked. If
-            # its segment is the result's, then that segment holds the result's other tasks too.
-            awaited = scheduler.ledger.stage(result.stage).settled.gaps(result.lo, result.hi)
             if result.segment:
+                # The arguments of settled tasks are freed, so only an unsettled task can be
+                # checked. One is enough, because all tasks of a result share a segment.
+                awaited = scheduler.ledger.stage(result.stage).settled.gaps(result.lo, result.hi)
                 task = awaited[0][0] if awaited else result.lo
                 scheduler.check_segment(result.stage, task, result.segment)
             scheduler.gate.helper_result(peer, batch.public_key, result, body, stored)
