@@ -25,6 +25,10 @@ SECOND = "871222d"
 """The oldest release that must work in one grid with today's code."""
 THIRD = "b095fa27"
 """The release 0.8.0, which has actors, checkpoints in tasks, `--reuse` and traces."""
+FOURTH = "ca4354ad"
+"""The release 0.9.0, which has volumes, large files, Slurm scripts and conda packages."""
+ENV = shutil.which("env") or "env"
+"""The full path of `env`, because a test may give a command another PATH."""
 
 
 def in_history(commit: str) -> bool:
@@ -107,5 +111,5 @@ class Machine(Peer):
     ) -> Command:
         if self.python is not None:
             words = command[len(PROGRAM) :]
-            command = ["env", "-u", "PYTHONPATH", str(self.python), "-P", "-c", MAIN, *words]
+            command = [ENV, "-u", "PYTHONPATH", str(self.python), "-P", "-c", MAIN, *words]
         return super()._command(command, stdin, log, **environment)
