@@ -28,6 +28,7 @@ from grid.data.sql.sources.places import Place
 from grid.ipc import secrets
 from grid.ipc.control_client import home_folder
 from grid.ipc.errors import PackError
+from grid.ipc.patterns import ZARR_METADATA
 from grid.ipc.temporary import TemporaryFolder
 from grid.platform.files import names_descriptor
 
@@ -212,16 +213,22 @@ def _marked(absolute: str, given: str) -> str:
     return here.rstrip("/") + TYPED + os.path.normpath(given)
 
 
-def _absolute(place: str, query: str) -> str:
-    """Return a local path or pattern in absolute form. Exit with an error if no file matches."""
+def table_files(pattern: str, notes: list[str]) -> list[str]:
+    """Return the local files that a query may read for a path or pattern. Raises PackError."""
     from grid.packing.inputs import expand
 
+    found = expand(pattern, Path(), notes)
+    return [path for path in found if os.path.basename(path) not in ZARR_METADATA]
+
+
+def _absolute(place: str, query: str) -> str:
+    """Return a local path or pattern in absolute form. Exit with an error if no file matches."""
     path = os.path.abspath(place)
     if not os.path.exists(path):
         path = os.path.normpath(os.path.join(glob.escape(os.getcwd()), place))
     notes: list[str] = []
     try:
-        count = sum(1 for _ in expand(path, Path(), notes)) if place else 0
+        count = len(table_files(path, notes)) if place else 0
     except PackError as error:
         raise UsageError(error.message, error.hint) from None
     for note in notes:

@@ -10,11 +10,10 @@ from __future__ import annotations
 import contextlib
 import os
 from dataclasses import replace
-from pathlib import Path
 from typing import Annotated
 
 from cli.commands import sql
-from cli.commands.sql_tables import Tables
+from cli.commands.sql_tables import Tables, table_files
 from cli.display.console import console
 from cli.errors import FAILED, Exit, Failure, UsageError
 from cli.interrupts import termination_raises
@@ -150,10 +149,8 @@ def _copy(name: str, tables: Tables) -> str:
 
     `tables` is changed to refer to the copies, which all machines can read.
     """
-    from grid.packing.inputs import expand
-
     folder = f"{views.FOLDER}/{name}.{os.urandom(4).hex()}"
-    paths = dict.fromkeys(path for pattern in tables.files for path in expand(pattern, Path(), []))
+    paths = dict.fromkeys(path for pattern in tables.files for path in table_files(pattern, []))
     console.busy("Copying the view's files to the grid")
     fs.put((path, folder + path) for path in paths)
     for each in tables.places.values():

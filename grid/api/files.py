@@ -12,7 +12,7 @@ content may be in a blob, and is then fetched on demand. There are two classes:
 Patterns are relative to the script's folder. The resulting paths are relative to the working
 folder, both with `python job.py` and with `grid submit`. A file that was named by an absolute path
 keeps that path. A file of Python's standard library has a path like "{stdlib}/os.py" on every
-machine. Files whose names begin with a dot are never inputs.
+machine. No pattern matches a file whose name begins with a dot, even if it was sent with the job.
 """
 
 from __future__ import annotations
@@ -41,6 +41,7 @@ from grid.ipc import wire
 from grid.ipc.patterns import (
     PACK_BYTES,
     STDLIB,
+    ZARR_METADATA,
     library,
     library_folder,
     manifest_name,
@@ -431,7 +432,7 @@ def _local(folder: str, pattern: str) -> Iterator[File]:
         return
     matches = matcher(pattern)
     prefix = "" if start in ("", ".") else start.rstrip("/") + "/"
-    for relative, entry in walk(root):
+    for relative, entry in walk(root, without=ZARR_METADATA):
         if matches(prefix + relative):
             yield File(_to_here(prefix + relative, folder), entry.stat().st_size)
 
@@ -473,6 +474,6 @@ def _listed(session: Session, folder: str, pattern: str) -> Iterator[File]:
     """Yield the files in the job's manifest that match `pattern`."""
     matches = matcher(pattern)
     for name, size, blob in _manifest(session):
-        if matches(name):
+        if matches(name) and posixpath.basename(name) not in ZARR_METADATA:
             path = _to_here(name, folder)
             yield File(path, size, blob, "" if path == name else manifest_name(name))

@@ -34,6 +34,8 @@ secret key, so it is never sent as an input.
 """
 RECOVERY_KEY = "gridkey1"
 """The first line of a key file from `grid keys export`. Such a file is never sent as an input."""
+ZARR_METADATA = frozenset({".zarray", ".zattrs", ".zgroup", ".zmetadata"})
+"""The only dotfiles that are sent with a job. A Zarr store can't be read without them."""
 _INSTALLED = frozenset({"site-packages", "dist-packages"})
 """The folders inside the standard library's folder that hold third-party packages."""
 
@@ -96,6 +98,17 @@ def split(pattern: str) -> tuple[str, str]:
     return "/".join(parts[:count]) or "/" * bool(count), "/".join(parts[count:])
 
 
+def is_hidden(path: str, is_file: bool) -> bool:
+    """Return whether a dot at the start of one of its parts keeps `path` from being sent.
+
+    `is_file` says whether the path leads to a regular file. Only that can be Zarr's metadata.
+    """
+    parts = path.split("/")
+    if is_file and parts[-1] in ZARR_METADATA:
+        parts.pop()
+    return any(part.startswith(".") and part not in (".", "..") for part in parts)
+
+
 Skipped: TypeAlias = Callable[[str, str], None]
 """A callback that receives the relative path of each entry that `walk` skips, and the reason."""
 
@@ -105,9 +118,9 @@ def walk(
 ) -> Iterator[tuple[str, os.DirEntry[str]]]:
     """Yield the relative path and the directory entry of each regular file below `folder`.
 
-    Symbolic links are followed, unless they lead back to a parent folder. Hidden files,
-    `__pycache__` and the names in `without` are left out silently. Anything else that is left out
-    is reported to `skipped`.
+    Symbolic links are followed, unless they lead back to a parent folder. Hidden files (see
+    `is_hidden`), `__pycache__` and the names in `without` are left out silently. Anything else that
+    is left out is reported to `skipped`.
     """
     skip = skipped or (lambda path, reason: None)
     stack: list[tuple[str, str, frozenset[tuple[int, int]]]] = [(folder, "", _key(folder))]
@@ -123,7 +136,9 @@ def walk(
             skip(prefix or path, "it is a peer's home folder, which holds a secret key")
             continue
         for entry in entries:
-            if entry.name.startswith(".") or entry.name == "__pycache__" or entry.name in without:
+            if entry.name == "__pycache__" or entry.name in without:
+                continue
+            if entry.name.startswith(".") and is_hidden(entry.name, os.path.isfile(entry)):
                 continue
             try:
                 if entry.is_dir():

@@ -10,8 +10,8 @@ Two rules apply:
 
 - To protect the user's other files, a file is sent only if it lies below the script's folder, the
   working folder, a project whose code is sent, or a path in the script's arguments. The target of a
-  symbolic link must lie there too. Dotfiles are never sent. Nor is a peer's home, which holds the
-  peer's secret key.
+  symbolic link must lie there too. Dotfiles are not sent, except for Zarr's metadata. Nor is a
+  peer's home, which holds the peer's secret key.
 - A path or pattern may match several files. Either all of them are sent, or none. A script that saw
   only half of them would silently give a wrong result.
 
@@ -31,6 +31,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from grid.ipc import patterns
+from grid.ipc.patterns import is_hidden
 from grid.ipc.phrases import first_few, format_size, plural
 from grid.packing import inputs
 from grid.packing.path_literals import ANYWHERE, ROOTED, SHELL_VARIABLE, UNKNOWN, WORDS
@@ -157,7 +158,7 @@ class FileCollector:
                 elif self._matches_above(path):
                     self.outside[path] = None
             self._take_folder(os.path.dirname(text), near)
-            if is_hidden(text.lstrip(ROOTED)):
+            if is_hidden(text.lstrip(ROOTED), is_file=True):
                 self.hidden.update(
                     dict.fromkeys(path for path in self._places(text, near) if os.path.isfile(path))
                 )
@@ -220,7 +221,8 @@ class FileCollector:
         """
         for word in dict.fromkeys((text, text.partition("=")[2])):
             path = os.path.normpath(os.path.join(self.cwd, word))
-            if not word or os.path.isabs(word) or is_hidden(word) or not os.path.exists(path):
+            is_barred = os.path.isabs(word) or is_hidden(word, os.path.isfile(path))
+            if not word or is_barred or not os.path.exists(path):
                 self.take(word, self.cwd)
                 continue
             self.argument_paths.append(Path(path))
@@ -315,7 +317,7 @@ class FileCollector:
                     and step.is_symlink()
                     and not step.resolve().is_relative_to(folder.resolve())
                 ):
-                    if not is_hidden(os.path.relpath(path, folder)) and not self._allowed(path):
+                    if not _is_hidden_below(folder, path) and not self._allowed(path):
                         self.links[str(step)] = None
                     return
 
@@ -336,20 +338,18 @@ class FileCollector:
     def _allowed(self, path: str) -> bool:
         """Return whether `path` is readable and may be sent.
 
-        It must lie below a base folder or a path in the script's arguments, and must be neither a
-        dotfile nor in a peer's home.
+        It must lie below a base folder or a path in the script's arguments, and must be neither
+        hidden nor in a peer's home.
         """
         for folder in (*self.bases, *self.argument_paths):
             if Path(path).is_relative_to(folder):
                 target = os.path.realpath(path)
                 base = os.path.realpath(folder)
-                if is_hidden(os.path.relpath(path, folder)) or not Path(target).is_relative_to(
-                    base
-                ):
+                if _is_hidden_below(folder, path) or not Path(target).is_relative_to(base):
                     return False
                 if not os.access(path, os.R_OK):
                     return False
-                return not is_hidden(os.path.relpath(target, base)) and not _is_secret(target, base)
+                return not _is_hidden_below(base, target) and not _is_secret(target, base)
         return False
 
     # ---- measuring ----
@@ -412,9 +412,8 @@ class FileCollector:
         # `_allowed` is slow, so a plain file takes the verdict on its folder.
         is_open = functools.cache(self._allowed)
         for looked_at, (path, size) in enumerate(matching):
-            parent, name = os.path.split(path)
-            is_plain = not (is_hidden(name) or os.path.islink(path)) and os.access(path, os.R_OK)
-            if (is_plain and is_open(parent)) or self._allowed(path):
+            is_plain = not os.path.islink(path) and os.access(path, os.R_OK)
+            if (is_plain and is_open(os.path.dirname(path))) or self._allowed(path):
                 found[path] = size
             else:
                 self._note_link(path)
@@ -492,9 +491,12 @@ def _matching(folder: str, pattern: str) -> Iterator[tuple[str, int]]:
 
     The pattern must not contain "**".
     """
-    for name in glob.iglob(pattern, root_dir=folder):
+    for name in glob.iglob(pattern, root_dir=folder, include_hidden=True):
         path = os.path.join(folder, name)
-        if os.path.isfile(path):
+        is_file = os.path.isfile(path)
+        if is_hidden(name, is_file):
+            continue
+        if is_file:
             yield path, os.path.getsize(path)
         elif (
             os.path.isdir(path)
@@ -538,9 +540,8 @@ def fixed_prefix(path: str) -> str:
     return "/".join(parts) or ("/" if path.startswith("/") else ".")
 
 
-def is_hidden(relative: str) -> bool:
-    """Return whether a part of the path begins with a dot. Such a path is never sent."""
-    return any(part.startswith(".") and part not in (".", "..") for part in relative.split("/"))
+def _is_hidden_below(folder: str | Path, path: str) -> bool:
+    return is_hidden(os.path.relpath(path, folder), os.path.isfile(path))
 
 
 def _is_secret(path: str, base: str) -> bool:

@@ -33,7 +33,7 @@ PARSERS = re.compile(
 
 
 def check_hidden(collector: FileCollector, env: Mapping[str, str], notes: list[str]) -> None:
-    """Add a note about dotfiles that the script mentions, because dotfiles are never sent.
+    """Add a note about the dotfiles that the script mentions, but that are not sent.
 
     Raises PackError if the script mentions `.env` but the user has passed no environment variables.
     The script would otherwise silently run without its settings.

@@ -32,6 +32,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from grid.ipc.errors import PackError
+from grid.ipc.patterns import is_hidden
 from grid.packing import path_literals
 from grid.packing.auto_files import FileCollector
 from grid.packing.own_code import metadata
@@ -507,7 +508,7 @@ def module_files(folder: Path, top: str) -> list[Path]:
     files = []
     for path in (folder / top).rglob("*"):
         relative = path.relative_to(folder)
-        if "__pycache__" in relative.parts or any(part.startswith(".") for part in relative.parts):
+        if "__pycache__" in relative.parts or is_hidden(str(relative), is_file=True):
             continue
         if path.is_file():
             files.append(path)

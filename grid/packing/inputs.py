@@ -2,9 +2,9 @@
 
 The header is a block of comments in the script that holds the job's settings.
 
-Symbolic links are followed and dotfiles are never included. Anything that is not a regular file is
-skipped with a note for the user. `grid.ipc.patterns.manifest_name` defines the form of the names.
-`staging.py` then copies the files.
+Symbolic links are followed, and the only dotfiles that are included are Zarr's metadata. Anything
+that is not a regular file is skipped with a note for the user. `grid.ipc.patterns.manifest_name`
+defines the form of the names. `staging.py` then copies the files.
 """
 
 from __future__ import annotations
@@ -136,9 +136,9 @@ def expand(spec: str, base: Path, notes: list[str]) -> Iterator[str]:
             for relative, _ in patterns.walk(target, _noter(notes, target))
         )
     elif os.path.isfile(target):
-        if os.path.basename(target).startswith("."):
+        if patterns.is_hidden(os.path.basename(target), is_file=True):
             raise PackError(
-                f"{spec} is a dotfile, and dotfiles are never sent with a job",
+                f"{spec} is a dotfile, and no dotfiles but Zarr's metadata are sent with a job",
                 "copy it to a name that doesn't start with a dot",
             )
         yield target

@@ -8,7 +8,7 @@ A job of commands has two kinds of input:
 - A command's *own files* are its item, and the files that its words with placeholders name. Only
   the machine that runs the command fetches them (see `grid.api.commands.task`).
 
-As for a script, absolute paths and names that begin with a dot are never sent.
+As for a script, absolute paths and dotfiles other than Zarr's metadata are never sent.
 """
 
 from __future__ import annotations
@@ -371,7 +371,7 @@ class _OwnFiles:
         folders: dict[str, None] = {}
         for word in filter(None, words):
             path = os.path.normpath(word)
-            if os.path.isabs(path) or auto_files.is_hidden(path):
+            if os.path.isabs(path) or patterns.is_hidden(path, os.path.isfile(path)):
                 unsent = self._absolute if os.path.isabs(path) else self._hidden
                 unsent += [path] if not unsent and os.path.exists(path) else []
                 continue

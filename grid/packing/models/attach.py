@@ -13,8 +13,8 @@ from typing import Final
 
 from grid.ipc import patterns
 from grid.ipc.errors import PackError
+from grid.ipc.patterns import is_hidden
 from grid.ipc.phrases import first_few, format_size, plural
-from grid.packing import auto_files
 from grid.packing.models import hub, urls
 from grid.packing.submission import Submission
 from grid.protocol import features
@@ -71,7 +71,7 @@ def _download(
 ) -> dict[str, Path]:
     """Return the local path of each of the model's files that one of the patterns matches."""
     # Dotfiles such as .gitattributes are left out, as they are from all inputs.
-    names = sorted(name for name in listing.names if not auto_files.is_hidden(name))
+    names = sorted(name for name in listing.names if not is_hidden(name, is_file=True))
     chosen: dict[str, None] = {}
     for pattern in globs:
         if not (matched := list(filter(patterns.matcher(pattern), names))):

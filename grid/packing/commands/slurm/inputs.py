@@ -22,9 +22,10 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, Final
 
+from grid.ipc.patterns import is_hidden
 from grid.ipc.phrases import first_few, format_size
 from grid.packing import checks
-from grid.packing.auto_files import SHOWN_MAX, FileCollector, is_hidden
+from grid.packing.auto_files import SHOWN_MAX, FileCollector
 from grid.packing.commands import python_files
 from grid.packing.commands.placeholders import paths_in, without_outputs
 from grid.packing.commands.programs import Program
@@ -77,7 +78,8 @@ def find(
     collector = FileCollector(Path.cwd(), Path(program.file))
     collector.variables = dict.fromkeys(SHELL_VARIABLE.findall(text))
     # Any text file that the script names may be a list of inputs, or another shell script.
-    lists = "\n".join(text_of(p) for p in paths if not p.endswith(".py") and not is_hidden(p))
+    readable = [p for p in paths if not p.endswith(".py") and not is_hidden(p, is_file=True)]
+    lists = "\n".join(map(text_of, readable))
     listed = dict.fromkeys([*re.split("[\t\n,]", lists), *paths_in(lists)] if lists else ())
     entries = sorted({os.path.normpath(os.path.join(directory, entry)) for entry in listed})
     entries = [path for path in entries if not os.path.isabs(path) and os.path.exists(path)]
@@ -89,7 +91,7 @@ def find(
         path: os.path.getsize(path)
         for path in (*large, *entries)
         if os.path.isfile(path) and os.access(path, os.R_OK)
-        if is_inside(path) and not is_hidden(path)
+        if is_inside(path) and not is_hidden(path, is_file=True)
     }
     if files:
         options["files"] = [*options.get("files", ()), *files]
