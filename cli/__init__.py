@@ -17,6 +17,7 @@ daemon that `grid join` runs on each machine, and they print the answer.
 - `follow.py` shows a submitted job until it ends.
 - `download.py` fetches a job's output files, and `destination.py` writes them safely.
   `project_files.py` recognizes those that would choose a later submission's packages.
+  `aside.py` keeps both versions of a file that the job's must not simply replace.
   `staging.py` keeps large files hidden while they arrive, so that a download can resume.
 """
 

@@ -78,14 +78,22 @@ def has_content(path: str, bodies: Iterable[bytes]) -> bool:
         return not differences and not file.read(1)
 
 
-def new_folder(path: str) -> str:
-    """Create a folder at `path`, adding a number if that is taken, and return its path."""
-    made, number = path, 1
-    while os.path.lexists(made):
-        number += 1
-        made = f"{path}-{number}"
-    os.mkdir(made)
-    return made
+def names_inside(given: list[str], prefix: str = "") -> list[str]:
+    """Return names that don't lead out of a folder.
+
+    Leading `../` components and `prefix` are removed, unless two names would become the same.
+    """
+    names = given
+    while any(name.startswith("../") for name in names):
+        names = [name.removeprefix("../") for name in names]
+    shorter = [name.removeprefix(prefix) for name in names]
+    if len(set(shorter)) == len(names):
+        names = shorter
+    # If two names differ only in their leading "../", removing it would make them collide. Each
+    # "../" is then replaced by "up/" instead.
+    if len(set(names)) < len(names):
+        names = [name.replace("../", "up/") for name in given]
+    return names
 
 
 @contextlib.contextmanager

@@ -8,7 +8,8 @@ socket. A download that is repeated fetches no large blob that is staged or alre
 
 Other machines choose the file names, so `cli.destination` checks each one before it writes the
 file. If it refuses some files, the others are still downloaded, and the command then fails.
-Project files, such as `pyproject.toml`, are not refused, but go into a new folder.
+Project files, such as `pyproject.toml`, are not refused, but go into a folder of their own. That
+folder also protects the user's files that the job wrote to without having them (see `cli.aside`).
 """
 
 from __future__ import annotations
@@ -26,7 +27,8 @@ from typing import Any
 from blake3 import blake3
 from msgspec.structs import replace
 
-from cli.destination import Destination, has_content, home_folder, lies_within, new_folder
+from cli.aside import Aside, unseen_flag
+from cli.destination import Destination, has_content, home_folder, lies_within, names_inside
 from cli.display.console import console
 from cli.display.text import clean, files_line, listed
 from cli.errors import DETACHED, GRID_FAILED, Failure
@@ -36,6 +38,7 @@ from grid.ipc.answers.following import File
 from grid.ipc.control_client import Client, ControlError
 from grid.ipc.phrases import bar, plural
 from grid.protocol import limits, listing
+from grid.protocol.job import MAYBE_UNSEEN
 
 OUTPUT_PREFIX = "output/"
 PACK_BYTES_MAX = 16 << 20
@@ -159,24 +162,9 @@ def fetch(
     give two files the same name. `script` is the job's script, if its path here is known.
     """
     files, folder = FileList(client, job, entries), os.path.abspath(into)
-    names = _inside(files.names, prefix)
+    names = names_inside(files.names, prefix)
     starts = [os.curdir, *([str(script.resolve().parent)] if script else [])]
     _fetch(client, job, files, names, folder, lambda name: folder, starts)
-
-
-def _inside(given: list[str], prefix: str = "") -> list[str]:
-    """Return names that don't lead out of a folder, as `fetch` describes."""
-    names = given
-    while any(name.startswith("../") for name in names):
-        names = [name.removeprefix("../") for name in names]
-    shorter = [name.removeprefix(prefix) for name in names]
-    if len(set(shorter)) == len(names):
-        names = shorter
-    # If two names differ only in their leading "../", removing it would make them collide. Each
-    # "../" is then replaced by "up/" instead.
-    if len(set(names)) < len(names):
-        names = [name.replace("../", "up/") for name in given]
-    return names
 
 
 def _fetch(
@@ -277,7 +265,16 @@ class _Download:
         destination, fresh = Destination(into, bounds), not os.path.exists(into)
         projects = ProjectFiles(into, () if fresh else names, starts)
         unavailable = self._stage(zip(names, files, strict=True), into, files.size)
-        aside: dict[str, File] = {}
+        aside = Aside(self._job, into, self._packs.bodies, self._place)
+
+        def is_project_file(path: str) -> bool:
+            return not fresh and any(map(projects.includes, {path, destination.real_path(path)}))
+
+        # This precedes all writes, because a database and its log must be saved together.
+        replacing = self._maybe_unseen(zip(names, files, strict=True), destination, unavailable)
+        aside.keep_previous({path: file for path, file in replacing if not is_project_file(path)})
+        project_files: dict[str, File] = {}
+        appended: dict[str, File] = {}
         for done, (name, file) in enumerate(zip(names, files, strict=True), 1):
             path = destination.path_of(name, _mode(file))
             if path is None:
@@ -287,11 +284,13 @@ class _Download:
                 self.size += file.size
             elif file.size and file.blob in unavailable:
                 self.lost.append(clean(name))
-            elif not fresh and any(map(projects.includes, {path, destination.real_path(path)})):
+            elif is_project_file(path):
                 if not has_content(path, self._packs.bodies(file)):
-                    aside[os.path.relpath(path, into)] = file
+                    project_files[path] = file
             elif not fresh and destination.is_run_automatically(path):
                 self.startup.append(clean(name))
+            elif aside.would_lose_rows(path, file):
+                appended[path] = file
             elif self._place(destination, path, file):
                 self.written.append(name)
                 self.size += file.size
@@ -300,13 +299,28 @@ class _Download:
             if done % FILES_BETWEEN_UPDATES == 0:
                 count = f"{done:,} of {plural(len(names), 'file')}"
                 console.live([[(f"{bar(done, len(names), 20)} {count} fetched", "")]])
-        if aside:
-            folder = new_folder(os.path.join(into, f"grid-{self._job[:8]}"))
-            self.refused += _set_aside(aside, folder, self._packs)
+        if project_files:
+            self.refused += aside.write_project_files(project_files)
+        if appended:
+            self.refused += aside.write_appended(appended)
         if (self._uses or self._present) and not (self.lost or self.refused or self.startup):
             # A peer of an earlier release lacks this method, and has sent the blobs itself.
             with contextlib.suppress(ControlError):
                 self._client.call("downloaded", job=self._job)
+
+    def _maybe_unseen(
+        self, files: Iterable[tuple[str, File]], destination: Destination, unavailable: set[str]
+    ) -> Iterator[tuple[str, File]]:
+        """Yield the path and entry of each `MAYBE_UNSEEN` file that will replace a file."""
+        for name, file in files:
+            if unseen_flag(file) != MAYBE_UNSEEN or name in self._present:
+                continue
+            path = destination.path_of(name, _mode(file))
+            is_lost = file.size and file.blob in unavailable
+            if path is None or is_lost or not os.path.isfile(path):
+                continue
+            if not destination.is_run_automatically(path):
+                yield path, file
 
     def _stage(self, files: Iterable[tuple[str, File]], into: str, size: int) -> set[str]:
         """Get the large blobs that are needed, and return those that no machine could provide."""
@@ -333,7 +347,8 @@ class _Download:
             self._uses[file.blob] -= 1
             is_last = not self._uses[file.blob]
         staged = self._staging.path(file.blob) if is_last and file.size == file.whole else None
-        is_placed = _place(destination, path, file, self._packs, staged)
+        bodies = self._packs.bodies(file)
+        is_placed = destination.place(path, _mode(file), file.time_ns or 0, bodies, staged)
         if is_last:
             self._staging.drop(file.blob)
         return is_placed
@@ -373,30 +388,6 @@ def _read(path: str, start: int, size: int) -> Iterator[bytes]:
                 raise ValueError(f"a file reaches {size} bytes beyond the end of its blob")
             size -= len(data)
             yield data
-
-
-def _set_aside(files: Mapping[str, File], folder: str, packs: Packs) -> list[str]:
-    """Write project files into a new folder, say so, and return the names that were refused."""
-    destination = Destination(folder, lambda name: folder)
-    written: list[str] = []
-    refused: list[str] = []
-    for name, (given, file) in zip(_inside(list(files)), files.items(), strict=True):
-        path = destination.path_of(name, _mode(file))
-        is_written = path is not None and _place(destination, path, file, packs)
-        (written if is_written else refused).append(clean(given))
-    if written:
-        console.say(
-            f"{listed(written)} went into the new folder {clean(folder)}, "
-            "because a job must not choose the packages of your next submission",
-            "yellow",
-        )
-    return refused
-
-
-def _place(
-    destination: Destination, path: str, file: File, packs: Packs, staged: str | None = None
-) -> bool:
-    return destination.place(path, _mode(file), file.time_ns or 0, packs.bodies(file), staged)
 
 
 def _mode(file: File) -> int:

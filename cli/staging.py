@@ -45,7 +45,7 @@ class Staging:
         above = [each for each in (into, *into.parents) if os.path.isdir(each)]
         places = [each / f"{STAGING_PREFIX}{job[:16]}" for each in above]
         device = above[0].stat().st_dev
-        self.folder = next((each for each in places if _is_ours(each, device)), places[0])
+        self.folder = next((each for each in places if is_ours(each, device)), places[0])
 
     def begin(self, client: Client) -> None:
         """Have the peer download finished files for as long as `client` stays connected."""
@@ -119,13 +119,13 @@ class Staging:
         shutil.rmtree(self.folder, ignore_errors=True)
 
     def _is_usable(self) -> bool:
-        return not os.path.lexists(self.folder) or _is_ours(self.folder)
+        return not os.path.lexists(self.folder) or is_ours(self.folder)
 
 
-def _is_ours(folder: Path, device: int | None = None) -> bool:
+def is_ours(folder: str | Path, device: int | None = None) -> bool:
     """Return whether `folder` is this user's, and no link. In /tmp, anyone could have made it."""
     try:
-        status = folder.lstat()
+        status = os.lstat(folder)
     except OSError:
         return False
     return (

@@ -11,6 +11,7 @@ Each spec includes a random nonce, so submitting the same script twice creates t
 from __future__ import annotations
 
 import re
+import stat
 from collections.abc import Callable
 from typing import Annotated, Any, Final, NewType
 
@@ -263,6 +264,18 @@ def first_leader(spec: JobSpec) -> PeerId:
     return peer_id(spec.submitter)
 
 
+# These two bits of a regular file's `OutputFile.mode` are flags, and not permissions. Both mean
+# that the job did not have the file, so its version may lack what the user's file holds (see
+# `cli.aside`). The leader clears the file's own setuid, setgid and sticky bits first. Every release
+# passes these bits on unchanged, and drops them when it writes the file.
+APPENDED_UNSEEN: Final = stat.S_ISVTX
+"""The job began the file by appending to it."""
+MAYBE_UNSEEN: Final = stat.S_ISGID
+"""The job created the file with a call that would have kept an existing file's content, as sqlite3,
+`touch` and `sort -o` do. It is also set if the machine could not tell how the file was created.
+"""
+
+
 class OutputFile(msgspec.Struct, array_like=True, frozen=True):
     """A file, symbolic link or empty folder that the script has created or changed."""
 
@@ -273,7 +286,7 @@ class OutputFile(msgspec.Struct, array_like=True, frozen=True):
     symbolic link is its target.
     """
     mode: int = 0o644
-    """The file's type and permissions, as in `st_mode`."""
+    """The file's type and permissions, as in `st_mode`, and the two flags above."""
     start: int = 0
     size: int = 0
     time_ns: int = 0

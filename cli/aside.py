@@ -1,0 +1,209 @@
+"""Keeps both versions of a file when a job's output must not simply replace the user's.
+
+One version goes into the folder `grid-JOBID` in the download's destination:
+
+- The job's version of a project file (see `cli.project_files`).
+- The job's version of a file that was not sent, and to which the job appended.
+- The user's version of a file that was not sent, and on which the job may have meant to build. It
+  goes into the subfolder `previous`.
+
+Nothing in that folder is ever replaced by other content. A repeated download uses the folder again
+if it can, and otherwise takes the next of `grid-JOBID-2`, `grid-JOBID-3` and so on.
+"""
+
+from __future__ import annotations
+
+import filecmp
+import itertools
+import math
+import os
+import shlex
+import shutil
+import stat
+from collections.abc import Callable, Iterable, Mapping
+from functools import partial
+from typing import Final
+
+from cli.destination import Destination, has_content, names_inside, written_whole
+from cli.display.console import console
+from cli.display.text import clean, listed
+from cli.staging import is_ours
+from grid.ipc.answers.following import File
+from grid.packing import databases
+from grid.protocol.job import APPENDED_UNSEEN, MAYBE_UNSEEN
+
+PREVIOUS: Final = "previous"
+OPTIONS_SHOWN_MAX: Final = 3
+"""The number of `--file` options that a warning spells out."""
+TIME_STEP_NS_MAX: Final = 2 * 10**9
+"""The coarsest step to which a file system rounds times."""
+
+
+def unseen_flag(file: File) -> int:
+    """Return `APPENDED_UNSEEN`, `MAYBE_UNSEEN` or 0. Only a regular file has such a flag."""
+    mode = file.mode or 0
+    if stat.S_ISDIR(mode) or stat.S_ISLNK(mode):
+        return 0
+    return mode & APPENDED_UNSEEN or mode & MAYBE_UNSEEN
+
+
+class Aside:
+    """Puts files aside for a download of `job` into the folder `into`.
+
+    `bodies` returns the content of one of the job's files, and `place` writes one. The methods take
+    files by the absolute paths of their usual places, and raise OSError.
+    """
+
+    def __init__(
+        self,
+        job: str,
+        into: str,
+        bodies: Callable[[File], Iterable[bytes]],
+        place: Callable[[Destination, str, File], bool],
+    ) -> None:
+        self._into = into
+        self._first = os.path.join(into, f"grid-{job[:8]}")
+        self._bodies = bodies
+        self._place = place
+
+    def would_lose_rows(self, path: str, file: File) -> bool:
+        """Return whether `file` is only the appended part of what the user has at `path`."""
+        if unseen_flag(file) != APPENDED_UNSEEN or not _has_data(path):
+            return False
+        # Equal content alone proves nothing, because each run may append the same line.
+        time_ns = os.stat(path).st_mtime_ns
+        step_ns = math.gcd(time_ns, TIME_STEP_NS_MAX)
+        is_as_old = not file.time_ns or abs(time_ns - file.time_ns) < step_ns
+        return not (is_as_old and self._is_same(file, path))
+
+    def write_project_files(self, files: Mapping[str, File]) -> list[str]:
+        """Write project files aside, say so, and return the names that were refused."""
+        folder, refused = self._write(files)
+        if written := [name for name in self._shown(files) if name not in refused]:
+            console.say(
+                f"{listed(written)} went into the new folder {clean(folder)}, "
+                "because a job must not choose the packages of your next submission",
+                "yellow",
+            )
+        return refused
+
+    def write_appended(self, files: Mapping[str, File]) -> list[str]:
+        """Write the job's parts of files aside, warn, and return the names that were refused."""
+        folder, refused = self._write(files)
+        console.say(
+            f"warning: the job appended to an empty file in place of {listed(self._shown(files))}, "
+            "which you did not send. What you had is unchanged, and the job's part is in "
+            f"{clean(folder)}. To append in place, add {_options(files.values())}",
+            "yellow",
+        )
+        return refused
+
+    def keep_previous(self, files: Mapping[str, File]) -> None:
+        """Save the user's versions that `files` are about to replace, and warn about them.
+
+        They stay in their places too, so an interrupted download leaves no file missing.
+        """
+        same = {path for path, file in files.items() if self._is_same(file, path)}
+        # A database's latest rows may be in its log alone.
+        differing = [
+            path
+            for path in files
+            if path not in same or (_has_data(f"{path}-wal") and f"{path}-wal" not in same)
+        ]
+        for path in differing:
+            databases.merge_log(os.path.realpath(path))
+        kept = {path: files[path] for path in differing if _has_data(path)}
+        if not kept:
+            return
+        # A log that could not be merged must stay with its database.
+        logs = [path + suffix for path in kept for suffix in databases.LOGS]
+        paths = dict.fromkeys([*kept, *filter(_has_data, logs)])
+        sources = dict(zip(self._names(paths, PREVIOUS), paths, strict=True))
+        folder = self._folder({name: partial(_are_equal, path) for name, path in sources.items()})
+        for name, path in sources.items():
+            _save(path, os.path.join(folder, name))
+        console.say(
+            f"warning: the job's output replaces {listed(self._shown(kept))}, which you did not "
+            f"send. What you had is kept in {clean(os.path.join(folder, PREVIOUS))}. "
+            f"If the job should build on it, add {_options(kept.values())}",
+            "yellow",
+        )
+
+    def _write(self, files: Mapping[str, File]) -> tuple[str, list[str]]:
+        """Write the job's `files` aside. Return the folder, and the names that were refused."""
+        named = dict(zip(self._names(files), files.values(), strict=True))
+        folder = self._folder({name: partial(self._is_same, file) for name, file in named.items()})
+        destination = Destination(folder, lambda name: folder)
+        refused = []
+        for shown, (name, file) in zip(self._shown(files), named.items(), strict=True):
+            path = destination.path_of(name, file.mode or 0)
+            if path is None or not self._place(destination, path, file):
+                refused.append(shown)
+        return folder, refused
+
+    def _shown(self, paths: Iterable[str]) -> list[str]:
+        return [clean(os.path.relpath(path, self._into)) for path in paths]
+
+    def _names(self, paths: Iterable[str], subfolder: str = "") -> list[str]:
+        names = names_inside([os.path.relpath(path, self._into) for path in paths])
+        return [os.path.join(subfolder, name) for name in names]
+
+    def _is_same(self, file: File, path: str) -> bool:
+        # The sizes spare reading a large file. They are certain only for an entry with a blob.
+        if not os.path.isfile(path) or (file.blob and os.path.getsize(path) != file.size):
+            return False
+        return has_content(path, self._bodies(file))
+
+    def _folder(self, wanted: Mapping[str, Callable[[str], bool]]) -> str:
+        """Return the first folder that can take the names in `wanted`, and create it if need be.
+
+        `wanted` has a test for each name, which says whether a file there has the right content.
+        """
+        folder, numbers = self._first, itertools.count(2)
+        while os.path.lexists(folder):
+            if is_ours(folder) and all(_can_take(folder, *each) for each in wanted.items()):
+                return folder
+            folder = f"{self._first}-{next(numbers)}"
+        os.mkdir(folder)
+        return folder
+
+
+def _can_take(folder: str, name: str, is_same: Callable[[str], bool]) -> bool:
+    """Return whether `name` is free or holds the same content, and no link is on the way to it."""
+    path = os.path.join(os.path.realpath(folder), name)
+    if os.path.realpath(path) != path:
+        return False
+    try:
+        return stat.S_ISREG(os.lstat(path).st_mode) and is_same(path)
+    except OSError as error:
+        return isinstance(error, FileNotFoundError)
+
+
+def _has_data(path: str) -> bool:
+    return os.path.isfile(path) and os.path.getsize(path) > 0
+
+
+def _are_equal(path: str, other: str) -> bool:
+    return os.path.samefile(path, other) or filecmp.cmp(path, other, shallow=False)
+
+
+def _save(path: str, target: str) -> None:
+    """Give the file at `path` the second name `target`, or else copy it there."""
+    if os.path.exists(target):
+        return
+    os.makedirs(os.path.dirname(target), exist_ok=True)
+    try:
+        os.link(os.path.realpath(path), target)
+    except OSError:
+        with open(path, "rb") as source, written_whole(target) as copy:
+            shutil.copymode(path, copy.name)
+            shutil.copyfileobj(source, copy)
+        shutil.copystat(path, target)
+
+
+def _options(files: Iterable[File]) -> str:
+    """Return the options of `grid submit` that would send these files."""
+    options = [f"--file {clean(shlex.quote(file.name))}" for file in files]
+    if len(options) > OPTIONS_SHOWN_MAX:
+        options[OPTIONS_SHOWN_MAX:] = ["and so on"]
+    return " ".join(options)
