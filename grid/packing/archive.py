@@ -38,7 +38,6 @@ class FolderSnapshot:
         files: Iterable[Path],
         empty: Iterable[Path],
         left: list[str],
-        unsent: Iterable[str] = (),
     ) -> None:
         """Describe an archive that contains `files`. All paths are absolute, except those in
         `left`.
@@ -48,21 +47,20 @@ class FolderSnapshot:
         packed file lies in them.
         """
         folders = [*folders]
-        self._root = Path(os.path.commonpath(folders)).parent
+        self.root = Path(os.path.commonpath(folders)).parent
         self.files = {*files}
         self.left = left
         """Folders that the script may read but that were too large to send, relative to the working
         folder.
         """
-        self.unsent = [*unsent]
-        """The absolute paths of other files and folders near the script that are not sent."""
         self.substitutes: dict[str, Path] = {}
         """Maps names in the archive to files that are packed under them, in place of any others."""
-        self._folders = {folders[0], *empty}
+        self.folders = {folders[0], *empty}
+        """The folders that have entries of their own in the archive."""
 
     def name(self, path: Path) -> str:
         """Return the name that the absolute `path` has in the archive."""
-        return "" if path == self._root else path.relative_to(self._root).as_posix()
+        return "" if path == self.root else path.relative_to(self.root).as_posix()
 
     def hide_header_urls(self, script: Path, staging: Path) -> None:
         """Pack the script without the URLs in its header, which may contain passwords.
@@ -80,7 +78,7 @@ class FolderSnapshot:
 
     def write(self, path: Path) -> None:
         """Write the archive to `path`. Raises PackError if a file can't be packed."""
-        folders = [self.name(folder) for folder in sorted(self._folders - {self._root})]
+        folders = [self.name(folder) for folder in sorted(self.folders - {self.root})]
         files = {self.name(file): file for file in sorted(self.files)}
         try:
             write(path, folders, files | self.substitutes)

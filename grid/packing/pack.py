@@ -15,7 +15,6 @@ from __future__ import annotations
 
 import ast
 import dataclasses
-import json
 import os
 import shlex
 from collections.abc import Callable, Container, Iterable, Mapping
@@ -100,9 +99,11 @@ def pack(
         merged["stdin"] = str(path.absolute().parent / merged["stdin"])
     _check_script(text, collector, merged, placed, notes)
 
-    snapshot, large = _snapshot(collector, code, placed, notes)
+    snapshot, large, oversized = _snapshot(collector, code, placed, notes)
     copies = databases.Copies([*map(str, snapshot.files), *large, *input_files.values()], staging)
     large |= copies.into_archive(snapshot)
+    apart = [*large, *copies.superseded]
+    unsent_list = unsent.write(snapshot, staging, collector.bases, apart, oversized=oversized)
     needs = job_path.add(snapshot, collector, found, staging) + shipment.needs
     snapshot.hide_header_urls(real, staging)
     snapshot.write(staging / ARCHIVE)
@@ -115,7 +116,7 @@ def pack(
         models=inputs.models(specs),
         left=snapshot.left,
         platforms=libraries.platforms([*snapshot.files, *placed]),
-        unsent=_write_unsent(snapshot, staging),
+        unsent=unsent_list,
         # Even `--gpus 0` counts. It is for jobs whose tasks call `grid.options(gpus=1)`, which an
         # earlier release would reject before the call could declare its need.
         needs=[features.GPUS] * ("gpus" in merged) + needs,
@@ -169,26 +170,13 @@ def _check_script(
     checks.check_variables(collector, options, notes)
 
 
-def _write_unsent(snapshot: archive.FolderSnapshot, staging: Path) -> str | None:
-    """Write the list of unsent files and return its path, or return None if the list is empty."""
-    if not snapshot.unsent:
-        return None
-    path = staging / "unsent.json"
-    path.write_text(
-        json.dumps(
-            [snapshot.name(Path(name)) + "/" * name.endswith("/") for name in snapshot.unsent]
-        ),
-        "ascii",
-    )
-    return str(path)
-
-
 def _snapshot(
     collector: FileCollector, modules: Iterable[Path], placed: Mapping[str, int], notes: list[str]
-) -> tuple[archive.FolderSnapshot, dict[str, int]]:
+) -> tuple[archive.FolderSnapshot, dict[str, int], set[str]]:
     """Choose the files for the archive, and add notes about the choice.
 
     The second result has the sizes of the files that go into packs instead (see `inputs.bulky`).
+    The third has the files and folders that are too large to send.
 
     The code must fit into the archive, or PackError is raised. The remaining room goes first to the
     input files in `placed`, then to the data files of local packages, and then to the files that
@@ -243,14 +231,9 @@ def _snapshot(
     ]
     left = sorted({Path(group.path) for group in omitted if os.path.isdir(group.path)})
     left_names = [os.path.relpath(path, collector.cwd) for path in left]
-    nearby: list[str] = []
-    empty: list[Path] = []
-    if unsent.asks(code):
-        sent = [*map(str, (*files, *collector.folders)), *large]
-        reported = {*map(str, left), *(path for group in omitted for path in group.files or ())}
-        nearby, empty = unsent.unsent(collector.bases, sent, reported)
-    empty += [*collector.folders, *left]
-    return archive.FolderSnapshot(folders, files, empty, left_names, nearby), large
+    oversized = {*map(str, left), *(path for group in omitted for path in group.files or ())}
+    snapshot = archive.FolderSnapshot(folders, files, [*collector.folders, *left], left_names)
+    return snapshot, large, oversized
 
 
 def add_libraries(

@@ -54,8 +54,7 @@ class Submission:
     """Folders that the script may read but that were too large to send, relative to `cwd`."""
     unsent: str | None = None
     """The path of the list of nearby files that are not sent (see `unsent.py`). It is None if there
-    are no such files. It is also None if the script neither lists folders nor checks whether files
-    exist.
+    are no such files.
     """
     lay_out: bool = False
     """True if each machine must download all input files before its first task. Otherwise a machine

@@ -1,97 +1,190 @@
-"""Lists the files that lie near a script but are not sent with its job.
+"""Lists the files that stay on the user's machine, so that the job can tell when it misses one.
 
-A script may call `os.path.exists` or `os.listdir` for files that were not packed. On another
-machine it would find nothing, and might silently compute a wrong result. The job therefore carries
-the names of these files. Such a call can then fail with an error, which explains that the file was
-not sent.
+A program may look for a file that was not packed, list its folder, or append to it. On another
+machine it would find nothing, and might silently compute a wrong result. Every job therefore
+carries the names of such files. Names that begin with a dot are never listed, and neither are
+virtual environments and peers' homes.
 
-Only names are sent, and never names that begin with a dot. If the script's source has no call that
-inspects the file system, its folders are not scanned at all.
+The list covers all that lies below the base folders, such as the working folder. It also covers the
+entries of any other folder that the job's copy has, except for the archive's root. It is a JSON
+list of paths in the archive:
+
+    "desk/a.csv"    This file or folder is not sent.
+    "desk/data/"    Any path that the job lacks in this folder may exist on the user's machine.
+
+Either form may begin with "./", which earlier releases don't match with any path. They would
+otherwise fail a script that merely tests for such a name. The prefix marks:
+
+- a folder of the second form that the job has, where most missing names exist on no machine;
+- what is too large to send, since the user has been warned and the script may do without it;
+- what lies outside the base folders.
 """
 
 from __future__ import annotations
 
 import contextlib
+import json
 import os
-import re
 from collections import deque
-from collections.abc import Container, Iterable
+from collections.abc import Collection, Iterable, Sequence
 from itertools import islice
 from pathlib import Path
+from typing import Final
 
 from grid.ipc.patterns import PEER_HOME
+from grid.packing.archive import FolderSnapshot
 
-NAMES_MAX = 5_000
-"""The scan stops after this many names. A folder that has not been scanned by then is listed
-without its contents.
+NAMES_MAX: Final = 5_000
+"""The scan stops after this many names, and takes no more than this from one folder. A folder that
+has not been scanned by then is listed without its contents.
 """
-ASKING = re.compile(
-    rb"\b(?:exists|is_?file|is_?dir|get[acm]time|getsize|stat"
-    rb"|listdir|scandir|iterdir|f?walk|r?i?glob)\b"
-)
-"""Matches the names of functions that check for files or list folders."""
+ENTRIES_MAX: Final = 100_000
+"""The scan also stops when it has read this many unsent entries, which takes well under a second.
+Folders that are too large to list would otherwise cost time without bringing it nearer to its end.
+"""
 
 
-def asks(sources: Iterable[Path]) -> bool:
-    """Return whether one of these source files may check for files or list folders."""
-    return any(path.suffix == ".py" and ASKING.search(path.read_bytes()) for path in sources)
+def write(
+    snapshot: FolderSnapshot,
+    staging: Path,
+    bases: Sequence[Path],
+    files: Iterable[str],
+    *,
+    folders: Iterable[str] = (),
+    oversized: Collection[str] = (),
+) -> str | None:
+    """Write the list into `staging`, and return its path, or None if everything is sent.
 
-
-def unsent(
-    folders: Iterable[Path], sent: Iterable[str], known: Container[str]
-) -> tuple[list[str], list[Path]]:
-    """Scan `folders`, and return two lists: the paths that are not sent, and the empty folders.
-
-    All paths are absolute. A returned path that ends in "/" is a folder whose content was not
-    listed. `sent` holds the files and folders that the job includes. `known` holds paths to skip,
-    because the user has already been warned that they are not sent.
+    The empty folders below `bases` are added to `snapshot` instead of the list. The job gets
+    `files` and `folders` apart from the archive. `oversized` are the files and folders that are too
+    large to send. All paths are absolute.
     """
-    there = {*sent}
-    for parent in map(Path, {*map(os.path.dirname, there)}):
-        there.update(map(str, (parent, *parent.parents)))
-    queue = deque(dict.fromkeys(map(str, folders)))
-    seen = {*queue}
-    names: list[str] = []
-    empty: list[Path] = []
-    while queue and len(names) < NAMES_MAX:
-        folder = queue.popleft()
-        entries = _entries(folder)
-        if len(entries) > NAMES_MAX and folder not in there:
-            names.append(f"{folder}/")
-            continue
-        if not entries:
-            empty.append(Path(folder))
+    sent = {*map(str, snapshot.files), *files}
+    scan = _Scan(bases, sent, [*map(str, snapshot.folders), *folders], oversized)
+    scan.run(str(snapshot.root))
+    snapshot.folders.update(map(Path, scan.empty))
+    created = _with_parents(scan.empty)
+    names = [
+        prefix + snapshot.name(Path(path)) + suffix
+        for prefix, path, suffix in scan.names
+        if suffix or path not in created
+    ]
+    if not names:
+        return None
+    file = staging / "unsent.json"
+    file.write_text(json.dumps(names), "ascii")
+    return str(file)
+
+
+class _Scan:
+    """A search for unsent names, whose cost is bounded apart from one look at each sent file."""
+
+    def __init__(
+        self, bases: Sequence[Path], files: set[str], folders: list[str], oversized: Collection[str]
+    ) -> None:
+        self.names: list[tuple[str, str, str]] = []
+        """The prefix, the absolute path and the suffix of each entry of the list."""
+        self.empty: list[str] = []
+        self._bases = dict.fromkeys(map(str, bases))
+        self._files = files
+        self._folders = _with_parents([*map(os.path.dirname, files), *folders, *self._bases])
+        """The folders of the job's copy."""
+        self._oversized = oversized
+        self._waiting: deque[str] = deque()
+        """The folders that are still to be scanned, and that the job doesn't have."""
+        self._read = 0
+
+    def run(self, root: str) -> None:
+        """Scan the folders below `root`, beginning with those in which a job most likely looks."""
+        folders = self._folders_of_job(root)
+        near = dict.fromkeys(filter(self._is_near, folders))
+        for folder in near:
+            self._scan_present(folder, "")
+        while self._waiting:
+            self._scan_absent(self._waiting.popleft())
+        for folder in reversed(folders):
+            if folder not in near:
+                self._scan_present(folder, "./")
+
+    def _folders_of_job(self, root: str) -> list[str]:
+        """Return the folders of the job's copy whose entries may be listed, with parents first."""
+        found = {root: None, **self._bases}
+        for path in sorted(self._folders):
+            parent, name = os.path.split(path)
+            if parent in found and _is_listable(name) and not _is_private(path):
+                found[path] = None
+        return [folder for folder in found if folder != root or folder in self._bases]
+
+    def _is_near(self, folder: str) -> bool:
+        """Return whether a folder lies in a base folder, and not in one that is too large."""
+        above = _with_parents([folder])
+        return not above.isdisjoint(self._bases) and not any(p in self._oversized for p in above)
+
+    def _has_room(self) -> bool:
+        return len(self.names) < NAMES_MAX and self._read < ENTRIES_MAX
+
+    def _scan_present(self, folder: str, prefix: str) -> None:
+        """List what the job lacks in a folder that it has, or else note that it lacks something."""
+        if self._has_room():
+            entries, room = self._entries(folder, ENTRIES_MAX), NAMES_MAX
+        else:
+            entries, room = self._entries(folder, 1), 0
+        self._add(entries[:room], prefix)
+        if len(entries) > room:
+            self.names.append(("./", folder, "/"))
+
+    def _scan_absent(self, folder: str) -> None:
+        """List all entries of a folder that the job doesn't have, or none."""
+        if self._has_room() and len(entries := self._entries(folder, NAMES_MAX + 1)) <= NAMES_MAX:
+            self._add(entries, "")
+            if not entries:
+                self.empty.append(folder)
+        else:
+            self.names.append(("", folder, "/"))
+
+    def _add(self, entries: Iterable[os.DirEntry[str]], prefix: str) -> None:
         for entry in entries:
-            if entry.path in known or entry.path in seen:
-                continue
-            if not entry.is_dir():
-                names += [entry.path] if entry.path not in there else []
+            if entry.path in self._oversized:
+                self.names.append(("./", entry.path, ""))
+            elif not entry.is_dir():
+                self.names.append((prefix, entry.path, ""))
             elif not _is_private(entry.path):
-                names += [entry.path] if entry.path not in there else []
-                if entry.is_symlink():
-                    names.append(f"{entry.path}/")
+                self.names.append((prefix, entry.path, ""))
+                if prefix or entry.is_symlink():
+                    self.names.append((prefix, entry.path, "/"))
                 else:
-                    queue.append(entry.path)
-                    seen.add(entry.path)
-    return [*names, *(f"{folder}/" for folder in queue if folder not in there)], empty
+                    self._waiting.append(entry.path)
+
+    def _entries(self, folder: str, most: int) -> list[os.DirEntry[str]]:
+        """Return at most `most` of a folder's unsent entries, sorted by name."""
+        with contextlib.suppress(OSError), os.scandir(folder) as found:
+            entries = [*islice(filter(self._is_unsent, found), most)]
+            self._read += len(entries)
+            return sorted(entries, key=lambda entry: entry.name)
+        return []
+
+    def _is_unsent(self, entry: os.DirEntry[str]) -> bool:
+        if entry.path in self._files or entry.path in self._folders or not _is_listable(entry.name):
+            return False
+        # These checks raise OSError for a symbolic link that points to itself.
+        with contextlib.suppress(OSError):
+            return entry.is_dir() or entry.is_file()
+        return False
 
 
-def _entries(folder: str) -> list[os.DirEntry[str]]:
-    with contextlib.suppress(OSError), os.scandir(folder) as found:
-        entries = sorted(islice(found, NAMES_MAX + 1), key=lambda entry: entry.name)
-        return [
-            entry
-            for entry in entries
-            if not entry.name.startswith((".", "__pycache__")) and _is_plain(entry)
-        ]
-    return []
+def _with_parents(paths: Iterable[str]) -> set[str]:
+    """Return these absolute paths and all folders above them."""
+    found: set[str] = set()
+    for start in paths:
+        path = start
+        while path not in found:
+            found.add(path)
+            path = os.path.dirname(path)
+    return found
 
 
-def _is_plain(entry: os.DirEntry[str]) -> bool:
-    # These checks raise OSError for a symbolic link that points to itself.
-    with contextlib.suppress(OSError):
-        return entry.is_dir() or entry.is_file()
-    return False
+def _is_listable(name: str) -> bool:
+    return not name.startswith((".", "__pycache__"))
 
 
 def _is_private(folder: str) -> bool:

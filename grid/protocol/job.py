@@ -158,8 +158,8 @@ class JobSpec(msgspec.Struct, array_like=True, frozen=True):
     argument.
     """
     unsent: BlobRef | None = None
-    """A JSON list of the unsent files next to the script. Their paths have the same form as paths
-    in the archive `code`.
+    """A JSON list of the files that stayed on the user's machine, in the form that
+    `grid.packing.unsent` describes. For `grid.connect()`, it holds only `patterns.ASK_CALLER`.
     """
     sealed_env: bytes = b""
     """The encrypted variables from `--env`. See `sealing.py`."""

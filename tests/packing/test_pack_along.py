@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-import json
 import os
 from pathlib import Path
 
 import pytest
 
 from grid.ipc.errors import PackError
-from grid.packing import unsent
 from grid.packing.pack import pack
 from tests.packing.test_pack import desk, manifest, members, packed, refused, write
 
@@ -114,25 +112,6 @@ def sent(home: Path, text: str, *arguments: str) -> list[str]:
 )
 def test_what_a_script_names_goes_along(home: Path, text: str, found: list[str]) -> None:
     assert sent(home, text) == found
-
-
-def test_names_of_what_stays_at_home_go_along_if_the_script_asks(
-    home: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    def names(text: str) -> list[str]:
-        path = packed(home, text).unsent
-        top = [] if path is None else json.loads(Path(path).read_text())
-        return sorted(name.removeprefix(f"{home.name}/") for name in top)
-
-    write(home, "venv/pyvenv.cfg")
-    asks = "import os\nopen('data/a.csv')\nos.path.exists(input())"
-    everything = {*HOME, "data/deep", "photos", "results"} - {"data/a.csv"}
-    assert names("open('data/a.csv')") == []
-    assert names(asks) == sorted(everything)
-    monkeypatch.setattr(unsent, "NAMES_MAX", 10)
-    assert names(asks) == sorted(
-        everything - {"data/deep/c.csv", "results/old.txt"} | {"data/deep/", "results/"}
-    )
 
 
 def test_arguments_that_name_files_go_along(home: Path) -> None:

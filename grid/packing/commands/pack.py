@@ -27,7 +27,17 @@ from grid.api.commands import plan
 from grid.ipc import patterns, script_header
 from grid.ipc.errors import PackError
 from grid.ipc.phrases import format_size
-from grid.packing import archive, auto_files, borders, checks, databases, imports, inputs, job_path
+from grid.packing import (
+    archive,
+    auto_files,
+    borders,
+    checks,
+    databases,
+    imports,
+    inputs,
+    job_path,
+    unsent,
+)
 from grid.packing.auto_files import FileCollector
 from grid.packing.commands import placeholders, programs, shell_lines
 from grid.packing.commands.command import Command
@@ -124,6 +134,9 @@ def pack_command(
 
     snapshot = _snapshot(collector, found, own, archived)
     linked += copies.into_archive(snapshot)
+    apart = [*linked, *map(os.path.abspath, own.files), *copies.superseded]
+    own_folders = map(os.path.abspath, own.folders)
+    unsent_list = unsent.write(snapshot, staging, [cwd], apart, folders=own_folders)
     (staging / "script").write_text(SOURCE)
     snapshot.substitutes[SCRIPT] = staging / "script"
     if program.file in archived and (runnable := _runnable_copy(program, staging, notes)):
@@ -144,6 +157,7 @@ def pack_command(
         cwd=snapshot.name(cwd),
         models=inputs.models(specs),
         lay_out=True,
+        unsent=unsent_list,
         needs=[features.COMMANDS, *needs, *shipment.needs],
     )
     add_inputs(submission, copies.among_inputs(names), staging, recipient)
@@ -372,8 +386,8 @@ class _OwnFiles:
         for word in filter(None, words):
             path = os.path.normpath(word)
             if os.path.isabs(path) or patterns.is_hidden(path, os.path.isfile(path)):
-                unsent = self._absolute if os.path.isabs(path) else self._hidden
-                unsent += [path] if not unsent and os.path.exists(path) else []
+                barred = self._absolute if os.path.isabs(path) else self._hidden
+                barred += [path] if not barred and os.path.exists(path) else []
                 continue
             is_folder = os.path.isdir(path)
             folder = path if is_folder else os.path.dirname(path)

@@ -1,0 +1,149 @@
+"""Tests the list of the names that stay on the user's machine."""
+
+from __future__ import annotations
+
+import json
+import os
+import sqlite3
+import tarfile
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from cli.submitting import slurm_scripts
+from cli.submitting.submit_options import SubmitFlags
+from grid.packing import archive, unsent
+from grid.packing.commands.pack import pack_command
+from grid.packing.pack import Submission
+from tests.packing.test_commands import read
+from tests.packing.test_pack import desk, packed, write
+
+__all__ = ["desk"]
+
+
+def fill(desk: Path, *names: str) -> None:
+    for name in names:
+        write(desk, name, "x")
+
+
+def names(submission: Submission) -> set[str]:
+    """Return the list, without the working folder's name at the start of its paths."""
+    listed = json.loads(Path(submission.unsent).read_text()) if submission.unsent else []
+    assert len(listed) == len(set(listed))
+    return {name.replace(f"{submission.cwd}/", "", 1) for name in listed}
+
+
+def of_command(command: Any, **options: Any) -> Submission:
+    staging = Path("../staging").resolve()
+    staging.mkdir(exist_ok=True)
+    return pack_command(command, {"name": "job", **options}, staging)
+
+
+def test_every_script_gets_the_list(desk: Path) -> None:
+    fill(desk, "data/a.csv", "data/b.csv", "data/deep/c.csv", "old.dat", "../beside.txt")
+    fill(desk, ".env", ".git/config", "data/.zattrs", "venv/pyvenv.cfg", "__pycache__/a.pyc")
+    (desk / "link").symlink_to("data")
+    assert names(packed(desk, "open('data/a.csv')")) == {
+        *("data/b.csv", "data/deep", "data/deep/c.csv", "old.dat", "link", "link/")
+    }
+
+
+def test_no_list_if_all_is_sent_and_empty_folders_exist(desk: Path) -> None:
+    fill(desk, "a.csv", ".env", ".aws/config", ".aws/other")
+    (desk / "out/plots").mkdir(parents=True)
+    script = packed(desk, "open('a.csv')", files=[".aws/config"])
+    with tarfile.open(script.code) as tar:
+        assert tar.getmember("desk/out/plots").isdir()
+    command = of_command(read("cat", "a.csv", "job.py"))
+    with tarfile.open(command.code) as tar:
+        assert tar.getmember("desk/out/plots").isdir()
+    assert script.unsent is command.unsent is None
+
+
+def test_own_files_of_commands_count_as_sent(desk: Path) -> None:
+    fill(desk, "in/a.bam", "in/a.bam.bai", "in/b.bam", "all/c.bam", "results.dat")
+    assert names(of_command(read("cat", "{}", each="*/*.bam"))) == {"in/a.bam.bai", "results.dat"}
+
+
+def test_folder_that_a_command_gets_without_its_files(desk: Path) -> None:
+    fill(desk, "out/old.txt")
+    assert names(of_command(read("touch", "out/{}.txt", array="1-2"))) == {"out/old.txt"}
+
+
+def test_slurm_script_that_starts_in_another_folder(
+    desk: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(archive, "BYTES_MAX", 100)
+    write(desk, "run/old.dat", "x" * 200)
+    fill(desk, "run/in.dat", "top.dat")
+    write(desk, "job.sh", "#!/bin/sh\n#SBATCH --chdir=run\ncat in.dat\n")
+    options: dict[str, Any] = {}
+    command = slurm_scripts.adapt(read("job.sh"), SubmitFlags(dry_run=True), options, [])
+    submission = of_command(command, **options)
+    assert names(submission) == {"run/old.dat", "top.dat"}
+
+
+def test_folders_outside_are_listed_only_if_the_job_has_them(
+    desk: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    fill(desk, "work/job.sh", "data/a.bam", "data/a.bam.bai", "private/letter", "../above")
+    monkeypatch.chdir(desk / "work")
+    (staging := desk.parent / "staging").mkdir()
+    submission = pack_command(read("cat", "../data/a.bam"), {"name": "job"}, staging)
+    assert names(submission) == {
+        *("job.sh", "./desk/data/a.bam.bai", "./desk/private", "./desk/private/")
+    }
+
+
+def test_linked_folder_that_is_partly_sent(desk: Path) -> None:
+    fill(desk, "../store/a", "../store/b")
+    (desk / "link").symlink_to("../store")
+    assert names(packed(desk, "", files=["link/a"])) == {"link/b"}
+
+
+def test_what_is_too_large_to_send(desk: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(archive, "BYTES_MAX", 100)
+    write(desk, "big.bin", "x" * 200)
+    write(desk, "set/big.bin", "x" * 200)
+    assert names(packed(desk, "open('big.bin'); open('set')")) == {"./big.bin", "./set/big.bin"}
+
+
+def test_log_of_a_database_counts_as_sent(desk: Path) -> None:
+    with closing(sqlite3.connect("runs.db")) as connection:
+        connection.executescript("PRAGMA journal_mode = WAL; CREATE TABLE runs (x)")
+        assert names(packed(desk, "open('runs.db')")) == set()
+
+
+def test_folders_beyond_the_bound_are_marked(desk: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(unsent, "NAMES_MAX", 3)
+    fill(desk, "a/1", "b", "c", "d", "part/1", "part/2", *(f"whole/{n}" for n in range(9)))
+    found = names(packed(desk, "", files=["part/1", "whole"]))
+    assert found == {"a", "a/", "b", "c", "./", "./part/"}
+
+
+def test_many_large_folders_are_not_all_read(desk: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(unsent, "NAMES_MAX", 10)
+    monkeypatch.setattr(unsent, "ENTRIES_MAX", 15)
+    fill(desk, *(f"{folder}/{n}" for folder in "abc" for n in range(11)))
+    scanned, scandir = [], os.scandir
+    monkeypatch.setattr(os, "scandir", lambda path: scanned.append(str(path)) or scandir(path))
+    assert names(packed(desk, "")) == {"a", "a/", "b", "b/", "c", "c/"}
+    assert str(desk / "c") not in scanned
+
+
+def test_archive_does_not_depend_on_the_list(desk: Path) -> None:
+    fill(desk, "data/a", "data/b")
+    first = of_command(read("cat", "data/a"))
+    listed, before = Path(str(first.unsent)).read_bytes(), _entries(first)
+    assert Path(str(of_command(read("cat", "data/a")).unsent)).read_bytes() == listed
+    fill(desk, "data/c", "results/1")
+    second = of_command(read("cat", "data/a"))
+    assert "results/1" in names(second)
+    assert _entries(second) == before
+
+
+def _entries(submission: Submission) -> list[str]:
+    with tarfile.open(submission.code) as tar:
+        return tar.getnames()
