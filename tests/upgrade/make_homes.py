@@ -1,4 +1,7 @@
-"""Make the homes in `homes/` with the real releases: `python -m tests.upgrade.make_homes`.
+"""Make the homes in `homes/` with the real releases.
+
+    python -m tests.upgrade.make_homes            # all homes
+    python -m tests.upgrade.make_homes ca4354ad   # only the home of this release
 
 The releases are built from git history, or taken from where they are installed (see
 `releases.python_of`). They run with a few changes, so that a home does not depend on the machine,
@@ -6,6 +9,8 @@ the date or the Python version:
 
 - The host is called "old".
 - Certificates last a century instead of a year.
+- A release that removes ended jobs after some time keeps them for 30 years.
+- A release with volumes writes one after `SEAL_EVENTS` events, which keeps its home small.
 - The running job is submitted once for each of PYTHONS, and the peer treats each of these versions
   as its own. Until the peer stops, the job only calls a built-in function, so its log holds no
   bytecode. When the project supports another Python, add it to PYTHONS and run this again.
@@ -14,24 +19,31 @@ the date or the Python version:
 from __future__ import annotations
 
 import contextlib
+import functools
+import hashlib
 import io
 import json
 import os
 import shutil
 import subprocess
+import sys
 import tarfile
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
+from grid.protocol.features import HISTORY
 from tests import PATIENCE_S
 from tests.program import until
-from tests.upgrade.old_homes import ARCHIVES, SET_ASIDE, STORED_FILES
-from tests.upgrade.releases import FIRST, SECOND, python_of
+from tests.upgrade.jobs.machines import sealed_tasks
+from tests.upgrade.old_homes import ARCHIVES, LARGE_FILES, SET_ASIDE, STORED_FILES
+from tests.upgrade.releases import FIRST, FOURTH, SECOND, python_of
 
 PYTHONS = ("3.11", "3.12", "3.13", "3.14")
 WORK = Path("/tmp/peergrid-old-homes")
 """A fixed folder, so that the paths stored in the homes reveal nothing about this machine."""
+SHARED = WORK / "shared"
+"""The folder that jobs can read even in the sandbox."""
 LEFT_OUT = {"machine.json", "port", "lock", "peer.log", "workspaces"}
 """Names in a home that belong to one machine or one run."""
 
@@ -49,9 +61,36 @@ raise ValueError("the failed job's error")
     "running.py": f"""\
 import math, os, time, grid
 print("before:", sum(grid.map(math.factorial, range(10))), flush=True)
-while os.path.exists("{WORK}/hold"):
+while os.path.exists("{SHARED}/hold"):
     time.sleep(0.2)
 print("after:", sum(grid.map(lambda number: number * number, range(100))))
+""",
+}
+
+SEAL_EVENTS, CALLS = 20, 30
+INPUTS = {f"inputs/{number}": bytes([number]) * (33 << 20) for number in (1, 2)}
+"""These files exceed 64 MiB together, so they are fetched on demand."""
+READ = INPUTS | {"running.bin": LARGE_FILES["running.bin"]}
+"""The files that the running job checks when it goes on."""
+DIGESTS = [hashlib.sha256(content).hexdigest() for content in READ.values()]
+# `SHARED` exists only while the homes are made. The tasks that look at it therefore fail, or give
+# another result, if a later release runs them again.
+SCRIPTS_OF_FOURTH = SCRIPTS | {
+    "finished.py": f"""\
+import shutil, grid
+grid.submit(shutil.copyfile, "{SHARED}/finished.bin", "finished.bin").result()
+{SCRIPTS["finished.py"]}""",
+    "running.py": f"""\
+import hashlib, os, pathlib, shutil, grid
+if not grid.resume(False):
+    grid.submit(shutil.copyfile, "{SHARED}/running.bin", "running.bin").result()
+    grid.checkpoint(True)
+for _ in range({CALLS}):
+    assert all(grid.map(os.path.exists, ["{SHARED}/hold"])), "a task in a volume ran again"
+{SCRIPTS["running.py"]}
+def digest(name):
+    return hashlib.sha256(pathlib.Path(name).read_bytes()).hexdigest()
+assert list(grid.map(digest, {list(READ)})) == {DIGESTS}
 """,
 }
 
@@ -72,6 +111,8 @@ if sys.argv[1] == "join":
     environment = module("grid.worker.environment", "grid.worker.processes.environment")
     version = AnyVersion(environment.python_minor())
     environment.python_minor = lambda: version
+    if os.environ["RELEASE"] == "{FOURTH}":
+        importlib.import_module("grid.scheduler.history.sealer").SEAL_EVENTS = {SEAL_EVENTS}
 elif "AS_PYTHON" in os.environ:
     major, minor = os.environ["AS_PYTHON"].split(".")
     claimed = types.SimpleNamespace(major=major, minor=minor)
@@ -94,6 +135,9 @@ class Release:
             "TZ": "UTC",
         }
         self._environment |= {"RELEASE": commit, "GRID_HOME": str(home), "GRID_SANDBOX": "off"}
+        if commit == FOURTH:
+            # Only in the sandbox does a task's large file stay out of its result.
+            self._environment |= {"GRID_SANDBOX": "", "GRID_SHARE": str(SHARED)}
 
     def __call__(self, *words: str, status: int = 0, **more: str) -> str:
         done = subprocess.run(
@@ -113,6 +157,7 @@ class Release:
         upgrade.
         """
         words = ["join", "--json", "--listen", "127.0.0.1:0", "--slots", "1", "--name", "old"]
+        words += ["--keep", "10950d"] if self.commit == FOURTH else []
         with subprocess.Popen(
             [*self._program, *words], cwd=WORK, env=self._environment, stdout=subprocess.PIPE
         ) as peer:
@@ -122,13 +167,33 @@ class Release:
                 peer.terminate()
 
 
+def write_large_inputs() -> tuple[str, ...]:
+    """Write the files that `SCRIPTS_OF_FOURTH` read, and return the options that send them."""
+    (WORK / "project" / "inputs").mkdir()
+    for name, content in INPUTS.items():
+        (WORK / "project" / name).write_bytes(content)
+    for name, content in LARGE_FILES.items():
+        (SHARED / name).write_bytes(content)
+    return "--file", "inputs"
+
+
+def has_volume(grid: Release, job: str) -> bool:
+    """Return whether the job has begun to use volumes, and the home holds one."""
+    needs = json.loads(grid("show", "--json", job))["needs"]
+    return HISTORY in needs and sealed_tasks(grid.home) > 0
+
+
 def fill(grid: Release) -> dict[str, Any]:
     """Found a grid and run the jobs. Return the ids that `old_homes.OldHome` holds."""
+    is_fourth = grid.commit == FOURTH
+    for name, text in (SCRIPTS_OF_FOURTH if is_fourth else SCRIPTS).items():
+        (WORK / "project" / name).write_text(text)
+    inputs = write_large_inputs() if is_fourth else ()
     with grid.serving() as ready:
         ids = {"peer": ready["peer"], "grid": ready["grid"], "running": {}}
 
-        def submit(script: str, **more: str) -> str:
-            grid("submit", "-d", script, **more)
+        def submit(*words: str, **more: str) -> str:
+            grid("submit", "-d", *words, **more)
             return (grid.home / "last").read_text().strip()
 
         for name, status in (("finished", 0), ("failed", 1)):
@@ -139,8 +204,10 @@ def fill(grid: Release) -> dict[str, Any]:
                 (WORK / "upload").write_bytes(content)
                 grid("put", str(WORK / "upload"), url)
         for python in PYTHONS:
-            job = ids["running"][python] = submit("running.py", AS_PYTHON=python)
+            job = ids["running"][python] = submit(*inputs, "running.py", AS_PYTHON=python)
             until(lambda job=job: "before" in grid("logs", job), "the running job's first line")
+            if is_fourth:
+                until(lambda job=job: has_volume(grid, job), "the job's history moves to disk")
     return ids
 
 
@@ -160,30 +227,36 @@ def pack(home: Path, name: str) -> None:
             archive.addfile(member, io.BytesIO(content))
 
 
-def main() -> None:
+def set_aside(second: Path) -> None:
+    """Open the first release's home with the second release, whose Python is `second`."""
+    # The second release moves an unreadable job aside only after failing to read it at two starts.
+    upgraded = Release(SECOND, second, WORK / FIRST)
+    for _ in range(2):
+        with upgraded.serving():
+            upgraded("jobs")
+    pack(upgraded.home, SET_ASIDE)
+
+
+def main(commits: Sequence[str]) -> None:
+    """Make the homes of these releases, and keep the others."""
+    ids = json.loads((ARCHIVES / "ids.json").read_text())
+    python = functools.cache(lambda commit: python_of(commit, WORK / "releases"))
     WORK.mkdir()
     try:
-        (WORK / "hold").touch()
+        SHARED.mkdir()
+        (SHARED / "hold").touch()
         (WORK / "project").mkdir()
-        for name, text in SCRIPTS.items():
-            (WORK / "project" / name).write_text(text)
-        pythons = {commit: python_of(commit, WORK / "releases") for commit in (FIRST, SECOND)}
-        ids = {}
-        for commit, python in pythons.items():
-            ids[commit] = fill(Release(commit, python, WORK / commit))
+        for commit in commits:
+            ids[commit] = fill(Release(commit, python(commit), WORK / commit))
             pack(WORK / commit, commit)
-        # The second release moves an unreadable job aside only after failing to read it at two
-        # starts.
-        upgraded, ids[SET_ASIDE] = Release(SECOND, pythons[SECOND], WORK / FIRST), ids[FIRST]
-        for _ in range(2):
-            with upgraded.serving():
-                upgraded("jobs")
-        assert (upgraded.home / "aside" / ids[FIRST]["finished"]).is_dir()
-        pack(upgraded.home, SET_ASIDE)
+        if FIRST in commits:
+            set_aside(python(SECOND))
+            ids[SET_ASIDE] = ids[FIRST]
+            assert (WORK / FIRST / "aside" / ids[FIRST]["finished"]).is_dir()
         (ARCHIVES / "ids.json").write_text(json.dumps(ids, indent=1) + "\n")
     finally:
         shutil.rmtree(WORK)
 
 
 if __name__ == "__main__":
-    main()
+    main(sys.argv[1:] or (FIRST, SECOND, FOURTH))

@@ -4,6 +4,9 @@
 jobs: one that finished and left a file, one that failed, and one that was running when the peer
 stopped. The running job has printed its first line, and ends by itself as soon as it runs again.
 
+In the home of ca4354ad, the finished job has also left a large file. The running job also has large
+inputs, a checkpoint that names a task's large file, and volumes. It fails if one of them is lost.
+
     old = unpack(SECOND, peer.home)
     peer.start()
     assert peer("wait", old.running).status == 0
@@ -19,12 +22,13 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from grid.platform.host import machine_id
-from tests.upgrade.releases import FIRST, SECOND
+from tests.e2e.grids import Peer, runs
+from tests.upgrade.releases import FIRST, FOURTH, SECOND
 
 ARCHIVES = Path(__file__).with_name("homes")
 SET_ASIDE = f"{FIRST}-then-{SECOND}"
 """A home that the first release created. The second release then moved its jobs to aside/."""
-HOMES = (FIRST, SECOND, SET_ASIDE)
+HOMES = (FIRST, SECOND, SET_ASIDE, FOURTH)
 
 FINISHED_OUT = "[1, 1, 2, 6, 24]\n"
 FINISHED_FILE = ("output/table.txt", "1\n1\n2\n6\n24\n")
@@ -35,7 +39,9 @@ STORED_FILES = {
     "grid://notes/small.txt": b"a small file\n",
     "grid://large.bin": bytes(range(256)) * 1024,
 }
-"""The files in grid:// of the second release's home. The first release had no grid://."""
+"""The files in grid:// of the each home but that of the first release, which had no grid://."""
+LARGE_FILES = {"finished.bin": bytes(range(251)) * 5_000, "running.bin": bytes(range(241)) * 5_000}
+"""The files that tasks of the fourth release's jobs wrote. With over 1 MiB, each has a blob."""
 
 
 @dataclass(frozen=True)
@@ -76,3 +82,29 @@ def unpack(name: str, path: Path) -> OldHome:
         for folder in path.glob(f"*/{job}"):
             shutil.rmtree(folder)
     return OldHome(path, running=running, **ids)
+
+
+def check_whole(peer: Peer, old: OldHome) -> None:
+    """Check that a peer that has started in a home with `STORED_FILES` has lost nothing of it.
+
+    The running job ends, and the finished job's files are downloaded into the peer's folder.
+    """
+    assert (peer.id, peer.ready["grid"]) == (old.peer, old.grid)
+
+    assert peer("wait", old.running).status == 0, peer("logs", old.running).err
+    runs(peer("logs", old.running), RUNNING_OUT)
+    states = {job["id"]: job["state"] for job in peer("jobs", "--json").json["jobs"]}
+    assert states == {old.finished: "finished", old.failed: "failed", old.running: "finished"}
+
+    runs(peer("result", "--output", ".", old.finished), FINISHED_OUT)
+    name, text = FINISHED_FILE
+    assert (peer.folder / name).read_text() == text
+    failed = peer("result", old.failed)
+    assert (failed.status, failed.out) == (1, FAILED_OUT)
+    assert FAILED_ERROR in peer("logs", old.failed).err
+
+    for number, (url, content) in enumerate(STORED_FILES.items()):
+        assert peer("get", url, f"copy{number}").status == 0
+        assert (peer.folder / f"copy{number}").read_bytes() == content
+    assert not (peer.home / "aside").exists()
+    assert "Traceback" not in peer.log.read_text()

@@ -1,0 +1,23 @@
+"""Tests that a home from release ca4354ad opens with nothing lost, volumes and large files too."""
+
+import pytest
+
+from grid.protocol.features import HISTORY, OUTPUTS
+from tests.e2e.grids import Grid
+from tests.upgrade import old_homes
+from tests.upgrade.releases import FOURTH
+
+pytestmark = pytest.mark.real
+
+
+def test_volumes_large_files_and_the_checkpoint_that_names_one_survive(tmp_path):
+    with Grid(tmp_path) as grid:
+        peer = grid.home()
+        old = old_homes.unpack(FOURTH, peer.home)
+        old_homes.check_whole(peer.start(), old)
+        assert OUTPUTS in peer.show(old.finished)["needs"]
+        assert {HISTORY, OUTPUTS} <= set(peer.show(old.running)["needs"])
+
+        assert peer("result", "--output", ".", old.running).status == 0
+        for name, content in old_homes.LARGE_FILES.items():
+            assert (peer.folder / name).read_bytes() == content
