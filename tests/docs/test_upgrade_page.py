@@ -9,7 +9,9 @@ import pytest
 from tests.docs import markdown
 
 PAGE = markdown.ROOT / "docs/operate/upgrade.md"
-OLD_RELEASE = re.compile(r"871222d|19180a6|b095fa27|\b[Rr]eleases?\s+(?:(?:before|after)\s+)?0\.\d")
+OLD_RELEASE = re.compile(
+    r"871222d|19180a6|b095fa27|ca4354ad|\b[Rr]eleases?\s+(?:(?:before|after)\s+)?0\.\d"
+)
 
 
 @pytest.mark.parametrize("page", markdown.manual(), ids=markdown.name)
