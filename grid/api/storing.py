@@ -16,8 +16,8 @@ import stat
 from typing import Any
 
 from grid.api.files import File, StoredFile
-from grid.api.folders import folder
-from grid.api.folders.local_copy import open_inodes
+from grid.api.folders import folder, large_files
+from grid.api.folders.changes import open_inodes
 from grid.api.refs import Ref
 from grid.api.session.current import current
 from grid.ipc import wire
@@ -61,7 +61,9 @@ def store(path: str | os.PathLike[str], *, move: bool = False) -> File:
     # Never remove a `grid.File`, because other tasks may read the same path.
     move = move and not isinstance(path, File)
     spooled = session.requests.spool_path()
-    renamed = move and not os.path.islink(source) and _rename(source, spooled)
+    # A placeholder has no content to move, and a file with other names may still change.
+    is_movable = status.st_nlink == 1 and large_files.content_of(source) is None
+    renamed = move and is_movable and not os.path.islink(source) and _rename(source, spooled)
     try:
         if not renamed:
             shutil.copyfile(source, spooled)

@@ -270,13 +270,17 @@ class Setup(ToChild, tag=1, frozen=True):
     reuse: str = ""
     """The path of the book of a job with `--reuse` (see `grid.ipc.reuse.book`), or ""."""
     fills_placeholders: bool = False
-    """True if the child may create placeholders (see `grid.platform.placeholders`)."""
+    """True if the peer can fetch files on demand (see `grid.platform.placeholders`)."""
     defers_inputs: bool = False
     """True if the job's input files begin as placeholders."""
     limits_calls: bool = False
     """True if the peer enforces `Options.limit` for this job's driver."""
     counts_commands: bool = False
     """True if the peer understands `CommandCounts`."""
+    placeholders: str = ""
+    """The folder of the job's table of placeholders, or "" if the child may create none."""
+    copy_bytes_max: int = 0
+    """The size of the copies of input files for which this machine has room in each process."""
 
 
 class Function(ToChild, tag=2, frozen=True):

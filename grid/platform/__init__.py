@@ -18,10 +18,11 @@ daemon.
 - `memory.py` creates and shares in-memory files.
 - `notifications.py` watches folders for changes.
 - `nvidia.py` asks NVIDIA's driver about the GPUs.
-- `open_filter.py` pauses the calls by which C code and other programs open files, and
-  `open_monitor.py` answers them.
+- `open_filter.py` pauses the calls by which C code and other programs reach files.
+  `open_monitor.py` answers them with the help of `paused_call.py`, and `open_log.py` is the format
+  in which it reports them.
 - `pipes.py` reads a child's stdout and stderr in the order in which they were written.
-- `placeholders.py` marks files whose content has not been fetched yet.
+- `placeholders.py` records the files whose content has not been fetched yet.
 - `priority.py` lowers a process's CPU and disk priority.
 - `processes.py` inspects this process and controls its children.
 - `proxies.py` reads the variables that name this machine's proxies and certificates.

@@ -1,12 +1,14 @@
 """Answers the calls that `grid.platform.open_filter` pauses, as part of the fork server's loop.
 
-- A call that appends to a new file is written to its worker's log, and continues.
-- A call that opens a placeholder waits until the daemon has filled the file.
-- If Python only reads a process's own placeholder of an input file, it gets the shared file
-  instead. The processes of a machine then need no copies.
-- A call that reads one of the job's shared input files gets a descriptor that was opened and
-  checked here. The daemon turns such files back into placeholders when it needs room. If the call
-  merely continued, that could happen between the check and the kernel's own lookup of the path.
+- A call that says how a file in the job's folder is used is written to its process's log (see
+  `grid.platform.open_log`), and continues.
+- A call that opens a placeholder waits until the daemon has filled the file. If the monitor can't
+  find out which file a call means, the call fails, so a placeholder is never read as zeros.
+- A task that reads more inputs than it may copy gets the machine's shared, read-only files in place
+  of its placeholders. The workers of a machine then need no copies of a large input.
+- A call that reads one of those shared files gets a descriptor that was opened and checked here.
+  The daemon turns such files back into placeholders when it needs room. If the call merely
+  continued, that could happen between the check and the kernel's own lookup of the path.
 
 The fork server serves all of a job's processes on this machine, so nothing here may block.
 """
@@ -18,29 +20,26 @@ import errno
 import os
 import select
 import socket
-import stat
 from collections.abc import Callable, Container
-from typing import Final, NamedTuple
+from typing import Final
 
-from grid.platform import open_filter, placeholders, processes
-from grid.platform.open_filter import APPENDING, PATH_BYTES_MAX, PausedCall
+from grid.platform import open_filter, open_log, paused_call, placeholders, processes
+from grid.platform.open_filter import CREATING, WIDE, Watched
+from grid.platform.open_log import Entry
+from grid.platform.paused_call import LIST, OPEN, PATH_BYTES_MAX, REMOVE, USE, PausedCall
 
 FILLS_PER_CALL_MAX: Final = 100
 """A call fails if its file is still a placeholder after this many answers from the daemon. It
 needs more than one only if the file is renamed or evicted in the meantime.
 """
+LOGGED_MAX: Final = 100_000
+"""The number of a log's entries that are remembered in order not to repeat them."""
+MESSAGE_BYTES_MAX: Final = 32 * PATH_BYTES_MAX
+COPYING_PROGRAMS: Final = ("cp", "mv", "install")
+"""These programs refuse a file if `stat` and `fstat` report different inodes, so they never get a
+shared file. They are about to make a copy of the same size anyway.
+"""
 _WRITING: Final = os.O_WRONLY | os.O_RDWR | os.O_TRUNC
-
-
-class _Watched(NamedTuple):
-    """The process that has installed a filter. See `open_filter.start`."""
-
-    kind: str
-    pid: str
-    root: str
-    log: str
-    inputs: str
-    beside: str
 
 
 class OpenMonitor:
@@ -53,9 +52,9 @@ class OpenMonitor:
         self, poll: select.poll, children: Container[int], ask: Callable[[int, bytes, bool], None]
     ) -> None:
         self._poll, self._children, self._ask = poll, children, ask
-        self._listeners: dict[int, _Watched] = {}
+        self._listeners: dict[int, _Process] = {}
         """The listeners, each of which stays open until all users of its filter have ended."""
-        self._waiting: dict[int, tuple[PausedCall, _Watched, int]] = {}
+        self._waiting: dict[int, tuple[PausedCall, _Process, int]] = {}
         """The calls that wait for the daemon, at most one for each thread of the job."""
         self._asked = 0
         self.socket, theirs = socket.socketpair(type=socket.SOCK_DGRAM)
@@ -65,18 +64,22 @@ class OpenMonitor:
 
     def handle(self, descriptor: int, events: int) -> bool:
         """Handle one event from the poll loop. Return False if it is not for this monitor."""
-        if descriptor == self.socket.fileno():
-            message, sent, _, _ = socket.recv_fds(self.socket, 5 * PATH_BYTES_MAX, 1)
+        if descriptor in self._listeners and events & select.POLLIN:
+            # A signal can interrupt the call until it is received, so nothing may come before that.
+            try:
+                notification = paused_call.receive(descriptor)
+                self._answer(PausedCall(descriptor, notification), self._listeners[descriptor], 0)
+            except OSError:
+                pass  # The calling process was killed or interrupted in the meantime.
+        elif descriptor in self._listeners:
+            if events & select.POLLHUP:
+                self._close(descriptor)
+        elif descriptor == self.socket.fileno():
+            message, sent, _, _ = socket.recv_fds(self.socket, MESSAGE_BYTES_MAX, 1)
             for each in sent:
-                self._receive(_Watched(*os.fsdecode(message).split("\0")), each)
-        elif descriptor not in self._listeners:
+                self._receive(*open_filter.parse(message), each)
+        else:
             return False
-        elif events & select.POLLIN:
-            # This fails if the calling process was killed or interrupted in the meantime.
-            with contextlib.suppress(OSError):
-                self._answer(PausedCall(descriptor), self._listeners[descriptor], 0)
-        elif events & select.POLLHUP:
-            self._close(descriptor)
         return True
 
     def filled(self, number: int) -> None:
@@ -84,21 +87,21 @@ class OpenMonitor:
         with contextlib.suppress(OSError):
             self._answer(*self._waiting.pop(number))
 
-    def _receive(self, watched: _Watched, descriptor: int) -> None:
+    def _receive(self, kind: str, watched: Watched, descriptor: int) -> None:
         """Take a new listener, or answer a request for the wide filter on `descriptor`."""
-        if watched.kind not in (open_filter.AT_START, open_filter.LATER):
-            self._listeners[descriptor] = watched
+        if kind not in (open_filter.AT_START, open_filter.LATER):
+            self._listeners[descriptor] = _Process(watched, kind == WIDE)
             self._poll.register(descriptor, select.POLLIN)
-            open_filter.tune(descriptor)
+            paused_call.tune(descriptor)
             return
         with contextlib.suppress(OSError), socket.socket(fileno=descriptor) as asker:
-            if watched.kind == open_filter.AT_START or not self._has_programs(watched.pid):
+            if kind == open_filter.AT_START or not self._has_programs(watched.pid):
                 for listener, earlier in list(self._listeners.items()):
-                    if earlier.pid == watched.pid and earlier.log == watched.log != "":
+                    if earlier.watched == watched:
                         self._close(listener)
                 asker.send(b"1")
 
-    def _has_programs(self, pid: str) -> bool:
+    def _has_programs(self, pid: int) -> bool:
         """Return True if a program that this process has started may still be running."""
         threads = os.listdir(f"/proc/{pid}/task")
         return any(processes.children(int(thread)) for thread in threads) or any(
@@ -110,85 +113,204 @@ class OpenMonitor:
         del self._listeners[listener]
         os.close(listener)
 
-    def _answer(self, call: PausedCall, watched: _Watched, fills: int) -> None:
+    def _answer(self, call: PausedCall, process: _Process, fills: int) -> None:
         try:
-            path = call.path()
-        except (OSError, OverflowError):
-            # Nothing is known about the file, so it may be a placeholder.
-            return call.fail(errno.EFAULT) if watched.kind == "wide" else call.resume()
-        if watched.log and (call.flags or 0) & APPENDING == APPENDING:
-            _note_append(path, watched)
-        if watched.kind != "wide":
+            missing = process.answer(call)
+        except (OSError, OverflowError) as error:
+            # The call would usually fail with the same error, but it may also mean a placeholder.
+            if process.may_need_content(call):
+                return call.fail(getattr(error, "errno", None) or errno.EFAULT)
             return call.resume()
-        try:
-            missing = _open(call, path, watched)
-        except OSError as error:
-            return call.fail(error.errno or errno.EIO)
         if missing and fills == FILLS_PER_CALL_MAX:
             call.fail(errno.EIO)
         elif missing:
             self._asked += 1
-            self._waiting[self._asked] = call, watched, fills + 1
-            self._ask(self._asked, os.fsencode(missing), not _is_python(call))
+            self._waiting[self._asked] = call, process, fills + 1
+            self._ask(self._asked, os.fsencode(missing), call.program in COPYING_PROGRAMS)
         return None
 
 
-def _note_append(path: str, watched: _Watched) -> None:
-    """Log a file that is opened for appending, if this call starts it.
+class _Process:
+    """Answers the calls of one worker or driver, and of the programs that it starts."""
 
-    A file that has content either existed before the task, or an earlier call wrote to it.
-    """
-    with contextlib.suppress(OSError):
-        is_new = open_filter.is_absent_or_empty(path)
-        if is_new and (path := os.path.realpath(path)).startswith(watched.root):
-            with open(watched.log, "ab") as file:
-                file.write(os.fsencode(path) + b"\0")
+    def __init__(self, watched: Watched, is_wide: bool) -> None:
+        self.watched = watched
+        self._table = placeholders.Table(watched.placeholders) if is_wide else None
+        self._log = open_log.path_for(watched.root)
+        self._logged: set[Entry] = set()
+        self._read_bytes = 0
+        """The total size of the files that the log names as read."""
+        self._shared: set[str] = set()
+        """The inputs of which readers have got the shared version since the log was begun."""
+        self._importing: set[tuple[int, str]] = set()
+        """The Python interpreters that are searching a folder for modules, with its path."""
 
+    def may_need_content(self, call: PausedCall) -> bool:
+        """Return True if a call could reach the content of a placeholder."""
+        opens_file = call.purpose == OPEN and not call.flags & os.O_DIRECTORY
+        return self._table is not None and (opens_file or call.purpose == USE)
 
-def _open(call: PausedCall, path: str, watched: _Watched) -> str:
-    """Answer a call, unless it needs a placeholder's content. Then return that file's real path."""
-    flags = call.flags or 0
-    only_reads = call.flags is not None and not flags & (_WRITING | os.O_PATH)
-    with contextlib.ExitStack() as opened:
-        try:
-            handle = os.open(path, os.O_PATH | flags & os.O_NOFOLLOW)
-        except OSError as error:
-            if error.errno in (errno.EMFILE, errno.ENFILE, errno.ENOMEM):
-                raise
-            # The call itself reports an invalid path, or creates the file.
+    def answer(self, call: PausedCall) -> str:
+        """Answer a call, unless it needs a placeholder's content. Then return that file's path."""
+        needs_content = self.may_need_content(call)
+        # Most lookups are for a program's own libraries, so they are not worth resolving.
+        is_elsewhere = call.path.startswith("/") and not call.path.startswith(self.watched.root)
+        if is_elsewhere and not needs_content and not call.flags & (os.O_APPEND | os.O_CREAT):
             call.resume()
             return ""
-        opened.callback(os.close, handle)
-        file = f"/proc/self/fd/{handle}"
-        real = os.readlink(file)
-        is_shared = bool(watched.inputs) and real.startswith(f"{watched.inputs}/")
-        is_futile = (flags & os.O_EXCL and flags & os.O_CREAT) or (is_shared and flags & _WRITING)
-        name = real.removeprefix(f"{watched.beside}/")
-        if is_futile or not stat.S_ISREG(os.fstat(handle).st_mode):
-            call.resume()
-        elif (content := placeholders.content_of(file)) is None:
-            if is_shared and only_reads:
-                opened.callback(os.close, handle := os.open(file, flags & ~os.O_NOFOLLOW))
-                call.succeed(handle)
+        file, missing = call.find()
+        try:
+            path = os.readlink(f"/proc/self/fd/{file}")
+            if path.startswith(f"{self.watched.root}/") or path == self.watched.root:
+                self._describe(call, file, path, missing)
+            if needs_content and not missing:
+                return self._open(call, file, path)
+        finally:
+            os.close(file)
+        call.resume()
+        return ""
+
+    def _describe(self, call: PausedCall, file: int, path: str, missing: str) -> None:
+        """Log what a call says about the file or folder at `path`, or about a missing one in it."""
+        name = os.path.normpath(os.path.join(self._name(path), missing))
+        is_lookup = self.watched.sees_lookups and call.address not in open_filter.own_code()
+        if "/" in missing.rstrip("/") and call.flags & os.O_CREAT and is_lookup:
+            self._add(Entry(open_log.SOUGHT, os.path.dirname(name)))
+        elif call.flags & os.O_APPEND and not call.flags & os.O_TRUNC:
+            self._add(Entry(open_log.APPENDED, name, 0 if missing else os.fstat(file).st_size))
+        elif missing and call.flags & CREATING == os.O_CREAT:
+            self._add(Entry(open_log.KEPT, name))
+        elif call.flags & os.O_TRUNC and is_lookup:
+            self._add(Entry(open_log.REPLACED, name))
+        elif missing and call.purpose == REMOVE:
+            self._add(Entry(open_log.REMOVED, name))
+        elif missing and is_lookup and _only_reads(call) and not call.flags & os.O_DIRECTORY:
+            self._add(Entry(open_log.UNREAD, name))
+        elif missing and is_lookup and not call.flags & os.O_CREAT:
+            self._add(Entry(open_log.SOUGHT, name, int(call.program in COPYING_PROGRAMS)))
+        elif call.flags & os.O_DIRECTORY and is_lookup:
+            self._note_opened_folder(call, path)
+        elif call.purpose == LIST and is_lookup and (call.pid, path) not in self._importing:
+            self._add(Entry(open_log.LISTED, name))
+        elif _only_reads(call) and self._table is not None and not missing:
+            is_new = self._add(Entry(open_log.READ, name))
+            self._read_bytes += os.fstat(file).st_size if is_new else 0
+
+    def _note_opened_folder(self, call: PausedCall, path: str) -> None:
+        if len(self._importing) >= LOGGED_MAX:
+            self._importing.clear()
+        if _is_import(call, path):
+            self._importing.add((call.pid, path))
+        else:
+            self._importing.discard((call.pid, path))
+
+    def _name(self, path: str) -> str:
+        return path[len(self.watched.root) + 1 :]
+
+    def _add(self, entry: Entry) -> bool:
+        """Write an entry to the log, unless it is there already. Return True if it was new."""
+        if not os.access(self._log, os.F_OK):
+            self._logged, self._shared, self._read_bytes = set(), set(), 0
+        # Of the appends to a file, only the first and the one that follows an overwrite matter.
+        key = entry._replace(number=bool(entry.number))
+        if key in self._logged:
+            return False
+        if len(self._logged) >= LOGGED_MAX:
+            self._logged.clear()
+        if entry.kind == open_log.REPLACED:
+            self._logged.discard(Entry(open_log.APPENDED, entry.name, True))
+        self._logged.add(key)
+        open_log.add(self._log, entry)
+        return True
+
+    def _open(self, call: PausedCall, file: int, path: str) -> str:
+        """Do what `answer` does, for a call that reaches the existing `file` at `path`."""
+        assert self._table is not None
+        inputs, own = self.watched.inputs, f"/proc/self/fd/{file}"
+        is_shared = bool(inputs) and path.startswith(f"{inputs}/")
+        is_exclusive = call.flags & os.O_EXCL and call.flags & os.O_CREAT
+        content = self._table.content_of(file)
+        if is_exclusive or (is_shared and call.flags & _WRITING):
+            call.resume()  # The kernel will refuse the call.
+            return ""
+        if content is None:
+            if is_shared and _only_reads(call):
+                _lend(call, own)
             else:
                 call.resume()
-        elif flags & os.O_TRUNC and not flags & os.O_PATH:
+            return ""
+        name = os.path.relpath(path, self.watched.script_folder)
+        shared = f"{inputs}/{name}"
+        if content.origin == placeholders.origin_of(name) and self._should_share(call, file):
+            return self._share(call, own, shared)
+        if shared in self._shared and not _only_reads(call) and self._is_open(shared, call.pid):
+            self._add(Entry(open_log.STALE, self._name(path)))
+        if call.flags & os.O_TRUNC and not call.flags & os.O_PATH:
             # The old content is not needed.
-            os.truncate(file, 0)
-            placeholders.unmark(file)
+            os.truncate(own, 0)
+            self._table.unmark(file)
             call.resume()
-        elif only_reads and content.origin == placeholders.origin_of(name) and _is_python(call):
+            return ""
+        return path
+
+    def _should_share(self, call: PausedCall, file: int) -> bool:
+        """Return True if a call should get the shared version of an input, and not fill its own.
+
+        Other programs than Python often look at the descriptor. For example, gzip refuses a file
+        with several links. They seldom read many files in one task, so they share only a file that
+        has twice the size of the limit by itself.
+        """
+        bytes_max = self.watched.copy_bytes_max
+        if not _only_reads(call) or self._read_bytes <= bytes_max:
+            return False
+        if call.program.startswith("python"):
+            return True
+        return os.fstat(file).st_size > 2 * bytes_max and call.program not in COPYING_PROGRAMS
+
+    def _share(self, call: PausedCall, own: str, shared: str) -> str:
+        """Answer a call with the file `shared`, or return that path if it must be filled first."""
+        assert self._table is not None
+        with open(shared, "rb", buffering=0) as file:
+            if self._table.content_of(file.fileno()) is not None:
+                return shared
             # The worker must hear from inotify that its file was read, in case it is written later.
-            opened.callback(os.close, handle := os.open(file, os.O_RDONLY))
-            os.read(handle, 1)
-            return _open(call, f"{watched.inputs}/{name}", watched)
-        else:
-            return real
-    return ""
+            with open(own, "rb", buffering=0) as placeholder:
+                placeholder.read(1)
+            self._shared.add(shared)
+            _lend(call, f"/proc/self/fd/{file.fileno()}")
+        return ""
+
+    def _is_open(self, path: str, caller: int) -> bool:
+        """Return True if the caller, or the process that this object watches, has a file open."""
+        for pid in (caller, self.watched.pid):
+            for descriptor in os.listdir(f"/proc/{pid}/fd"):
+                with contextlib.suppress(OSError):
+                    target = os.readlink(f"/proc/{pid}/fd/{descriptor}")
+                    if target.removesuffix(" (deleted)") == path:
+                        return True
+        return False
 
 
-def _is_python(call: PausedCall) -> bool:
-    """Return True if the caller runs the job's Python. Other programs often compare what `stat` and
-    `fstat` say of a file, so they must get the very inode that they have named.
+def _only_reads(call: PausedCall) -> bool:
+    return call.purpose == OPEN and not call.flags & (_WRITING | os.O_PATH)
+
+
+def _lend(call: PausedCall, path: str) -> None:
+    """Answer a call of `open` with a descriptor of the file at `path`."""
+    descriptor = os.open(path, call.flags & ~os.O_NOFOLLOW)
+    try:
+        call.succeed(descriptor)
+    finally:
+        os.close(descriptor)
+
+
+def _is_import(call: PausedCall, folder: str) -> bool:
+    """Return True if a call opens a folder in the way of Python's import system.
+
+    That system lists the folder of the script, or the working folder, by its absolute path. Such a
+    listing doesn't show that the program has missed any data.
     """
-    return os.path.samefile(f"/proc/{call.pid}/exe", "/proc/self/exe")
+    if not call.path.startswith("/") or not call.program.startswith("python"):
+        return False
+    is_working_folder = os.readlink(f"/proc/{call.pid}/cwd") == folder
+    return is_working_folder or any(name.endswith(".py") for name in os.listdir(folder))

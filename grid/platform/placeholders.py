@@ -1,25 +1,50 @@
-"""The format of placeholders, which are files whose content has not been fetched yet.
+"""Records which files are placeholders, whose content has not been fetched yet.
 
 A placeholder is a sparse file with the size, mode and modification time of the real file, so it can
-be listed, renamed and removed like that file, and takes no space. An extended attribute says where
-in which blob its content lies. The attribute follows the file through renames and hard links.
+be listed, renamed and removed like that file, and takes no space. Reading it would return zeros.
+One may therefore exist only where every process that can open it is watched by
+`grid.platform.open_filter`, which pauses the call until the peer has filled the file
+(`grid.storage.filling`).
 
-Reading a placeholder would return zeros. One may therefore exist only where every process that can
-open it is watched by `grid.platform.open_filter`, which pauses the call until the peer has filled
-the file (`grid.storage.filling`).
+Nothing in a file says that it is a placeholder, because programs copy whatever they can see. `cp
+-a` and `shutil.copystat` copy extended attributes, for example, and a new file often gets the inode
+number of one that was just removed. A placeholder is instead identified by its file handle (see
+name_to_handle_at(2)). The kernel chooses the handle. It follows the file through renames and hard
+links, and no later file gets the same one.
+
+All processes of a job on one machine share a `Table` of these handles. The table is a folder beside
+the job's files, with one symbolic link for each placeholder. The link's name is the handle, and its
+target is the placeholder's `Content` as text. Each change of the table is thus atomic, and no
+process has to keep the table in memory.
 """
 
 from __future__ import annotations
 
+import contextlib
 import os
+import stat
 import struct
 import zlib
+from collections.abc import Iterator
 from typing import Final, NamedTuple
 
-ATTRIBUTE: Final = "user.peergrid"
-_VALUE: Final = struct.Struct("=32sQQIQ")
-"""The fields of `Content`, and then the file's inode. Programs such as `shutil.copystat` copy
-extended attributes, and the inode keeps them from turning another file into a placeholder.
+from grid.platform.features import c_function
+
+_CONTENT: Final = struct.Struct("=32sQQI")
+_HANDLE_BYTES_MAX: Final = 100
+_HANDLE: Final = struct.Struct(f"=Ii{_HANDLE_BYTES_MAX}s")
+_AT_FDCWD, _AT_EMPTY_PATH = -100, 0x1000
+_FILE_SYSTEMS: Final = {
+    0xEF53: "ext4",
+    0x58465342: "XFS",
+    0x9123683E: "Btrfs",
+    0x2FC12FC1: "ZFS",
+    0xF2F52010: "F2FS",
+    0x01021994: "tmpfs",
+    0x6969: "NFS",
+}
+"""The file systems whose handles are lasting and unique, by the type that statfs(2) reports. Others
+have no handles, or may give a file a new one, as FUSE and FAT do.
 """
 
 
@@ -34,47 +59,98 @@ class Content(NamedTuple):
 
 
 def origin_of(name: str) -> int:
-    """Return a checksum of an input file's name. The name itself would not fit into the inode."""
+    """Return a checksum of an input file's name."""
     return zlib.crc32(os.fsencode(name))
 
 
-def mark(file: int, content: Content, size: int) -> None:
-    """Turn an empty file, which is open for writing, into a placeholder. Raises OSError."""
-    os.setxattr(file, ATTRIBUTE, _VALUE.pack(*content, os.fstat(file).st_ino))
-    os.ftruncate(file, size)
+def can_exist_in(folder: os.PathLike[str]) -> bool:
+    """Return True if the files in this folder have handles that can identify placeholders."""
+    import ctypes
+
+    statfs = c_function("statfs")
+    facts = (ctypes.c_long * 32)()
+    if statfs is None or statfs(os.fsencode(folder), facts) or facts[0] not in _FILE_SYSTEMS:
+        return False
+    try:
+        return bool(_handle(os.fspath(folder)))
+    except OSError:
+        return False
 
 
-def unmark(file: int | str) -> None:
-    """Turn a placeholder into an ordinary file, once it has its content. Raises OSError."""
-    os.removexattr(file, ATTRIBUTE)
+def _handle(file: int | str) -> str:
+    """Return the handle of an open file or a path, in hex. No link is followed. Raises OSError."""
+    import ctypes
+
+    buffer = ctypes.create_string_buffer(_HANDLE.pack(_HANDLE_BYTES_MAX, 0, b""))
+    if isinstance(file, int):
+        folder, name, flags = file, b"", _AT_EMPTY_PATH
+    else:
+        folder, name, flags = _AT_FDCWD, os.fsencode(file), 0
+    mount = ctypes.byref(ctypes.c_int())
+    if c_function("name_to_handle_at")(folder, name, buffer, mount, flags):
+        raise OSError(error := ctypes.get_errno(), os.strerror(error), file)
+    size, _, handle = _HANDLE.unpack_from(buffer)
+    return str(handle[:size].hex())
 
 
-def create(path: str, content: Content, size: int, mode: int, time_ns: int | None = None) -> None:
-    """Create a placeholder with these permissions and time at an unused path. Raises OSError."""
+class Table:
+    """The placeholders of one job on this machine. All methods raise OSError.
+
+    `folder` must be on the same file system as the placeholders, and no job may be able to replace
+    it. The job can write into it, so the peer must check a `Content` before relying on it.
+    """
+
+    def __init__(self, folder: str) -> None:
+        self.folder = folder
+        self._device = os.stat(folder).st_dev
+
+    def content_of(self, file: int | str) -> Content | None:
+        """Return the content for which an open file or a path stands, or None for another file."""
+        try:
+            status = os.fstat(file) if isinstance(file, int) else os.lstat(file)
+            if status.st_dev != self._device or not stat.S_ISREG(status.st_mode):
+                return None
+            return Content(*_CONTENT.unpack(bytes.fromhex(os.readlink(self._entry(file)))))
+        except (FileNotFoundError, NotADirectoryError, ValueError, struct.error):
+            return None
+
+    def mark(self, file: int, content: Content, size: int) -> None:
+        """Turn an empty file, which is open for writing, into a placeholder."""
+        os.symlink(_CONTENT.pack(*content).hex(), self._entry(file))
+        os.ftruncate(file, size)
+
+    def unmark(self, file: int | str) -> None:
+        """Turn a placeholder into an ordinary file. Do nothing for any other file."""
+        with contextlib.suppress(FileNotFoundError):
+            os.unlink(self._entry(file))
+
+    def create(
+        self, path: str, content: Content, size: int, mode: int, time_ns: int | None = None
+    ) -> None:
+        """Create a placeholder with these permissions and time at an unused path."""
+        with _creating(path, mode, time_ns) as file:
+            self.mark(file, content, size)
+
+    def copy(self, source: str, path: str) -> None:
+        """Create a second placeholder for the content of the placeholder `source`."""
+        status = os.lstat(source)
+        with _creating(path, stat.S_IMODE(status.st_mode), status.st_mtime_ns) as file:
+            # The two entries share an inode, so that a worker's copies cost the table no space.
+            os.link(self._entry(source), self._entry(file), follow_symlinks=False)
+            os.ftruncate(file, status.st_size)
+
+    def _entry(self, file: int | str) -> str:
+        return f"{self.folder}/{_handle(file)}"
+
+
+@contextlib.contextmanager
+def _creating(path: str, mode: int, time_ns: int | None) -> Iterator[int]:
+    """Yield the descriptor of a new file, which then gets this mode and time."""
     file = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
     try:
-        mark(file, content, size)
+        yield file
         os.fchmod(file, mode)
         if time_ns is not None:
             os.utime(file, ns=(time_ns, time_ns))
     finally:
         os.close(file)
-
-
-def can_exist_in(folder: os.PathLike[str]) -> bool:
-    """Return True if a folder's file system has extended attributes."""
-    try:
-        os.setxattr(folder, ATTRIBUTE, bytes(_VALUE.size))
-    except (OSError, AttributeError):
-        return False
-    return True
-
-
-def content_of(file: int | str) -> Content | None:
-    """Return the content for which an open file or a path stands, or None for any other file."""
-    try:
-        *content, inode = _VALUE.unpack(os.getxattr(file, ATTRIBUTE))
-        return Content(*content) if inode == os.stat(file).st_ino else None
-    # Python has no `getxattr` on macOS, where placeholders are never made.
-    except (OSError, AttributeError, struct.error):
-        return None

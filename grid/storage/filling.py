@@ -43,8 +43,13 @@ class Filler:
     """Fills the placeholders below a workspace's `folder`. `running` lists the job's tasks here."""
 
     def __init__(
-        self, data: JobData, folder: Path, running: Callable[[], Sequence[tuple[int, ...]]]
+        self,
+        data: JobData,
+        folder: Path,
+        table: placeholders.Table,
+        running: Callable[[], Sequence[tuple[int, ...]]],
     ) -> None:
+        self._table = table
         self._data, self._folder, self._running = data, folder.resolve(), running
         self._turns = trio.CapacityLimiter(FILLS_MAX)
         self._locks = weakref.WeakValueDictionary[int, trio.Lock]()
@@ -89,11 +94,11 @@ class Filler:
 
     async def _copy_into(self, link: Path) -> None:
         data = self._data
-        if (content := placeholders.content_of(str(link))) is None:
+        if (content := self._table.content_of(str(link))) is None:
             return
         try:
             async with data.briefly(BlobRef(content.blob, content.blob_size)) as source:
-                await data.store.disk.run(extract.fill, link, source)
+                await data.store.disk.run(extract.fill, link, source, self._table)
         except BlobLostError:
             # Any task here can tell the leader that a task's file may have to be made again.
             task = next(((run[0], run[1]) for run in self._running()), None)

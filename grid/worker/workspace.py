@@ -31,7 +31,8 @@ from dht.core.identity import PeerId
 from dht.supervision import Nursery
 from grid.ipc import patterns, secrets, wire
 from grid.ipc.reuse import book
-from grid.platform import executables, open_filter, placeholders
+from grid.platform import executables, open_filter
+from grid.platform.placeholders import Table, can_exist_in
 from grid.protocol import features
 from grid.protocol.errors import PeerError, RefusedError, in_one_line
 from grid.protocol.job import JobId, JobSpec, first_leader
@@ -78,6 +79,8 @@ STAT_S_MAX = 10.0
 because the folders may be on a file server that is down. In that case the sandbox later fails to
 start, and the job reports that error.
 """
+SCRIPT_COPY_SHARE = 0.25
+"""The script's process may fill this share of the job's room with its own copies of input files."""
 LANES_KEPT_MAX = 64
 """The number of jobs whose lane stays in memory after they have left this machine, so that their
 leaders can still collect it.
@@ -206,6 +209,8 @@ class Workspace:
     processes: JobProcesses
     runner: TaskRunner
     setup: wire.Setup
+    placeholders: Table | None = None
+    """The job's placeholders, if this machine can fetch files when they are opened."""
 
 
 @dataclass(frozen=True)
@@ -236,9 +241,9 @@ async def open_workspace(
 ) -> AsyncIterator[Workspace]:
     """Set up a job on this machine. On exit, kill its processes and delete its folder.
 
-    `leads` is True if the job's script runs here too. The script may open any input file, so all
-    inputs are then downloaded first, unless they can be fetched on demand. `key` decrypts the job's
-    secret variables.
+    The job may open any file in its folder, so all its inputs are downloaded first, unless they can
+    be fetched on demand. `leads` is True if the job's script runs here too. `key` decrypts the
+    job's secret variables.
 
     Raises:
 
@@ -269,7 +274,9 @@ async def open_workspace(
         setup = await builder.setup(epoch, caller, variables, sealed)
         processes = await builder.start_processes(setup, environment)
         runner = builder.start_runner(processes, scheduler, nursery)
-        yield Workspace(job, builder.folder, builder.spool, data, processes, runner, setup)
+        yield Workspace(
+            job, builder.folder, builder.spool, data, processes, runner, setup, builder.placeholders
+        )
     finally:
         await builder.aclose()
 
@@ -321,17 +328,22 @@ class _Builder:
         from grid.storage.blobs.inputs import InputTree
 
         data.manifest = await data.path(spec.inputs.id, spec.inputs.size)
-        inputs = data.inputs = await InputTree.open(
-            services.store, data, data.manifest, self.folder / "inputs"
-        )
+        # Without placeholders, the job's processes make hard links to large inputs. Those can't
+        # cross the sandbox's mounts, and must not lead to a blob, since the job can write to them.
+        is_writable = self._sandbox_spec is not None and self.placeholders is None
+        folder = self.folder / ("work/.inputs" if is_writable else "inputs")
+        inputs = data.inputs = await InputTree.open(services.store, data, data.manifest, folder)
         inputs.room_bytes = min(
             services.limits.scratch_bytes or math.inf, services.store.quota_bytes
         )
-        inputs.links = self._sandbox_spec is not None
-        if self._fills_placeholders and await trio.to_thread.run_sync(lambda: inputs.is_large):
-            await inputs.defer()
-        place = partial(_place, self._code, os.path.dirname(spec.script))
-        await inputs.lay_out(place, fetch=(leads or spec.lay_out) and not inputs.is_deferred)
+        inputs.links = self.placeholders is not None
+        is_large = await trio.to_thread.run_sync(lambda: inputs.is_large)
+        if is_large and self.placeholders is not None:
+            await inputs.defer(self.placeholders)
+        # The tasks of `grid sql` ask for each of their files, and never look into the folder.
+        is_query = features.TABLES in spec.needs and not spec.lay_out
+        if leads or inputs.is_deferred or not is_query:
+            await inputs.lay_out(partial(_place, self._code, os.path.dirname(spec.script)))
 
     async def variables(self, environment: Environment, sealed: dict[str, str]) -> dict[str, str]:
         """Return the environment variables of the job's processes, and fill the model cache."""
@@ -363,7 +375,7 @@ class _Builder:
             argv=spec.argv,
             workdir=str(below(self._code, spec.cwd)),
             spool=str(self.spool.exchange.folder),
-            inputs=str(self.folder / "inputs") if spec.inputs else "",
+            inputs=str(data.inputs.folder) if data.inputs else "",
             unsent_folders=spec.left,
             unsent=str(await data.lend(await data.path(spec.unsent.id, spec.unsent.size)))
             if spec.unsent
@@ -384,9 +396,18 @@ class _Builder:
             counts_commands=True,
             limits_calls=not spec.options.verify,
             resumes_tasks=True,
-            fills_placeholders=self._fills_placeholders,
+            fills_placeholders=self.placeholders is not None,
+            placeholders=self.placeholders.folder if self.placeholders else "",
+            copy_bytes_max=self._script_copy_bytes(),
             defers_inputs=data.inputs is not None and data.inputs.is_deferred,
         )
+
+    def _script_copy_bytes(self) -> int:
+        """Return the size of the input files of which the script's process may have copies."""
+        if self._data.inputs is None:
+            return 0
+        free_bytes = self._services.store.disk.available_bytes(self.folder)
+        return int(SCRIPT_COPY_SHARE * min(self._data.inputs.room_bytes, free_bytes))
 
     async def start_processes(self, setup: wire.Setup, environment: Environment) -> JobProcesses:
         """Start the job's fork server, and check that the program of its commands exists."""
@@ -440,18 +461,21 @@ class _Builder:
         )
         processes.free_idle = partial(idle.free, runner.workers)
         processes.on_exceeded = lambda error: nursery.start_soon(_give_up, error)
-        processes.fill = partial(_fill, Filler(data, self.folder, runner.running), nursery)
+        if self.placeholders is not None:
+            filler = Filler(data, self.folder, self.placeholders, runner.running)
+            processes.fill = partial(_fill, filler, nursery)
         services.slots.runners.append(runner)
         return runner
 
     @cached_property
-    def _fills_placeholders(self) -> bool:
-        """True if this machine can fetch the job's files at the moment when they are opened."""
-        return (
-            self._sandbox_spec is not None
-            and open_filter.is_supported()
-            and placeholders.can_exist_in(self.folder)
-        )
+    def placeholders(self) -> Table | None:
+        """The table of the job's placeholders, or None if this machine can't fetch on demand."""
+        can_pause = self._sandbox_spec is not None and open_filter.is_supported()
+        if not can_pause or not can_exist_in(self.folder):
+            return None
+        folder = self.folder / "placeholders"
+        folder.mkdir(exist_ok=True)
+        return Table(str(folder))
 
     @cached_property
     def _all_see_gpus(self) -> bool:

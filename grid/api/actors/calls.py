@@ -25,7 +25,8 @@ from grid.api.actors import parcels
 from grid.api.channel import open_stages
 from grid.api.channel.flusher import FLUSH_S
 from grid.api.errors import GridError
-from grid.api.folders import changes, folder
+from grid.api.folders import changes
+from grid.api.folders.merging import siblings
 from grid.api.session import task_output
 from grid.api.session.session import Session
 from grid.api.stages.outcomes import Outcome
@@ -90,7 +91,7 @@ class ActorCalls(open_stages.Stage):
             if actor != self._actor or session.caller.calls != self._first + len(self._batch):
                 self.flush()
                 self._actor, self._first = actor, session.caller.calls
-            future.index, future.call = session.caller.next_call(), next(folder.calls)
+            future.index, future.call = session.caller.next_call(), next(siblings.calls)
             future.digest = digest
             self._sent_bytes += future.size
             with self._answering:
@@ -139,7 +140,7 @@ class ActorCalls(open_stages.Stage):
             del self._ahead[position]
             batch.append((digest, wire.ANSWERED_AHEAD))
             future = ActorFuture(session, self)
-            future.index, future.call = session.caller.next_call(), next(folder.calls)
+            future.index, future.call = session.caller.next_call(), next(siblings.calls)
             future.settle(_Answer(answer))
         return future
 

@@ -37,6 +37,7 @@ def main() -> int:
     assert folder.current is not None, "a job of commands has no copy of its folder"
     conflicts: list[str] = []
     folder.current.copy.arrivals.conflicts = conflicts
+    folder.current.copy.arrivals.inputs = _all_own_files(lines, folder.current.copy.root)
     if (judge := current().judge) is not None:
         judge.commands = partial(_item, judge.book.kept), lambda result: result.ended.status != 0
     input_reads.paths_in = _own_files
@@ -58,9 +59,7 @@ def main() -> int:
         if conflicts and not status:
             stage.add_failures(1)
             status = FAILED
-            why = (
-                f"its change to {_quoted(conflicts[0])} is lost: another command changed that file"
-            )
+            why = conflicts[0]
         conflicts.clear()
         if status and settings.has_items:
             item = plan.Call(*json.loads(lines[position])).item
@@ -79,6 +78,13 @@ def main() -> int:
 def _own_files(line: str) -> list[str]:
     """Return the paths under which the manifest lists the files that only this command gets."""
     return [plain_name(plan.input_name(path)) for path in plan.Call(*json.loads(line)).files]
+
+
+def _all_own_files(lines: list[str], root: str) -> set[str]:
+    """Return the names, relative to `root`, of the files that only some commands get."""
+    here = os.path.relpath(os.getcwd(), root)
+    paths = (path for line in lines for path in plan.Call(*json.loads(line)).files)
+    return {os.path.normpath(os.path.join(here, path)) for path in paths}
 
 
 def _item(kept: tuple[str, ...], line: str) -> str | None:

@@ -7,9 +7,10 @@ Each process has its own copy of the job's folder. These modules synchronize the
 
 - `folder.py` explains the design, collects a task's changes, and resets the copy afterwards.
 - `layers.py` packs the changes of a script or task, to be sent with the tasks that it submits.
-- `changes.py` describes one change to a file, and merges the changes of many tasks.
+- `changes.py` describes one change to a file, and `merging/` combines the changes of many tasks.
 - `local_copy.py` finds the changed files, using the kernel's events from `watcher.py`.
-- `opens.py` records whether a task appended to a file or overwrote it.
+- `large_files.py` gives a process large files without copying them.
+- `opens.py` records how a task opened its files, and which ones it failed to find.
 - `sqlite_wal.py` handles SQLite databases that have a write-ahead log.
 - `saved.py` saves and restores the files as part of a checkpoint, which is a saved state from which
   the script can resume.

@@ -2,15 +2,8 @@
 
 Each process of a job has its own copy of the folder. A task's changes are sent to its caller with
 the result, and a caller's changes are sent to workers with its calls (see `folder.py`). Both
-directions use the `Change` records that are defined here.
-
-Tasks run in parallel and their results arrive in any order, but the caller's folder should end up
-as if the tasks had run one after another. `Arrivals` merges their changes by these rules:
-
-- If two tasks overwrite the same file, the task that was called later wins.
-- If several tasks append to a file, their bytes appear in the order of the calls.
-- If two tasks change the same file in place, their changes can't be merged. This raises an error,
-  so that no update is lost silently.
+directions use the `Change` records that are defined here. `merging/` combines the changes of many
+tasks.
 
 Changes come from other machines, so their names are checked. A name is relative to the job's folder
 and must not lead out of it.
@@ -24,19 +17,16 @@ import mmap
 import os
 import pickle
 import stat
-import sys
-import threading
 import time
 import weakref
-from bisect import bisect
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable
 from io import BufferedReader
 from typing import Any, Final, NamedTuple, TypeAlias
 
 from grid.api.channel import requests
 from grid.api.errors import GridError
-from grid.api.folders import sqlite_wal
-from grid.platform import open_filter, placeholders
+from grid.api.folders import large_files, sqlite_wal
+from grid.platform import placeholders
 from grid.platform.files import open_files
 
 WHOLE, APPENDED, EDIT, FOLDER, LINK, REMOVED, DEFERRED = range(7)
@@ -55,7 +45,8 @@ PRINTED: Final = -1
 """The kind of a nameless change that carries a task's standard output.
 
 The data is bytes, or text if the output mentions the job's folder. When a task fails, a large
-output is stored as a blob and sent as a `DEFERRED` change instead.
+output is stored as a blob and sent as a `DEFERRED` change instead. A change of this kind whose
+`mode` is not 0 has no output, and carries a note (see `merging.lookups`).
 """
 OUTSIDE: Final = -2
 """The kind of a change that carries a warning for the user (see `outside_writes.py`).
@@ -79,15 +70,20 @@ Only a caller that has asked for these gets them (see `grid.api.settings.warning
 """
 NEW: Final = b"new"
 """The value of `before` in a `DEFERRED` change that stands for an `EDIT` of an absent file."""
+UNSURE: Final = b"unsure"
+"""The value of `before` for a whole file that the task found absent or empty, if the task might
+have kept the contents of another version. It may have appended, for example.
+"""
+DAMAGED: Final = b"damaged"
+"""The value of `before` in an `EDIT` without data, which reports that a shared file was changed in
+place (see `large_files.py`). No digest equals it, so earlier releases report a conflict.
+"""
+_HEADING: Final = b"heading "
 MAP_BYTES: Final = 64 << 10
 """Contents of at least this size are memory-mapped instead of read."""
 MAPS_MAX: Final = 256
 """The maximum number of files that are mapped at once. Each mapping holds a descriptor, so further
 files are read instead.
-"""
-INPUT_BYTES_COPIED: Final = 64 << 20
-"""Each process copies the job's smallest input files up to this total size, and then as much again
-in the order of their names. Any further input files remain read-only symbolic links.
 """
 STEP_NS: Final = 1_000
 """If two files are written in sequence, their modification times differ by at least this much.
@@ -112,6 +108,8 @@ class State(NamedTuple):
     size: int = 0
     changed_ns: int = 0
     inode: int = 0
+    touched_ns: int = 0
+    """The time of the inode's last change if `compares_ctime` is set, and otherwise 0."""
 
     @property
     def is_folder(self) -> bool:
@@ -141,9 +139,25 @@ class Change(NamedTuple):
     hex hash and the size of a blob.
     """
     before: bytes = b""
-    """The digest of the contents that an `EDIT` started from, or b"" if the file didn't exist."""
+    """The digest of the contents that an `EDIT` started from, or b"" if the file didn't exist. It
+    may also be `NEW`, `UNSURE`, `DAMAGED` or a `heading_mark`.
+    """
     time_ns: int = 0
     """The modification time if it was set explicitly. With 0, the file gets the current time."""
+
+
+def heading_mark(size: int) -> bytes:
+    """Return the `before` of a new file whose first `size` bytes are wanted only once.
+
+    The change is `APPENDED`, or `DEFERRED` if the file is large.
+    """
+    return _HEADING + b"%d" % size
+
+
+def heading_size(change: Change) -> int:
+    """Return the size in a change's `heading_mark`, or 0 if it has none."""
+    size = change.before.removeprefix(_HEADING)
+    return int(size) if size.isdigit() else 0
 
 
 def size_of(changes: Iterable[Change]) -> int:
@@ -156,6 +170,11 @@ def size_of(changes: Iterable[Change]) -> int:
 
 
 # ---- reading files ----
+
+compares_ctime = False
+"""True in a process without inotify. It could otherwise not notice an edit that keeps a file's size
+and time. The time of the inode's change is not compared elsewhere, because the grid changes it too.
+"""
 
 
 def state_of(path: str) -> State | None:
@@ -171,7 +190,8 @@ def state_of(path: str) -> State | None:
         return State(found.st_mode)
     is_file = stat.S_ISREG(found.st_mode) and not sqlite_wal.holds_no_data(path, found.st_size)
     if is_file or stat.S_ISLNK(found.st_mode):
-        return State(found.st_mode, found.st_size, found.st_mtime_ns, found.st_ino)
+        touched_ns = found.st_ctime_ns if compares_ctime and found.st_nlink == 1 else 0
+        return State(found.st_mode, found.st_size, found.st_mtime_ns, found.st_ino, touched_ns)
     return None
 
 
@@ -271,6 +291,20 @@ def read(path: str, start: int = 0) -> Any:
         return pickle.PickleBuffer(memoryview(mapped)[start:])
 
 
+def open_inodes(root: str, *modes: int) -> dict[int, str]:
+    """Find the files below `root` that this process has open. Return a map from inode to name.
+
+    `modes` selects access modes such as `os.O_RDWR`. By default, all files that are open for
+    writing are returned.
+    """
+    modes = modes or (os.O_WRONLY, os.O_RDWR)
+    return {
+        inode: os.path.relpath(path, root)
+        for path, inode, mode in open_files(root)
+        if mode in modes
+    }
+
+
 def digest(path: str) -> bytes:
     """Return a 32-byte hash of a file's contents, or b"" if the file doesn't exist."""
     try:
@@ -278,70 +312,6 @@ def digest(path: str) -> bytes:
             return hashlib.file_digest(file, "blake2b").digest()[:32]
     except FileNotFoundError:
         return b""
-
-
-# ---- copying ----
-
-
-def copy_all(base_snapshot: str, root: str) -> None:
-    """Copy the base snapshot, which holds the job's submitted files, into `root`.
-
-    Links to the job's input files are replaced with writable copies, as far as
-    `INPUT_BYTES_COPIED` allows. The copy of a placeholder is a placeholder. Raises OSError.
-    """
-    # Import shutil late, because it loads all compression modules, and a script that runs in the
-    # user's own folder never calls this function.
-    import shutil
-
-    states = sorted(scan(base_snapshot).items())
-    links = {name: os.path.join(base_snapshot, name) for name, state in states if state.is_link}
-    # A link may dangle, because other machines download input files later.
-    sizes = {
-        name: os.stat(path).st_size
-        for name, path in links.items()
-        if os.path.isabs(os.readlink(path)) and os.path.exists(path)
-    }
-    copied: dict[str, str] = {}
-    for names in sorted(sizes, key=sizes.__getitem__), list(sizes):
-        room = INPUT_BYTES_COPIED
-        for name in filter(sizes.__contains__, names):
-            if (room := room - sizes[name]) < 0:
-                break
-            del sizes[name]
-            copied[links[name]] = os.path.join(root, name)
-
-    def skipped(folder: str, names: list[str]) -> set[str]:
-        return {name for name in names if os.path.join(folder, name) in copied}
-
-    shutil.copytree(base_snapshot, root, True, skipped, _copy_file, dirs_exist_ok=True)
-    for source, path in copied.items():
-        copy(source, path, linked=False)
-
-
-def _copy_file(source: str, path: str) -> None:
-    import shutil
-
-    if (content := placeholders.content_of(source)) is None:
-        shutil.copy2(source, path)
-    else:
-        status = os.stat(source)
-        mode = stat.S_IMODE(status.st_mode)
-        placeholders.create(path, content, status.st_size, mode, status.st_mtime_ns)
-
-
-def copy(source: str, path: str, linked: bool) -> None:
-    """Copy `source` to `path`, with its mode and modification time.
-
-    If `source` is a link and `linked` is true, the link itself is copied. If `linked` is false, the
-    link's target is copied and the copy is made writable.
-    """
-    remove(path)
-    if linked and os.path.islink(source):
-        os.symlink(os.readlink(source), path)
-    else:
-        _copy_file(source, path)
-    if not linked and os.path.islink(source):
-        os.chmod(path, os.stat(path).st_mode | stat.S_IWUSR)
 
 
 # ---- applying changes ----
@@ -403,10 +373,11 @@ def make(root: str, change: Change) -> None:
         remove(path)
         os.symlink(change.data, path)
     elif change.kind == DEFERRED and _may_defer(path):
+        assert large_files.table is not None
         remove(path)
         blob, size = change.data
         content = placeholders.Content(bytes.fromhex(blob), size)
-        placeholders.create(path, content, size, stat.S_IMODE(change.mode))
+        large_files.table.create(path, content, size, stat.S_IMODE(change.mode))
         _keep_order(path, change.time_ns)
     elif change.kind == DEFERRED:
         make(root, change._replace(kind=WHOLE, data=read(requests.current().fetch(*change.data))))
@@ -429,19 +400,12 @@ def _may_defer(path: str) -> bool:
 
     A file that is open or has another name must instead be overwritten, as the task did.
     """
-    if (old := state_of(path)) and stat.S_ISREG(old.mode):
+    old = state_of(path)
+    if old and stat.S_ISREG(old.mode) and not large_files.is_shared(old.inode):
         is_open = any(inode == old.inode for _, inode, _ in open_files(path))
         if is_open or os.stat(path).st_nlink > 1:
             return False
-    return open_filter.widen()
-
-
-def stored_as(path: str) -> tuple[str, int] | None:
-    """Return the data of a `DEFERRED` change if `path` is the placeholder of a whole blob."""
-    content = placeholders.content_of(path)
-    if content is None or content.blob_size != os.stat(path).st_size:
-        return None
-    return content.blob.hex(), content.blob_size
+    return large_files.may_defer()
 
 
 _made_ns = 0
@@ -471,156 +435,5 @@ def remove(path: str) -> None:
 
             shutil.rmtree(path, ignore_errors=True)
         else:
+            large_files.forget(path)
             os.unlink(path)
-
-
-class Arrivals:
-    """Merges the changes of many tasks into one folder, as if the tasks had run in call order.
-
-    For each file, it remembers which tasks contributed the current contents and how many bytes each
-    one added. A change that arrives late can then be inserted at the right offset, or be dropped if
-    a later task has already overwritten the file.
-    """
-
-    def __init__(self, root: str, below: str = "") -> None:
-        """Apply changes to the folder `root`.
-
-        If `root` corresponds to a subfolder of the tasks' folder, `below` is that subfolder's name.
-        """
-        self._root = root
-        self._warned = False
-        self.made: dict[str, State | None] = {}
-        """The state of each name right after a task's change was applied to it."""
-        self.lock = threading.Lock()
-        """The lock that is held while changes are being applied."""
-        self.conflicts: list[str] | None = None
-        """If this is a list, a conflicting change is dropped and its path is added to the list.
-        Otherwise the conflict raises an error.
-        """
-        self._below = below and f"{below}/"
-        self._pieces: dict[str, list[tuple[Key, int, int]]] = {}
-        """The pieces of each file in call order, as (task's key, kind of change, bytes)."""
-
-    def make(self, changes: Sequence[Change], key: Key, keep_links: bool = False) -> None:
-        """Apply the changes of the task at position `key`.
-
-        A task may create a folder where `root` has a link to a folder. With `keep_links`, the link
-        stays. This protects links in the user's own folder, which the task did not know about.
-
-        Raises GridError if a file can't be written or if the changes conflict with another task's.
-        """
-        try:
-            # Several threads may read results at once.
-            with self.lock:
-                for change in changes:
-                    if not change.name.startswith(self._below):
-                        raise GridError(
-                            "a task wrote a file outside this process's working folder: "
-                            f"{change.name!r}"
-                        )
-                    name = change.name.removeprefix(self._below)
-                    path = os.path.join(self._root, name)
-                    if (
-                        keep_links
-                        and change.kind == FOLDER
-                        and os.path.islink(path)
-                        and os.path.isdir(path)
-                    ):
-                        continue
-                    self._make(change._replace(name=name), key)
-                    while name:
-                        self.made[name] = state_of(os.path.join(self._root, name))
-                        name = os.path.dirname(name)
-        except OSError as error:
-            raise GridError(f"a task's file can't be written: {error}") from error
-
-    def forget(self) -> None:
-        """Drop the merge history, so that later changes are applied on top of the current files.
-
-        Call this only while no call is in progress.
-        """
-        with self.lock:
-            self._pieces.clear()
-            self.made.clear()
-
-    def _make(self, change: Change, key: Key) -> None:
-        # Another task has created the same file, so the contents are needed to judge the conflict.
-        if change.before == NEW and os.path.lexists(path_of(self._root, change.name)):
-            data = read(requests.current().fetch(*change.data))
-            change = change._replace(kind=EDIT, data=data, before=b"")
-        pieces = self._pieces.setdefault(change.name, [])
-        at = bisect(pieces, key, key=lambda piece: piece[0])
-        later = pieces[at:]
-        kind = change.kind if change.kind != DEFERRED else EDIT if change.before else WHOLE
-        if kind == WHOLE and any(
-            of[0] == key[0] and of != key and was == WHOLE for of, was, _ in pieces
-        ):
-            self._warn_overwritten(change.name)
-        is_final_edit = change.kind == EDIT and all(kind != WHOLE for _, kind, _ in later)
-        if is_final_edit and not self._check(change):
-            return
-        if any(kind != APPENDED for _, kind, _ in later):
-            # A later task has already replaced or removed the file.
-            return
-        length = memoryview(change.data).nbytes if change.kind <= EDIT else 0
-        tail = sum(piece[2] for piece in later)
-        path = os.path.join(self._root, change.name)
-        # If later tasks have appended bytes, cut those off, apply this change, and put them back.
-        if tail and kind <= EDIT and os.path.isfile(path):
-            size = os.path.getsize(path)
-            with open(path_of(self._root, change.name), "r+b") as file:
-                file.seek(max(0, size - tail))
-                after = file.read()
-                file.seek(-len(after), os.SEEK_END)
-                file.truncate()
-            make(self._root, change)
-            make(self._root, Change(change.name, APPENDED, change.mode, after))
-        else:
-            make(self._root, change)
-        if change.kind != APPENDED:
-            del pieces[:at]
-            at = 0
-        elif at and pieces[at - 1][1] == APPENDED and pieces[at - 1][0] == (key[0], key[1] - 1):
-            # The previous piece was appended by the task just before this one. No other task's
-            # bytes can belong between the two, so they are merged into one piece.
-            pieces[at - 1] = key, APPENDED, pieces[at - 1][2] + length
-            return
-        pieces.insert(at, (key, kind, length))
-
-    def _warn_overwritten(self, name: str) -> None:
-        """Warn, only once, that several tasks wrote a file without seeing each other's version."""
-        if not self._warned:
-            name = os.path.relpath(os.path.join(self._root, name))
-            print(
-                f"grid: several tasks wrote {name!r} without seeing each other's versions; "
-                "the last task's version is kept",
-                file=sys.stderr,
-            )
-        self._warned = True
-
-    def _check(self, change: Change) -> bool:
-        """Return True if the file is still the version that this `EDIT` started from.
-
-        Otherwise raise GridError, or add the file to `conflicts` and return False.
-
-        Two tasks may create the same new file with identical contents, for example a cache. That
-        only causes a warning. If the file existed before the tasks ran, the tasks conflict even if
-        they produce identical contents. For example, both may have raised a counter from 5 to 6,
-        and one of the two increments would be lost.
-        """
-        path = path_of(self._root, change.name)
-        now = digest(path) if state_of(path) else b""
-        if now == change.before:
-            return True
-        if not change.before and now == hashlib.blake2b(change.data).digest()[:32]:
-            self._warn_overwritten(change.name)
-            return True
-        name = os.path.relpath(os.path.join(self._root, change.name))
-        if self.conflicts is None:
-            raise GridError(
-                f"tasks that ran in parallel changed {name!r} in place, "
-                "so all but one of the changes would be lost: "
-                "have each task return its data, and write the file in the script"
-            )
-        self.conflicts.append(name)
-        return False

@@ -16,7 +16,7 @@ results:
 3. After a task, the worker collects the task's changes and undoes them (`Folder.take`). The changes
    are sent with the task's result, so they are discarded if the result is.
 4. When the result reaches the caller, the caller applies the changes (`arrive`). It merges them in
-   the order of the calls, whatever the order of arrival (`changes.Arrivals`).
+   the order of the calls, whatever the order of arrival (`merging/`).
 
 The invariant: At the start of each task,
 
@@ -37,17 +37,23 @@ Under `python job.py`, all processes work in the user's real folder, and nothing
 from __future__ import annotations
 
 import contextlib
-import itertools
 import os
-import pickle
 import stat
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any, Final
 
 from grid.api import patches
 from grid.api.channel import requests
 from grid.api.errors import tell
-from grid.api.folders import changes, opens, outside_writes, sqlite_wal, watcher
+from grid.api.folders import (
+    changes,
+    large_files,
+    opens,
+    outside_writes,
+    sqlite_wal,
+    unsent_hooks,
+    watcher,
+)
 from grid.api.folders.changes import (
     APPENDED,
     DEFERRED,
@@ -58,20 +64,23 @@ from grid.api.folders.changes import (
     WHOLE,
     Change,
     State,
+    open_inodes,
 )
 from grid.api.folders.layers import EAGER_BYTES_MAX, LayerBuilder, Layers, written
-from grid.api.folders.local_copy import LocalCopy, open_inodes, removals, replaces_folder
+from grid.api.folders.local_copy import LocalCopy, removals, replaces_folder
+from grid.api.folders.merging import kinds, lookups
+from grid.api.folders.merging.arrivals import Arrivals
+from grid.api.folders.merging.kinds import Kind
 from grid.api.pickling import serialize
 from grid.api.refs import Ref
 from grid.ipc.phrases import first_few
-from grid.platform import open_filter, placeholders
+from grid.platform import open_log
+from grid.platform.notifications import MODIFY, MOVED
 
 REMOVED_SHOWN_MAX: Final = 5
 """The number of files that the warning about removed files lists by name."""
-_NOT_HERE: Final = "/not here yet/"
-_SQLITE: Final = b"SQLite format 3\0", *sqlite_wal.LOG_STARTS
-_DATABASES: Final = *_SQLITE, b"\x89HDF\r\n\x1a\n", b"\xce\x9a\x57\x13", b"\xcf\x9a\x57\x13"
-"""The first bytes of files that change in place: SQLite, its write-ahead log, HDF5 and GDBM."""
+_SHARED: Final = b"shared"
+"""The value of `before` with which a worker marks a layer's file that it won't copy."""
 
 
 class Folder:
@@ -80,9 +89,9 @@ class Folder:
     In this class, a name is a path relative to the root of the copy.
     """
 
-    def __init__(self, root: str, base_snapshot: str, worker: bool) -> None:
-        """Copy `base_snapshot` into the folder `root`. Raises OSError."""
-        self.copy = LocalCopy(root, base_snapshot, worker)
+    def __init__(self, root: str, base_snapshot: str, worker: bool, room_bytes: int = 0) -> None:
+        """Make a `LocalCopy` with these arguments. Raises OSError."""
+        self.copy = LocalCopy(root, base_snapshot, worker, room_bytes)
         self.layer_builder = LayerBuilder(self.copy)
         """The builder of the layers that are sent with this process's own calls."""
         self._base = dict(self.copy.first)
@@ -97,8 +106,8 @@ class Folder:
         """The names that each applied layer changes. They are needed to undo the layer."""
         self._left_open: set[str] = set()
         """The names of the files that tasks have left open, and of their parent folders."""
-        self._deferred: dict[str, tuple[str, int]] = {}
-        """Maps each file that is a dangling link for now to its blob's hash and size."""
+        self.notes: list[Change] = []
+        """The notes on the files that were used before the last `take` (see `merging.lookups`)."""
         self._filled: dict[str, int] = {}
         """The sizes of the placeholders that tasks have filled, least recently read first."""
         self._digests: dict[str, bytes] = {}
@@ -118,12 +127,12 @@ class Folder:
     def touched(self) -> bool:
         """Return True if a task may have changed a file since the last `take`.
 
-        Also return True if a task wrote outside the job's folder, and that write has yet to be
-        reported.
+        Also return True if a task has looked for a file, or has written outside the job's folder,
+        and that has yet to be reported.
         """
-        return (
-            self.copy.since_task != {} or not self.copy.quiet() or outside_writes.current.new != []
-        )
+        if self.copy.since_task or outside_writes.current.new:
+            return True
+        return not self.copy.quiet() or opens.has_news()
 
     def changed(self) -> dict[str, State | None]:
         """Return the state of each name that has changed since the last `take`. Undo nothing."""
@@ -148,6 +157,14 @@ class Folder:
         if path.startswith(os.path.realpath(self.copy.root) + os.sep):
             self._stored[path] = changes.state_of(path)
 
+    def unshared(self, path: str, is_open: bool) -> None:
+        """Accept the copy that has replaced a shared file, so that it doesn't count as a change."""
+        name = os.path.relpath(path, self.copy.root)
+        if name in self._base and large_files.is_shared(self._base[name].inode):
+            self._base[name] = self._base[name]._replace(inode=os.stat(path).st_ino)
+        if is_open:
+            warn_of_stale_reader(path)
+
     def take(self) -> list[Change]:
         """Return the changes since the last `take`, and undo them in this copy.
 
@@ -163,12 +180,15 @@ class Folder:
         events, self.copy.since_task = self.copy.since_task, {}
         changed = self.copy.changed(events, self._base)
         stored, self._stored = self._stored, {}
+        opens.complete()
+        self.notes = self._review(events)
+        damaged = self._damaged(events, changed)
         if not changed:
             if self._empty_placeholders(events):
                 self._settle()
-            return []
+            opens.forget()
+            return list(damaged.values())
         changed, closing = self._open_denied_folders(events, changed)
-        opens.complete()
         held = open_inodes(self.copy.root)
         read = self._read_first(events, changed)
         known = {name for name in changed if name in read or self.copy.path(name) in opens.opened}
@@ -177,7 +197,7 @@ class Folder:
         times: dict[str, int] = {}
         for name, state in changed.items():
             old, path = self._base.get(name), self.copy.path(name)
-            if state is None:
+            if state is None or name in damaged:
                 continue
             if stored and old is None and stored.get(os.path.realpath(path)) == state:
                 continue
@@ -194,10 +214,11 @@ class Folder:
                 found.append(self._open_file_change(name, state, old))
                 kept[name] = state
             else:
-                kind, start = _classify(path, state, old, name in read)
-                if _is_dumb_database(name, changed) or (old is None and path in opens.missing):
-                    kind, start = EDIT, 0
-                found.append(self._file_change(name, state, kind, start, is_new=old is None))
+                is_moved = bool(events.get(name, 0) & MOVED)
+                kind = kinds.classify(path, state, old, name in read, is_moved)
+                if kinds.is_dumb_database(name, changed):
+                    kind = Kind(EDIT)
+                found.append(self._file_change(name, state, kind, is_new=old is None))
                 times[name] = state.changed_ns
         found.sort(key=lambda change: times.get(change.name, 0))
         edited = [
@@ -212,20 +233,52 @@ class Folder:
         self._restore(name for name in changed if name not in kept)
         # The old contents are back on disk, so files that seem edited can be compared with them.
         for at in edited:
-            found[at] = self._compared(found[at], found[at].name in known)
+            name = found[at].name
+            found[at] = kinds.compared(found[at], self.copy.path(name), name in known)
         self._empty_placeholders(events)
         self._settle()
-        return [*gone, *found, *reversed(closing)]
+        return [*gone, *found, *reversed(closing), *damaged.values()]
 
-    def _file_change(self, name: str, state: State, kind: int, start: int, is_new: bool) -> Change:
-        """Return a change with a closed file's bytes from `start` on, or with their blob."""
-        path = self.copy.path(name)
+    def _review(self, events: dict[str, int]) -> list[Change]:
+        """Warn of what the tasks have missed, and return the notes for their caller."""
+        review_lookups()
+        start = len(self.copy.root) + 1
+        names = events if self.copy.watch.active else [path[start:] for path in opens.read_first]
+        files = (name for name in names if name in self._base and not self._base[name].is_folder)
+        notes = [
+            lookups.note(lookups.READ, name) for name in sorted(self._read_first(events, files))
+        ]
+        notes += [lookups.note(kind, path[start:]) for kind, path in lookups.in_vain()]
+        # A dependent call has seen the files of some other tasks, which its caller doesn't track.
+        return [] if inherited else notes
+
+    def _damaged(
+        self, events: dict[str, int], changed: dict[str, State | None]
+    ) -> dict[str, Change]:
+        """Return a report on each shared file that the tasks have used, and that was changed."""
+        found: dict[str, Change] = {}
+        if not large_files.has_shared():
+            return found
+        for name in self._base if watcher.FOLDERS in events else {**events, **changed}:
+            if (old := self._base.get(name)) is None:
+                continue
+            is_same_file = (state := changed.get(name)) is not None and state.inode == old.inode
+            is_written = is_same_file and bool(events.get(name, 0) & MODIFY)
+            if large_files.is_damaged(old.inode, is_written):
+                found[name] = Change(name, EDIT, old.mode, before=changes.DAMAGED)
+        return found
+
+    def _file_change(self, name: str, state: State, found: Kind, is_new: bool) -> Change:
+        """Return a change of this kind with a closed file's bytes, or with their blob."""
+        path, (kind, start, before) = self.copy.path(name), found
         time_ns = changes.explicit_mtime_ns(path, self.copy.since_ns)
         # A database's files are merged together with their log, so they stay inside the result.
-        is_whole = kind == WHOLE or (kind == EDIT and is_new and not _is_sqlite(path))
+        is_new_edit = kind == EDIT and is_new and not kinds.is_sqlite(path)
+        is_whole = kind == WHOLE or is_new_edit or bool(before)
         if is_whole and (blob := self.store_file(path, state.size)):
-            return Change(name, DEFERRED, state.mode, blob, changes.NEW * (kind == EDIT), time_ns)
-        return Change(name, kind, state.mode, changes.read(path, start), time_ns=time_ns)
+            before = changes.NEW if is_new_edit else before
+            return Change(name, DEFERRED, state.mode, blob, before, time_ns)
+        return Change(name, kind, state.mode, changes.read(path, start), before, time_ns)
 
     def _empty_placeholders(self, events: dict[str, int]) -> bool:
         """Limit the room for the placeholders that tasks have filled, and return True if any went.
@@ -236,7 +289,7 @@ class Folder:
             self._filled.pop(name, None)
             self._filled[name] = self._base[name].size
         excess, emptied = sum(self._filled.values()) - EAGER_BYTES_MAX, []
-        for name in list(self._filled) if excess > 0 and open_filter.widen() else ():
+        for name in list(self._filled) if excess > 0 and large_files.may_defer() else ():
             if excess > 0 and name not in events:
                 excess -= self._filled.pop(name)
                 emptied.append(name)
@@ -247,10 +300,10 @@ class Folder:
         """Return True if a file takes room, and `_restore` would make it a placeholder again."""
         source = os.path.join(self.copy.base_snapshot, name)
         return bool(
-            (self._is_in_blob(name) if name in self._layered else placeholders.content_of(source))
+            (self._is_in_blob(name) if name in self._layered else large_files.content_of(source))
             and name in self._base
             and name not in self._left_open
-            and not placeholders.content_of(self.copy.path(name))
+            and not large_files.content_of(self.copy.path(name))
         )
 
     def _is_in_blob(self, name: str) -> bool:
@@ -294,7 +347,7 @@ class Folder:
         """
         path = self.copy.path(name)
         data = changes.read(path)
-        if not _is_database(data) and (old is None or old.size <= state.size):
+        if not kinds.is_database(data) and (old is None or old.size <= state.size):
             return Change(
                 name, APPENDED, state.mode, data if old is None else changes.read(path, old.size)
             )
@@ -303,32 +356,6 @@ class Folder:
             before = changes.digest(os.path.join(self.copy.base_snapshot, name))
         self._digests[name] = changes.digest(path)
         return Change(name, EDIT, state.mode, data, before)
-
-    def _compared(self, change: Change, sure: bool) -> Change:
-        """Refine an EDIT change (a change in place) by comparing its data with the file's contents
-        from before the task. Those contents must already have been restored on disk.
-
-        `sure` means that the task is known to have changed the file in place. Otherwise the change
-        may turn out to be an append or a complete rewrite. A change that remains an EDIT gets the
-        digest of the old contents. The process that receives the task's result uses that digest to
-        detect conflicts.
-        """
-        path = self.copy.path(change.name)
-        if not os.path.isfile(path):
-            return change
-        before, data = memoryview(changes.read(path)), memoryview(change.data)
-        # A file that was opened with "a+" is classified as an EDIT, because the task may have
-        # emptied it. If the old contents are intact, the change is really an append.
-        appended = bool(opens.opened.get(path, (0, 0))[0] & os.O_APPEND)
-        if (
-            (appended or not sure)
-            and data.nbytes > before.nbytes
-            and data[: before.nbytes] == before
-        ):
-            return change._replace(kind=APPENDED, data=pickle.PickleBuffer(data[before.nbytes :]))
-        if not sure and not _is_database(data):
-            return change._replace(kind=WHOLE)
-        return change._replace(before=changes.digest(path))
 
     def _restore(self, names: Iterable[str]) -> None:
         """Reset the files and folders with these names to their state at the start of a task."""
@@ -345,19 +372,24 @@ class Folder:
 
     def _recreate(self, name: str) -> None:
         """Recreate a file or folder from the last layer that has it, or from the base snapshot."""
-        path, source = self.copy.path(name), os.path.join(self.copy.base_snapshot, name)
         if history := self._layered.get(name):
             if history[-1].kind != FOLDER:
-                changes.remove(path)
-            changes.make(self.copy.root, history[-1])
-        elif os.path.isdir(source):
-            if os.path.islink(path) or not os.path.isdir(path):
-                changes.remove(path)
-            os.makedirs(path, exist_ok=True)
-            os.chmod(path, stat.S_IMODE(os.stat(source).st_mode))
-        elif os.path.lexists(source):
-            changes.copy(source, path, linked=self.copy.first[name].is_link)
+                changes.remove(self.copy.path(name))
+            self._make(history[-1])
+        elif os.path.lexists(os.path.join(self.copy.base_snapshot, name)):
+            self.copy.copy_submitted(name)
         self._adopt(name)
+
+    def _make(self, change: Change) -> None:
+        """Apply one change of a layer."""
+        if change.before != _SHARED:
+            changes.make(self.copy.root, change)
+            return
+        path = changes.path_of(self.copy.root, change.name)
+        changes.remove(path)
+        os.makedirs(os.path.dirname(path), exist_ok=True)
+        source = requests.current().fetch(*change.data)
+        large_files.share_blob(source, self.copy.root, change.name, change.mode, change.time_ns)
 
     def _adopt(self, name: str) -> None:
         """Accept the current state of a file or folder as the state that tasks start with."""
@@ -396,10 +428,12 @@ class Folder:
         ):
             common += 1
         self._undo_layers(common)
-        for layer in layers[common:]:
-            self._apply_layer(Ref[list[Change]](*layer[:2]).get())
+        loaded = [Ref[list[Change]](*layer[:2]).get() for layer in layers[common:]]
+        for layer, found, outdated in zip(layers[common:], loaded, _outdated(loaded), strict=True):
+            self._apply_layer(found, outdated)
             self._layers = *self._layers, layer
         self._layers = layers
+        large_files.drop_unused(self.copy.root)
         # Tasks may have left files open, and a layer may have removed the folders of those files.
         # Read the state of those files again.
         for name in self._left_open:
@@ -430,15 +464,17 @@ class Folder:
         for name in names:
             self._index_special_file(name)
 
-    def _apply_layer(self, layer: list[Change]) -> None:
+    def _apply_layer(self, layer: list[Change], outdated: set[str]) -> None:
+        """Apply a layer, except for the large files in `outdated`, which no task will see."""
         layer = [self._as_whole(each) if each.kind == APPENDED else each for each in layer]
-        if any(each.kind == DEFERRED for each in layer) and not open_filter.widen():
-            layer = [*self._without_placeholders(layer)]
+        if any(each.kind == DEFERRED for each in layer) and not large_files.may_defer():
+            layer = self._with_shared_files(layer, outdated)
         self._layer_names.append([change.name for change in layer])
         for change in layer:
             self._layered.setdefault(change.name, []).append(change)
         for change in layer:
-            changes.make(self.copy.root, change)
+            if change.name not in outdated:
+                self._make(change)
         for change in layer:
             # Don't examine the path of a removed file. A link may have replaced its parent folder,
             # and the path would then lead to an unrelated file.
@@ -451,23 +487,17 @@ class Folder:
     def _as_whole(self, change: Change) -> Change:
         """Return the whole file that an append results in, so that it can be restored later."""
         path = self.copy.path(change.name)
-        if change.name in self._deferred:
-            path = requests.current().fetch(*self._deferred[change.name])
         before = changes.read(path) if os.path.isfile(path) else b""
         return change._replace(kind=WHOLE, data=b"".join((before, change.data)))
 
     def _index_special_file(self, name: str) -> None:
-        """Update the tables of deferred files, databases and logs after a layer changed `name`."""
+        """Update the tables of databases and logs after a layer changed `name`."""
         change = self._layered[name][-1] if name in self._layered else Change(name, REMOVED)
         path = self.copy.path(name)
-        self._deferred.pop(name, None)
         self._logs.pop(path, None)
         if change.kind == REMOVED:
             self._digests.pop(name, None)
-        elif change.kind == LINK and change.data.startswith(_NOT_HERE):
-            blob, size = change.data.removeprefix(_NOT_HERE).split("/")
-            self._deferred[name] = blob, int(size)
-        elif change.kind == WHOLE and _is_database(change.data):
+        elif change.kind == WHOLE and kinds.is_database(change.data):
             self._digests[name] = changes.digest(path)
         if change.kind != REMOVED and name.endswith(sqlite_wal.LOG) and name in self._base:
             self._logs[path] = None
@@ -479,108 +509,45 @@ class Folder:
         self.copy.settle()
         self.layer_builder.begin(self._base, self._layers)
 
-    # ---- deferred files on a system without placeholders ----
-
-    def _without_placeholders(self, layer: list[Change]) -> Iterator[Change]:
-        """Yield a layer's changes, with dangling links for files that are too many to fetch now."""
+    def _with_shared_files(self, layer: list[Change], outdated: set[str]) -> list[Change]:
+        """Return a layer in which the large files that exceed this worker's room are marked."""
         held = filter(self._is_in_blob, self._layered.keys() - {each.name for each in layer})
         room = EAGER_BYTES_MAX - sum(self._layered[name][-1].data[1] for name in held)
+        marked = []
         for change in layer:
-            if change.kind == DEFERRED and change.data[1] > room:
-                yield change._replace(kind=LINK, data="{}{}/{}".format(_NOT_HERE, *change.data))
+            if change.kind != DEFERRED:
+                marked.append(change)
+            elif change.data[1] > room or change.name in outdated:
+                marked.append(change._replace(before=_SHARED))
             else:
-                room -= change.data[1] if change.kind == DEFERRED else 0
-                yield change
-
-    def fetching(self, call: Callable[[Any], Any]) -> Callable[[Any], Any]:
-        """Return a wrapper that downloads any deferred file that `call` needs, and retries.
-
-        A deferred file is represented by a dangling link, so a task that opens the file fails.
-        """
-        return self._retrying(call) if self._deferred else call
-
-    def _retrying(self, call: Callable[[Any], Any]) -> Callable[[Any], Any]:
-        def again(item: Any) -> Any:
-            while True:
-                try:
-                    return call(item)
-                except Exception as error:
-                    names = self._deferred_names(getattr(error, "filename", None))
-                    if not names:
-                        raise
-                # Discard the failed attempt's changes. No other task's changes are among them: as
-                # long as any file is deferred, the worker collects the changes after every single
-                # task.
-                self.take()
-                self._fetch(names)
-
-        return again
-
-    @property
-    def has_deferred_files(self) -> bool:
-        """True if some of the caller's files haven't been downloaded yet."""
-        return bool(self._deferred)
-
-    def _deferred_names(self, path: Any) -> list[str]:
-        """Return the deferred files to download after an error about `path`.
-
-        If the error doesn't name a path, any deferred file may have caused it, so all are returned.
-        """
-        if not isinstance(path, str | bytes):
-            return list(self._deferred)
-        name = os.path.relpath(os.fsdecode(path) or ".", self.copy.root)
-        return [name] if name in self._deferred else []
-
-    def _fetch(self, names: Iterable[str]) -> None:
-        for name in names:
-            history = self._layered[name]
-            history[-1] = history[-1]._replace(kind=DEFERRED, data=self._deferred.pop(name))
-        self._restore(names)
-        self._settle()
+                room -= change.data[1]
+                marked.append(change)
+        return marked
 
 
-def _classify(path: str, state: State, old: State | None, read: bool) -> tuple[int, int]:
-    """Return the kind of change that a task made to a file, and the offset of the bytes to send.
-
-    `state` and `old` are the file's states after and before the task. `read` means that the task
-    read the file before writing it, so the new contents may depend on the old contents. If we know
-    the flags with which the task opened the file, those flags determine the kind. Otherwise the
-    kind is inferred from the inode and the file's format.
-    """
-    first, together = opens.opened.get(path, (0, 0))
-    if (
-        first & os.O_APPEND
-        and old is not None
-        and (old.inode != state.inode or (first & opens.WAS_EMPTY and old.size))
-    ):
-        # The task has replaced or emptied the file before appending to it.
-        together |= os.O_TRUNC
-    if first:
-        if together & os.O_TRUNC and not (old is None and not first & os.O_CREAT):
-            return EDIT if read and old is not None else WHOLE, 0
-        if first & os.O_APPEND and (
-            old is None or (old.size <= state.size and not first & os.O_RDWR)
-        ):
-            return APPENDED, 0 if old is None else old.size
-        return (WHOLE if first & os.O_EXCL else EDIT), 0
-    if old is not None and (read or old.inode == state.inode):
-        return EDIT, 0
-    return (EDIT if _is_database(changes.read(path)) else WHOLE), 0
+def _outdated(layers: list[list[Change]]) -> list[set[str]]:
+    """Return, for each layer, the names of its large files that a later layer replaces."""
+    found: list[set[str]] = []
+    replaced: set[str] = set()
+    for layer in reversed(layers):
+        found.append({each.name for each in layer if each.kind == DEFERRED} & replaced)
+        replaced.update(each.name for each in layer)
+        replaced.difference_update(each.name for each in layer if each.kind == APPENDED)
+    return found[::-1]
 
 
-def _is_database(data: Any) -> bool:
-    return bytes(memoryview(data)[:16]).startswith(_DATABASES)
+def review_lookups() -> None:
+    """Give the warnings that follow from the entries in `opens.seen`."""
+    unsent_hooks.review(lookups.in_vain())
+    for kind, path in list(opens.seen):
+        if kind == open_log.STALE:
+            warn_of_stale_reader(path)
 
 
-def _is_sqlite(path: str) -> bool:
-    return bytes(memoryview(changes.read(path))[:16]).startswith(_SQLITE)
-
-
-def _is_dumb_database(name: str, changed: Iterable[str]) -> bool:
-    """Return True if a file belongs to a database of `dbm.dumb`, which `shelve` may use."""
-    stem, ending = os.path.splitext(name)
-    return (
-        ending in (".dat", ".dir", ".bak") and f"{stem}.dat" in changed and f"{stem}.dir" in changed
+def warn_of_stale_reader(path: str) -> None:
+    outside_writes.current.warn(
+        f"the large file {os.path.relpath(path)!r} was changed while it was open for reading, and "
+        "that reader still sees the old contents: close it first, or open it for writing first"
     )
 
 
@@ -588,10 +555,8 @@ def _is_dumb_database(name: str, changed: Iterable[str]) -> bool:
 
 current: Folder | None = None
 """This process's copy of the job's folder, or None if the process works in the user's folder."""
-_user_folder: changes.Arrivals | None = None
+_user_folder: Arrivals | None = None
 """Applies tasks' changes to the user's own folder in a process that has called `grid.connect`."""
-calls = itertools.count()
-"""The counter that numbers this process's calls. Tasks' changes are merged in this order."""
 inherited: list[tuple[str, int]] = []
 """The layers that the arguments of a worker's dependent call have named. The worker applies them
 after loading the arguments (see `grid.api.stages.inherited_files`).
@@ -618,19 +583,31 @@ def enter_inherited(layers: Layers) -> None:
     current.enter(layers)
 
 
-def begin(root: str, base_snapshot: str, worker: bool) -> None:
+def begin(root: str, base_snapshot: str, worker: bool, room_bytes: int) -> None:
     """Give this process its own copy of the job's folder. Raises OSError."""
     global current
-    current = Folder(root, base_snapshot, worker)
-    if not worker:
+    current = Folder(root, base_snapshot, worker, room_bytes)
+    opens.note_modes()
+    if worker:
+        large_files.on_unshared = current.unshared
+    else:
+        opens.begin_script(current.copy.since_ns)
+        large_files.on_unshared = _unshared_in_script
         patches.observe("os.truncate", after=_after_truncate)
 
 
-def report_removed(beside: str) -> None:
-    """Warn if the script removed files from its copy, since they remain in the user's folder.
+def _unshared_in_script(path: str, is_open: bool) -> None:
+    if is_open:
+        warn_of_stale_reader(path)
+
+
+def report_end(beside: str) -> None:
+    """Warn of files that the script has missed, and of those that it has removed from its copy.
 
     This runs when the script ends. Paths are shown relative to the folder `beside`.
     """
+    opens.complete()
+    review_lookups()
     names = [] if current is None else [os.path.relpath(path, beside) for path in current.removed()]
     if names:
         tell(
@@ -653,16 +630,19 @@ def begin_in_user_folder(root: str, name: str) -> None:
     `name` is the relative path that this folder has within the workers' copies.
     """
     global _user_folder
-    _user_folder = changes.Arrivals(root, name)
+    _user_folder = Arrivals(root, name)
 
 
 def arrive(found: Sequence[Change], key: changes.Key) -> None:
-    """Apply the file changes that have arrived with a task's result.
+    """Check the notes, and apply the file changes, that have arrived with a task's result.
 
     `key` is the task's position in the order of calls. Raises GridError if a file can't be written
     or if two tasks' changes conflict.
     """
-    found = outside_writes.current.arrive(found, key[0])
+    arrivals = _user_folder if current is None else current.copy.arrivals
+    if arrivals is not None:
+        lookups.receive(filter(lookups.is_note, found), key, arrivals, current is None)
+    found = outside_writes.current.arrive((each for each in found if each.name), key[0])
     if current is not None and found:
         current.copy.arrivals.make(found, key)
         current.copy.arrived(len(found))

@@ -36,9 +36,9 @@ from dataclasses import dataclass, field
 from typing import Final, TypeAlias
 
 from grid.api.channel import requests
-from grid.api.folders import changes
-from grid.api.folders.changes import DEFERRED, FOLDER, LINK, WHOLE, Change, State
-from grid.api.folders.local_copy import LocalCopy, open_inodes, removals
+from grid.api.folders import changes, large_files
+from grid.api.folders.changes import DEFERRED, FOLDER, LINK, WHOLE, Change, State, open_inodes
+from grid.api.folders.local_copy import LocalCopy, removals
 from grid.api.pickling import serialize
 
 EAGER_BYTES_MAX: Final = 64 << 20
@@ -134,6 +134,10 @@ class LayerBuilder:
     def own(self, own: dict[str, int]) -> None:
         self._own, self._written = own, functools.reduce(operator.xor, own.values(), 0)
         self._layers = tuple((blob, size, self._written) for blob, size, _ in self._layers)
+
+    def version_of(self, name: str) -> int:
+        """Return a fingerprint of a name's last change that was captured, or 0 if it had none."""
+        return self._all.get(name, 0)
 
     def blobs(self) -> list[str]:
         """Return the hex hashes of the blobs that the next call's tasks may need."""
@@ -274,7 +278,7 @@ class LayerBuilder:
         if state.is_link:
             return Change(name, LINK, state.mode, changes.target_of(path, self._copy.root))
         time_ns = changes.explicit_mtime_ns(path, self._copy.since_ns)
-        if not is_own and (stored := changes.stored_as(path)):
+        if not is_own and (stored := large_files.stored_as(path)):
             return Change(name, DEFERRED, state.mode, stored, time_ns=time_ns)
         if self._bytes + state.size > EAGER_BYTES_MAX:
             return Change(name, DEFERRED, state.mode, changes.read(path), time_ns=time_ns)

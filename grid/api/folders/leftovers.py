@@ -34,6 +34,7 @@ import itertools
 import json
 import os
 import re
+import shutil
 import sys
 import tempfile
 import threading
@@ -44,8 +45,7 @@ from typing import Any, Final, TypeAlias
 
 from grid.api.errors import GridError, tell
 from grid.api.folders import changes
-from grid.api.folders.changes import Change
-from grid.api.folders.local_copy import open_inodes
+from grid.api.folders.changes import Change, open_inodes
 from grid.api.folders.private import Version
 from grid.ipc.phrases import first_few
 from grid.ipc.ranges import Range, RangeSet
@@ -415,7 +415,8 @@ def _copy_out(found: dict[str, list[str]], workdir: str) -> None:
             taken.add(free := next(each for each in names if each not in taken))
             target = changes.path_of(workdir, free)
             os.makedirs(os.path.dirname(target), exist_ok=True)
-            changes.copy(path, target, linked=False)
+            changes.remove(target)
+            shutil.copy2(path, target)
 
 
 def listed(names: Iterable[str]) -> str:

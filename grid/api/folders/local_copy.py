@@ -13,12 +13,13 @@ scanned only if events were missed.
 from __future__ import annotations
 
 import os
+import stat
 from collections.abc import Callable, Iterable
 from typing import Final, TypeAlias
 
-from grid.api.folders import changes, opens, watcher
+from grid.api.folders import changes, large_files, opens, outside_writes, watcher
 from grid.api.folders.changes import Change, State
-from grid.platform.files import open_files
+from grid.api.folders.merging.arrivals import Arrivals
 from grid.platform.notifications import CLOSE_WRITE, IS_FOLDER, MODIFY, MOVED
 
 Events: TypeAlias = dict[str, int]
@@ -33,11 +34,22 @@ Each file causes up to four events, and Linux drops events once 16,384 are unrea
 class LocalCopy:
     """A copy of the base snapshot, together with the file events that are not yet processed."""
 
-    def __init__(self, root: str, base_snapshot: str, worker: bool) -> None:
-        """Copy `base_snapshot` into the folder `root`, and start to watch it. Raises OSError."""
-        changes.copy_all(base_snapshot, root)
+    def __init__(self, root: str, base_snapshot: str, worker: bool, room_bytes: int = 0) -> None:
+        """Copy `base_snapshot` into the folder `root`, and start to watch it. Raises OSError.
+
+        `room_bytes` is the size of the copies of input files for which the machine has room.
+        """
         self.root = root
         self.base_snapshot = base_snapshot
+        self.watch = watcher.Watch(root, watcher.ALL if worker else watcher.FINISHED)
+        changes.compares_ctime = not self.watch.active and large_files.table is None
+        submitted = changes.scan(base_snapshot)
+        room_bytes = min(room_bytes, large_files.SCRIPT_COPY_BYTES_MAX)
+        self._shared = self._too_large(submitted, max(room_bytes, large_files.COPY_BYTES_MAX))
+        """The names of the inputs that this process shares with others."""
+        os.makedirs(root, exist_ok=True)
+        for name in submitted:
+            self.copy_submitted(name)
         self.first = changes.scan(root)
         """The state of each file right after the base snapshot was copied, by name."""
         self.since_task: Events = {}
@@ -46,7 +58,6 @@ class LocalCopy:
         """The events since changes were last collected for a call that submits tasks."""
         self._worker = worker
         self._arrived = 0
-        self.watch = watcher.Watch(root, watcher.ALL if worker else watcher.FINISHED)
         self.quiet = self.watch.quiet
         self.opened: Callable[[], bool] = (lambda: True) if worker else self.watch.opened
         """Returns False if no file was opened since the previous call. Workers don't watch for
@@ -54,6 +65,28 @@ class LocalCopy:
         """
         self.watch.follow(["", *(name for name, state in self.first.items() if state.is_folder)])
         self.settle()
+
+    def _too_large(self, submitted: dict[str, State], room_bytes: int) -> set[str]:
+        """Return the linked inputs that remain if the smallest ones are copied into the room."""
+        links = (name for name, state in submitted.items() if state.is_link)
+        sizes = {name: os.stat(os.path.join(self.base_snapshot, name)).st_size for name in links}
+        for name in sorted(sorted(sizes), key=sizes.__getitem__):
+            if sizes[name] > room_bytes:
+                break
+            room_bytes -= sizes.pop(name)
+        return {*sizes}
+
+    def copy_submitted(self, name: str) -> None:
+        """Give a name the file or the folder that it has in the base snapshot. Raises OSError."""
+        source, path = os.path.join(self.base_snapshot, name), self.path(name)
+        is_folder = os.path.isdir(source)
+        if not is_folder or os.path.islink(path) or not os.path.isdir(path):
+            changes.remove(path)
+        if is_folder:
+            os.makedirs(path, exist_ok=True)
+            os.chmod(path, stat.S_IMODE(os.stat(source).st_mode))
+        else:
+            large_files.copy_submitted(source, path, shares=name in self._shared)
 
     def settle(self) -> None:
         """Discard all pending events, so that later changes are measured from the current state."""
@@ -64,7 +97,7 @@ class LocalCopy:
         """The time of the last `settle`. Any file that is written afterwards gets at least this
         timestamp.
         """
-        self.arrivals = changes.Arrivals(self.root)
+        self.arrivals = Arrivals(self.root)
 
     def poll(self) -> None:
         """Read the kernel's pending events into `since_call`, and in a worker into `since_task`
@@ -103,12 +136,45 @@ class LocalCopy:
             now = self._examine(events)
             names = {*events, *now, *_in_moved_folders(events, before)}
         written = CLOSE_WRITE | (MODIFY if self._worker else 0)
-        return {
+        found = {
             name: now.get(name)
             for name in sorted(names)
             if now.get(name) != before.get(name)
             or (name in now and events.get(name, 0) & written == written)
         }
+        return self._with_other_names(found, before)
+
+    def _with_other_names(
+        self, found: dict[str, State | None], before: dict[str, State]
+    ) -> dict[str, State | None]:
+        """Add the hard links of the changed files, and warn that other copies won't have links.
+
+        The kernel reports a write only under the name by which the file was opened.
+        """
+        linked = {
+            state.inode: name for name, state in found.items() if state and self._has_links(name)
+        }
+        if not linked:
+            return found
+        for name, known in (before | found).items():
+            if known is None or known.inode not in linked or linked[known.inode] == name:
+                continue
+            if (state := changes.state_of(self.path(name))) != before.get(name):
+                found[name] = state
+            first, second = sorted(map(self.arrivals.shown, (name, linked[known.inode])))
+            outside_writes.current.warn(
+                f"{first!r} and {second!r} are hard links to one file, but other tasks and your "
+                "folder get two separate files: use a symbolic link if a write must reach both"
+            )
+        return dict(sorted(found.items()))
+
+    def _has_links(self, name: str) -> bool:
+        try:
+            status = os.lstat(self.path(name))
+        except OSError:
+            return False
+        is_linked = stat.S_ISREG(status.st_mode) and status.st_nlink > 1
+        return is_linked and not large_files.is_shared(status.st_ino)
 
     def _examine(self, events: Events) -> dict[str, State]:
         """Return the states of the names in `events`, and of the contents of changed folders."""
@@ -183,17 +249,3 @@ def _add(events: Events, later: Events) -> None:
     """
     for name, kinds in later.items():
         events[name] = events[name] | kinds & ~watcher.READ_FIRST if name in events else kinds
-
-
-def open_inodes(root: str, *modes: int) -> dict[int, str]:
-    """Find the files below `root` that this process has open. Return a map from inode to name.
-
-    `modes` selects access modes such as `os.O_RDWR`. By default, all files that are open for
-    writing are returned.
-    """
-    modes = modes or (os.O_WRONLY, os.O_RDWR)
-    return {
-        inode: os.path.relpath(path, root)
-        for path, inode, mode in open_files(root)
-        if mode in modes
-    }

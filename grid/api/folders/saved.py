@@ -27,11 +27,21 @@ import weakref
 from typing import Any, Final, NamedTuple, TypeAlias
 
 from grid.api.channel import requests
-from grid.api.folders import changes, outside_writes
-from grid.api.folders.changes import APPENDED, DEFERRED, FOLDER, LINK, WHOLE, Change, State
+from grid.api.folders import changes, large_files, opens, outside_writes
+from grid.api.folders.changes import (
+    APPENDED,
+    DEFERRED,
+    FOLDER,
+    LINK,
+    WHOLE,
+    Change,
+    State,
+    open_inodes,
+)
 from grid.api.folders.folder import Folder
 from grid.api.folders.leftovers import BYTES_MAX, listed
-from grid.api.folders.local_copy import open_inodes, removals
+from grid.api.folders.local_copy import removals
+from grid.platform import open_log
 
 CHUNK_BYTES: Final = 1 << 20
 INLINE_BYTES_MAX: Final = 4 << 10
@@ -50,7 +60,9 @@ class Snapshot(NamedTuple):
     """
 
     changes: list[Change]
-    """The differences from the submitted files. The `data` of a file is a list of chunks."""
+    """The differences from the submitted files. The `data` of a file is a list of chunks, and its
+    `before` is its value in `open_log.origins`, if it has one.
+    """
     positions: dict[str, int]
     """The write position of each open text file, by name."""
     own: dict[str, int]
@@ -73,7 +85,7 @@ class SavedFiles:
         self._copy = folder.copy
         self._layer_builder = folder.layer_builder
         self._private_before = list(outside_writes.current.own())
-        self._chunks: dict[State, list[Chunk]] = {}
+        self._chunks: dict[tuple[State, int], list[Chunk]] = {}
         """The chunks of each file in the last checkpoint, so unchanged files aren't reread."""
         self._streams: weakref.WeakSet[io.TextIOWrapper] = weakref.WeakSet()
         self._earlier = weakref.WeakSet(stream for _, stream in self._open() if stream is not None)
@@ -114,21 +126,22 @@ class SavedFiles:
         changed = {
             name: now.get(name)
             for name in sorted(first.keys() | now.keys())
-            if first.get(name) != now.get(name)
+            if first.get(name) != now.get(name) or self._layer_builder.version_of(name)
         }
+        origins = opens.origins()
         found = removals(changed, first)
         blobs: list[str] = []
         known, self._chunks = self._chunks, {}
 
-        def stored(path: str) -> Change:
+        def stored(path: str, version: int = 0) -> Change:
             # If the file has disappeared, `_store` raises the error.
             state = changes.state_of(path) or State(0)
-            whole = changes.stored_as(path)
-            chunks = known.get(state) or ([whole] if whole else _store(path))
+            whole = large_files.stored_as(path)
+            chunks = known.get((state, version)) or ([whole] if whole else _store(path))
             # A file that was modified in the current clock tick could change again without getting
             # a new timestamp, so its chunks must not be reused.
             if state.changed_ns < now_ns:
-                self._chunks[state] = chunks
+                self._chunks[state, version] = chunks
             blobs.extend(chunk[0] for chunk in chunks if isinstance(chunk, tuple))
             return Change("", WHOLE, state.mode, chunks, time_ns=state.changed_ns)
 
@@ -143,7 +156,8 @@ class SavedFiles:
                     Change(name, LINK, state.mode, changes.target_of(path, self._copy.root))
                 )
             else:
-                found.append(stored(path)._replace(name=name))
+                file = stored(path, self._layer_builder.version_of(name))
+                found.append(file._replace(name=name, before=origins.get(name, "").encode()))
         private: dict[str, Change | None] = dict.fromkeys(self._private_before)
         for name, path in outside_writes.current.own().items():
             # Two copies of a task may run at once. The slower copy may still create and remove
@@ -166,7 +180,8 @@ class SavedFiles:
                 changes.remove(self._copy.path(name))
         for change in snapshot.changes:
             if change.kind == WHOLE:
-                _write(changes.path_of(root, change.name), change)
+                _write(path := changes.path_of(root, change.name), change)
+                opens.record(change.before.decode() or open_log.REPLACED, path)
             else:
                 changes.make(root, change)
         _restore_outside(snapshot)

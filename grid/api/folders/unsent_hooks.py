@@ -1,14 +1,16 @@
-"""Raises an error when a job looks for a file that the user has but didn't send with the job.
+"""Tells the user when a job looks for a file that the user has but didn't send with the job.
 
-Opening such a file fails anyway. But `os.path.exists`, `os.listdir` and `glob` would simply report
-that nothing is there, and the job would finish with a wrong result. The machine that submits the
-job therefore sends a list of the names that were left out. This module patches those functions to
-check the list. The rules are:
+Opening such a file fails, but a program may go on without it. `os.path.exists`, `os.listdir` and
+`glob` would simply report that nothing is there, and the job would finish with a wrong result. The
+machine that submits the job therefore sends a list of the names that were left out (see
+`grid.packing.unsent`). The rules are:
 
-- Only lookups by the job's own code raise the error. Libraries often probe for optional files, such
-  as settings, and such a probe must not make the job fail.
+- A test or a listing by the job's own Python code raises an error. Libraries often probe for
+  optional files, such as settings, and such a probe must not make the job fail.
+- Any attempt of Python to open such a file, and any lookup by another program, gives a warning at
+  the end of the task or the script. A machine that can't see other programs' lookups says so.
 - If the job itself has created a file under a listed name, the lookup succeeds as usual.
-- Functions that look for a path only in order to create or remove it raise no error.
+- Looking for a path only in order to create or remove it is no reason for a message.
 
 Each process of a job calls `guard` at startup. That function also installs this package's other
 patches.
@@ -16,15 +18,20 @@ patches.
 
 from __future__ import annotations
 
+import contextlib
 import functools
+import glob
 import importlib
 import json
 import os
+from collections.abc import Iterable
 from typing import Any, Final
 
 from grid.api import patches
-from grid.api.folders import opens, sandbox_messages, unsent_messages
+from grid.api.folders import opens, outside_writes, sandbox_messages, unsent_messages
+from grid.api.folders.merging import lookups, temporary
 from grid.ipc import patterns, wire
+from grid.platform import open_log
 
 _TASKS: Final = "grid.worker.child.tasks"
 """The module that calls a task's function. It counts as the job's own code, because the function
@@ -40,17 +47,20 @@ _ASKING: Final = {
 """The standard library's functions that look up files on behalf of their caller, by module. A
 lookup by one of them counts as the caller's lookup. None stands for all functions of the module.
 """
+TOLD_MAX: Final = 5
+"""The number of unsent files about which one process warns."""
+
+_unsent: _Unsent | None = None
 
 
 def guard(setup: wire.Setup) -> None:
     """Install all file-related patches that this process needs according to `setup`."""
-    if setup.base_snapshot and setup.inputs:
-        opens.copy_inputs_on_write(setup)
-    if setup.base_snapshot and setup.role == "worker":
-        opens.note_modes(setup.code)
-        patches.observe("os.stat", after=functools.partial(_note_missing, setup))
-    if setup.unsent:
-        _Unsent(setup).guard()
+    global _unsent
+    if setup.base_snapshot and (setup.unsent or setup.role == "worker"):
+        _unsent = _Unsent(setup)
+        _unsent.guard()
+    if setup.base_snapshot and setup.role == "driver":
+        temporary.watch_script()
     if setup.unsent_folders:
         _guard_oversized_folders(setup)
     if setup.sandbox is not None:
@@ -66,9 +76,11 @@ def guard(setup: wire.Setup) -> None:
         tmp_hooks.guard(setup)
 
 
-def _note_missing(setup: wire.Setup, call: patches.Call) -> None:
-    if isinstance(call.error, FileNotFoundError) and _is_asked_by_job(call, setup):
-        opens.note_missing(call.path())
+def review(in_vain: Iterable[tuple[int, str]]) -> None:
+    """Warn of the unsent files among the results of `lookups.in_vain`."""
+    if _unsent is not None:
+        for kind, path in in_vain:
+            _unsent.review(path, is_pattern=kind == lookups.LISTED)
 
 
 def _is_asked_by_job(call: patches.Call, setup: wire.Setup) -> bool:
@@ -107,64 +119,119 @@ def _is_ours(call: patches.Call) -> bool:
     return caller.startswith("grid.")
 
 
-class _Unsent:
-    """Checks lookups against the list of unsent files. Those files lie beside the script on the
-    user's machine.
+class _Names:
+    """A list of unsent names, which are relative to the job's folder `root`.
+
+    A name that ends in "/" is a folder whose contents are unknown.
     """
+
+    def __init__(self, root: str, names: Iterable[str]) -> None:
+        self._root = root
+        self._by_folder: dict[str, dict[str, None]] = {}
+        for name in names:
+            self._by_folder.setdefault(os.path.dirname(name.rstrip("/")), {})[name] = None
+
+    def all(self) -> list[str]:
+        return [name for names in self._by_folder.values() for name in names]
+
+    def forget(self, folder: str) -> None:
+        """Drop a folder and the names in it."""
+        for names in self._by_folder.values():
+            for name in [each for each in names if f"{each}/".startswith(f"{folder}/")]:
+                del names[name]
+
+    def has(self, name: str) -> bool:
+        """Return True if the user's machine is known to have this name."""
+        return name in self._by_folder.get(os.path.dirname(name), ())
+
+    def unknown_above(self, name: str) -> str:
+        """Return the innermost folder above `name` whose contents are unknown, or ""."""
+        while name := os.path.dirname(name):
+            if self.has(f"{name}/"):
+                break
+        return name
+
+    def is_absent(self, name: str) -> bool:
+        return not os.path.lexists(os.path.join(self._root, name))
+
+    def lacks(self, name: str) -> bool:
+        """Return True if `name` doesn't exist here but may exist on the user's machine."""
+        return (
+            bool(name)
+            and (self.has(name) or bool(self.unknown_above(name)))
+            and self.is_absent(name)
+        )
+
+    def first_match(self, pattern: str) -> str:
+        """Return a name that matches `pattern` and that the job lacks, or "".
+
+        Any pattern that leads into a folder with unknown contents might match, and is returned.
+        """
+        start, rest = patterns.split(pattern)
+        if self.lacks(start) and self.lacks(pattern):
+            return pattern
+        matches = patterns.matcher(pattern, whole=True)
+        names = self.all() if "/" in rest or "**" in rest else self._by_folder.get(start, ())
+        if not rest:
+            names = [start]
+        return next((name for name in names if matches(name) and self.lacks(name)), "")
+
+    def outermost(self, name: str) -> str:
+        """Return the outermost missing folder above `name`, which one `--file` option can send."""
+        parts = name.split("/")
+        above = ("/".join(parts[:count]) for count in range(1, len(parts)))
+        return next(filter(self.lacks, above), name)
+
+
+class _Unsent:
+    """Records Python's lookups for `opens`, and checks all lookups against the unsent files."""
 
     def __init__(self, setup: wire.Setup) -> None:
         self._setup = setup
+        self._told: set[str] = set()
+        self._has_run_program = False
 
     @functools.cached_property
-    def _names(self) -> dict[str, list[str]]:
-        """The unsent names, grouped by parent folder and relative to the job's folder.
-
-        A name that ends in "/" is a folder whose contents are unknown.
-        """
-        found: dict[str, list[str]] = {}
-        with open(self._setup.unsent, encoding="ascii") as file:
-            for name in json.load(file):
-                found.setdefault(os.path.dirname(name.rstrip("/")), []).append(name)
-        return found
+    def _lists(self) -> tuple[_Names, _Names]:
+        """The names whose lookup by the job's own code is an error, and all unsent names."""
+        names: list[str] = []
+        if self._setup.unsent:
+            with open(self._setup.unsent, encoding="ascii") as file:
+                names = json.load(file)
+        refused = _Names(self._setup.code, (name for name in names if not name.startswith("./")))
+        return refused, _Names(self._setup.code, (name.removeprefix("./") for name in names))
 
     def _relative(self, where: str) -> str:
-        """Make the absolute path `where` relative to the job's folder. Return "" if the path is
-        outside that folder.
-        """
-        return (
-            where.removeprefix(self._setup.code + "/")
-            if where.startswith(self._setup.code + "/")
-            else ""
-        )
+        """Make an absolute path relative to the job's folder. Return "" if it lies outside."""
+        start = f"{self._setup.code}/"
+        return where.removeprefix(start) if where.startswith(start) else ""
 
-    def _was_left_out(self, name: str) -> bool:
-        """Return True if `name` doesn't exist here but may exist on the user's machine."""
-        if not name or os.path.lexists(os.path.join(self._setup.code, name)):
-            return False
-        if name in self._names.get(os.path.dirname(name), ()):
-            return True
-        above = os.path.dirname(name)
-        while above and f"{above}/" not in self._names.get(os.path.dirname(above), ()):
-            above = os.path.dirname(above)
-        return bool(above)
+    def review(self, path: str, is_pattern: bool) -> None:
+        """Warn if a path that was missing, or a pattern that was listed, means an unsent file."""
+        names, name = self._lists[1], self._relative(path)
+        if not name or len(self._told) >= TOLD_MAX:
+            return
+        found = names.first_match(name) if is_pattern else name
+        if names.has(found):
+            self._tell(names.outermost(found), is_certain=True)
+        elif folder := names.unknown_above(name):
+            self._tell(names.outermost(folder), is_certain=False)
 
-    def _check(self, call: patches.Call, name: str, missed: bool) -> None:
-        """Raise GridError if `missed` is true and the job's own code has made `call`.
+    def _tell(self, name: str, is_certain: bool) -> None:
+        self._told.add(name)
+        path = os.path.join(self._setup.code, name)
+        outside_writes.current.warn(unsent_messages.missed(path, self._setup, is_certain))
 
-        The error names the outermost missing folder, so that one `--file` option can send it all.
-        """
-        if missed and _is_asked_by_job(call, self._setup):
-            parts = name.split("/")
-            above = ("/".join(parts[:count]) for count in range(1, len(parts)))
-            path = os.path.join(self._setup.code, next(filter(self._was_left_out, above), name))
-            raise unsent_messages.error(path, self._setup) from None
+    def _refuse(self, name: str) -> None:
+        path = os.path.join(self._setup.code, self._lists[0].outermost(name))
+        raise unsent_messages.error(path, self._setup) from None
 
     def guard(self) -> None:
         """Patch the functions that test for files or list them."""
         # A module must be loaded to be patched. These modules are not imported at the top of this
         # file, because shutil loads all compression modules. That would slow down a script that is
         # run directly with `python job.py`, which doesn't need them.
-        for module in ("glob", "pathlib", "shutil"):
+        for module in ("pathlib", "shutil", "subprocess"):
             importlib.import_module(module)
         patches.observe("os.stat", after=self._after_stat)
         patches.observe("os.listdir", before=self._before_listing)
@@ -175,20 +242,29 @@ class _Unsent:
         patches.observe(
             "pathlib.Path.rglob", before=functools.partial(self._before_path_glob, "**")
         )
-        patches.observe("shutil.rmtree", before=self._before_rmtree)
+        if self._setup.unsent:
+            patches.observe("shutil.rmtree", before=self._before_rmtree)
+        if (
+            self._setup.unsent or unsent_messages.is_session(self._setup)
+        ) and not opens.sees_lookups:
+            patches.observe("os.system", before=self._before_program)
+            patches.observe("subprocess.Popen._execute_child", before=self._before_program)
 
     def _after_stat(self, call: patches.Call) -> None:
-        if isinstance(call.error, FileNotFoundError):
-            name = self._relative(call.path())
-            self._check(call, name, self._was_left_out(name))
+        if not isinstance(call.error, FileNotFoundError) or not _is_asked_by_job(call, self._setup):
+            return
+        if self._lists[0].lacks(name := self._relative(call.path())):
+            self._refuse(name)
+        opens.note_missing(call.path())
 
     def _before_listing(self, call: patches.Call) -> None:
-        if name := self._relative(call.path(default=".")):
-            self._check(
-                call,
-                name,
-                self._was_left_out(name) or any(map(self._was_left_out, self._names.get(name, ()))),
-            )
+        path = call.path(default=".")
+        if not (name := self._relative(path)) or not _is_asked_by_job(call, self._setup):
+            return
+        refused = self._lists[0]
+        if refused.lacks(name) or refused.first_match(f"{glob.escape(name)}/*"):
+            self._refuse(name)
+        opens.record(open_log.LISTED, path)
 
     def _before_iglob(self, call: patches.Call) -> None:
         if call.kwargs.get("dir_fd") is None:
@@ -200,33 +276,34 @@ class _Unsent:
         self._check_pattern(call, call.argument(0, "self"), depth, call.argument(1, "pattern"))
 
     def _check_pattern(self, call: patches.Call, *parts: Any) -> None:
-        try:
-            pattern = self._relative(os.path.abspath(os.path.join(*map(os.fsdecode, parts))))
-        # The arguments are invalid, and the patched function will raise its own error.
-        except (TypeError, OSError):
+        path = ""
+        # If the arguments are invalid, the patched function raises its own error.
+        with contextlib.suppress(TypeError, OSError):
+            path = os.path.abspath(os.path.join(*map(os.fsdecode, parts)))
+        if not (pattern := self._relative(path)):
             return
-        if pattern:
-            # The list of unsent names omits the contents of linked and very large folders. Any
-            # pattern that leads into such a folder might therefore match an unsent file.
-            self._check(
-                call,
-                pattern,
-                self._was_left_out(patterns.split(pattern)[0]) and self._was_left_out(pattern),
-            )
-            matches = patterns.matcher(pattern, whole=True)
-            unsent_names = (name for names in self._names.values() for name in names)
-            self._check(
-                call,
-                pattern,
-                any(matches(name) and self._was_left_out(name) for name in unsent_names),
-            )
+        if _is_asked_by_job(call, self._setup) and self._lists[0].first_match(pattern):
+            self._refuse(pattern)
+        opens.record(open_log.MATCHED, path)
 
     def _before_rmtree(self, call: patches.Call) -> None:
         """Forget the unsent names in a folder that the job removes. From then on, the job expects
         those files to be missing.
         """
-        gone = self._relative(call.path()) + "/"
-        self._names = {
-            folder: [name for name in names if not f"{name}/".startswith(gone)]
-            for folder, names in self._names.items()
-        }
+        if gone := self._relative(call.path()):
+            if self._lists[1].lacks(gone):
+                opens.record(open_log.REMOVED, call.path())
+            for names in self._lists:
+                names.forget(gone)
+
+    def _before_program(self, call: patches.Call) -> None:
+        """Say that this machine can't see what a program looks for.
+
+        Many libraries run a program while they are imported, only to learn about the machine.
+        """
+        callers = (str(frame.f_globals.get("__name__")) for frame in call.callers())
+        if self._has_run_program or any(name.startswith("importlib.") for name in callers):
+            return
+        self._has_run_program = True
+        paths = [os.path.join(self._setup.code, name) for name in self._lists[1].all()]
+        outside_writes.current.warn(unsent_messages.unobserved(self._setup, paths))

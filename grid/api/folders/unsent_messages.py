@@ -17,11 +17,14 @@ from collections.abc import Iterator
 from grid.api.errors import GridError
 from grid.api.folders import sandbox_messages
 from grid.ipc import wire
+from grid.ipc.phrases import first_few
 
 CHAIN_MAX = 20
 """The maximum number of exceptions that are followed in a chain of causes. A limit is needed
 because the chain may contain a cycle.
 """
+SHOWN_MAX = 3
+"""The number of unsent files that a warning lists by name."""
 NO_SUCH_FILE = "No such file"
 """Some libraries report a missing file with a plain OSError instead of FileNotFoundError. Such an
 error is recognized by this text in its message.
@@ -32,6 +35,36 @@ def error(path: str, setup: wire.Setup) -> GridError:
     """Return the error for an absolute path that exists only on the user's machine."""
     name = os.path.relpath(path, setup.workdir)
     return GridError(f"{name} {_not_sent(name, setup)}")
+
+
+def missed(path: str, setup: wire.Setup, is_certain: bool) -> str:
+    """Return the warning for an absolute path that the job has looked for or would have listed."""
+    name = os.path.relpath(path, setup.workdir)
+    what = name if is_certain else f"files in {name}"
+    return (
+        f"the job looked for {what}, which stayed on your machine: "
+        f"if the job needs that, add --file {shlex.quote(name)}"
+    )
+
+
+def missed_in_session(name: str) -> str:
+    """Return the warning for a file that a task of `grid.connect` has failed to find."""
+    return (
+        f"a task looked for {name}, but grid.connect() doesn't send your files: pass the contents "
+        f"to the task, or run a script with grid submit --file {shlex.quote(name.split('/')[0])}"
+    )
+
+
+def unobserved(setup: wire.Setup, paths: list[str]) -> str:
+    """Return the warning of a machine that can't see whether programs look for these paths."""
+    start = f"{setup.name} can't see which files other programs look for"
+    if is_session(setup):
+        return f"{start}, and grid.connect() doesn't send your files: pass their contents instead"
+    names = [os.path.relpath(path, setup.workdir) for path in paths]
+    return (
+        f"{start}. If they need {first_few(names, SHOWN_MAX)}, which stayed on your machine, "
+        f"send those too, as with --file {shlex.quote(names[0])}"
+    )
 
 
 def is_session(setup: wire.Setup) -> bool:

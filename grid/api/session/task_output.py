@@ -22,6 +22,7 @@ from typing import Any
 from grid.api.channel import requests
 from grid.api.folders import changes, folder
 from grid.api.folders.changes import Change, Key
+from grid.api.folders.merging import lookups
 from grid.api.settings import warning_hooks
 
 shown_live = False
@@ -40,14 +41,11 @@ def arrive(found: Sequence[Change], key: Key) -> None:
 
     Raises GridError if the files can't be written.
     """
-    texts = [change for change in found if not change.name]
-    if texts:
-        for each in texts:
-            if each.kind == changes.WARNED:
-                _kept.setdefault(key, []).append((warning_hooks.show, each.data))
-            elif not shown_live:
-                _kept.setdefault(key, []).append((_write, each.data))
-        found = [change for change in found if change.name]
+    for each in found:
+        if each.kind == changes.WARNED:
+            _kept.setdefault(key, []).append((warning_hooks.show, each.data))
+        elif not (each.name or shown_live or lookups.is_note(each)):
+            _kept.setdefault(key, []).append((_write, each.data))
     folder.arrive(found, key)
 
 

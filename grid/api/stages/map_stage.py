@@ -28,7 +28,8 @@ from typing import Any, NamedTuple
 
 from grid.api.channel.flusher import FLUSH_S
 from grid.api.errors import GridError, report_unread
-from grid.api.folders import changes, folder
+from grid.api.folders import changes
+from grid.api.folders.merging import siblings
 from grid.api.pickling import exceptions, serialize, unsendable
 from grid.api.session import task_output
 from grid.api.session.session import Session
@@ -97,7 +98,7 @@ class MapStage(Stage):
         kind: int,
         return_exceptions: bool,
     ) -> None:
-        self._call = next(folder.calls)
+        self._call = next(siblings.calls)
         self._ready: deque[Arrived] = deque()
         self.input_error: BaseException | None = None
         """The error to raise after the last result. It comes from the iterable, from pickling an

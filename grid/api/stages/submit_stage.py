@@ -32,6 +32,7 @@ from grid.api.analysis.captures import Captures
 from grid.api.channel.flusher import FLUSH_S
 from grid.api.errors import GridError
 from grid.api.folders import folder
+from grid.api.folders.merging import siblings
 from grid.api.pickling import placeholders, serialize
 from grid.api.pickling.values import Pickled, pickle_call
 from grid.api.session import task_output
@@ -117,7 +118,7 @@ class SubmitStage(Stage):
             if large and not self.held:
                 self._send_page()
             future.index = index = self.sent
-            future.stage, future.call = self, next(folder.calls)
+            future.stage, future.call = self, next(siblings.calls)
             self.sent = index + 1
             self._futures[index] = future
             if reads:
@@ -167,7 +168,7 @@ class SubmitStage(Stage):
                 return False
             self._send_page()
             future.index = index = self.sent
-            future.stage, future.call = self, next(folder.calls)
+            future.stage, future.call = self, next(siblings.calls)
             self.sent = self.flushed = self._reserved_until = index + 1
             self._futures[index] = future
             # In a replay, the peer numbers a stage when its first page arrives.

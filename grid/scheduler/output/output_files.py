@@ -28,11 +28,12 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 import trio
 
 from grid.ipc import frames
-from grid.platform import placeholders
+from grid.platform.placeholders import Content
 from grid.protocol import codec, listing
 from grid.protocol.errors import PeerError, in_one_line
 from grid.protocol.job import BlobRef, OutputFile
 from grid.replication.raft.limits import ENTRY_BYTES_MAX
+from grid.scheduler.output.origins import Origins
 from grid.scheduler.output.output_search import (
     Found,
     Tally,
@@ -106,14 +107,16 @@ async def _keep(
     """Do the work of `keep_output`. `top` is an open file descriptor of `root`."""
     home = place.setup.workdir.removeprefix(place.setup.code).strip("/") or "."
     tally, kept, why = Tally(), _FileList(services.store, owner), ""
+    origins = await trio.to_thread.run_sync(Origins, place, root)
+    edited = await origins.edited(top)
     found = await trio.to_thread.run_sync(
-        left_in, top, root, place.setup.code, umask_of(place), tally
+        left_in, top, root, place.setup.code, umask_of(place), tally, edited
     )
     if passed := tally.passed():
         why = f"a job can return at most {passed}. Write fewer files, or write to grid://"
         found = await trio.to_thread.run_sync(within_limits, found)
     try:
-        elsewhere = await trio.to_thread.run_sync(_placeholders, top, found)
+        elsewhere = await trio.to_thread.run_sync(_placeholders, place, top, found)
         for batch in _batches(found, elsewhere):
             progress()
             if content := elsewhere.get(batch[0][0]):
@@ -126,7 +129,8 @@ async def _keep(
                     if name.startswith(f"{home}/")
                     else posixpath.relpath(name, home)
                 )
-                await kept.add(OutputFile(relative, blob, mode, start, length, time_ns))
+                marked = origins.mode_of(name, mode)
+                await kept.add(OutputFile(relative, blob, marked, start, length, time_ns))
                 start += length
     except _TROUBLES as error:
         why = str(error)
@@ -147,13 +151,15 @@ def blobs_by_name(place: Workspace, root: Path) -> dict[str, bytes]:
     """
     with trees.opened(place.folder, str(root.relative_to(place.folder))) as top:
         found = left_in(top, root, place.setup.code, umask_of(place), Tally())
-        blobs = {name: content.blob for name, content in _placeholders(top, found).items()}
+        blobs = {name: content.blob for name, content in _placeholders(place, top, found).items()}
     return {name: blobs.get(name, b"") for name, *_ in found}
 
 
-def _placeholders(top: int, found: list[Found]) -> dict[str, placeholders.Content]:
+def _placeholders(place: Workspace, top: int, found: list[Found]) -> dict[str, Content]:
     """Return the content for which each placeholder among the files stands, by name."""
-    contents = {}
+    contents: dict[str, Content] = {}
+    if place.placeholders is None:
+        return contents
     for parent, files in groupby(found, lambda file: file[0].rpartition("/")[0]):
         with trees.opened(top, parent) as folder:
             for name, mode, size, _ in files:
@@ -162,10 +168,10 @@ def _placeholders(top: int, found: list[Found]) -> dict[str, placeholders.Conten
                 if not mode & stat.S_IRUSR:
                     trees.make_readable(folder, os.path.basename(name))
                 with trees.open_file(folder, os.path.basename(name)) as file:
-                    content = placeholders.content_of(file.fileno())
+                    content = place.placeholders.content_of(file.fileno())
                 if content is None:
                     continue
-                # The job can write any attribute, and can lengthen a file without opening it.
+                # The job can write to the table, and can lengthen a file without opening it.
                 if not content.offset + size <= content.blob_size <= BLOB_BYTES_MAX:
                     raise PeerError(f"{name} was resized before its content had arrived")
                 contents[name] = content

@@ -1,7 +1,8 @@
 """Finds the files that a job has created or changed, and applies the limits on their number.
 
 The script runs in a private copy of the job's folders. The leader compares that copy with the
-original, the *base snapshot*.
+original, the *base snapshot*. A program may edit a file and keep its size and its time, so a file
+that looks unchanged is compared byte for byte if its inode has changed since it was copied.
 
 A job that exceeds a limit is warned while it runs. It is not stopped, because the files may be
 temporary and the job's other work is still useful. If the job is still over the limit when it ends,
@@ -20,7 +21,7 @@ import os
 import stat
 import sys
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Container, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
 from itertools import accumulate
@@ -77,8 +78,15 @@ class Tally:
         return ""
 
 
-def left_in(top: int, root: Path, base_snapshot: str, mask: int, tally: Tally) -> list[Found]:
-    """Return the files in `root` that differ from `base_snapshot`, sorted by name.
+def left_in(
+    top: int,
+    root: Path,
+    base_snapshot: str,
+    mask: int,
+    tally: Tally,
+    edited: Container[str] = (),
+) -> list[Found]:
+    """Return the files in `root` that differ from `base_snapshot` or are `edited`, sorted by name.
 
     `top` is an open file descriptor of `root`, and `mask` is the job's umask. Every file is added
     to `tally`, but the returned list is capped to bound memory use. A job's output has one limit on
@@ -89,7 +97,7 @@ def left_in(top: int, root: Path, base_snapshot: str, mask: int, tally: Tally) -
     runs: list[list[Found]] = [[]]
     listed = Tally()
     in_folder: Counter[str] = Counter()
-    for file in _changed(top, root, base_snapshot, mask):
+    for file in _changed(top, root, base_snapshot, mask, edited):
         tally.add(file)
         folder = file[0].rpartition("/")[0]
         has_room = (
@@ -145,13 +153,40 @@ def _cut(
     return found
 
 
-def _changed(top: int, root: Path, base_snapshot: str, mask: int) -> Iterator[Found]:
+def touched_in(top: int, base_snapshot: str, since_ns: int) -> list[str]:
+    """Return the submitted files that keep their size and time, but may have been edited.
+
+    Their inodes have changed since `since_ns`, at which the script's copy was complete.
+    """
+    before, found = _submitted(base_snapshot), []
+    for name, old in before.items():
+        with suppress(OSError), trees.opened(top, os.path.dirname(name)) as folder:
+            status = os.stat(os.path.basename(name), dir_fd=folder, follow_symlinks=False)
+            is_alike = (status.st_size, status.st_mtime_ns) == (old.size, old.changed_ns)
+            if stat.S_ISREG(status.st_mode) and is_alike and status.st_ctime_ns >= since_ns:
+                found.append(name)
+    return found
+
+
+def _submitted(base_snapshot: str) -> dict[str, changes.State]:
+    """Return the states of the submitted files. The snapshot has links in place of some inputs."""
+    states = changes.scan(base_snapshot)
+    for name, state in states.items():
+        if state.is_link:
+            target = os.stat(os.path.join(base_snapshot, name))
+            states[name] = changes.State(target.st_mode, target.st_size, target.st_mtime_ns)
+    return states
+
+
+def _changed(
+    top: int, root: Path, base_snapshot: str, mask: int, edited: Container[str] = ()
+) -> Iterator[Found]:
     """Yield the new or changed files and links, and some of the new folders.
 
     A new folder is yielded only if it is empty or has an unusual mode. Other folders need no entry,
     because the download creates them for the files in them.
     """
-    before = changes.scan(base_snapshot)
+    before = _submitted(base_snapshot)
     maybe_empty: Found | None = None
     for name, status in trees.walk(top):
         mode, old = status.st_mode, before.get(name)
@@ -166,11 +201,6 @@ def _changed(top: int, root: Path, base_snapshot: str, mask: int) -> Iterator[Fo
         if maybe_empty is not None and not name.startswith(f"{maybe_empty[0]}/"):
             yield maybe_empty
         maybe_empty = None
-        # The snapshot has links in place of the job's input files, so compare with the link's
-        # target.
-        if old is not None and old.is_link and stat.S_ISREG(mode):
-            target = os.stat(os.path.join(base_snapshot, name))
-            old = changes.State(mode, target.st_size, target.st_mtime_ns)
         # If the script has changed the mode of an existing file, it meant exactly that mode, so the
         # umask is not taken into account.
         requested = (
@@ -181,7 +211,7 @@ def _changed(top: int, root: Path, base_snapshot: str, mask: int) -> Iterator[Fo
                 maybe_empty = name, requested, 0, 0
             elif old is None:
                 yield name, requested, 0, 0
-        elif old is None or old[:3] != (mode, status.st_size, status.st_mtime_ns):
+        elif old is None or name in edited or old[:3] != (mode, status.st_size, status.st_mtime_ns):
             size = status.st_size
             if stat.S_ISLNK(mode):
                 with trees.opened(top, os.path.dirname(name)) as folder:

@@ -5,7 +5,7 @@ Every function here blocks.
 
 - The job may be able to write to the folder. No symbolic link is followed on the way to a file, so
   the job cannot redirect a write to another place.
-- A file gets its final name only once it is complete and read-only.
+- A file gets its final name only once it is complete.
 - On file systems that support it, a copy shares disk blocks with the pack until it is changed.
 """
 
@@ -19,6 +19,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from itertools import count
 from pathlib import Path
 
+from grid.ipc import patterns
 from grid.platform import placeholders
 from grid.platform.files import copy_some
 from grid.storage.blobs.disk import FILE_MODE
@@ -34,7 +35,7 @@ class Extractor:
     """
 
     def __init__(self, folder: Path) -> None:
-        self._root = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+        self._root = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC)
         self._parent_name = ""
         self._parent = os.dup(self._root)
 
@@ -48,11 +49,12 @@ class Extractor:
         with self._creating(file) as target, source.open("rb", buffering=0) as pack:
             _copy(pack.fileno(), target, file.offset, file.size)
 
-    def defer(self, file: InputFile, pack_size: int) -> None:
+    def defer(self, file: InputFile, pack_size: int, table: placeholders.Table) -> None:
         """Make an input file a placeholder. Raises OSError."""
         with self._creating(file) as target:
-            content = placeholders.Content(file.pack, pack_size, file.offset)
-            placeholders.mark(target, content, file.size)
+            origin = placeholders.origin_of(file.name)
+            content = placeholders.Content(file.pack, pack_size, file.offset, origin)
+            table.mark(target, content, file.size)
 
     def link(self, source: Path, file: InputFile) -> None:
         """Make an input file a hard link to the pack at `source`. Raises OSError."""
@@ -102,8 +104,14 @@ class Extractor:
 
 
 def mode_of(file: InputFile) -> int:
-    """Return the permissions of an extracted file."""
-    return FILE_MODE | file.mode & 0o111
+    """Return the permissions of an extracted file.
+
+    A file with a place in the job's folder shows the user's permissions, because the job's
+    processes may share it. Any other file is read-only, since a change to it would be lost.
+    """
+    if file.name.startswith(("@/", patterns.STDLIB)):
+        return FILE_MODE | file.mode & 0o111
+    return file.mode | stat.S_IRUSR | stat.S_IWUSR
 
 
 def time_of(file: InputFile) -> int:
@@ -112,7 +120,7 @@ def time_of(file: InputFile) -> int:
     return int(seconds) * 10**9 + int(part * 1e9)
 
 
-def fill(path: Path, source: Path) -> None:
+def fill(path: Path, source: Path, table: placeholders.Table) -> None:
     """Give a placeholder its content from the blob at `source`, and keep its inode, mode and time.
 
     Do nothing if the file is not a placeholder. No job may be able to replace `path`. Raises
@@ -124,13 +132,13 @@ def fill(path: Path, source: Path) -> None:
             path.chmod(status.st_mode | stat.S_IWUSR)
             undo.callback(path.chmod, status.st_mode)
         undo.callback(os.close, target := os.open(path, os.O_WRONLY | os.O_CLOEXEC))
-        if (content := placeholders.content_of(target)) is not None:
+        if (content := table.content_of(target)) is not None:
             try:
                 with source.open("rb", buffering=0) as blob:
                     _copy(blob.fileno(), target, content.offset, status.st_size)
             finally:
                 os.utime(target, ns=(status.st_atime_ns, status.st_mtime_ns))
-            placeholders.unmark(target)
+            table.unmark(target)
 
 
 def _copy(source: int, target: int, offset: int, size: int) -> None:

@@ -4,8 +4,8 @@ Input files are sent to peers in packs. A pack is a blob that holds either one l
 megabyte of small files. The job's manifest lists the pack and offset of each file. When a task
 first opens an input file, `InputTree` fetches the pack and extracts it into the job's input folder.
 
-- A file appears in the folder complete and read-only, and only after its pack has been verified. A
-  later request for the file costs one `stat` call.
+- A file appears in the folder complete, and only after its pack has been verified. A later
+  request for the file costs one `stat` call.
 - In a sandbox, a large file is a hard link to its pack, so the disk holds it once.
 - If the inputs are large and the system allows it, every file begins as a placeholder (see
   `grid.platform.placeholders`). When room runs short, the oldest files become placeholders again,
@@ -37,10 +37,6 @@ from grid.storage.blobs.extract import Extractor, fill, mode_of, time_of
 from grid.storage.blobs.manifest import InputFile, Manifest, Pack
 from grid.storage.blobs.store import BlobStore
 
-OWN_BYTES_MAX: Final = 256 << 20
-"""A larger input is a link in each process's folder, and not a placeholder. Otherwise each worker
-would get a copy as soon as one of its tasks ran a program on the file.
-"""
 RESIDENT_SHARE: Final = 0.25
 """The share of a job's room that extracted files may take if they can be fetched again. The rest is
 for the copies that this machine keeps for others, and for the job's output.
@@ -76,8 +72,9 @@ class InputTree:
         """True if a file may be a hard link to its blob. That needs a sandbox, which mounts the
         folder read-only. Without one, a task could damage the store through the link.
         """
-        self.is_deferred = False
-        """True if the files that are not extracted are placeholders."""
+        self.placed: dict[str, InputFile] = {}
+        """The files that `lay_out` has placed, by their paths there."""
+        self._placeholders: placeholders.Table | None = None
         self._used_bytes = 0
         self._store = store
         self._blobs = blobs
@@ -114,37 +111,36 @@ class InputTree:
         await self._ensure_extracted(self.manifest.packs[file.pack], file, not keeps_inode)
         return self.folder / name
 
-    async def lay_out(self, place: Callable[[str], Path | None], *, fetch: bool) -> None:
-        """Create symbolic links to the input files at the paths where the job expects them.
+    async def lay_out(self, place: Callable[[str], Path | None]) -> None:
+        """Put the input files into the base snapshot, from which the job's processes copy them.
 
-        `place` maps the name of an input file to the path for its link, or to None if it needs no
-        link. A path that already exists is left unchanged. If `fetch` is true, the linked files are
-        extracted before this method returns. Otherwise the links dangle until the files are
-        extracted, for example by `prefetch`. After `defer`, all but the largest files get
-        placeholders of their own instead of links.
+        `place` maps the name of an input file to its path there, or to None if it has none. A path
+        that already exists is left unchanged. After `defer`, each file is a placeholder. Otherwise
+        the files are extracted before this method returns, and each is a symbolic link to the
+        extracted file. The job itself never sees these links.
 
         Raises StoreFull, OSError, and any error from fetching a pack.
         """
 
-        def link() -> list[Pack]:
-            packs = {}
+        def put() -> None:
             for file in self.manifest.files.values():
                 path = place(file.name)
-                if path is not None and not os.path.lexists(path):
-                    path.parent.mkdir(parents=True, exist_ok=True)
-                    pack = packs[file.pack] = self.manifest.packs[file.pack]
-                    if self.is_deferred and file.size <= OWN_BYTES_MAX:
-                        origin = placeholders.origin_of(file.name)
-                        content = placeholders.Content(pack.blob, pack.size, file.offset, origin)
-                        mode = mode_of(file) | stat.S_IWUSR
-                        placeholders.create(str(path), content, file.size, mode, time_of(file))
-                    else:
-                        path.symlink_to(self.folder / file.name)
-            return [*packs.values()]
+                if path is None or os.path.lexists(path):
+                    continue
+                path.parent.mkdir(parents=True, exist_ok=True)
+                self.placed[str(path)] = file
+                if self._placeholders is not None:
+                    self._placeholders.copy(str(self.folder / file.name), str(path))
+                else:
+                    path.symlink_to(self.folder / file.name)
+                    # A process may change the extracted file through a hard link. The symbolic
+                    # link keeps the true time, by which the other processes notice that.
+                    os.utime(path, ns=(time_of(file),) * 2, follow_symlinks=False)
 
-        for pack in await self._store.disk.run(link):
-            if fetch:
-                await self.prefetch(pack.blob)
+        await self._store.disk.run(put)
+        if not self.is_deferred:
+            for pack in dict.fromkeys(file.pack for file in self.placed.values()):
+                await self.prefetch(pack)
 
     async def prefetch(self, blob: bytes) -> None:
         """Fetch and extract the pack `blob`. Do nothing if the blob is not one of the job's packs.
@@ -155,10 +151,15 @@ class InputTree:
         if pack is not None:
             await self._ensure_extracted(pack, pack.files[0])
 
-    async def defer(self) -> None:
+    async def defer(self, table: placeholders.Table) -> None:
         """Create a placeholder for each input file. Raises OSError."""
-        self.is_deferred = True
+        self._placeholders = table
         await self._store.disk.run(self._defer, self._own_files())
+
+    @property
+    def is_deferred(self) -> bool:
+        """True if the files that are not extracted are placeholders."""
+        return self._placeholders is not None
 
     def _own_files(self) -> Iterator[InputFile]:
         """Yield the input files except those of models, which are lent and not extracted."""
@@ -221,9 +222,10 @@ class InputTree:
                 self._store.unpin(self._blobs.owner, blob)
 
     def _defer(self, files: Iterable[InputFile]) -> None:
+        assert self._placeholders is not None
         with closing(Extractor(self.folder)) as extractor:
             for file in files:
-                extractor.defer(file, self.manifest.packs[file.pack].size)
+                extractor.defer(file, self.manifest.packs[file.pack].size, self._placeholders)
 
     def _link(self, path: Path, pack: Pack) -> list[InputFile]:
         """Link the first file if it is the whole pack, and return the files that need a copy.
@@ -242,13 +244,13 @@ class InputTree:
     def _extract(self, path: Path, files: Sequence[InputFile]) -> None:
         with closing(Extractor(self.folder)) as extractor:
             for file in files:
-                if self.is_deferred:
-                    fill(self.folder / file.name, path)
+                if self._placeholders is not None:
+                    fill(self.folder / file.name, path, self._placeholders)
                 else:
                     extractor.extract(path, file)
 
     def _present(self, file: InputFile) -> bool:
-        """Return whether an extracted file is still in place, read-only and of the right size.
+        """Return whether an extracted file is still in place, and of the right size.
 
         The `stat` call blocks the event loop briefly. That is accepted, because running it in a
         thread would take fifty times as long.
@@ -257,8 +259,4 @@ class InputTree:
             status = os.lstat(self.folder / file.name)
         except OSError:
             return False
-        return (
-            stat.S_ISREG(status.st_mode)
-            and status.st_size == file.size
-            and not status.st_mode & 0o222
-        )
+        return stat.S_ISREG(status.st_mode) and status.st_size == file.size

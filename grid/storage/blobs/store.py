@@ -289,7 +289,7 @@ class BlobStore:
             return 0
 
     def restamp(self, blob: BlobId, mode: int, mtime_ns: int) -> bool:
-        """Give a verified blob's file a read-only mode and a time, so that a link can show them.
+        """Give a verified blob's file a mode and a time, so that a link can show them.
 
         Return False if that would change what another hard link shows. Raises OSError.
         """

@@ -22,8 +22,16 @@ from typing import IO, Any, NamedTuple
 
 from grid.api.errors import warn
 from grid.api.folders import changes, folder, opens, outside_writes, watcher
-from grid.api.folders.changes import APPENDED, FOLDER, LINK, REMOVED, WHOLE, Change, State
-from grid.api.folders.local_copy import open_inodes
+from grid.api.folders.changes import (
+    APPENDED,
+    FOLDER,
+    LINK,
+    REMOVED,
+    WHOLE,
+    Change,
+    State,
+    open_inodes,
+)
 from grid.api.pickling import paths, serialize
 from grid.api.session.attempts import Attempt, LoopCheckpoint
 from grid.api.session.session import Session

@@ -52,7 +52,7 @@ def main(sock: socket.socket) -> int:
     module = types.ModuleType("__main__")
     module.__dict__.update(__builtins__=builtins)
     sys.modules["__main__"] = module
-    atexit.register(folder.report_removed, os.getcwd())
+    atexit.register(folder.report_end, os.getcwd())
     try:
         if import_path.module:
             sys.argv[0] = "-m"

@@ -17,10 +17,11 @@ from __future__ import annotations
 import contextlib
 import os
 import pickle
+import shutil
 import threading
 import time
 import traceback
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from pathlib import Path
 from types import TracebackType
@@ -30,6 +31,7 @@ from grid.api.errors import GridError
 from grid.api.folders import changes, outside_writes, unsent_messages
 from grid.api.folders.changes import Change
 from grid.api.folders.folder import Folder
+from grid.api.folders.merging import lookups, temporary
 from grid.api.pickling import paths, serialize
 from grid.api.pickling.classes import set_namespace
 from grid.api.pickling.unsendable import unpicklable
@@ -136,6 +138,11 @@ class Reporter:
         self._usage = OwnUsage()
         self._folder = folder
         self._files: list[tuple[int, list[Change]]] = []
+        self._notes: set[Change] = set()
+        """The notes that were sent on the tasks of this bundle."""
+        self._temporary = None
+        if folder is not None:
+            self._temporary = temporary.Entries(os.stat(folder.copy.base_snapshot).st_mtime_ns)
         self._files_taken_until = 0
         """All tasks before this index have ended, and their files have been collected."""
 
@@ -145,6 +152,7 @@ class Reporter:
             self._run = run
             self._lo = self.end = run.lo
             self._hi = run.hi
+            self._notes.clear()
             self._began_ns = self._since_ns = time.monotonic_ns()
             self.flush_at_ns = self._since_ns + FLUSH_NS
 
@@ -249,7 +257,18 @@ class Reporter:
             finally:
                 self._folder.store_file = lambda path, size: None
             self._attach(index, files)
+            # The caller must know of every task that has both read and changed a file.
+            changed = {os.fsencode(change.name) for change in files}
+            self._notes.difference_update(n for n in self._folder.notes if n.before in changed)
+            self._attach_notes(index, self._folder.notes)
         return bool(files)
+
+    def _attach_notes(self, index: int, notes: Iterable[Change]) -> None:
+        """Attach those of these `lookups` notes that are new in this bundle."""
+        new = [note for note in notes if note not in self._notes]
+        new = new[: lookups.NOTES_MAX - len(self._notes)]
+        self._notes.update(new)
+        self._attach(index, new)
 
     def _store_file(self, index: int, path: str, size: int) -> tuple[str, int] | None:
         """Store a file of task `index` as a blob on this machine, and return its hash and size.
@@ -264,11 +283,12 @@ class Reporter:
         try:
             requests.need(OUTPUTS)
             # Opening the file fills it if it is a placeholder that the task has only renamed.
-            with open(path, "rb"):
-                try:
+            with open(path, "rb"), contextlib.suppress(OSError):
+                # A file with another name may be shared, and must not become the store's blob.
+                if os.stat(path).st_nlink == 1:
                     os.link(path, spooled)
-                except OSError:
-                    changes.copy(path, spooled, linked=False)
+            if not os.access(spooled, os.F_OK):
+                shutil.copyfile(path, spooled)
             size = os.stat(spooled).st_size
             return requests.ask(partial(wire.Put, path=spooled, file_of=index)).text, size
         except (GridError, OSError):
@@ -348,6 +368,10 @@ class Reporter:
                 self._writer = serialize.ResultWriter()
 
     def _send(self, count: int, now_ns: int) -> None:
+        if self._temporary is not None and (reports := self._temporary.new()):
+            self._attach_notes(
+                self._lo, [lookups.note(lookups.TEMPORARY, each) for each in reports]
+            )
         lo, self._lo = self._lo, self._lo + count
         elapsed_us = (now_ns - self._since_ns) // 1000
         self._since_ns = now_ns

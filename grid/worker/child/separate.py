@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import contextlib
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Any
 
 from grid.api.folders import outside_writes
@@ -93,6 +93,10 @@ class SeparateReporter(Reporter):
                     os.fsencode(f"{outside_writes.line(change)}\n"),
                 )
         return [change for change in found if change.kind not in (LEFTOVER, OUTSIDE)]
+
+    def _attach_notes(self, index: int, notes: Iterable[Change]) -> None:
+        # Each note is sent only with the first task that causes it, so equal results would differ.
+        pass
 
     def _attach(self, index: int, files: list[Change]) -> None:
         super()._attach(max(index, self._lo + self._writer.count), files)

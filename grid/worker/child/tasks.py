@@ -20,7 +20,8 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, Final, NoReturn
 
-from grid.api.folders import folder, outside_writes
+from grid.api.errors import tell
+from grid.api.folders import folder, opens, outside_writes
 from grid.api.pickling import main_module
 from grid.api.ref_cache import cache
 from grid.api.session import current, task_output
@@ -84,6 +85,8 @@ class TaskLoop:
         self._open = OpenFiles()
         self._open.watch()
         self._files = folder.current
+        self._has_warned = False
+        opens.on_reread = self._warn_of_journal
         self.session = current.attach(
             channel, setup, take, partial(_TaskSession, cell, self._cleanup_reasons)
         )
@@ -149,12 +152,9 @@ class TaskLoop:
         self._is_probed = run.probe
         if run.probe:
             call = reporter.probing(call)
-        if self._files is not None:
-            if self._files.touched():
-                self._files.take()
-                outside_writes.current.skip()
-            if self._files.has_deferred_files:
-                call = self._files.fetching(partial(self._call_afresh, call))
+        if self._files is not None and self._files.touched():
+            self._files.take()
+            outside_writes.current.skip()
         if loaded.guard is not None:
             call = loaded.guard.around(loaded.guard.seeding(call, self._seed_of), len(items))
             if self._files is None:
@@ -185,9 +185,9 @@ class TaskLoop:
     def _run_all(self, run: wire.Run, call: Callable[[Any], Any], items: Sequence[Any]) -> None:
         """Run the bundle's tasks in groups, and do the periodic work between the groups."""
         cell, seeder, reporter, stopwatch = self._cell, self._seeder, self.reporter, self.stopwatch
-        files, cleanup_reasons = self._files, self._cleanup_reasons
+        cleanup_reasons = self._cleanup_reasons
         tiny, tiny_types, arguments = reporter.tiny, reporter.tiny_types, iter(items)
-        one_at_a_time = run.timed or (files is not None and files.has_deferred_files)
+        one_at_a_time = run.timed
         step = 1
         while not self._must_exit and (group := reporter.take(step)):
             # Write the start time before the index. If the daemon reads between the two writes, it
@@ -245,14 +245,18 @@ class TaskLoop:
             self._attempt = WorkerAttempt(self.session, self.prints, self._open, is_kept)
         return self._attempt
 
-    def _call_afresh(self, call: Callable[[Any], Any], item: Any) -> Any:
-        """Run a task that may be started a second time, after a file has been downloaded."""
-        if self.session.nested:
-            # The calls to actors must be counted from the start again, to be known as repetitions.
-            self.session.finish_task(failed=True)
-            self._before(self._cell[0])
-        self._attempt = None
-        return call(item)
+    def _warn_of_journal(self, path: str) -> None:
+        """Warn of a task that reads a file again after appending to it, as if it were a journal.
+
+        The script warns too, but only when two results have arrived, which may take hours. Only a
+        map's second task does this, since it certainly has a sibling.
+        """
+        if self._cell[0] == 1 and self.reporter.gathers and not self._has_warned:
+            self._has_warned = True
+            tell(
+                f"a task reads and appends to {os.path.relpath(path)!r}. If other tasks share that "
+                "file, it won't see what they append: pass the data in results, or use an actor"
+            )
 
     def _with_warnings(self, call: Callable[[Any], Any], item: Any) -> Any:
         """Run a task, and attach the guard's warnings. In a job, `take_files` does that."""

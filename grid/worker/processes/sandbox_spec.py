@@ -22,7 +22,7 @@ from grid.worker.processes.watch import Limits
 from grid.worker.sandbox import visible
 from grid.worker.sandbox.sandbox import Command, Sandbox
 
-WRITABLE: Final = "spool", "work"
+WRITABLE: Final = "spool", "work", "placeholders"
 """The subfolders of a job's folder to which the job can write. The daemon must not trust their
 contents. Nor must it trust the subfolder `private`, which holds the job's /tmp and home folder.
 """

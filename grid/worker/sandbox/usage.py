@@ -223,7 +223,7 @@ def disk(folder: Path, threads: Threads, bytes_max: int, skipped: tuple[str, ...
         for name, status in trees.walk(top):
             if not name.startswith(skipped):
                 names = 1 if stat.S_ISDIR(status.st_mode) else max(1, status.st_nlink)
-                size += max(FILE_BYTES_MIN, status.st_blocks * 512 // names)
+                size += max(FILE_BYTES_MIN, status.st_blocks * 512) // names
             if size > bytes_max:
                 break
     return Used(size, handles.exact)

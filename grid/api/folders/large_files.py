@@ -1,0 +1,209 @@
+"""Puts large files into a process's copy of the job's folder without copying them.
+
+Every process of a job has its own copy of the folder, and a machine may run dozens of them. They
+can't each have a copy of a large input, or of the large files that their caller has made. Such a
+file must still look like any other, so it is never a symbolic link. There are two ways to do that:
+
+- Where the machine can fetch a file at the moment when it is opened, the file is a placeholder (see
+  `grid.platform.placeholders`).
+- Any other machine fetches the file first. Each process copies files up to `COPY_BYTES_MAX` in all,
+  and gets hard links to the rest. Those are called *shared* files.
+
+A write to a shared file would reach all processes. Before Python opens one for writing, the process
+therefore gets a copy of its own (`unshare`). Nothing can do that for C code and other programs, or
+the machine could have placeholders. Their writes are noticed afterwards (`is_damaged`), and fail
+each task that has used the file.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import hashlib
+import os
+import stat
+from collections.abc import Callable, Iterator
+from typing import Final, NamedTuple
+
+from grid.platform import open_filter
+from grid.platform.files import open_files
+from grid.platform.placeholders import Content, Table
+
+COPY_BYTES_MAX: Final = 128 << 20
+"""The total size of the input files of which a worker has copies of its own."""
+SCRIPT_COPY_BYTES_MAX: Final = 512 << 20
+"""The script's process copies at most this much before the script starts, if the disk has room."""
+SHARED: Final = ".shared"
+"""The folder, beside the processes' copies, with the shared files that are not inputs."""
+
+
+class _Shared(NamedTuple):
+    """The machine's own name of a shared file, and the mode and time that the file must have."""
+
+    path: str
+    mode: int
+    time_ns: int
+
+
+table: Table | None = None
+"""The job's placeholders, or None if this machine can't have any."""
+on_unshared: Callable[[str, bool], None] = lambda path, is_open: None  # noqa: E731
+"""A function that learns of each file that `unshare` has replaced, and whether it is still open."""
+_shared: dict[int, _Shared] = {}
+"""The shared files that this process has linked, by inode."""
+
+
+# ---- placeholders ----
+
+
+def may_defer() -> bool:
+    """Return True if this process may have placeholders, and prepare it for them."""
+    return table is not None and open_filter.widen()
+
+
+def content_of(path: str) -> Content | None:
+    """Return the content for which the file at `path` stands, or None if it is no placeholder."""
+    return None if table is None else table.content_of(path)
+
+
+def stored_as(path: str) -> tuple[str, int] | None:
+    """Return a blob's hex hash and size if the file at `path` is a placeholder for all of it."""
+    content = content_of(path)
+    if content is None or content.blob_size != os.stat(path).st_size:
+        return None
+    return content.blob.hex(), content.blob_size
+
+
+def forget(path: str) -> None:
+    """Drop the table's entry for a placeholder whose last name is about to be removed."""
+    if table is not None and content_of(path) is not None and os.lstat(path).st_nlink == 1:
+        table.unmark(path)
+
+
+# ---- the files of the base snapshot ----
+
+
+def copy_submitted(source: str, path: str, shares: bool) -> None:
+    """Give this process the file `source` of the base snapshot, at an unused path.
+
+    In the snapshot, an input is a placeholder or a symbolic link. With `shares`, a linked input is
+    shared and not copied. Raises OSError.
+    """
+    if table is not None and content_of(source) is not None:
+        table.copy(source, path)
+    elif shares and os.path.islink(source):
+        _link(os.readlink(source), path, os.lstat(source).st_mtime_ns)
+    else:
+        _copy(source, path)
+        if os.path.islink(source):
+            # A peer of an earlier release keeps its inputs read-only.
+            os.chmod(path, os.stat(path).st_mode | stat.S_IWUSR)
+
+
+def _copy(source: str, path: str) -> None:
+    # Import shutil late, because it loads all compression modules, and a script that runs in the
+    # user's own folder never calls this function.
+    import shutil
+
+    shutil.copy2(source, path)
+
+
+# ---- shared files ----
+
+
+def share_blob(source: str, root: str, name: str, mode: int, time_ns: int) -> None:
+    """Make the unused `name` below `root` a shared file with the content of the blob at `source`.
+
+    With a `time_ns` of 0, the file has the time at which this machine got the blob. Raises OSError.
+    """
+    time_ns = time_ns or os.stat(source).st_mtime_ns
+    key = hashlib.sha256(repr((source, name, mode, time_ns)).encode()).hexdigest()
+    with _locked(root) as folder:
+        if not os.access(shared := f"{folder}/{key}", os.F_OK):
+            _copy(source, partial := f"{folder}/partial")
+            os.chmod(partial, stat.S_IMODE(mode))
+            os.utime(partial, ns=(time_ns, time_ns))
+            os.rename(partial, shared)
+        _link(shared, os.path.join(root, name), time_ns)
+
+
+def drop_unused(root: str) -> None:
+    """Delete the files of `share_blob` that no process has in its folder any longer."""
+    if _shared:
+        with _locked(root) as folder, os.scandir(folder) as entries:
+            for entry in entries:
+                if entry.stat().st_nlink == 1:
+                    _shared.pop(entry.inode(), None)
+                    os.unlink(entry.path)
+
+
+@contextlib.contextmanager
+def _locked(root: str) -> Iterator[str]:
+    """Yield the folder of the shared blobs, while no other process of the job uses it."""
+    os.makedirs(folder := os.path.join(os.path.dirname(root), SHARED), exist_ok=True)
+    descriptor = os.open(folder, os.O_RDONLY)
+    try:
+        fcntl.flock(descriptor, fcntl.LOCK_EX)
+        yield folder
+    finally:
+        os.close(descriptor)
+
+
+def _link(shared: str, path: str, time_ns: int) -> None:
+    try:
+        os.link(shared, path)
+    except OSError:
+        # Some file systems have no hard links.
+        _copy(shared, path)
+    else:
+        status = os.stat(path)
+        _shared[status.st_ino] = _Shared(shared, stat.S_IMODE(status.st_mode), time_ns)
+
+
+def has_shared() -> bool:
+    """Return True if this process has linked any shared file."""
+    return bool(_shared)
+
+
+def is_shared(inode: int) -> bool:
+    """Return True if the file with this inode is shared with other processes."""
+    with contextlib.suppress(KeyError, OSError):
+        # Another process may have dropped the file, and an ordinary one may have got its number.
+        return os.stat(_shared[inode].path).st_ino == inode
+    return False
+
+
+def unshare(path: str, root: str, keeps_content: bool) -> None:
+    """If `path` leads to a shared file below `root`, replace that with a file of this process.
+
+    The new file is empty unless `keeps_content` is set. Raises OSError if it can't be written.
+    """
+    if not _shared or not os.access(path, os.F_OK):
+        return
+    path, status = os.path.realpath(path), os.stat(path)
+    if not path.startswith(f"{root}/") or not is_shared(status.st_ino):
+        return
+    # The copy is made outside the folder, so that it is not taken for a change by the task.
+    own = f"{root}.unshared"
+    _copy(_shared[status.st_ino].path if keeps_content else os.devnull, own)
+    os.chmod(own, stat.S_IMODE(status.st_mode))
+    is_open = any(inode == status.st_ino for _, inode, _ in open_files(path))
+    os.rename(own, path)
+    on_unshared(path, is_open)
+
+
+def is_damaged(inode: int, is_written: bool) -> bool:
+    """Return True if this is a shared file that has been changed in place, by whichever process.
+
+    `is_written` means that this process has seen a write. The program may have restored the file's
+    time, so the time is changed again for the other processes to see. A changed mode is undone.
+    """
+    if not is_shared(inode):
+        return False
+    path, mode, time_ns = _shared[inode]
+    if is_written:
+        os.utime(path)
+    status = os.stat(path)
+    if stat.S_IMODE(status.st_mode) != mode:
+        os.chmod(path, mode)
+    return status.st_mtime_ns != time_ns

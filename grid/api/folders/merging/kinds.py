@@ -1,0 +1,135 @@
+"""Decides which kind of change a task has made to a file, and thereby how the file is merged.
+
+The flags with which the task opened the file settle that (see `opens.py`). Without them, the kind
+is inferred from the inode, the old contents and the file's format. Where that would be a guess on
+which other tasks' data depends, the change is marked as `UNSURE`, and no version is dropped.
+"""
+
+from __future__ import annotations
+
+import os
+import pickle
+from collections.abc import Container
+from typing import Any, Final, NamedTuple
+
+from grid.api.folders import changes, opens, sqlite_wal
+from grid.api.folders.changes import APPENDED, EDIT, UNSURE, WHOLE, Change, State
+from grid.platform import open_log
+
+_SQLITE: Final = b"SQLite format 3\0", *sqlite_wal.LOG_STARTS
+_DATABASES: Final = *_SQLITE, b"\x89HDF\r\n\x1a\n", b"\xce\x9a\x57\x13", b"\xcf\x9a\x57\x13"
+"""The first bytes of files that change in place: SQLite, its write-ahead log, HDF5 and GDBM."""
+
+
+class Kind(NamedTuple):
+    """The kind of a change, the offset of the bytes to send, and the value for `Change.before`."""
+
+    kind: int
+    start: int = 0
+    before: bytes = b""
+
+
+def classify(path: str, state: State, old: State | None, is_read: bool, is_moved: bool) -> Kind:
+    """Return the kind of change that a task made to a closed file.
+
+    `state` and `old` are the file's states after and before the task. `is_read` means that the task
+    read the file before writing it, so the new contents may depend on the old contents. `is_moved`
+    means that a file was renamed to this path.
+    """
+    if old is None and (open_log.REMOVED, path) in opens.seen:
+        return Kind(WHOLE)
+    if (old is None or not old.size) and 0 < (size := _heading_size(path)) <= state.size:
+        return Kind(APPENDED, before=changes.heading_mark(size))
+    if old is None and path in opens.missing:
+        return Kind(EDIT)
+    found = _by_flags(path, state, old, is_read)
+    if found.kind == WHOLE and old is None and _is_unsure(path, is_moved):
+        return Kind(WHOLE, before=UNSURE)
+    return found
+
+
+def _by_flags(path: str, state: State, old: State | None, is_read: bool) -> Kind:
+    first, together = opens.opened.get(path, (0, 0))
+    if first & os.O_APPEND and old is not None:
+        is_emptied = bool(first & opens.WAS_EMPTY and old.size)
+        if is_emptied or old.inode != state.inode:
+            # The task has emptied or replaced the file before appending to it.
+            together |= os.O_TRUNC
+    if not first:
+        is_in_place = old is not None and (is_read or old.inode == state.inode)
+        return Kind(EDIT if is_in_place or is_database(changes.read(path)) else WHOLE)
+    if together & os.O_TRUNC and (old is not None or first & os.O_CREAT):
+        return Kind(EDIT if is_read and old is not None else WHOLE)
+    if first & os.O_APPEND and old is None:
+        return Kind(APPENDED)
+    if first & os.O_APPEND and old is not None and old.size <= state.size and not first & os.O_RDWR:
+        return Kind(APPENDED, old.size)
+    return Kind(WHOLE if first & os.O_EXCL else EDIT)
+
+
+def _heading_size(path: str) -> int:
+    """Return the number of bytes that the task may have written only because the file was missing.
+
+    That is what the file held when the task first appended to it, as after
+
+        [ -f all.csv ] || echo "id,value" > all.csv
+        echo "7,ok" >> all.csv
+
+    It is 0 if the task is known not to have looked for the file.
+    """
+    first = opens.opened.get(path, (0, 0))[0]
+    has_looked = opens.seen.get((open_log.SOUGHT, path)) == 0 or first & os.O_EXCL
+    is_known = opens.sees_lookups or first & os.O_TRUNC
+    if is_known and not has_looked:
+        return 0
+    return opens.seen.get((open_log.APPENDED, path), 0)
+
+
+def _is_unsure(path: str, is_moved: bool) -> bool:
+    """Return True if a new file might have kept or used the contents of an existing one."""
+    if (open_log.UNREAD, path) in opens.seen:
+        return True
+    if path in opens.opened:
+        return bool(opens.opened[path][0] & opens.WAS_EMPTY)
+    return (open_log.KEPT, path) in opens.seen or not (opens.sees_programs or is_moved)
+
+
+def compared(change: Change, path: str, is_sure: bool) -> Change:
+    """Refine an EDIT by comparing its data with the contents from before the task, at `path`.
+
+    `is_sure` means that the task is known to have changed the file in place. Otherwise the change
+    may turn out to be an append or a complete rewrite. A change that remains an EDIT gets the
+    digest of the old contents, by which the receiver detects conflicts.
+    """
+    if not os.path.isfile(path):
+        return change
+    before, data = memoryview(changes.read(path)), memoryview(change.data)
+    # A file that was opened with "a+" is classified as an EDIT, because the task may have emptied
+    # it. If the old contents are intact, the change is really an append.
+    is_appended = bool(opens.opened.get(path, (0, 0))[0] & os.O_APPEND)
+    # Every file begins with the contents of an empty one, so that alone proves no append.
+    may_be_appended = not is_sure and (before.nbytes or not opens.sees_programs)
+    has_grown = data.nbytes > before.nbytes and data[: before.nbytes] == before
+    if has_grown and (is_appended or may_be_appended):
+        return change._replace(kind=APPENDED, data=pickle.PickleBuffer(data[before.nbytes :]))
+    if is_sure or is_database(data):
+        return change._replace(before=changes.digest(path))
+    return change._replace(kind=WHOLE, before=b"" if before.nbytes else UNSURE)
+
+
+def is_database(data: Any) -> bool:
+    """Return True if these contents have the format of a file that programs change in place."""
+    return bytes(memoryview(data)[:16]).startswith(_DATABASES)
+
+
+def is_sqlite(path: str) -> bool:
+    """Return True for an SQLite database or its write-ahead log."""
+    return bytes(memoryview(changes.read(path))[:16]).startswith(_SQLITE)
+
+
+def is_dumb_database(name: str, changed: Container[str]) -> bool:
+    """Return True if a file belongs to a database of `dbm.dumb`, which `shelve` may use."""
+    stem, ending = os.path.splitext(name)
+    return (
+        ending in (".dat", ".dir", ".bak") and f"{stem}.dat" in changed and f"{stem}.dir" in changed
+    )

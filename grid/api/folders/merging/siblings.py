@@ -1,0 +1,95 @@
+"""Warns of a task that has used a file which an earlier or simultaneous task changed unseen.
+
+In a plain loop, each task would see the changes of those before it. On the grid, a task sees the
+folder as it was when the task was submitted. Tasks that share a journal, or that read each other's
+output, therefore compute something else without any error. Only the caller can notice that. Each
+result tells it which files the task has read, missed or listed (see `lookups.py`), and which it has
+changed. Results arrive in any order, so the check is made for whichever of the two comes second.
+"""
+
+from __future__ import annotations
+
+import itertools
+import os
+from collections.abc import Callable
+from fnmatch import fnmatchcase
+from typing import Final, NamedTuple
+
+from grid.api.errors import tell
+from grid.api.folders.changes import Key
+
+NAMES_MAX: Final = 100_000
+"""The number of recent files and folders whose readers and writers are remembered."""
+USES_MAX: Final = 4
+"""The number of recent readers, and of recent writers, that are remembered for each of them."""
+TOLD_MAX: Final = 3
+"""The number of files that get a warning."""
+
+calls = itertools.count()
+"""The counter that numbers this process's calls. Tasks' changes are merged in this order."""
+
+
+class _Use(NamedTuple):
+    key: Key
+    name: str
+    """The file's name. For a reader of a folder, it is a pattern."""
+    seen_from: int = 0
+    """For a writer, the number from which calls see the change."""
+
+
+class Siblings:
+    """The recent readers and writers of each file. `shown` makes a name fit for a message."""
+
+    def __init__(self, shown: Callable[[str], str]) -> None:
+        self._shown = shown
+        self._readers: dict[str, list[_Use]] = {}
+        self._writers: dict[str, list[_Use]] = {}
+        """The keys of both tables are files' names, and folders' names with a final slash."""
+        self._told: set[str] = set()
+
+    def read(self, name: str, key: Key) -> None:
+        """Record that a task has read a file, or has looked for it in vain."""
+        self._add_reader(name, _Use(key, name))
+
+    def listed(self, pattern: str, key: Key) -> None:
+        """Record that a task has listed the entries of one folder that match a pattern."""
+        self._add_reader(f"{os.path.dirname(pattern)}/", _Use(key, pattern))
+
+    def changed(self, name: str, key: Key, is_new: bool) -> None:
+        """Record that a task's change to a file is being applied."""
+        writer = _Use(key, name, next(calls))
+        places = [name, f"{os.path.dirname(name)}/"] if is_new else [name]
+        for place in places:
+            _remember(self._writers, place, writer)
+            for reader in self._readers.get(place, ()):
+                self._check(reader, writer, place)
+
+    def _add_reader(self, place: str, reader: _Use) -> None:
+        _remember(self._readers, place, reader)
+        for writer in self._writers.get(place, ()):
+            self._check(reader, writer, place)
+
+    def _check(self, reader: _Use, writer: _Use, place: str) -> None:
+        is_unseen = writer.key != reader.key and writer.key[0] <= reader.key[0] < writer.seen_from
+        if not is_unseen or place in self._told or len(self._told) >= TOLD_MAX:
+            return
+        name = self._shown(writer.name)
+        if not place.endswith("/"):
+            what = f"read or looked for {name!r} while other tasks changed that file"
+        elif fnmatchcase(writer.name, reader.name):
+            what = f"listed {self._shown(place)!r} while other tasks wrote {name!r}"
+        else:
+            return
+        self._told.add(place)
+        tell(
+            f"a task {what}, and did not see their changes. Tasks see the files as they were when "
+            "the tasks were submitted: pass the data in results, or read it in a later call"
+        )
+
+
+def _remember(table: dict[str, list[_Use]], place: str, use: _Use) -> None:
+    uses = [each for each in table.pop(place, ()) if each[:2] != use[:2]]
+    table[place] = [*uses[1 - USES_MAX :], use]
+    if len(table) > NAMES_MAX:
+        for old in list(itertools.islice(table, NAMES_MAX // 2)):
+            del table[old]

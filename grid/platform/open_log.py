@@ -1,0 +1,122 @@
+"""The format of the log that says how a process and its programs have used the job's files.
+
+Each process of a job has one such log, in a file beside its copy of the job's folder. The fork
+server writes what only the kernel can report (see `grid.platform.open_monitor`). A worker reads and
+deletes its log after each task, so a new log file means a new task. The log of the script's process
+lasts as long as the script, and the peer reads it when it collects the output files.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from collections.abc import Iterable, Iterator
+from io import FileIO
+from typing import Final, NamedTuple
+
+APPENDED: Final = "a"
+"""The file was opened for appending. The number is the size that it had, or 0 if it was absent."""
+KEPT: Final = "k"
+"""The file was created by a call that would have kept the content of an existing file."""
+REPLACED: Final = "w"
+"""The file was overwritten, so its content doesn't depend on an earlier version."""
+REMOVED: Final = "d"
+"""The file or folder was missing when the job tried to remove it, so no earlier version counts."""
+READ: Final = "r"
+"""The file was opened for reading, in a process that has placeholders."""
+STALE: Final = "s"
+"""The file was opened for writing while a reader still had the machine's shared version open."""
+SOUGHT: Final = "m"
+"""A program looked for the path, and found nothing. The number is 1 if that program copies files,
+since it then looks at its target in any case.
+"""
+UNREAD: Final = "u"
+"""A program tried to read the file, and found nothing."""
+LISTED: Final = "l"
+"""A program listed the folder."""
+MATCHED: Final = "g"
+"""Python listed the files that match the name, which is a pattern."""
+CONTINUED: Final = "c"
+"""The file's content belongs after that of an earlier version, although it was written whole."""
+SENT: Final = "i"
+"""The file is an input that only some tasks have got."""
+BEGAN: Final = "b"
+"""The script's process has copied the job's folder. The number is the time of that, in ns."""
+BLIND: Final = "x"
+"""The kernel doesn't report the calls of the script's process."""
+
+
+class Entry(NamedTuple):
+    """One entry of a log. `name` is a path relative to the process's copy of the job's folder."""
+
+    kind: str
+    name: str = ""
+    number: int = 0
+
+    def encode(self) -> bytes:
+        return os.fsencode(f"{self.kind} {self.number} {self.name}\0")
+
+
+def path_for(root: str) -> str:
+    """Return the path of the log of the process whose copy of the job's folder is `root`."""
+    return f"{root}.opens"
+
+
+def add(log: str, entry: Entry) -> None:
+    """Append an entry to a log, and create the log if necessary. Raises OSError."""
+    with FileIO(log, "a") as file:
+        file.write(entry.encode())
+
+
+def parse(data: bytes) -> Iterator[Entry]:
+    """Yield the entries in a log's bytes. A job can write to its logs, so garbage is skipped."""
+    for text in os.fsdecode(data).split("\0")[:-1]:
+        with contextlib.suppress(ValueError):
+            kind, number, name = text.split(" ", 2)
+            yield Entry(kind, name, int(number))
+
+
+def read(log: str, remove: bool) -> Iterator[Entry]:
+    """Return the entries of a log, which may be absent, and optionally remove the log."""
+    if not os.access(log, os.F_OK):
+        return iter(())
+    with FileIO(log) as file:
+        if remove:
+            os.unlink(log)
+        return parse(file.readall())
+
+
+def origins(entries: Iterable[Entry]) -> dict[str, str]:
+    """Return how the script's process got each file that its log names.
+
+    `CONTINUED` means that the file was begun by appending. `KEPT` means that its content may depend
+    on an earlier version in some other way. `REPLACED` and `SENT` mean that neither is the case.
+    """
+    found: dict[str, str] = {}
+    missed: dict[str, str] = {}
+    removed: set[str] = set()
+    for kind, name, number in entries:
+        known = found.get(name)
+        if known == SENT:
+            continue
+        if kind == REMOVED:
+            removed.add(name)
+        elif removed and _lies_in(name, removed):
+            found[name] = REPLACED
+        elif kind in (SENT, CONTINUED) or (kind == KEPT and known != CONTINUED):
+            found[name] = kind
+        elif kind == UNREAD or (kind == SOUGHT and not number):
+            missed.setdefault(name, kind)
+        elif kind == APPENDED and (name in missed or (not number and known != REPLACED)):
+            found[name] = CONTINUED
+        elif kind == REPLACED:
+            # The new content may have been computed from what the file held, or failed to hold.
+            is_derived = known in (CONTINUED, KEPT) or missed.get(name) == UNREAD
+            found[name] = KEPT if is_derived else REPLACED
+    return found
+
+
+def _lies_in(name: str, places: set[str]) -> bool:
+    while name and name not in places:
+        name = name.rpartition("/")[0]
+    return bool(name)

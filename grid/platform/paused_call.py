@@ -1,0 +1,188 @@
+"""Receives and answers a system call that a seccomp filter has paused (see seccomp_unotify(2)).
+
+The receiver must find the very file that the caller would reach. Opening the caller's path is not
+enough for that. A relative path starts in the caller's working folder, and `/proc/self` means
+another process to each of them, also in the target of a symbolic link such as `/dev/stdin`.
+`PausedCall.find` therefore resolves a path one name at a time.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import ctypes
+import errno
+import fcntl
+import functools
+import os
+import stat
+import struct
+from typing import Final, NamedTuple
+
+PATH_BYTES_MAX: Final = 4096
+LINKS_MAX: Final = 40
+"""The number of symbolic links that the kernel follows in one path."""
+OPEN, USE, LOOK, REMOVE, LIST = "open", "use", "look", "remove", "list"
+"""The purposes of calls: to open a file, to reach its content without a descriptor (execve,
+truncate, creat), to ask about it (stat, access), to remove it, and to list an open folder.
+"""
+
+
+class Call(NamedTuple):
+    """The purpose of a system call, and the positions of its arguments.
+
+    The path follows a folder's descriptor unless it comes first.
+    """
+
+    purpose: str
+    path_at: int = 0
+    flags_at: int | None = None
+
+
+class Abi(NamedTuple):
+    """An architecture's AUDIT_ARCH value, and its numbers of seccomp(2) and of the paused calls."""
+
+    audit: int
+    seccomp: int
+    calls: dict[int, Call]
+
+
+_OPENAT, _USE, _USE_AT = Call(OPEN, 1, 2), Call(USE), Call(USE, 1)
+_STATAT, _STATX, _ACCESSAT = Call(LOOK, 1, 3), Call(LOOK, 1, 2), Call(LOOK, 1)
+# The sandbox blocks openat2 and io_uring, so no other call reaches a placeholder's content.
+# fmt: off
+ABI: Final = {
+    "x86_64": Abi(0xC000003E, 317, {
+        257: _OPENAT, 2: Call(OPEN, 0, 1), 59: _USE, 76: _USE, 85: _USE, 322: _USE_AT,
+        262: _STATAT, 332: _STATX, 4: Call(LOOK), 6: Call(LOOK), 21: Call(LOOK),
+        269: _ACCESSAT, 439: _ACCESSAT, 217: Call(LIST), 87: Call(REMOVE), 263: Call(REMOVE, 1),
+    }),
+    "aarch64": Abi(0xC00000B7, 277, {
+        56: _OPENAT, 221: _USE, 45: _USE, 281: _USE_AT,
+        79: _STATAT, 291: _STATX, 48: _ACCESSAT, 439: _ACCESSAT, 61: Call(LIST),
+        35: Call(REMOVE, 1),
+    }),
+}.get(os.uname().machine)
+# fmt: on
+# These are the requests of `ioctl` on a listener.
+_RECEIVE, _SEND, _ADD_DESCRIPTOR, _SET_FLAGS = 0xC0502100, 0xC0182101, 0x40182103, 0x40082104
+_CONTINUE, _WAKE_ON_SAME_CORE = 1, 1
+_NOTIFICATION: Final = struct.Struct("=QIIiIQ6Q")
+_RESPONSE: Final = struct.Struct("=QqiI")
+_AT_FDCWD: Final = -100
+
+
+def tune(listener: int) -> None:
+    """Make a listener's round trips faster. Kernels before 6.6 lack the means."""
+    with contextlib.suppress(OSError):
+        fcntl.ioctl(listener, _SET_FLAGS, _WAKE_ON_SAME_CORE)
+
+
+def receive(listener: int) -> bytearray:
+    """Take the next notification from a listener. Raises OSError if its caller has gone."""
+    notification = bytearray(_NOTIFICATION.size)
+    fcntl.ioctl(listener, _RECEIVE, notification)
+    return notification
+
+
+@functools.cache
+def _proc_device() -> int:
+    return os.stat("/proc/self").st_dev
+
+
+class PausedCall:
+    """A call that waits for an answer. All methods raise OSError if the caller has been killed."""
+
+    def __init__(self, listener: int, notification: bytearray) -> None:
+        assert ABI is not None
+        self._listener = listener
+        fields = _NOTIFICATION.unpack(notification)
+        self._id, self.pid, _, number, _, self.address, *self._arguments = fields
+        self.purpose, self._path_at, flags_at = ABI.calls[number]
+        self.flags = 0
+        """The flags of `open`, or 0 for another call."""
+        if self.purpose == OPEN and flags_at is not None:
+            self.flags = ctypes.c_int(self._arguments[flags_at]).value
+
+    @functools.cached_property
+    def path(self) -> str:
+        """The path as the caller has written it. Raises OSError or OverflowError."""
+        if self.purpose == LIST:
+            return ""
+        memory = os.open(f"/proc/{self.pid}/mem", os.O_RDONLY)
+        try:
+            text = os.pread(memory, PATH_BYTES_MAX, self._arguments[self._path_at])
+        finally:
+            os.close(memory)
+        return os.fsdecode(text.partition(b"\0")[0])
+
+    @property
+    def program(self) -> str:
+        """The file name of the program that makes the call."""
+        return os.path.basename(os.readlink(f"/proc/{self.pid}/exe"))
+
+    def find(self) -> tuple[int, str]:
+        """Resolve the path as the caller would.
+
+        Return an O_PATH descriptor of the file, and "". If the file is missing, return a descriptor
+        of the last folder that exists, and the rest of the path. The caller closes the descriptor.
+        Raises OSError for any other failure.
+        """
+        left, links = self.path.split("/")[::-1], 0
+        here = os.open(self._start(), os.O_PATH)
+        try:
+            while left:
+                if (name := left.pop()) in ("", "."):
+                    continue
+                try:
+                    found = os.open(name, os.O_PATH | os.O_NOFOLLOW, dir_fd=here)
+                except FileNotFoundError:
+                    return os.dup(here), "/".join([name, *reversed(left)])
+                if stat.S_ISLNK(os.fstat(found).st_mode) and (left or self._follows_last):
+                    os.close(found)
+                    if (links := links + 1) > LINKS_MAX:
+                        raise OSError(errno.ELOOP, os.strerror(errno.ELOOP))
+                    found, names = self._follow(here, name)
+                    left += reversed(names)
+                os.close(here)
+                here = found
+            return os.dup(here), ""
+        finally:
+            os.close(here)
+
+    @property
+    def _follows_last(self) -> bool:
+        return self.purpose != REMOVE and not self.flags & os.O_NOFOLLOW
+
+    def _start(self) -> str:
+        """Return the folder in which the path starts, or the open file that an empty path means."""
+        if self.path.startswith("/"):
+            return "/"
+        descriptor = ctypes.c_int(self._arguments[0]).value
+        has_descriptor = self._path_at or self.purpose == LIST
+        if has_descriptor and descriptor != _AT_FDCWD:
+            return f"/proc/{self.pid}/fd/{descriptor}"
+        return f"/proc/{self.pid}/cwd"
+
+    def _follow(self, folder: int, link: str) -> tuple[int, list[str]]:
+        """Return a descriptor from which to go on after a link, and the names to resolve there."""
+        if os.fstat(folder).st_dev == _proc_device():
+            # The other links in /proc lead straight to a file, whatever their text says.
+            name = str(self.pid) if link in ("self", "thread-self") else link
+            return os.open(name, os.O_PATH, dir_fd=folder), []
+        target = os.readlink(link, dir_fd=folder)
+        start = "/" if target.startswith("/") else "."
+        return os.open(start, os.O_PATH, dir_fd=folder), target.split("/")
+
+    def resume(self) -> None:
+        """Let the call continue unchanged."""
+        fcntl.ioctl(self._listener, _SEND, _RESPONSE.pack(self._id, 0, 0, _CONTINUE))
+
+    def fail(self, error: int) -> None:
+        """End the call with this error number."""
+        fcntl.ioctl(self._listener, _SEND, _RESPONSE.pack(self._id, 0, -error, 0))
+
+    def succeed(self, descriptor: int) -> None:
+        """End a call of `open` with a copy of one of the receiver's descriptors."""
+        request = struct.pack("=QIIII", self._id, 0, descriptor, 0, self.flags & os.O_CLOEXEC)
+        number = fcntl.ioctl(self._listener, _ADD_DESCRIPTOR, bytearray(request))
+        fcntl.ioctl(self._listener, _SEND, _RESPONSE.pack(self._id, number, 0, 0))

@@ -1,0 +1,103 @@
+"""Finds out what the script's files owe to the user's own versions of them.
+
+Two things can't be seen from a file's name, size and time when the script has ended:
+
+- A submitted file may have been edited by a program that kept its size and its time.
+- A new file may have been begun by appending. If the user has a file of that name, which was not
+  sent, the download must not replace it. Only the user's machine knows that, so the output file is
+  marked (see `grid.protocol.job.APPENDED_UNSEEN`).
+
+The log of the script's process has the facts for both (see `grid.platform.open_log`).
+"""
+
+from __future__ import annotations
+
+import os
+import stat
+from contextlib import suppress
+from io import FileIO
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+import trio
+
+from grid.platform import open_log
+from grid.protocol.errors import PeerError
+from grid.protocol.job import APPENDED_UNSEEN, MAYBE_UNSEEN, BlobRef
+from grid.scheduler.output.output_search import touched_in
+from grid.storage import trees
+
+if TYPE_CHECKING:
+    from grid.worker.workspace import Workspace
+
+LOG_BYTES_MAX: Final = 256 << 20
+"""The part of a log that is read. It has room for a few entries on each of a million files."""
+READ_BYTES: Final = 1 << 20
+_MARKS: Final = {open_log.CONTINUED: APPENDED_UNSEEN, open_log.KEPT: MAYBE_UNSEEN}
+
+
+class Origins:
+    """The log of the script's process, whose copy of the job's folder is `root`."""
+
+    def __init__(self, place: Workspace, root: Path) -> None:
+        """Read the log, which blocks. A process that has ended before its script has none."""
+        self._place = place
+        data = b""
+        log = Path(open_log.path_for(str(root))).relative_to(place.folder)
+        with suppress(FileNotFoundError), _opened(place.folder, str(log)) as file:
+            data = file.read(min(LOG_BYTES_MAX, os.fstat(file.fileno()).st_size))
+        first = {entry.kind: entry.number for entry in open_log.parse(data[:READ_BYTES])}
+        self._began_ns = first.get(open_log.BEGAN)
+        self._origins = open_log.origins(open_log.parse(data))
+        is_complete = open_log.BLIND not in first and len(data) < LOG_BYTES_MAX
+        self._default = open_log.REPLACED if is_complete else open_log.KEPT
+
+    def mode_of(self, name: str, mode: int) -> int:
+        """Return the value of `OutputFile.mode` for the output file with this name and mode."""
+        if not stat.S_ISREG(mode):
+            return mode
+        mode &= ~(stat.S_ISUID | APPENDED_UNSEEN | MAYBE_UNSEEN)
+        mark = _MARKS.get(self._origins.get(name, self._default), 0)
+        if mark and not os.path.lexists(os.path.join(self._place.setup.code, name)):
+            mode |= mark
+        return mode
+
+    async def edited(self, top: int) -> set[str]:
+        """Return the submitted files whose contents have changed without their size or time."""
+        if self._began_ns is None:
+            return set()
+        base_snapshot = self._place.setup.code
+        touched = await trio.to_thread.run_sync(touched_in, top, base_snapshot, self._began_ns)
+        return {name for name in touched if not await self._is_as_submitted(top, name)}
+
+    async def _is_as_submitted(self, top: int, name: str) -> bool:
+        """Return True if a file certainly has the contents with which it was submitted."""
+        data, table = self._place.data, self._place.placeholders
+        source = os.path.join(self._place.setup.code, name)
+        with suppress(OSError, PeerError), _opened(top, name) as file:
+            if table is not None and (content := table.content_of(file.fileno())):
+                return content == table.content_of(source)
+            if data.inputs is None or (submitted := data.inputs.placed.get(source)) is None:
+                return await trio.to_thread.run_sync(_are_equal, file, Path(source), 0)
+            # The extracted input may be the very file that was edited, so its pack is read.
+            pack = data.inputs.manifest.packs[submitted.pack]
+            if os.fstat(file.fileno()).st_size == submitted.size:
+                async with data.briefly(BlobRef(pack.blob, pack.size)) as path:
+                    return await trio.to_thread.run_sync(_are_equal, file, path, submitted.offset)
+        return False
+
+
+def _opened(base: Path | int, name: str) -> FileIO:
+    """Open a regular file below a folder, without following a link. Raises OSError."""
+    with trees.opened(base, os.path.dirname(name)) as folder:
+        return trees.open_file(folder, os.path.basename(name))
+
+
+def _are_equal(file: FileIO, source: Path, offset: int) -> bool:
+    """Return True if the file at `source` has all bytes of an open file, from `offset` on."""
+    with source.open("rb") as other:
+        other.seek(offset)
+        while data := file.read(READ_BYTES):
+            if other.read(len(data)) != data:
+                return False
+    return True
