@@ -159,7 +159,7 @@ class JobSpec(msgspec.Struct, array_like=True, frozen=True):
     """
     unsent: BlobRef | None = None
     """A JSON list of the files that stayed on the user's machine, in the form that
-    `grid.packing.unsent` describes. For `grid.connect()`, it holds only `patterns.ASK_CALLER`.
+    `grid.packing.unsent` describes.
     """
     sealed_env: bytes = b""
     """The encrypted variables from `--env`. See `sealing.py`."""

@@ -25,7 +25,11 @@ def workspace(tmp_path: Path, **env: str) -> Any:
     setup = SimpleNamespace(
         workdir=str(tmp_path / "code/job"), code=str(tmp_path / "code"), env=env
     )
-    return SimpleNamespace(folder=tmp_path, setup=setup, spool=Spool(tmp_path))
+    table = placeholders.Table(str(tmp_path)) if placeholders.can_exist_in(tmp_path) else None
+    data = SimpleNamespace(inputs=None)
+    return SimpleNamespace(
+        folder=tmp_path, setup=setup, spool=Spool(tmp_path), placeholders=table, data=data
+    )
 
 
 async def keep(
@@ -151,13 +155,15 @@ async def test_too_many_files_are_taken_from_the_fullest_folder(
 
 async def test_placeholders_are_named_without_being_read(tmp_path: Path) -> None:
     if not placeholders.can_exist_in(tmp_path):
-        pytest.skip("this file system has no extended attributes")
+        pytest.skip("this file system has no file handles")
     write(tmp_path, {"a": 1, "z": 1})
     for name, content, size in (
         ("frame", placeholders.Content(b"f" * 32, 3 << 30), 3 << 30),
         ("renamed input", placeholders.Content(b"p" * 32, 900, 100), 50),
     ):
-        placeholders.create(str(tmp_path / "work/driver/job" / name), content, size, 0o644)
+        placeholders.Table(str(tmp_path)).create(
+            str(tmp_path / "work/driver/job" / name), content, size, 0o644
+        )
     store = BlobStore(tmp_path / "blobs", 0)
     services: Any = SimpleNamespace(store=store, name="this peer")
     kept = await keep_output(workspace(tmp_path), tmp_path / "work/driver", services, "outcome")

@@ -17,6 +17,7 @@ from grid.platform import placeholders
 from grid.protocol import features
 from grid.scheduler.output import output_files, pauses
 from grid.storage.blobs.store import RESERVE_BYTES_MIN, BlobStore
+from grid.worker import workspace
 from simulations import programs, world
 from simulations.doubles import children
 from simulations.doubles.session import TaskFailedError
@@ -72,13 +73,23 @@ class Story(test_takeover.Story):
                     path = script._folder / self.name_of(number)
                     path.unlink(missing_ok=True)
                     whole = placeholders.Content(blob(number), SIZE)
-                    placeholders.create(str(path), whole, SIZE, 0o644)
+                    table_for(path).create(str(path), whole, SIZE, 0o644)
                     script._child.say(wire.Arrived(path.name, whole.blob))
                 number += 1
             if not isinstance(script, programs.Serial):
                 self.has_all.set()
                 await self.may_end.wait()
 
+        def table_in(workspace_folder):
+            (folder := workspace_folder / "placeholders").mkdir(exist_ok=True)
+            return placeholders.Table(str(folder))
+
+        def table_for(path):
+            return table_in(next(each for each in path.parents if each.name == "work").parent)
+
+        # Simulated peers have no sandbox, so they would otherwise have no placeholders.
+        table = property(lambda builder: table_in(builder.folder))
+        monkeypatch.setattr(workspace._Builder, "placeholders", table)
         monkeypatch.setattr(children._Worker, "_task", write)
         monkeypatch.setitem(programs.PROGRAMS, "frames", frames)
         monkeypatch.setattr(test_takeover, "JOB", Job("frames", TASKS, 0.1))
@@ -105,9 +116,8 @@ class Story(test_takeover.Story):
 
 @pytest.fixture
 def play(monkeypatch, tmp_path):
-    # The homes of simulated peers are in memory, where files may have no extended attributes.
     if not placeholders.can_exist_in(tmp_path):
-        pytest.skip("this file system has no extended attributes")
+        pytest.skip("this file system has no file handles")
 
     def play(plot, peers):
         def make(*arguments):

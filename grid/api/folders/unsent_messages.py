@@ -16,7 +16,7 @@ from collections.abc import Iterator
 
 from grid.api.errors import GridError
 from grid.api.folders import sandbox_messages
-from grid.ipc import wire
+from grid.ipc import patterns, wire
 from grid.ipc.phrases import first_few
 
 CHAIN_MAX = 20
@@ -77,8 +77,8 @@ def is_session(setup: wire.Setup) -> bool:
 
 def _not_sent(path: str, setup: wire.Setup) -> str:
     """Return the rest of a sentence that begins with `path`, such as "was not sent with ..."."""
-    if any(part.startswith(".") and part.strip(".") for part in path.split("/")):
-        return "was not sent with the job: files whose names begin with a dot are never sent"
+    if patterns.is_hidden(path, is_file=True):
+        return "was not sent with the job: files whose names begin with a dot stay on your machine"
     if is_session(setup):
         return (
             f"is not on peer {setup.name}: grid.connect() doesn't send your files, "

@@ -17,9 +17,10 @@ import pytest
 
 from grid.api.errors import GridError
 from grid.api.folders import changes, layers, watcher
-from grid.api.folders.changes import APPENDED, EDIT, REMOVED, WHOLE, Arrivals, Change
+from grid.api.folders.changes import APPENDED, EDIT, REMOVED, WHOLE, Change
 from grid.api.folders.folder import Folder
 from grid.api.folders.layers import written
+from grid.api.folders.merging.arrivals import Arrivals
 from grid.api.pickling import serialize
 from grid.ipc import wire
 from grid.platform.features import HAS_PROC
@@ -248,11 +249,3 @@ def test_file_that_is_mapped_in_the_middle_of_a_long_loop_of_calls_is_sent(
         memory[:] = b"new"
         os.ftruncate(file.fileno(), 4)
         assert capture() != before
-
-
-def test_worker_starts_before_its_peer_has_fetched_the_inputs(tmp_path: Path) -> None:
-    (tmp_path / "picture").mkdir()
-    (tmp_path / "picture/large").symlink_to(tmp_path / "fetched")
-    changes.copy_all(str(tmp_path / "picture"), str(tmp_path / "copy"))
-    (tmp_path / "fetched").write_text("later")
-    assert (tmp_path / "copy/large").read_text() == "later"

@@ -38,7 +38,8 @@ OPEN = "; if the script writes it: close it before the call"
         (lambda: os.stat("/jobs/code/a.csv"), f"../a.csv {UNSENT} ../a.csv job.py{OPEN}"),
         (
             lambda: os.stat(".env"),
-            ".env was not sent with the job: files whose names begin with a dot are never sent",
+            ".env was not sent with the job: "
+            "files whose names begin with a dot stay on your machine",
         ),
         (chained, f"my data.csv {UNSENT} 'my data.csv' job.py{OPEN}"),
         (

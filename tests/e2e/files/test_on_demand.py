@@ -7,8 +7,8 @@ import random
 
 import pytest
 
+from grid.api.folders.large_files import COPY_BYTES_MAX
 from grid.platform import open_filter
-from grid.storage.blobs.inputs import OWN_BYTES_MAX
 from grid.worker.sandbox.probe import probe
 from tests.e2e.grids import Grid, runs
 
@@ -36,7 +36,8 @@ def by_shell(path):
     return subprocess.check_output(f"cat < {name}", shell=True, cwd=folder)
 
 def by_proc(path):
-    return open(f"/proc/self/cwd/{path}", "rb").read()
+    os.symlink("/proc/self/cwd", here := grid.scratch("here"))
+    return open(f"{here}/{path}", "rb").read()
 
 def read(reader, path):
     was_absent = os.stat(path).st_blocks < 100
@@ -72,12 +73,25 @@ grid.submit(lambda: os.rename("scans/15", "moved")).result()
 os.rename("scans/13", "scans/12")
 assert in_c("scans/12")[:1000] == random.Random(13).randbytes(1000)
 open("scans/06", "w").write("short")
-assert len(subprocess.check_output("find scans -type f", shell=True).split()) == 18
+grid.submit(lambda: open("made", "wb").write(b"made" * 500_000)).result()
+shutil.copystat("scans/07", "made")
+stored = grid.submit(lambda: grid.store("scans/08", move=True)).result()
+assert stored.read_bytes()[:1000] == random.Random(8).randbytes(1000)
+with open("scans/09", "rb", buffering=0) as reader, open("scans/09", "r+b", buffering=0) as writer:
+    writer.write(b"new")
+    assert reader.read(3) == b"new"
+times = os.stat("scans/10")
+with open("scans/10", "r+b") as file:
+    file.write(b"new")
+os.utime("scans/10", ns=(times.st_atime_ns, times.st_mtime_ns))
+assert len(subprocess.check_output("find scans -type f", shell=True).split()) == 17
 """
     done = peer.job(READERS + script, "--file", "scans")
     runs(done, "".join(line(content(number)) for number in numbers))
     found = {name: (peer.folder / name).read_bytes() for name in ("scans/14", "moved", "scans/06")}
     assert found == {"scans/14": content(14) + b"more", "moved": content(15), "scans/06": b"short"}
+    assert (peer.folder / "made").read_bytes() == b"made" * 500_000
+    assert (peer.folder / "scans/10").read_bytes() == b"new" + content(10)[3:]
 
 
 def test_the_scripts_large_files_are_fetched_when_a_task_opens_them(grid: Grid) -> None:
@@ -94,17 +108,30 @@ shutil.rmtree("made")
     runs(grid.found().job(READERS + script), "".join(expected))
 
 
-def test_writing_to_a_linked_input_changes_only_the_writers_copy(grid: Grid) -> None:
-    peer = grid.found()
-    with open(peer.folder / "huge", "wb") as file:
-        file.truncate(OWN_BYTES_MAX + 1)
-    script = """
-import os, grid
+HUGE = """
+import os, subprocess, grid
+def shell(line):
+    return subprocess.check_output(line, shell=True, text=True).strip()
+def use():
+    print(shell("find . -type f -name huge; head -c 4 huge"), open("huge").read(4))
+    print("copied:", os.stat("huge").st_blocks > 1000)
+    print(shell("tar cf - huge | tar tvf - | cut -c 1-10; cp huge $TMPDIR/copy; rm $TMPDIR/copy"))
 def overwrite():
-    assert os.path.islink("huge")
-    shared = os.path.realpath("huge")
-    open("huge", "w").write("short")
-    return os.path.getsize(shared)
-print(grid.submit(overwrite).result(), open("huge").read())
+    with open("other") as reader:
+        open("other", "w").write("short")
+grid.submit(use).result()
+grid.submit(overwrite).result()
+print(open("other").read())
 """
-    runs(peer.job(script, "--file", "huge"), f"{OWN_BYTES_MAX + 1} short\n")
+
+
+def test_a_huge_input_is_an_ordinary_file_that_readers_share(grid: Grid) -> None:
+    peer = grid.found()
+    for name in ("huge", "other"):
+        with open(peer.folder / name, "wb") as file:
+            file.write(b"same")
+            file.truncate(2 * COPY_BYTES_MAX + 1)
+        (peer.folder / name).chmod(0o644)
+    done = peer.job(HUGE, "--file", "huge", "--file", "other")
+    runs(done, "./huge\nsame same\ncopied: False\n-rw-r--r--\nshort\n")
+    assert "'other' was changed while it was open for reading" in done.err

@@ -83,16 +83,17 @@ def job(tmp_path: Path, make: MakeStore) -> Job:
     return Job(tmp_path, make())
 
 
-async def test_files_are_extracted_whole_and_read_only(job: Job) -> None:
+async def test_files_are_extracted_whole(job: Job) -> None:
     await job.pack(
         **{"a.txt": b"alpha", "deep/er/b.txt": bytes_of(BIG), "deep/empty": b"", "@up1/c": b"c"}
     )
+    await job.pack(**{"@/data/d": b"d"})
     tree = await job.open()
     for name, data in job.files.items():
         path = await tree.materialize(name)
         assert path == job.folder / name
         assert path.read_bytes() == data
-        assert path.stat().st_mode & 0o777 == 0o444
+        assert path.stat().st_mode & 0o777 == (0o444 if name.startswith("@/") else 0o644)
     assert job.extracted() == job.files, "and nothing else is left in the folder"
 
 
@@ -136,17 +137,14 @@ async def test_with_and_without_kernel_copies(
     assert job.extracted() == job.files
 
 
-@pytest.mark.parametrize("fetch", [True, False])
-async def test_inputs_are_laid_out_at_their_places(job: Job, tmp_path: Path, fetch: bool) -> None:
+async def test_inputs_are_laid_out_at_their_places(job: Job, tmp_path: Path) -> None:
     await job.pack(**{"data/a": b"a", "data/b": b"b", "elsewhere": b"e"})
     tree = await job.open()
     desk = tmp_path / "desk"
     (desk / "data").mkdir(parents=True)
     (desk / "data/b").write_bytes(b"was here")
-    await tree.lay_out(lambda name: desk / name if name != "elsewhere" else None, fetch=fetch)
+    await tree.lay_out(lambda name: desk / name if name != "elsewhere" else None)
     for path, data in ((desk / "data/a", b"a"), (desk / "data/b", b"was here")):
-        assert path.exists() is (fetch or data != b"a")
-        await tree.materialize("data/a")
         assert path.read_bytes() == data
     assert len([*desk.rglob("*")]) == 3
 
@@ -366,15 +364,20 @@ async def test_manifest_that_makes_much_of_few_bytes_meets_the_jobs_limit(job: J
     assert list(job.extracted()) == ["first"]
 
 
+def table_of(tree: InputTree) -> placeholders.Table:
+    (folder := tree.folder.with_name("placeholders")).mkdir(exist_ok=True)
+    return placeholders.Table(str(folder))
+
+
 async def large_tree(job: Job, count: int) -> InputTree:
     """Return a tree of placeholders for files that are each a whole pack."""
     for number in range(count):
         await job.pack(**{f"scans/{number}": bytes_of(PACK_BYTES, number)})
     tree = await job.open()
     if not placeholders.can_exist_in(tree.folder):
-        pytest.skip("the file system has no extended attributes")
+        pytest.skip("the file system has no file handles")
     tree.links = True
-    await tree.defer()
+    await tree.defer(table_of(tree))
     return tree
 
 
@@ -387,7 +390,7 @@ async def test_a_large_file_is_on_the_disk_once_and_is_not_hashed_again(
     monkeypatch.delattr("grid.storage.blobs.disk.hash_file")
     assert path.samefile(await job.store.path(blob))
     assert job.packs.asked == [blob]
-    assert placeholders.content_of(str(tree.folder / "scans/1")) is not None
+    assert table_of(tree).content_of(str(tree.folder / "scans/1")) is not None
 
 
 async def test_equal_files_keep_their_own_times(job: Job, tmp_path: Path) -> None:
@@ -407,7 +410,7 @@ async def test_a_placeholder_can_be_filled_in_place(job: Job) -> None:
     path = await tree.materialize("scans/0", keeps_inode=True)
     after = path.stat()
     assert (after.st_ino, after.st_mode, after.st_mtime) == (before[1], before[0], before.st_mtime)
-    assert (path.read_bytes(), placeholders.content_of(str(path))) == (job.files["scans/0"], None)
+    assert (path.read_bytes(), table_of(tree).content_of(str(path))) == (job.files["scans/0"], None)
 
 
 async def test_more_files_are_read_than_there_is_room_for(job: Job) -> None:
@@ -415,5 +418,5 @@ async def test_more_files_are_read_than_there_is_room_for(job: Job) -> None:
     tree.room_bytes = 8 * PACK_BYTES
     for name in [*job.files, "scans/0"]:
         assert (await tree.materialize(name)).read_bytes() == job.files[name]
-    here = [name for name in job.files if not placeholders.content_of(str(tree.folder / name))]
+    here = [name for name in job.files if not table_of(tree).content_of(str(tree.folder / name))]
     assert here == ["scans/0", "scans/11"]

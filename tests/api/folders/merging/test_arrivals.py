@@ -1,0 +1,95 @@
+"""Tests that tasks which meet in one file lose nothing, whatever the order of their results."""
+
+import itertools
+
+import pytest
+
+from grid.api.errors import GridError
+from grid.api.folders import changes
+from grid.api.folders.changes import APPENDED, EDIT, UNSURE, WHOLE, Change
+from grid.api.folders.merging import siblings
+from grid.api.folders.merging.arrivals import Arrivals
+
+ORDERS = list(itertools.permutations(range(3)))
+FILE = 0o100644
+
+
+@pytest.fixture
+def arrivals(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    return Arrivals(str(tmp_path))
+
+
+def headed(heading, row):
+    return Change("all.csv", APPENDED, FILE, heading + row, changes.heading_mark(len(heading)))
+
+
+def versions(folder):
+    return sorted(path.read_bytes() for path in (folder / "grid-versions").iterdir())
+
+
+@pytest.mark.parametrize("order", ORDERS)
+def test_a_heading_that_each_task_writes_is_kept_once(arrivals, tmp_path, capsys, order):
+    for index in order:
+        arrivals.make([headed(b"id,value\n", b"%d,ok\n" % index)], (0, index))
+    assert (tmp_path / "all.csv").read_text() == "id,value\n0,ok\n1,ok\n2,ok\n"
+    assert capsys.readouterr().err.count("'all.csv'") == 1
+
+
+@pytest.mark.parametrize("order", ORDERS)
+def test_no_row_is_lost_below_headings_that_differ(arrivals, tmp_path, capsys, order):
+    for index in order:
+        arrivals.make([headed(b"run %d\n" % index, b"row %d\n" % index)], (0, index))
+    kept = b"".join([(tmp_path / "all.csv").read_bytes(), *versions(tmp_path)])
+    assert all(b"row %d\n" % index in kept for index in order)
+    assert "grid-versions/" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("order", ORDERS)
+def test_every_version_is_kept_if_tasks_may_have_appended(arrivals, tmp_path, capsys, order):
+    for index in order:
+        arrivals.make([Change("log", WHOLE, FILE, b"%d" % index, UNSURE)], (0, index))
+    assert ((tmp_path / "log").read_text(), versions(tmp_path)) == ("2", [b"0", b"1"])
+    assert capsys.readouterr().err.count("'log'") == 1
+
+
+def test_a_file_that_only_one_task_may_have_appended_to_needs_no_word(arrivals, tmp_path, capsys):
+    for index in range(3):
+        arrivals.make([Change(f"log{index}", WHOLE, FILE, b"row", UNSURE)], (0, index))
+    assert (len(list(tmp_path.iterdir())), capsys.readouterr().err) == (3, "")
+
+
+def test_a_repeated_heading_among_appended_rows_is_kept_and_told(arrivals, tmp_path, capsys):
+    for index in range(2):
+        arrivals.make([Change("all.csv", APPENDED, FILE, b"a,b\n%d,1\n" % index)], (0, index))
+    assert (tmp_path / "all.csv").read_text() == "a,b\n0,1\na,b\n1,1\n"
+    assert "if that is a heading" in capsys.readouterr().err
+
+
+def test_a_change_to_a_shared_file_is_an_error_that_names_it(arrivals):
+    with pytest.raises(GridError, match="large file 'big' in place"):
+        arrivals.make([Change("big", EDIT, FILE, before=changes.DAMAGED)], (0, 0))
+
+
+@pytest.mark.parametrize("reader_first", [True, False])
+def test_a_reader_of_a_file_that_a_sibling_changes_is_told_of(arrivals, capsys, reader_first):
+    call = next(siblings.calls)
+    steps = [
+        lambda: arrivals.siblings.read("journal", (call, 1)),
+        lambda: arrivals.make([Change("journal", APPENDED, FILE, b"row")], (call, 0)),
+    ]
+    for step in steps if reader_first else reversed(steps):
+        step()
+    assert "'journal' while other tasks changed" in capsys.readouterr().err
+
+
+def test_readers_that_saw_what_a_loop_would_get_no_warning(arrivals, capsys):
+    earlier, call = next(siblings.calls), next(siblings.calls)
+    arrivals.siblings.read("state", (earlier, 0))
+    arrivals.siblings.read("state", (call, 0))
+    arrivals.siblings.listed("out/*.csv", (call, 1))
+    arrivals.make([Change(name, WHOLE, FILE, b"1") for name in ("state", "out/a.txt")], (call, 0))
+    arrivals.siblings.read("state", (next(siblings.calls), 0))
+    assert capsys.readouterr().err == ""
+    arrivals.make([Change("out/a.csv", WHOLE, FILE, b"1")], (call, 0))
+    assert "listed 'out' while other tasks wrote 'out/a.csv'" in capsys.readouterr().err

@@ -1,0 +1,126 @@
+"""Tests that a job names each file that it has missed, and says nothing if it has missed none."""
+
+import subprocess
+import sys
+
+import pytest
+
+from grid.platform import open_filter
+from grid.worker.sandbox.probe import probe
+from tests import PATIENCE_S
+from tests.e2e.grids import Grid, runs
+from tests.e2e.survival.jobs import see_each_other
+
+pytestmark = pytest.mark.real
+sees_programs = pytest.mark.skipif(
+    bool(probe().why) or not open_filter.is_supported(), reason="the kernel can't report calls"
+)
+
+
+@pytest.fixture(scope="module")
+def two(tmp_path_factory):
+    with Grid(tmp_path_factory.mktemp("missed")) as grid:
+        first = grid.found()
+        see_each_other([first, grid.join(first, "--tag", "away")])
+        yield first
+
+
+@pytest.fixture
+def peer(two, tmp_path):
+    """A peer whose commands run in a folder with files that no job's text names."""
+    two.folder = tmp_path
+    for name in ("a.bam", "a.bam.bai", "done1", "rows1", "gone1", "out1", "notes", "data1/x.csv"):
+        (tmp_path / name).parent.mkdir(exist_ok=True)
+        (tmp_path / name).write_text("old\n")
+    return two
+
+
+def warnings_in(done):
+    return [line for line in done.err.splitlines() if "--file" in line]
+
+
+@sees_programs
+def test_commands_are_told_what_they_missed_and_destroy_nothing(peer):
+    line = 'n=1; cat "$0.bai"; test -f done$n; ls data$n; echo new >> rows$n; true'
+    done = peer("submit", "--each", "*.bam", "--", "sh", "-c", line, "{}")
+    added = sorted(each.rpartition("--file ")[2] for each in warnings_in(done))
+    assert (done.status, added) == (0, ["a.bam.bai", "data1", "done1", "rows1"]), done.err
+    assert (peer.folder / "rows1").read_text() == "old\n"
+    assert [path.read_text() for path in peer.folder.glob("grid-*/rows1")] == ["new\n"]
+
+
+@sees_programs
+def test_a_job_that_only_replaces_earlier_outputs_gets_no_message(peer):
+    (peer.folder / "helper.py").write_text("ROW = 'new'\n")
+    script = """
+import os, helper
+os.system("n=1; rm -f gone$n; echo new >> gone$n; cp fit.py out$n; echo > done$n; echo >> done$n")
+print(helper.ROW)
+"""
+    done = peer("submit", "--array", "1-1", "--", "python", peer.script(script, "fit.py"), "{}")
+    runs(done, "new\n")
+    assert warnings_in(done) == []
+    names = ("gone1", "out1", "done1")
+    assert [(peer.folder / name).read_text() for name in names] == ["new\n", script, "\n\n"]
+
+
+def test_a_script_that_appends_to_an_unsent_file_leaves_it_alone(peer):
+    script = """
+import grid
+def append(name):
+    with open(name[::-1], "a") as file:
+        file.write("new")
+append("1swor")
+grid.submit(append, "1tuo").result()
+try:
+    open("seton"[::-1])
+except FileNotFoundError:
+    pass
+"""
+    done = peer.job(script)
+    assert done.status == 0, done.err
+    assert all(f"--file {name}" in done.err for name in ("rows1", "out1", "notes")), done.err
+    assert [(peer.folder / name).read_text() for name in ("rows1", "out1")] == ["old\n"] * 2
+
+
+def test_a_connected_process_is_told_which_of_its_files_a_task_missed(peer):
+    text = """
+import glob, os, grid
+grid.connect()
+def look(n):
+    return glob.glob(f"data{n}/*.csv"), os.path.exists(f"done{n}")
+print(*grid.map(look, [2, 1]))
+"""
+    done = subprocess.run(
+        [sys.executable, "-c", text],
+        capture_output=True,
+        text=True,
+        timeout=PATIENCE_S,
+        env=peer.environment(),
+        cwd=peer.folder,
+    )
+    told = [line.split()[5] for line in done.stderr.splitlines() if "a task looked for" in line]
+    assert sorted(told) == ["data1/x.csv,", "done1,"], done.stderr
+
+
+def test_tasks_that_meet_outside_the_rule_are_told(peer):
+    script = """
+import os, tempfile, grid
+def journal(n):
+    open("journal").read()
+    with open("journal", "a") as file:
+        print(n, file=file)
+    open("journal").read()
+def part(folder):
+    os.system(f"mkdir -p {folder}/part")
+open("journal", "w").close()
+list(grid.map(journal, range(3)))
+with tempfile.TemporaryDirectory() as folder:
+    grid.options(tags=["away"]).submit(part, folder).result()
+    print(os.listdir(folder))
+"""
+    done = peer.job(script)
+    assert (peer.folder / "journal").read_text() == "0\n1\n2\n"
+    assert "'journal' while other tasks changed that file" in done.err
+    # Without a sandbox, the two peers of this test share their temporary folder.
+    assert ("their own copy of the temporary" in done.err) == (done.out == "[]\n"), done.err
