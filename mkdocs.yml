@@ -46,12 +46,12 @@ nav:
       - start/trouble.md
   - Running jobs:
       - use/jobs.md
+      - use/files.md
       - use/watching.md
       - use/commands.md
       - use/slurm.md
       - use/projects.md
       - use/conda.md
-      - use/output-files.md
       - use/notify.md
       - use/failures.md
       - use/long-tasks.md
@@ -88,6 +88,7 @@ nav:
   - Reference:
       - reference/troubleshooting.md
       - reference/limits.md
+      - reference/file-details.md
       - reference/commands.md
       - reference/api.md
       - reference/json.md
