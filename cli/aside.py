@@ -91,7 +91,7 @@ class Aside:
         """Write the job's parts of files aside, warn, and return the names that were refused."""
         folder, refused = self._write(files)
         console.say(
-            f"warning: the job appended to an empty file in place of {listed(self._shown(files))}, "
+            f"warning: the job appended to an empty file instead of {listed(self._shown(files))}, "
             "which you did not send. What you had is unchanged, and the job's part is in "
             f"{clean(folder)}. To append in place, add {_options(files.values())}",
             "yellow",

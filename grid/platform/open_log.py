@@ -93,7 +93,7 @@ def origins(entries: Iterable[Entry]) -> dict[str, str]:
     on an earlier version in some other way. `REPLACED` and `SENT` mean that neither is the case.
     """
     found: dict[str, str] = {}
-    missed: dict[str, str] = {}
+    missed: set[str] = set()
     removed: set[str] = set()
     for kind, name, number in entries:
         known = found.get(name)
@@ -106,12 +106,12 @@ def origins(entries: Iterable[Entry]) -> dict[str, str]:
         elif kind in (SENT, CONTINUED) or (kind == KEPT and known != CONTINUED):
             found[name] = kind
         elif kind == UNREAD or (kind == SOUGHT and not number):
-            missed.setdefault(name, kind)
+            missed.add(name)
         elif kind == APPENDED and (name in missed or (not number and known != REPLACED)):
             found[name] = CONTINUED
         elif kind == REPLACED:
-            # The new content may have been computed from what the file held, or failed to hold.
-            is_derived = known in (CONTINUED, KEPT) or missed.get(name) == UNREAD
+            # The new content may have been computed from the file, or depend on its absence.
+            is_derived = known in (CONTINUED, KEPT) or name in missed
             found[name] = KEPT if is_derived else REPLACED
     return found
 

@@ -47,7 +47,7 @@ def test_appended_part_goes_aside(out: Path, capfd: pytest.CaptureFixture[str]) 
         download.fetch(*offered({"output/my log": b"new"}, APPENDED), out, "output/")
         assert contents(out) == {"my log": b"old", f"{ASIDE}/my log": b"new"}
         assert warnings(capfd) == [
-            "warning: the job appended to an empty file in place of my log, which you did not send. "
+            "warning: the job appended to an empty file instead of my log, which you did not send. "
             f"What you had is unchanged, and the job's part is in {out / ASIDE}. "
             "To append in place, add --file 'output/my log'"
         ]

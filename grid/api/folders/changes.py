@@ -74,9 +74,12 @@ UNSURE: Final = b"unsure"
 """The value of `before` for a whole file that the task found absent or empty, if the task might
 have kept the contents of another version. It may have appended, for example.
 """
+LOOKED: Final = b"looked"
+"""The value of `before` for a whole file that the task created after looking for it in vain."""
 DAMAGED: Final = b"damaged"
-"""The value of `before` in an `EDIT` without data, which reports that a shared file was changed in
-place (see `large_files.py`). No digest equals it, so earlier releases report a conflict.
+"""The value of `before` in an `EDIT` which reports that a shared file was changed in place (see
+`large_files.py`). Its data is the machine's name. No digest equals this value, so earlier releases
+report a conflict.
 """
 _HEADING: Final = b"heading "
 MAP_BYTES: Final = 64 << 10
@@ -140,7 +143,7 @@ class Change(NamedTuple):
     """
     before: bytes = b""
     """The digest of the contents that an `EDIT` started from, or b"" if the file didn't exist. It
-    may also be `NEW`, `UNSURE`, `DAMAGED` or a `heading_mark`.
+    may also be `NEW`, `UNSURE`, `LOOKED`, `DAMAGED` or a `heading_mark`.
     """
     time_ns: int = 0
     """The modification time if it was set explicitly. With 0, the file gets the current time."""

@@ -157,13 +157,11 @@ class Folder:
         if path.startswith(os.path.realpath(self.copy.root) + os.sep):
             self._stored[path] = changes.state_of(path)
 
-    def unshared(self, path: str, is_open: bool) -> None:
+    def made_private(self, path: str) -> None:
         """Accept the copy that has replaced a shared file, so that it doesn't count as a change."""
         name = os.path.relpath(path, self.copy.root)
         if name in self._base and large_files.is_shared(self._base[name].inode):
             self._base[name] = self._base[name]._replace(inode=os.stat(path).st_ino)
-        if is_open:
-            warn_of_stale_reader(path)
 
     def take(self) -> list[Change]:
         """Return the changes since the last `take`, and undo them in this copy.
@@ -243,11 +241,10 @@ class Folder:
         """Warn of what the tasks have missed, and return the notes for their caller."""
         review_lookups()
         start = len(self.copy.root) + 1
-        names = events if self.copy.watch.active else [path[start:] for path in opens.read_first]
-        files = (name for name in names if name in self._base and not self._base[name].is_folder)
-        notes = [
-            lookups.note(lookups.READ, name) for name in sorted(self._read_first(events, files))
-        ]
+        # inotify doesn't report an attempt to read an empty file.
+        read = self._read_first(events, events) | {path[start:] for path in opens.read_first}
+        files = (name for name in read if name in self._base and not self._base[name].is_folder)
+        notes = [lookups.note(lookups.READ, name) for name in sorted(files)]
         notes += [lookups.note(kind, path[start:]) for kind, path in lookups.in_vain()]
         # A dependent call has seen the files of some other tasks, which its caller doesn't track.
         return [] if inherited else notes
@@ -265,7 +262,9 @@ class Folder:
             is_same_file = (state := changed.get(name)) is not None and state.inode == old.inode
             is_written = is_same_file and bool(events.get(name, 0) & MODIFY)
             if large_files.is_damaged(old.inode, is_written):
-                found[name] = Change(name, EDIT, old.mode, before=changes.DAMAGED)
+                found[name] = Change(
+                    name, EDIT, old.mode, outside_writes.current.machine, changes.DAMAGED
+                )
         return found
 
     def _file_change(self, name: str, state: State, found: Kind, is_new: bool) -> Change:
@@ -541,14 +540,7 @@ def review_lookups() -> None:
     unsent_hooks.review(lookups.in_vain())
     for kind, path in list(opens.seen):
         if kind == open_log.STALE:
-            warn_of_stale_reader(path)
-
-
-def warn_of_stale_reader(path: str) -> None:
-    outside_writes.current.warn(
-        f"the large file {os.path.relpath(path)!r} was changed while it was open for reading, and "
-        "that reader still sees the old contents: close it first, or open it for writing first"
-    )
+            large_files.warn_of_stale_reader(path)
 
 
 # ---- the folder of this process ----
@@ -588,17 +580,12 @@ def begin(root: str, base_snapshot: str, worker: bool, room_bytes: int) -> None:
     global current
     current = Folder(root, base_snapshot, worker, room_bytes)
     opens.note_modes()
+    large_files.warn = outside_writes.current.warn
     if worker:
-        large_files.on_unshared = current.unshared
+        large_files.on_private = current.made_private
     else:
         opens.begin_script(current.copy.since_ns)
-        large_files.on_unshared = _unshared_in_script
         patches.observe("os.truncate", after=_after_truncate)
-
-
-def _unshared_in_script(path: str, is_open: bool) -> None:
-    if is_open:
-        warn_of_stale_reader(path)
 
 
 def report_end(beside: str) -> None:

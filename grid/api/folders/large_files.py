@@ -10,9 +10,9 @@ file must still look like any other, so it is never a symbolic link. There are t
   and gets hard links to the rest. Those are called *shared* files.
 
 A write to a shared file would reach all processes. Before Python opens one for writing, the process
-therefore gets a copy of its own (`unshare`). Nothing can do that for C code and other programs, or
-the machine could have placeholders. Their writes are noticed afterwards (`is_damaged`), and fail
-each task that has used the file.
+therefore gets a copy of its own (`make_private`). Nothing can do that for C code and other
+programs, or the machine could have placeholders. Their writes are noticed afterwards
+(`is_damaged`), and fail each task that has used the file.
 """
 
 from __future__ import annotations
@@ -38,17 +38,22 @@ SHARED: Final = ".shared"
 
 
 class _Shared(NamedTuple):
-    """The machine's own name of a shared file, and the mode and time that the file must have."""
+    """A shared file, with the mode and the time that it must have."""
 
     path: str
+    """The machine's own name of the file, outside any process's folder."""
+    placed: str
+    """The path at which this process has got the file."""
     mode: int
     time_ns: int
 
 
 table: Table | None = None
 """The job's placeholders, or None if this machine can't have any."""
-on_unshared: Callable[[str, bool], None] = lambda path, is_open: None  # noqa: E731
-"""A function that learns of each file that `unshare` has replaced, and whether it is still open."""
+on_private: Callable[[str], None] = lambda path: None  # noqa: E731
+"""A function that learns of each file that `make_private` has replaced."""
+warn: Callable[[str], None] = lambda text: None  # noqa: E731
+"""A function that makes the script print a warning."""
 _shared: dict[int, _Shared] = {}
 """The shared files that this process has linked, by inode."""
 
@@ -157,7 +162,7 @@ def _link(shared: str, path: str, time_ns: int) -> None:
         _copy(shared, path)
     else:
         status = os.stat(path)
-        _shared[status.st_ino] = _Shared(shared, stat.S_IMODE(status.st_mode), time_ns)
+        _shared[status.st_ino] = _Shared(shared, path, stat.S_IMODE(status.st_mode), time_ns)
 
 
 def has_shared() -> bool:
@@ -173,7 +178,7 @@ def is_shared(inode: int) -> bool:
     return False
 
 
-def unshare(path: str, root: str, keeps_content: bool) -> None:
+def make_private(path: str, root: str, keeps_content: bool) -> None:
     """If `path` leads to a shared file below `root`, replace that with a file of this process.
 
     The new file is empty unless `keeps_content` is set. Raises OSError if it can't be written.
@@ -184,12 +189,36 @@ def unshare(path: str, root: str, keeps_content: bool) -> None:
     if not path.startswith(f"{root}/") or not is_shared(status.st_ino):
         return
     # The copy is made outside the folder, so that it is not taken for a change by the task.
-    own = f"{root}.unshared"
+    own = f"{root}.copy"
     _copy(_shared[status.st_ino].path if keeps_content else os.devnull, own)
     os.chmod(own, stat.S_IMODE(status.st_mode))
-    is_open = any(inode == status.st_ino for _, inode, _ in open_files(path))
+    if any(inode == status.st_ino for _, inode, _ in open_files(path)):
+        warn_of_stale_reader(path)
+    check_links(path, status.st_ino)
     os.rename(own, path)
-    on_unshared(path, is_open)
+    on_private(path)
+
+
+def check_links(path: str, inode: int) -> None:
+    """Warn if the job has made `path` a hard link to a shared file, which writes won't respect."""
+    placed = _shared[inode].placed
+    if path != placed and os.access(placed, os.F_OK):
+        warn_of_links(path, placed)
+
+
+def warn_of_links(*paths: str) -> None:
+    first, second = sorted(map(os.path.relpath, paths))
+    warn(
+        f"{first!r} and {second!r} are hard links to one file, but other tasks and your folder "
+        "get two separate files: use a symbolic link if a write must reach both"
+    )
+
+
+def warn_of_stale_reader(path: str) -> None:
+    warn(
+        f"the large file {os.path.relpath(path)!r} was changed while it was open for reading, and "
+        "that reader still sees the old contents: close it first, or open it for writing first"
+    )
 
 
 def is_damaged(inode: int, is_written: bool) -> bool:
@@ -200,7 +229,7 @@ def is_damaged(inode: int, is_written: bool) -> bool:
     """
     if not is_shared(inode):
         return False
-    path, mode, time_ns = _shared[inode]
+    path, _, mode, time_ns = _shared[inode]
     if is_written:
         os.utime(path)
     status = os.stat(path)

@@ -17,7 +17,7 @@ import stat
 from collections.abc import Callable, Iterable
 from typing import Final, TypeAlias
 
-from grid.api.folders import changes, large_files, opens, outside_writes, watcher
+from grid.api.folders import changes, large_files, opens, watcher
 from grid.api.folders.changes import Change, State
 from grid.api.folders.merging.arrivals import Arrivals
 from grid.platform.notifications import CLOSE_WRITE, IS_FOLDER, MODIFY, MOVED
@@ -161,20 +161,19 @@ class LocalCopy:
                 continue
             if (state := changes.state_of(self.path(name))) != before.get(name):
                 found[name] = state
-            first, second = sorted(map(self.arrivals.shown, (name, linked[known.inode])))
-            outside_writes.current.warn(
-                f"{first!r} and {second!r} are hard links to one file, but other tasks and your "
-                "folder get two separate files: use a symbolic link if a write must reach both"
-            )
+            large_files.warn_of_links(self.path(name), self.path(linked[known.inode]))
         return dict(sorted(found.items()))
 
     def _has_links(self, name: str) -> bool:
+        """Return True for a file with several names that is not shared with other processes."""
         try:
             status = os.lstat(self.path(name))
         except OSError:
             return False
-        is_linked = stat.S_ISREG(status.st_mode) and status.st_nlink > 1
-        return is_linked and not large_files.is_shared(status.st_ino)
+        if large_files.is_shared(status.st_ino):
+            large_files.check_links(self.path(name), status.st_ino)
+            return False
+        return stat.S_ISREG(status.st_mode) and status.st_nlink > 1
 
     def _examine(self, events: Events) -> dict[str, State]:
         """Return the states of the names in `events`, and of the contents of changed folders."""

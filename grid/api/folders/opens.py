@@ -163,10 +163,10 @@ def _before_os_open(call: patches.Call) -> None:
 
 
 def _before_write(path: str, flags: int) -> None:
-    """Record that Python is about to open a file for writing, and unshare the file."""
+    """Record that Python is about to open a file for writing, and copy it if it is shared."""
     is_replaced = bool(flags & (os.O_TRUNC | os.O_EXCL))
     if not flags & os.O_EXCL:
-        large_files.unshare(path, _root, keeps_content=not is_replaced)
+        large_files.make_private(path, _root, keeps_content=not is_replaced)
     if flags & os.O_APPEND and not is_replaced:
         # Resolve links, because changes are detected under the file's real name.
         path = os.path.realpath(path)
@@ -207,6 +207,9 @@ def complete() -> None:
         return
     for kind, name, number in open_log.read(open_log.path_for(_root), _script_log is None):
         path = f"{_root}/{name}".removesuffix("/.")
+        # A lookup by a program that copies files says less than any other.
+        if kind == open_log.SOUGHT and not number:
+            seen.pop((kind, path), None)
         seen.setdefault((kind, path), number)
         if kind == open_log.APPENDED and not number:
             _add_flags(path, _MODE_FLAGS["a"] | WAS_EMPTY)

@@ -68,6 +68,11 @@ class Outside:
         """
         self._setup, self._private, self._journal = setup, private, journal
 
+    @property
+    def machine(self) -> bytes:
+        """The name of this process's machine."""
+        return b"" if self._setup is None else os.fsencode(self._setup.name)
+
     def warn(self, text: str) -> None:
         """Make the script print this warning, unless this process has already reported it."""
         self._add(Change(text, OUTSIDE, data=""))

@@ -142,7 +142,7 @@ class _Names:
 
     def has(self, name: str) -> bool:
         """Return True if the user's machine is known to have this name."""
-        return name in self._by_folder.get(os.path.dirname(name), ())
+        return name in self._by_folder.get(os.path.dirname(name.rstrip("/")), ())
 
     def unknown_above(self, name: str) -> str:
         """Return the innermost folder above `name` whose contents are unknown, or ""."""

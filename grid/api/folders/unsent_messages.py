@@ -49,9 +49,10 @@ def missed(path: str, setup: wire.Setup, is_certain: bool) -> str:
 
 def missed_in_session(name: str) -> str:
     """Return the warning for a file that a task of `grid.connect` has failed to find."""
+    top = shlex.quote(name.partition("/")[0])
     return (
-        f"a task looked for {name}, but grid.connect() doesn't send your files: pass the contents "
-        f"to the task, or run a script with grid submit --file {shlex.quote(name.split('/')[0])}"
+        f"a task looked for {name}, but grid.connect() doesn't send your files: "
+        f"pass the task grid.store({name!r}), or run a script with grid submit --file {top}"
     )
 
 

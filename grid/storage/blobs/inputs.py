@@ -250,7 +250,7 @@ class InputTree:
                     extractor.extract(path, file)
 
     def _present(self, file: InputFile) -> bool:
-        """Return whether an extracted file is still in place, and of the right size.
+        """Return whether an extracted file is still in place, with its size and mode.
 
         The `stat` call blocks the event loop briefly. That is accepted, because running it in a
         thread would take fifty times as long.
@@ -259,4 +259,4 @@ class InputTree:
             status = os.lstat(self.folder / file.name)
         except OSError:
             return False
-        return stat.S_ISREG(status.st_mode) and status.st_size == file.size
+        return (status.st_mode, status.st_size) == (stat.S_IFREG | mode_of(file), file.size)

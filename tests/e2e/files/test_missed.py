@@ -41,11 +41,13 @@ def warnings_in(done):
 
 @sees_programs
 def test_commands_are_told_what_they_missed_and_destroy_nothing(peer):
-    line = 'n=1; cat "$0.bai"; test -f done$n; ls data$n; echo new >> rows$n; true'
+    line = 'n=1; cat "$(echo $0 bai | tr " " .)"; test -f done$n; ls data$n; echo new >> rows$n'
+    line += "; test -f out$n || echo new > out$n"
     done = peer("submit", "--each", "*.bam", "--", "sh", "-c", line, "{}")
     added = sorted(each.rpartition("--file ")[2] for each in warnings_in(done))
-    assert (done.status, added) == (0, ["a.bam.bai", "data1", "done1", "rows1"]), done.err
+    assert (done.status, added) == (0, ["a.bam.bai", "data1", "done1", "out1", "rows1"]), done.err
     assert (peer.folder / "rows1").read_text() == "old\n"
+    assert [path.read_text() for path in peer.folder.glob("grid-*/previous/out1")] == ["old\n"]
     assert [path.read_text() for path in peer.folder.glob("grid-*/rows1")] == ["new\n"]
 
 

@@ -174,8 +174,9 @@ async def test_asking_again_costs_no_fetch_and_mends_what_was_deleted(job: Job) 
     path.unlink()
     assert (await tree.materialize("a")).read_bytes() == b"alpha"
     path.unlink()
-    # This file is writable, so the tree can tell that it isn't the extracted one.
+    # This file has another mode, so the tree can tell that it isn't the extracted one.
     path.write_bytes(b"ALPHA")
+    path.chmod(0o600)
     assert (await tree.materialize("a")).read_bytes() == b"alpha"
 
 

@@ -138,7 +138,7 @@ class Arrivals:
             opens.record(open_log.SENT, path)
         elif change.kind == DEFERRED and changes.heading_size(change):
             opens.record(open_log.CONTINUED, path)
-        elif change.before in (UNSURE, changes.NEW):
+        elif change.before in (UNSURE, changes.LOOKED, changes.NEW):
             opens.record(open_log.KEPT, path)
 
     def _merge(self, change: Change, key: Key, path: str) -> None:
@@ -194,7 +194,7 @@ class Arrivals:
             if not is_empty and _repeats_first_line(path, bytes(data[:LINE_BYTES_MAX])):
                 self._warn(
                     "several tasks appended the line with which {} begins: "
-                    "if that is a heading, write it before the tasks start",
+                    "if that is a header, write it before the tasks start",
                     change.name,
                 )
             return change
@@ -203,8 +203,8 @@ class Arrivals:
             changes.make(self.root, change._replace(data=heading))
         elif heading.endswith(b"\n") and _beginning(path, size) == heading:
             self._warn(
-                "several tasks began {} with the same heading: "
-                "it is kept once, with the rows of all tasks",
+                "several tasks began {} with the same header, so it is kept once, with the rows of "
+                "all tasks: to avoid this message, write the header before the tasks start",
                 change.name,
             )
         else:
@@ -267,10 +267,11 @@ class Arrivals:
         return False
 
     def _refuse_damaged(self, change: Change) -> None:
+        machine = os.fsdecode(bytes(change.data))
         reason = (
-            f"a program changed the large file {self.shown(change.name)!r} in place, on a machine "
-            "whose workers must share that file, so the change is lost: write a new file and "
-            "rename it, or type grid doctor on that machine to give it a sandbox"
+            f"a program changed the large file {self.shown(change.name)!r} in place, but the "
+            f"workers on {machine} share that file, so the change is lost: "
+            "have the program write a new file, and rename that"
         )
         if self.conflicts is None:
             raise GridError(reason)

@@ -13,7 +13,7 @@ from collections.abc import Container
 from typing import Any, Final, NamedTuple
 
 from grid.api.folders import changes, opens, sqlite_wal
-from grid.api.folders.changes import APPENDED, EDIT, UNSURE, WHOLE, Change, State
+from grid.api.folders.changes import APPENDED, EDIT, LOOKED, UNSURE, WHOLE, Change, State
 from grid.platform import open_log
 
 _SQLITE: Final = b"SQLite format 3\0", *sqlite_wal.LOG_STARTS
@@ -43,9 +43,16 @@ def classify(path: str, state: State, old: State | None, is_read: bool, is_moved
     if old is None and path in opens.missing:
         return Kind(EDIT)
     found = _by_flags(path, state, old, is_read)
-    if found.kind == WHOLE and old is None and _is_unsure(path, is_moved):
+    if found.kind != WHOLE or old is not None:
+        return found
+    if _is_unsure(path, is_moved):
         return Kind(WHOLE, before=UNSURE)
-    return found
+    return Kind(WHOLE, before=LOOKED) if _has_looked(path) else found
+
+
+def _has_looked(path: str) -> bool:
+    """Return True if what the task did may depend on a file having been absent."""
+    return opens.seen.get((open_log.SOUGHT, path)) == 0 or (open_log.UNREAD, path) in opens.seen
 
 
 def _by_flags(path: str, state: State, old: State | None, is_read: bool) -> Kind:
@@ -78,7 +85,7 @@ def _heading_size(path: str) -> int:
     It is 0 if the task is known not to have looked for the file.
     """
     first = opens.opened.get(path, (0, 0))[0]
-    has_looked = opens.seen.get((open_log.SOUGHT, path)) == 0 or first & os.O_EXCL
+    has_looked = _has_looked(path) or first & os.O_EXCL
     is_known = opens.sees_lookups or first & os.O_TRUNC
     if is_known and not has_looked:
         return 0
@@ -86,9 +93,7 @@ def _heading_size(path: str) -> int:
 
 
 def _is_unsure(path: str, is_moved: bool) -> bool:
-    """Return True if a new file might have kept or used the contents of an existing one."""
-    if (open_log.UNREAD, path) in opens.seen:
-        return True
+    """Return True if a new file might have kept the contents of an existing one."""
     if path in opens.opened:
         return bool(opens.opened[path][0] & opens.WAS_EMPTY)
     return (open_log.KEPT, path) in opens.seen or not (opens.sees_programs or is_moved)

@@ -63,12 +63,12 @@ def test_a_repeated_heading_among_appended_rows_is_kept_and_told(arrivals, tmp_p
     for index in range(2):
         arrivals.make([Change("all.csv", APPENDED, FILE, b"a,b\n%d,1\n" % index)], (0, index))
     assert (tmp_path / "all.csv").read_text() == "a,b\n0,1\na,b\n1,1\n"
-    assert "if that is a heading" in capsys.readouterr().err
+    assert "if that is a header" in capsys.readouterr().err
 
 
 def test_a_change_to_a_shared_file_is_an_error_that_names_it(arrivals):
     with pytest.raises(GridError, match="large file 'big' in place"):
-        arrivals.make([Change("big", EDIT, FILE, before=changes.DAMAGED)], (0, 0))
+        arrivals.make([Change("big", EDIT, FILE, b"red", changes.DAMAGED)], (0, 0))
 
 
 @pytest.mark.parametrize("reader_first", [True, False])
