@@ -1,0 +1,24 @@
+"""Compares what random programs of file operations do on a real grid and in a plain folder.
+
+The rule: A job reads the same files, and leaves the same files in the user's folder, as if its
+tasks had run there one after another. Where the grid can't provide that, it names the file.
+
+Sibling tasks don't see each other's changes, so `generator.py` makes programs whose result doesn't
+depend on that. The grid must run those exactly, and without a warning. A few programs also get one
+hazard (`hazards.py`), which is a use of files that the grid may be unable to reproduce. Each
+program then has one of three verdicts (`comparison.py`):
+
+| Verdict | Meaning                                                                         |
+| ------- | ------------------------------------------------------------------------------- |
+| exact   | The program saw and left the same as in a serial run.                           |
+| told    | The grid named the hazard's file, lost no data, and was exact in all the rest.  |
+| wrong   | Anything else.                                                                  |
+
+Many programs share one job, each in its own folder (`runs.py`, `search.py`). The peers run in one
+of five set-ups (`setups.py`), from a copy of the product with low size limits (`thresholds.py`).
+
+    uv run python -m tests.e2e.files.oracle --setup all --seeds 1..2000
+    uv run python -m tests.e2e.files.oracle --setup sandbox --seeds 17 --shrink
+
+A seed gives the same program each time in one set-up. The programs need GNU's coreutils and find.
+"""

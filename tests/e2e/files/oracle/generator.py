@@ -1,0 +1,201 @@
+"""Generates a random program from a seed.
+
+Apart from its hazard, a program gives the same result whether or not sibling tasks see each other's
+changes. Siblings use separate files (see `model.py`), append to a common file, or write a scratch
+file before they read it. No step fails in a serial run.
+"""
+
+from __future__ import annotations
+
+import functools
+import itertools
+import posixpath
+import random
+import string
+
+from tests.e2e.files.oracle import hazards, operations
+from tests.e2e.files.oracle.model import APPENDERS, SCRIPT, File, Model
+from tests.e2e.files.oracle.programs import FIRST_MAP, SECOND_MAP, Input, Program, Style
+from tests.e2e.files.oracle.setups import FAR, NEAR, Setup
+from tests.e2e.files.oracle.thresholds import LARGE_SIZES, SMALL_SIZES
+
+BLOCK_SEEDS = 40
+"""The number of consecutive seeds that have one style, and can therefore share a job."""
+STYLES = (
+    Style("script", "heavy"),
+    Style("array", "heavy"),
+    Style("script", "light", (FAR, "")),
+    Style("each", "heavy"),
+    Style("script", "mixed", (FAR, NEAR)),
+    Style("script", "heavy", (NEAR, FAR)),
+    Style("array", "light"),
+    Style("script", "heavy", (FAR, FAR)),
+    Style("each", "mixed", (FAR, "")),
+    Style("script", "mixed"),
+)
+"""The styles that the blocks of seeds have in turn."""
+HAZARD_SHARE = 0.08
+SHELL_SHARE = 0.4
+INPUT_MODES = (*[0o644] * 24, *[0o755] * 5, 0o600)
+MODES = ("600", "640", "644", "700", "755")
+"""The modes that steps set. A download never grants more than the umask 022 allows, and a read-only
+file would behave differently for root.
+"""
+EXISTING = ("edited", "held", "opened", "through", "over", "gone", "src", "seen", "old_link")
+"""The roles of files that exist before a step, beginning with those that fewest files can have."""
+
+
+def generate(seed: int, setup: Setup) -> Program:
+    """Return the program for this seed. What counts as a hazard depends on the set-up."""
+    return _Generator(seed, setup).generate()
+
+
+@functools.cache
+def _fields(template: str) -> frozenset[str]:
+    fields = {name for _, name, _, _ in string.Formatter().parse(template) if name}
+    return frozenset(fields | {"src"} if "target" in fields else fields)
+
+
+class _Generator:
+    def __init__(self, seed: int, setup: Setup) -> None:
+        self.style = STYLES[(seed - 1) // BLOCK_SEEDS % len(STYLES)]
+        self.setup = setup
+        self.rng = random.Random(seed)
+        self.program = Program(seed, self.style)
+        self.model = Model(f"p{seed}", setup, self.style.weight == "light")
+        self.numbers = itertools.count(1)
+        self.is_script = self.style.kind == "script"
+
+    def generate(self) -> Program:
+        task_count = self.rng.randint(2, 3)
+        self._add_inputs(task_count)
+        if self.is_script:
+            self._add_steps(FIRST_MAP - 1, SCRIPT, self.rng.randint(0, 4))
+        self._add_map(FIRST_MAP, task_count)
+        if self.is_script:
+            self._add_steps(FIRST_MAP + 1, SCRIPT, self.rng.randint(0, 3))
+            self._add_map(SECOND_MAP, self.rng.randint(1, 2))
+            self._add_steps(SECOND_MAP + 1, SCRIPT, self.rng.randint(0, 3))
+            if self.rng.random() < 0.5:
+                self.program.add(SECOND_MAP + 1, 0, f"show_folder('{self.model.root}')", False)
+        if self.rng.random() < HAZARD_SHARE:
+            hazards.plant(self.program, self.setup, self.rng)
+        return self.program
+
+    def _add_inputs(self, task_count: int) -> None:
+        root = self.model.root
+        # With `--each`, the folders whose names begin with "item" are the items.
+        names = [f"item{task}" for task in range(task_count)] if self.style.kind == "each" else []
+        self.model.folders = [f"{root}/{name}" for name in names or ["a", "b"]]
+        for folder in (root, *self.model.folders):
+            for _ in range(self.rng.randint(1, 2)):
+                path = self._name(folder, "in")
+                size = self._size(self.style.weight == "heavy")
+                mtime_s = 1_200_000_000 + self.rng.randrange(10**6)
+                self.program.inputs[path] = Input(size, self.rng.choice(INPUT_MODES), mtime_s)
+                self.model.files[path] = File(input_size=size)
+
+    def _add_map(self, stage: int, task_count: int) -> None:
+        self.program.stages[stage] = [[] for _ in range(task_count)]
+        self.model.begin_map(task_count, self.rng)
+        if self.style.kind == "each":
+            self.model.owners.update(zip(self.model.folders, itertools.count()))
+        log = self._common_log(stage) if self.rng.random() < 0.4 else ""
+        for task in range(task_count):
+            self._add_steps(stage, task, self.rng.randint(1, 4))
+        if log:
+            self._add_appends(stage, log)
+        if self.rng.random() < 0.2:
+            self._add_scratch(stage)
+
+    def _add_steps(self, stage: int, actor: int, count: int) -> None:
+        self.model.actor = actor
+        for number in range(count):
+            self.model.is_first_step = number == 0
+            is_shell, paths = self._is_shell(), None
+            while paths is None:
+                template = self.rng.choice(operations.SHELL if is_shell else operations.PYTHON)
+                paths = self._choose_paths(_fields(template))
+            code = template.format(**paths, **self._values())
+            self.program.add(stage, max(actor, 0), code, is_shell)
+            self.model.apply(paths)
+
+    def _choose_paths(self, fields: frozenset[str]) -> dict[str, str] | None:
+        """Return a different path for each role in `fields`, or None if a role can't be filled."""
+        paths: dict[str, str] = {}
+        for role in filter(fields.__contains__, (*EXISTING, "dir", "gone_dir")):
+            free = [path for path in self.model.candidates(role) if path not in paths.values()]
+            if not free:
+                return None
+            paths[role] = self.rng.choice(free)
+        for role in filter(fields.__contains__, ("new", "temp", "link")):
+            paths[role] = self._name(self.rng.choice(self.model.places()), role)
+        if "new_dir" in fields:
+            paths["new_dir"] = f"{self.model.root}/dir{next(self.numbers)}"
+        if "link" in paths:
+            # The text leads through the program's folder, so it stays valid in a folder's copy.
+            up = "" if posixpath.dirname(paths["link"]) == self.model.root else "../"
+            paths["target"] = up + posixpath.relpath(paths["src"], self.model.root)
+        return paths
+
+    def _common_log(self, stage: int) -> str:
+        """Reserve a new or an existing file to which all tasks of a map will append."""
+        root = self.model.root
+        existing = [
+            path
+            for path, file in self.model.files.items()
+            if posixpath.dirname(path) == root and not file.target
+        ]
+        is_new = not existing or self.rng.random() < 0.5
+        path = self._name(root, "log") if is_new else self.rng.choice(existing)
+        self.model.owners[path] = APPENDERS
+        if self.is_script and not is_new and self.rng.random() < 0.3:
+            reader = f"reader_{self.program.seed}_{stage}"
+            self.program.add(stage - 1, 0, f"{reader} = open('{path}', 'rb', 0)", False)
+            self.program.add(stage + 1, 0, f"with {reader}: show_rest({reader})", False)
+        return path
+
+    def _add_appends(self, stage: int, path: str) -> None:
+        is_new = path not in self.model.files
+        shell_is_exact = self.setup.has_filter if is_new else not self.model.may_share
+        if not (shell_is_exact or self.is_script):
+            return
+        for task in range(len(self.program.stages[stage])):
+            is_shell, word = shell_is_exact and self._is_shell(), self._values()["word"]
+            code = f"echo {word} >> {path}" if is_shell else f"append('{path}', '{word}')"
+            self.program.add(stage, task, code, is_shell)
+        self.model.files[path] = File()
+
+    def _add_scratch(self, stage: int) -> None:
+        """Make each task of a map write one name, read it, and perhaps remove it."""
+        path, is_shell = self._name(self.model.root, "scratch"), self._is_shell()
+        stays = self.rng.random() < 0.5 and (self.setup.has_filter or not is_shell)
+        if is_shell:
+            template = "yes {word} | head -c {size} > {path}; cksum < {path}"
+            template += "" if stays else "; rm {path}"
+        else:
+            template = "write('{path}', '{word}', {size}); show('{path}')"
+            template += "" if stays else "; os.remove('{path}')"
+        for task in range(len(self.program.stages[stage])):
+            self.program.add(stage, task, template.format(path=path, **self._values()), is_shell)
+        if stays:
+            self.program.scratch.append(path)
+            self.model.files[path] = File()
+
+    def _values(self) -> dict[str, object]:
+        return {
+            "word": f"w{self.program.seed}n{next(self.numbers)}",
+            "size": self._size(self.style.weight != "light"),
+            "mode": self.rng.choice(MODES),
+            "time": 1_000_000_000 + self.rng.randrange(10**6) / 2,
+        }
+
+    def _size(self, may_be_large: bool) -> int:
+        is_large = may_be_large and self.rng.random() < 0.6
+        return self.rng.choice(LARGE_SIZES if is_large else SMALL_SIZES)
+
+    def _name(self, folder: str, stem: str) -> str:
+        return f"{folder}/{stem}{next(self.numbers)}.dat"
+
+    def _is_shell(self) -> bool:
+        return not self.is_script or self.rng.random() < SHELL_SHARE

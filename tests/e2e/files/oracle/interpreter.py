@@ -1,0 +1,175 @@
+# /// script
+# dependencies = []
+# ///
+"""Runs the steps of many programs, as a job's script or serially without the grid.
+
+This file is copied into the user's folder, so it imports nothing from the tests. It reads the steps
+from a compressed file, because the grid would send every file that a readable one mentions. For
+each step, it prints a line with "@@" and the step's key, and then what the step has observed.
+"""
+
+import contextlib
+import json
+import mmap
+import os
+import shutil
+import stat
+import subprocess
+import sys
+import tempfile
+import zlib
+
+RECENT_NS = 1_577_836_800 * 10**9
+"""The start of 2020. Programs set only earlier times, so any later one comes from the clock."""
+
+
+def content(word, size):
+    """Return `size` bytes of lines that hold `word`."""
+    line = f"{word}\n".encode()
+    return (line * (size // len(line) + 1))[:size]
+
+
+def summary(data):
+    """Return a short text that differs for different contents."""
+    ends = repr(data) if len(data) <= 48 else f"{data[:20]!r}...{data[-20:]!r}"
+    return f"{len(data)} bytes {ends} crc {zlib.crc32(data):08x}"
+
+
+def explicit_time(status):
+    """Return a file's modification time if it was set explicitly, and "recent" otherwise."""
+    return f"{status.st_mtime_ns / 1e9:.3f}" if status.st_mtime_ns < RECENT_NS else "recent"
+
+
+def write(path, word, size, mode="wb"):
+    with open(path, mode) as file:
+        file.write(content(word, size))
+
+
+def append(path, word):
+    with open(path, "a") as file:
+        file.write(f"{word}\n")
+
+
+def add_row(path, word):
+    if not os.path.exists(path):
+        with open(path, "w") as file:
+            file.write("heading\n")
+    append(path, word)
+
+
+def patch(path, word):
+    """Overwrite the first bytes of a file, and keep its size."""
+    with open(path, "r+b") as file:
+        file.write(word.encode()[: os.fstat(file.fileno()).st_size])
+
+
+def patch_keeping_time(path, word):
+    before = os.stat(path)
+    patch(path, word)
+    os.utime(path, ns=(before.st_atime_ns, before.st_mtime_ns))
+
+
+def patch_mapped(path, word):
+    with open(path, "r+b") as file:
+        if data := word.encode()[: os.fstat(file.fileno()).st_size]:
+            with mmap.mmap(file.fileno(), 0) as mapped:
+                mapped[-len(data) :] = data
+
+
+@contextlib.contextmanager
+def link_to_cwd():
+    """Yield a symbolic link whose meaning depends on the process that follows it."""
+    with tempfile.TemporaryDirectory() as folder:
+        link = os.path.join(folder, "here")
+        os.symlink("/proc/self/cwd", link)
+        yield link
+
+
+def functions(observed):
+    """Return the names that steps can use. Their observations are appended to `observed`."""
+
+    def show(path):
+        with open(path, "rb") as file:
+            show_rest(file)
+
+    def show_rest(file):
+        observed.append(summary(file.read()))
+
+    def show_mapped(path):
+        with open(path, "rb") as file:
+            if os.fstat(file.fileno()).st_size:
+                with mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as mapped:
+                    show_rest(mapped)
+
+    def show_status(path):
+        status = os.lstat(path)
+        facts = [path, stat.filemode(status.st_mode)]
+        if stat.S_ISREG(status.st_mode):
+            facts += [str(status.st_size), explicit_time(status)]
+        observed.append(" ".join(facts))
+
+    def show_folder(path):
+        for name in sorted(os.listdir(path)):
+            show_status(inner := os.path.join(path, name))
+            if stat.S_ISDIR(os.lstat(inner).st_mode):
+                show_folder(inner)
+
+    shows = show, show_rest, show_mapped, show_status, show_folder
+    writes = write, append, add_row, patch, patch_keeping_time, patch_mapped, link_to_cwd
+    names = {each.__name__: each for each in (*shows, *writes, os, shutil)}
+    return names | {"print": lambda value: observed.append(str(value))}
+
+
+def shell_script(steps):
+    """Return a script for sh that runs steps, and prints their keys and their observations."""
+    lines = [
+        f"echo; echo '@@ {key}'; {{ {code}; }} 2>&1 || echo \"FAILED with status $?\""
+        for key, code, _ in steps
+    ]
+    return "\n".join(["export LC_ALL=C", *lines, "echo"])
+
+
+def run_steps(steps, variables):
+    """Run steps, and return their keys and observations as text.
+
+    An exception counts as an observation, so that it doesn't end the job's other programs.
+    """
+    observed = []
+    variables.update(functions(observed))
+    for key, code, is_shell in steps:
+        if is_shell:
+            command = ["sh", "-c", shell_script([(key, code, is_shell)])]
+            done = subprocess.run(command, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE)
+            observed.append(done.stdout.decode(errors="replace"))
+            continue
+        observed.append(f"@@ {key}")
+        try:
+            exec(code, variables)
+        except Exception as error:
+            observed.append(f"FAILED with {type(error).__name__}: {error}")
+    return "\n".join(observed)
+
+
+def run_task(steps):
+    return run_steps(steps, {})
+
+
+def main(plan_path, how):
+    with open(plan_path, "rb") as file:
+        stages, tags = json.loads(zlib.decompress(file.read()))
+    variables = {}
+    for number, tasks in enumerate(stages):
+        if number % 2 == 0:
+            texts = [run_steps(steps, variables) for steps in tasks]
+        elif how == "serially":
+            texts = [run_task(steps) for steps in tasks]
+        else:
+            import grid
+
+            tag = tags[number // 2]
+            texts = list(grid.options(tags=[tag] if tag else []).map(run_task, tasks))
+        print("\n".join(texts))
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])

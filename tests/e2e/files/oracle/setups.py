@@ -1,0 +1,100 @@
+"""Defines five kinds of machine, and starts a grid of two real peers for one of them."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import subprocess
+import sys
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from grid.worker.sandbox.probe import probe
+from tests import clocks
+from tests.e2e.grids import Grid, Peer
+from tests.program import ROOT, until
+
+NEAR, FAR = "near", "far"
+"""The names and tags of the peer that submits the jobs and of the other peer."""
+
+
+@dataclass(frozen=True)
+class Setup:
+    """A kind of machine, and what the product can do on it."""
+
+    name: str
+    fetches_on_demand: bool
+    """False if the machine fetches files first, and its workers share the large ones."""
+    has_filter: bool
+    """True if a seccomp filter shows the product which files a child program opens."""
+    has_sandbox: bool = True
+    variables: dict[str, str] = field(default_factory=dict)
+    restriction: str = ""
+    """The argument for `restrict.py`, if the peers run below it."""
+
+    @property
+    def wrapper(self) -> list[str]:
+        """The prefix of the peers' command lines."""
+        script = str(Path(__file__).with_name("restrict.py"))
+        return [sys.executable, "-I", script, self.restriction] if self.restriction else []
+
+    def why_unavailable(self) -> str:
+        """Return the reason why this machine can't provide the set-up, or "" if it can."""
+        if sys.platform != "linux":
+            return "the programs need /proc and GNU's tools"
+        if self.has_sandbox and probe().why:
+            return f"there is no sandbox: {probe().why}"
+        done = subprocess.run([*self.wrapper, "true"], capture_output=True, text=True)
+        return done.stderr.strip().rpartition("\n")[2] if done.returncode else ""
+
+
+SETUPS = {
+    setup.name: setup
+    for setup in (
+        Setup("sandbox", fetches_on_demand=True, has_filter=True),
+        Setup(
+            "no-sandbox",
+            fetches_on_demand=False,
+            has_filter=True,
+            has_sandbox=False,
+            variables={"GRID_SANDBOX": "off"},
+        ),
+        Setup("listener", fetches_on_demand=False, has_filter=False, restriction="listener"),
+        Setup("no-xattrs", fetches_on_demand=True, has_filter=True, restriction="no-xattrs"),
+        Setup(
+            "fallbacks",
+            fetches_on_demand=False,
+            has_filter=False,
+            has_sandbox=False,
+            variables={"GRID_FORCE_FALLBACKS": "1"},
+        ),
+    )
+}
+
+
+class _Peer(Peer):
+    """A peer whose commands all have some more environment variables."""
+
+    def __init__(self, grid: Grid, home: Path, variables: dict[str, str]) -> None:
+        super().__init__(grid, home)
+        self._variables = variables
+
+    def environment(self, **more: str) -> dict[str, str]:
+        return super().environment(**self._variables, **more)
+
+
+@contextlib.contextmanager
+def started(setup: Setup, product: Path, folder: Path) -> Iterator[Peer]:
+    """Start two peers from the copy `product` with homes in `folder`, and yield the near one."""
+    variables = {**setup.variables, "PYTHONPATH": os.pathsep.join(map(str, (product, ROOT)))}
+    folder.mkdir()
+    with Grid(folder) as grid:
+        grid.stopped_clocks = frozenset(clocks.CLOCKS)
+        grid.wrapper, grid.options = setup.wrapper, ["--no-discovery"]
+        near, far = grid.peers = [_Peer(grid, folder / name, variables) for name in (NEAR, FAR)]
+        near.trusts_all = far.trusts_all = not setup.has_sandbox
+        near.start("--tag", NEAR, slots=1)
+        far.start("--tag", FAR, near.invite, slots=2)
+        until(lambda: len(near.status()["peers"]) == 2, "the peers see each other")
+        yield near
