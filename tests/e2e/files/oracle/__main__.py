@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import os
+import signal
 import sys
 import tempfile
 import time
@@ -16,6 +17,7 @@ from tests.e2e.files.oracle import runs, setups, thresholds
 from tests.e2e.files.oracle.generator import generate
 from tests.e2e.files.oracle.search import Search
 from tests.e2e.files.oracle.setups import SETUPS
+from tests.e2e.grids import tree
 
 
 def seed_range(text: str) -> range:
@@ -63,6 +65,15 @@ def check(arguments: argparse.Namespace, folder: Path, name: str) -> tuple[str, 
     return "\n".join(lines), verdicts["wrong"]
 
 
+def end(number: int, _frame: object) -> None:
+    """Kill the peers, whose own sessions no signal reaches, and exit. The threads then fail."""
+    for each in signal.SIGINT, signal.SIGTERM:
+        signal.signal(each, signal.SIG_IGN)
+    for descendant in tree(os.getpid())[1:]:
+        descendant.send(signal.SIGKILL)
+    sys.exit(128 + number)
+
+
 def main() -> int:
     arguments = parse_arguments()
     names = list(SETUPS) if arguments.setup == "all" else [arguments.setup]
@@ -72,15 +83,14 @@ def main() -> int:
                 print(f"seed {seed} in the set-up {name}\n{generate(seed, SETUPS[name])}\n")
         return 0
     os.umask(runs.UMASK)
-    wrong_count = 0
+    for number in signal.SIGINT, signal.SIGTERM:
+        signal.signal(number, end)
     with tempfile.TemporaryDirectory(prefix="oracle-") as folder:
         thresholds.install(Path(folder, "product"))
         with ThreadPoolExecutor(arguments.parallel) as pool:
             outcomes = list(pool.map(partial(check, arguments, Path(folder)), names))
-    for summary, count in outcomes:
-        print(summary)
-        wrong_count += count
-    return 1 if wrong_count else 0
+    print("\n".join(summary for summary, _ in outcomes))
+    return 1 if any(wrong_count for _, wrong_count in outcomes) else 0
 
 
 if __name__ == "__main__":

@@ -24,7 +24,7 @@ from tests.e2e.grids import Peer
 UMASK = 0o022
 """The umask that the calling process must have before it starts peers or runs programs."""
 COMMAND = 'eval "$(gzip -dc "steps/$1.gz")"'
-"""The shell's script for an item. Compression hides the paths that the grid would otherwise send."""
+"""The script for an item. Compression hides the paths that the grid would otherwise send."""
 BALLAST_FILE_BYTES = LARGE_BYTES // 2 - 1
 BALLAST_FILES = 2 * BUDGET_BYTES // BALLAST_FILE_BYTES + 1
 """A heavy job gets this many more inputs, which use up the budgets even if it has one program."""
