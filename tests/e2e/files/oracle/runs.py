@@ -72,13 +72,7 @@ def run_on_grid(programs: Sequence[Program], folder: Path, peer: Peer) -> Run:
     """Submit programs as one job from a new folder, and wait for its end."""
     items, style = _prepare(programs, folder), programs[0].style
     sent = ["steps" if items else "plan.z", *["ballast"] * (style.weight == "heavy")]
-    for program in programs:
-        own = tuple(f"{item}/" for item in items if style.kind == "each")
-        sent += [
-            path
-            for path, file in program.inputs.items()
-            if file.is_sent and not path.startswith(own)
-        ]
+    sent += [path for program in programs for path in _sent(program)]
     words = [word for path in sent for word in ("--file", path)]
     if items:
         words += ["--tag", style.tags[0]] if style.tags[0] else []
@@ -91,6 +85,17 @@ def run_on_grid(programs: Sequence[Program], folder: Path, peer: Peer) -> Run:
     # The timeout only ends a hang, which then counts as a failed job.
     done = peer("submit", "--timeout", f"{PATIENCE_S - 30:.0f}s", *words)
     return Run(_observations(done.out), before, _scan(folder), done.status, done.said)
+
+
+def _sent(program: Program) -> list[str]:
+    """Return the paths that a program needs for `--file`. An item's folder is sent as the item."""
+    root, paths = (
+        f"p{program.seed}",
+        [path for path, file in program.inputs.items() if file.is_sent],
+    )
+    if program.style.kind == "each":
+        return [path for path in paths if not path.startswith(f"{root}/item")]
+    return [root, *(path for path in paths if not path.startswith(f"{root}/"))]
 
 
 def _prepare(programs: Sequence[Program], folder: Path) -> list[str]:

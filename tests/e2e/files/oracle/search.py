@@ -51,7 +51,9 @@ class Search:
                     yield self._alone(program)
                 else:
                     together.append(program)
-            yield from self._together(together) if together else ()
+            size = self._setup.programs_per_job
+            for at in range(0, len(together), size):
+                yield from self._together(together[at : at + size])
 
     def report(self, result: Result, shrink: bool = False) -> str:
         """Run a wrong program alone, and return its seed, its steps and its differences."""

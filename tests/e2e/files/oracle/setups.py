@@ -32,6 +32,8 @@ class Setup:
     variables: dict[str, str] = field(default_factory=dict)
     restriction: str = ""
     """The argument for `restrict.py`, if the peers run below it."""
+    programs_per_job: int = 40
+    """Without inotify, a worker lists its folder after each task, so smaller jobs are cheaper."""
 
     @property
     def wrapper(self) -> list[str]:
@@ -68,6 +70,7 @@ SETUPS = {
             has_filter=False,
             has_sandbox=False,
             variables={"GRID_FORCE_FALLBACKS": "1"},
+            programs_per_job=14,
         ),
     )
 }

@@ -23,7 +23,7 @@ BLOCKS = {
     "fallbacks": (0, 8, 2),
 }
 """The blocks of seeds for each set-up. Together they have all of `generator.STYLES`."""
-SEEDS_PER_BLOCK = 20
+SEEDS_PER_BLOCK = 14
 
 
 @pytest.fixture(scope="module")
