@@ -70,7 +70,7 @@ SETUPS = {
             has_filter=False,
             has_sandbox=False,
             variables={"GRID_FORCE_FALLBACKS": "1"},
-            programs_per_job=14,
+            programs_per_job=20,
         ),
     )
 }

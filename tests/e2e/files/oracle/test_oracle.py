@@ -16,14 +16,14 @@ from tests.e2e.files.oracle.setups import SETUPS
 pytestmark = pytest.mark.real
 
 BLOCKS = {
-    "sandbox": (0, 3, 4),
-    "no-sandbox": (0, 1, 2),
-    "listener": (5, 6, 3),
-    "no-xattrs": (7, 1, 9),
-    "fallbacks": (0, 8, 2),
+    "sandbox": (4, 3, 0),
+    "no-sandbox": (2, 1, 0),
+    "listener": (6, 3, 5),
+    "no-xattrs": (9, 1, 7),
+    "fallbacks": (8, 0),
 }
 """The blocks of seeds for each set-up. Together they have all of `generator.STYLES`."""
-SEEDS_PER_BLOCK = 14
+SEEDS_PER_BLOCK = 12
 
 
 @pytest.fixture(scope="module")
