@@ -280,9 +280,16 @@ class Destination:
         with contextlib.suppress(OSError):
             shutil.copystat(path, temporary)
         os.utime(temporary)
-        os.chmod(
-            temporary, old.st_mode & 0o777 if mode == 0o666 else mode & (~self._umask | old.st_mode)
-        )
+        os.chmod(temporary, self._replacing_mode(mode, old.st_mode))
+
+    def update_mode(self, path: str, mode: int) -> None:
+        """Give a file that already has the right content the mode that `place` would."""
+        old = os.stat(path).st_mode
+        if (new := self._replacing_mode(mode & 0o777, old)) != old & 0o777:
+            os.chmod(path, new)
+
+    def _replacing_mode(self, mode: int, old: int) -> int:
+        return old & 0o777 if mode == 0o666 else mode & (~self._umask | old)
 
 
 def _move(staged: str, path: str, model: str, time_ns: int) -> bool:

@@ -280,6 +280,9 @@ class _Download:
             if path is None:
                 self.refused.append(clean(name))
             elif name in self._present:
+                # The job may have changed only the mode of one of its inputs.
+                if fresh or not destination.is_run_automatically(path):
+                    destination.update_mode(path, _mode(file))
                 self.written.append(name)
                 self.size += file.size
             elif file.size and file.blob in unavailable:

@@ -27,8 +27,8 @@ READ: Final = "r"
 STALE: Final = "s"
 """The file was opened for writing while a reader still had the machine's shared version open."""
 SOUGHT: Final = "m"
-"""A program looked for the path, and found nothing. The number is 1 if that program copies files,
-since it then looks at its target in any case.
+"""The job looked for the path, and found nothing. The number is 1 if a library or a program that
+copies files did so. Those look at their targets in any case, and don't act on the answer.
 """
 UNREAD: Final = "u"
 """A program tried to read the file, and found nothing."""

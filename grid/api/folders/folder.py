@@ -269,7 +269,7 @@ class Folder:
 
     def _file_change(self, name: str, state: State, found: Kind, is_new: bool) -> Change:
         """Return a change of this kind with a closed file's bytes, or with their blob."""
-        path, (kind, start, before) = self.copy.path(name), found
+        path, (kind, before) = self.copy.path(name), found
         time_ns = changes.explicit_mtime_ns(path, self.copy.since_ns)
         # A database's files are merged together with their log, so they stay inside the result.
         is_new_edit = kind == EDIT and is_new and not kinds.is_sqlite(path)
@@ -277,7 +277,7 @@ class Folder:
         if is_whole and (blob := self.store_file(path, state.size)):
             before = changes.NEW if is_new_edit else before
             return Change(name, DEFERRED, state.mode, blob, before, time_ns)
-        return Change(name, kind, state.mode, changes.read(path, start), before, time_ns)
+        return Change(name, kind, state.mode, changes.read(path), before, time_ns)
 
     def _empty_placeholders(self, events: dict[str, int]) -> bool:
         """Limit the room for the placeholders that tasks have filled, and return True if any went.

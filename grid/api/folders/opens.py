@@ -119,7 +119,15 @@ def record(kind: str, path: str, number: int = 0) -> None:
         return
     if _script_log is not None:
         _script_log.write(Entry(kind, path[len(_root) + 1 :], number).encode())
-    elif len(seen) < PATHS_MAX:
+    else:
+        _see(kind, path, number)
+
+
+def _see(kind: str, path: str, number: int) -> None:
+    # A lookup whose purpose is unknown says less than a test, whichever came first.
+    if kind == open_log.SOUGHT and not number:
+        seen.pop((kind, path), None)
+    if len(seen) < PATHS_MAX:
         seen.setdefault((kind, path), number)
 
 
@@ -207,10 +215,7 @@ def complete() -> None:
         return
     for kind, name, number in open_log.read(open_log.path_for(_root), _script_log is None):
         path = f"{_root}/{name}".removesuffix("/.")
-        # A lookup by a program that copies files says less than any other.
-        if kind == open_log.SOUGHT and not number:
-            seen.pop((kind, path), None)
-        seen.setdefault((kind, path), number)
+        _see(kind, path, number)
         if kind == open_log.APPENDED and not number:
             _add_flags(path, _MODE_FLAGS["a"] | WAS_EMPTY)
         elif kind == open_log.REPLACED:

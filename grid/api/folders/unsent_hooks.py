@@ -7,8 +7,8 @@ machine that submits the job therefore sends a list of the names that were left 
 
 - A test or a listing by the job's own Python code raises an error. Libraries often probe for
   optional files, such as settings, and such a probe must not make the job fail.
-- Any attempt of Python to open such a file, and any lookup by another program, gives a warning at
-  the end of the task or the script. A machine that can't see other programs' lookups says so.
+- Any other lookup, by a library or by another program, gives a warning at the end of the task or
+  the script. A machine that can't see other programs' lookups says so.
 - If the job itself has created a file under a listed name, the lookup succeeds as usual.
 - Looking for a path only in order to create or remove it is no reason for a message.
 
@@ -24,6 +24,7 @@ import glob
 import importlib
 import json
 import os
+import sys
 from collections.abc import Iterable
 from typing import Any, Final
 
@@ -47,6 +48,8 @@ _ASKING: Final = {
 """The standard library's functions that look up files on behalf of their caller, by module. A
 lookup by one of them counts as the caller's lookup. None stands for all functions of the module.
 """
+_INCIDENTAL: Final = ("grid", "importlib", "zipimport", "linecache", *_ASKING)
+"""The modules whose own lookups are mere steps of an import, of a search or of creating a file."""
 TOLD_MAX: Final = 5
 """The number of unsent files about which one process warns."""
 
@@ -83,15 +86,25 @@ def review(in_vain: Iterable[tuple[int, str]]) -> None:
             _unsent.review(path, is_pattern=kind == lookups.LISTED)
 
 
-def _is_asked_by_job(call: patches.Call, setup: wire.Setup) -> bool:
-    """Return True if `call` comes from the job's own code and not from a library's probing."""
+def _asker(call: patches.Call) -> tuple[str, str]:
+    """Return the name and the file of the module on whose behalf `call` is made."""
     for frame in call.callers():
         module = str(frame.f_globals.get("__name__"))
         functions = _ASKING.get(module.partition(".")[0], ())
         if functions is not None and frame.f_code.co_name not in functions:
-            file = str(frame.f_globals.get("__file__"))
-            return module in ("__main__", _TASKS) or file.startswith(setup.code + "/")
-    return False
+            return module, str(frame.f_globals.get("__file__"))
+    return "", ""
+
+
+def _is_asked_by_job(call: patches.Call, setup: wire.Setup) -> bool:
+    """Return True if `call` comes from the job's own code and not from a library's probing."""
+    module, file = _asker(call)
+    return module in ("__main__", _TASKS) or file.startswith(setup.code + "/")
+
+
+def _is_asked_by_library(call: patches.Call) -> bool:
+    """Return True if a library makes `call`, and might act on what it finds."""
+    return _asker(call)[0].partition(".")[0] not in _INCIDENTAL
 
 
 def _guard_oversized_folders(setup: wire.Setup) -> None:
@@ -251,20 +264,28 @@ class _Unsent:
             patches.observe("subprocess.Popen._execute_child", before=self._before_program)
 
     def _after_stat(self, call: patches.Call) -> None:
-        if not isinstance(call.error, FileNotFoundError) or not _is_asked_by_job(call, self._setup):
+        if not isinstance(call.error, FileNotFoundError):
             return
-        if self._lists[0].lacks(name := self._relative(call.path())):
-            self._refuse(name)
-        opens.note_missing(call.path())
+        if not (name := self._relative(path := call.path())):
+            return
+        if _is_asked_by_job(call, self._setup):
+            if self._lists[0].lacks(name):
+                self._refuse(name)
+            opens.note_missing(path)
+        elif _is_asked_by_library(call):
+            opens.record(open_log.SOUGHT, path, 1)
 
     def _before_listing(self, call: patches.Call) -> None:
-        path = call.path(default=".")
-        if not (name := self._relative(path)) or not _is_asked_by_job(call, self._setup):
+        if not (name := self._relative(path := call.path(default="."))):
             return
-        refused = self._lists[0]
-        if refused.lacks(name) or refused.first_match(f"{glob.escape(name)}/*"):
-            self._refuse(name)
-        opens.record(open_log.LISTED, path)
+        if _is_asked_by_job(call, self._setup):
+            refused = self._lists[0]
+            if refused.lacks(name) or refused.first_match(f"{glob.escape(name)}/*"):
+                self._refuse(name)
+            opens.record(open_log.LISTED, path)
+        # Many libraries list the import path in search of plugins.
+        elif _is_asked_by_library(call) and path not in sys.path:
+            opens.record(open_log.LISTED, path)
 
     def _before_iglob(self, call: patches.Call) -> None:
         if call.kwargs.get("dir_fd") is None:

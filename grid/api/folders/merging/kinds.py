@@ -16,16 +16,16 @@ from grid.api.folders import changes, opens, sqlite_wal
 from grid.api.folders.changes import APPENDED, EDIT, LOOKED, UNSURE, WHOLE, Change, State
 from grid.platform import open_log
 
+COMPARED_BYTES: Final = 1 << 20
 _SQLITE: Final = b"SQLite format 3\0", *sqlite_wal.LOG_STARTS
 _DATABASES: Final = *_SQLITE, b"\x89HDF\r\n\x1a\n", b"\xce\x9a\x57\x13", b"\xcf\x9a\x57\x13"
 """The first bytes of files that change in place: SQLite, its write-ahead log, HDF5 and GDBM."""
 
 
 class Kind(NamedTuple):
-    """The kind of a change, the offset of the bytes to send, and the value for `Change.before`."""
+    """The kind of a change, and the value for `Change.before`."""
 
     kind: int
-    start: int = 0
     before: bytes = b""
 
 
@@ -69,8 +69,7 @@ def _by_flags(path: str, state: State, old: State | None, is_read: bool) -> Kind
         return Kind(EDIT if is_read and old is not None else WHOLE)
     if first & os.O_APPEND and old is None:
         return Kind(APPENDED)
-    if first & os.O_APPEND and old is not None and old.size <= state.size and not first & os.O_RDWR:
-        return Kind(APPENDED, old.size)
+    # An append to an existing file is confirmed by `compared`, since the task may have done more.
     return Kind(WHOLE if first & os.O_EXCL else EDIT)
 
 
@@ -109,17 +108,24 @@ def compared(change: Change, path: str, is_sure: bool) -> Change:
     if not os.path.isfile(path):
         return change
     before, data = memoryview(changes.read(path)), memoryview(change.data)
-    # A file that was opened with "a+" is classified as an EDIT, because the task may have emptied
-    # it. If the old contents are intact, the change is really an append.
     is_appended = bool(opens.opened.get(path, (0, 0))[0] & os.O_APPEND)
     # Every file begins with the contents of an empty one, so that alone proves no append.
     may_be_appended = not is_sure and (before.nbytes or not opens.sees_programs)
-    has_grown = data.nbytes > before.nbytes and data[: before.nbytes] == before
-    if has_grown and (is_appended or may_be_appended):
+    has_grown = data.nbytes > before.nbytes
+    if (is_appended or (has_grown and may_be_appended)) and _begins_with(data, before):
         return change._replace(kind=APPENDED, data=pickle.PickleBuffer(data[before.nbytes :]))
     if is_sure or is_database(data):
         return change._replace(before=changes.digest(path))
     return change._replace(kind=WHOLE, before=b"" if before.nbytes else UNSURE)
+
+
+def _begins_with(data: memoryview, start: memoryview) -> bool:
+    # Comparing views takes a step for each byte, whereas bytes are compared in bulk.
+    for at in range(0, len(start), COMPARED_BYTES):
+        piece = bytes(start[at : at + COMPARED_BYTES])
+        if piece != bytes(data[at : at + len(piece)]):
+            return False
+    return True
 
 
 def is_database(data: Any) -> bool:
