@@ -43,7 +43,7 @@ SENT: Final = "i"
 BEGAN: Final = "b"
 """The script's process has copied the job's folder. The number is the time of that, in ns."""
 BLIND: Final = "x"
-"""The kernel doesn't report the calls of the script's process."""
+"""The kernel doesn't report the calls of the script's process, or what a task's program reads."""
 
 
 class Entry(NamedTuple):

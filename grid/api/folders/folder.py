@@ -37,6 +37,8 @@ Under `python job.py`, all processes work in the user's real folder, and nothing
 from __future__ import annotations
 
 import contextlib
+import functools
+import importlib
 import os
 import stat
 from collections.abc import Callable, Iterable, Sequence
@@ -157,11 +159,11 @@ class Folder:
         if path.startswith(os.path.realpath(self.copy.root) + os.sep):
             self._stored[path] = changes.state_of(path)
 
-    def made_private(self, path: str) -> None:
+    def made_private(self, path: str, inode: int) -> None:
         """Accept the copy that has replaced a shared file, so that it doesn't count as a change."""
-        name = os.path.relpath(path, self.copy.root)
-        if name in self._base and large_files.is_shared(self._base[name].inode):
-            self._base[name] = self._base[name]._replace(inode=os.stat(path).st_ino)
+        for name in self.copy.relink(path, inode):
+            if name in self._base and self._base[name].inode == inode:
+                self._base[name] = self._base[name]._replace(inode=os.stat(path).st_ino)
 
     def take(self) -> list[Change]:
         """Return the changes since the last `take`, and undo them in this copy.
@@ -246,6 +248,8 @@ class Folder:
         files = (name for name in read if name in self._base and not self._base[name].is_folder)
         notes = [lookups.note(lookups.READ, name) for name in sorted(files)]
         notes += [lookups.note(kind, path[start:]) for kind, path in lookups.in_vain()]
+        if (open_log.BLIND, self.copy.root) in opens.seen:
+            notes.append(lookups.note(lookups.READ_ANY, ""))
         # A dependent call has seen the files of some other tasks, which its caller doesn't track.
         return [] if inherited else notes
 
@@ -581,9 +585,12 @@ def begin(root: str, base_snapshot: str, worker: bool, room_bytes: int) -> None:
     current = Folder(root, base_snapshot, worker, room_bytes)
     opens.note_modes()
     large_files.warn = outside_writes.current.warn
-    if worker:
-        large_files.on_private = current.made_private
-    else:
+    large_files.on_private = current.made_private
+    if worker and not current.copy.watch.active:
+        importlib.import_module("subprocess")
+        for starter in ("os.system", "subprocess.Popen._execute_child"):
+            patches.notify(starter, functools.partial(opens.record, open_log.BLIND, root))
+    if not worker:
         opens.begin_script(current.copy.since_ns)
         patches.observe("os.truncate", after=_after_truncate)
 

@@ -50,8 +50,8 @@ class _Shared(NamedTuple):
 
 table: Table | None = None
 """The job's placeholders, or None if this machine can't have any."""
-on_private: Callable[[str], None] = lambda path: None  # noqa: E731
-"""A function that learns of each file that `make_private` has replaced."""
+on_private: Callable[[str, int], None] = lambda path, inode: None  # noqa: E731
+"""A function that learns of each path that `make_private` has replaced, with the shared inode."""
 warn: Callable[[str], None] = lambda text: None  # noqa: E731
 """A function that makes the script print a warning."""
 _shared: dict[int, _Shared] = {}
@@ -189,21 +189,18 @@ def make_private(path: str, root: str, keeps_content: bool) -> None:
     if not path.startswith(f"{root}/") or not is_shared(status.st_ino):
         return
     # The copy is made outside the folder, so that it is not taken for a change by the task.
-    own = f"{root}.copy"
+    own = f"{os.path.dirname(root)}/.copy-{os.path.basename(root)}"
     _copy(_shared[status.st_ino].path if keeps_content else os.devnull, own)
     os.chmod(own, stat.S_IMODE(status.st_mode))
     if any(inode == status.st_ino for _, inode, _ in open_files(path)):
         warn_of_stale_reader(path)
-    check_links(path, status.st_ino)
     os.rename(own, path)
-    on_private(path)
+    on_private(path, status.st_ino)
 
 
-def check_links(path: str, inode: int) -> None:
-    """Warn if the job has made `path` a hard link to a shared file, which writes won't respect."""
-    placed = _shared[inode].placed
-    if path != placed and os.access(placed, os.F_OK):
-        warn_of_links(path, placed)
+def placed_at(inode: int) -> str:
+    """Return the path at which this process has got a shared file."""
+    return _shared[inode].placed
 
 
 def warn_of_links(*paths: str) -> None:

@@ -20,7 +20,7 @@ from typing import Final, TypeAlias
 from grid.api.folders import changes, large_files, opens, watcher
 from grid.api.folders.changes import Change, State
 from grid.api.folders.merging.arrivals import Arrivals
-from grid.platform.notifications import CLOSE_WRITE, IS_FOLDER, MODIFY, MOVED
+from grid.platform.notifications import CLOSE_WRITE, CREATE, IS_FOLDER, MODIFY, MOVED
 
 Events: TypeAlias = dict[str, int]
 """The combined inotify event mask of each name, as returned by `Watch.take`."""
@@ -87,6 +87,22 @@ class LocalCopy:
             os.chmod(path, stat.S_IMODE(os.stat(source).st_mode))
         else:
             large_files.copy_submitted(source, path, shares=name in self._shared)
+
+    def relink(self, path: str, inode: int) -> list[str]:
+        """Make all names of the shared file `inode` lead to the file at `path`, and return them.
+
+        The job may have made hard links to the shared file, and a write must reach those too.
+        """
+        self.poll()
+        recent = self.since_task if self._worker else self.since_call
+        created = {name: kinds for name, kinds in recent.items() if kinds & CREATE}
+        created[os.path.relpath(large_files.placed_at(inode), self.root)] = 0
+        found = self._scan("") if watcher.FOLDERS in recent else self._examine(created)
+        names = [name for name, state in found.items() if state.inode == inode]
+        for name in names:
+            os.unlink(self.path(name))
+            os.link(path, self.path(name))
+        return [*names, os.path.relpath(path, self.root)]
 
     def settle(self) -> None:
         """Discard all pending events, so that later changes are measured from the current state."""
@@ -171,7 +187,9 @@ class LocalCopy:
         except OSError:
             return False
         if large_files.is_shared(status.st_ino):
-            large_files.check_links(self.path(name), status.st_ino)
+            placed = large_files.placed_at(status.st_ino)
+            if placed != self.path(name) and os.access(placed, os.F_OK):
+                large_files.warn_of_links(self.path(name), placed)
             return False
         return stat.S_ISREG(status.st_mode) and status.st_nlink > 1
 

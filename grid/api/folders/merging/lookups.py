@@ -19,14 +19,15 @@ from typing import Final
 
 from grid.api.folders import opens, outside_writes, unsent_messages
 from grid.api.folders.changes import PRINTED, Change, Key
-from grid.api.folders.merging import temporary
+from grid.api.folders.merging import siblings, temporary
 from grid.api.folders.merging.arrivals import Arrivals
 from grid.ipc import patterns
 from grid.platform import open_log
 
-READ, MISSED, LISTED, TEMPORARY = range(1, 5)
+READ, MISSED, LISTED, TEMPORARY, READ_ANY = range(1, 6)
 """The kinds of note. The text of a `TEMPORARY` note is a report of `temporary.Entries`, and that of
-a `LISTED` note is a pattern. Otherwise it is a name in the job's folder.
+a `LISTED` note is a pattern. `READ_ANY` has no text, and says that a task has run a program on a
+machine without inotify. The other texts are names in the job's folder.
 """
 NOTES_MAX: Final = 10_000
 """The maximum number of notes on one bundle of tasks."""
@@ -69,6 +70,9 @@ def receive(notes: Iterable[Change], key: Key, arrivals: Arrivals, is_connected:
         name = text.removeprefix(arrivals.below)
         if each.mode == TEMPORARY:
             temporary.check(text)
+        elif each.mode == READ_ANY and not is_connected:
+            with arrivals.lock:
+                arrivals.siblings.read(siblings.ANY_FILE, key)
         elif not text.startswith(arrivals.below) or ".." in name.split("/") or "\0" in name:
             continue
         elif is_connected and each.mode != READ:

@@ -25,6 +25,9 @@ USES_MAX: Final = 4
 TOLD_MAX: Final = 3
 """The number of files that get a warning."""
 
+ANY_FILE: Final = ""
+"""Stands for all existing files, if it is unknown which of them a program has read."""
+
 calls = itertools.count()
 """The counter that numbers this process's calls. Tasks' changes are merged in this order."""
 
@@ -58,8 +61,7 @@ class Siblings:
     def changed(self, name: str, key: Key, is_new: bool) -> None:
         """Record that a task's change to a file is being applied."""
         writer = _Use(key, name, next(calls))
-        places = [name, f"{os.path.dirname(name)}/"] if is_new else [name]
-        for place in places:
+        for place in (name, f"{os.path.dirname(name)}/" if is_new else ANY_FILE):
             _remember(self._writers, place, writer)
             for reader in self._readers.get(place, ()):
                 self._check(reader, writer, place)
@@ -74,7 +76,9 @@ class Siblings:
         if not is_unseen or place in self._told or len(self._told) >= TOLD_MAX:
             return
         name = self._shown(writer.name)
-        if not place.endswith("/"):
+        if place == ANY_FILE:
+            what = f"ran a program that may have read {name!r} while other tasks changed that file"
+        elif not place.endswith("/"):
             what = f"read or looked for {name!r} while other tasks changed that file"
         elif fnmatchcase(writer.name, reader.name):
             what = f"listed {self._shown(place)!r} while other tasks wrote {name!r}"

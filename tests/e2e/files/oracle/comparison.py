@@ -29,7 +29,9 @@ REMOVED = re.compile(r"removed.*only from the job's cop")
 SCRATCH = re.compile(r"several tasks wrote")
 UNSEEN = re.compile(r"can(?:'t|not) see which files")
 """Matches the general note of a machine that has no seccomp filter."""
-KEPT_VERSIONS = re.compile(r"grid-(?:versions|[0-9a-f]{8,})(?:/|$)")
+MAY_HAVE_READ = re.compile(r"ran a program that may have read")
+"""Matches the warning of a machine without inotify, which can't tell what a program has read."""
+KEPT_VERSIONS = re.compile(r"(?:x\d+/)?grid-(?:versions|[0-9a-f]{8,})(?:/|$)")
 """Matches the paths at which the grid keeps the versions that it can't put in place."""
 DEFAULT_MODE = 0o644
 
@@ -60,7 +62,7 @@ class Judgement:
         return "wrong" if self.differences else "told" if self.is_told else "exact"
 
 
-def judge(program: Program, serial: Run, job: Run) -> Judgement:
+def judge(program: Program, serial: Run, job: Run, has_inotify: bool = True) -> Judgement:
     """Return the judgement of one of a job's programs. See also `judge_whole_job`."""
     hazard = program.hazard
     messages = MESSAGE.findall(job.stderr)
@@ -78,6 +80,7 @@ def judge(program: Program, serial: Run, job: Run) -> Judgement:
         if program.seed in seeds_in(message)
         and not (hazard and any(_names(message, path) for path in hazard.paths))
         and message not in telling
+        and (has_inotify or not MAY_HAVE_READ.search(message))
         and not _is_documented(message, program, serial)
     ]
 
@@ -183,5 +186,9 @@ def _lost_at_home(program: Program, serial: Run, job: Run) -> Iterator[Differenc
     for path in program.hazard.paths if program.hazard else ():
         if old := job.before.get(path):
             got = job.after.get(path)
+            # A machine that can't tell an append from an overwrite keeps both versions.
+            kept = [job.after[each] for each in job.after if each.endswith(f"/previous/{path}")]
+            if program.hazard.is_unseen and old.content in [each.content for each in kept]:
+                continue
             if not got or got.content not in (old.content, serial.after[path].content):
                 yield Difference("data is lost", f"{path} was a {old}, and is a {got}")

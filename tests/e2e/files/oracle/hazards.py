@@ -69,6 +69,11 @@ class _Planter:
 
     def sibling_read(self) -> Hazard:
         if self._rng.random() < 0.3:
+            # Only a filter can see a program look for a file, and it does so only in a job with
+            # unsent files.
+            if self._is_shell and not self._setup.has_filter:
+                return self.heading()
+            self._program.inputs[self._other] = Input(40, is_sent=False)
             self._append(FIRST_MAP, 0)
             step = self._look(FIRST_MAP, 1)
         else:
@@ -94,7 +99,8 @@ class _Planter:
         self._program.inputs[self._path] = Input(40, is_sent=False)
         stages = [FIRST_MAP - 1, FIRST_MAP, SECOND_MAP] if self._is_script else [FIRST_MAP]
         stage, use = self._rng.choice(stages), self._rng.choice(["append", "read", "look", "list"])
-        hazard = Hazard(HOME_FILE, (self._path,), may_fail=True)
+        is_unseen = self._is_shell and not self._setup.has_filter
+        hazard = Hazard(HOME_FILE, (self._path,), may_fail=True, is_unseen=is_unseen)
         if use == "append":
             self._append(stage, 0)
             return replace(hazard, files_may_differ=True, rows=self._rows[:1])
@@ -103,8 +109,7 @@ class _Planter:
             step = self._add(stage, 0, python, "find {folder} -type f | sort")
         else:
             step = self._read(stage, 0) if use == "read" else self._look(stage, 0)
-        is_unseen = self._is_shell and not self._setup.has_filter
-        return replace(hazard, steps=(step,), is_unseen=is_unseen)
+        return replace(hazard, steps=(step,))
 
     def unused_home_file(self) -> None:
         """A file that the program doesn't miss is no hazard, so it must cause no message."""

@@ -29,6 +29,7 @@ class Setup:
     has_filter: bool
     """True if a seccomp filter shows the product which files a child program opens."""
     has_sandbox: bool = True
+    has_inotify: bool = True
     variables: dict[str, str] = field(default_factory=dict)
     restriction: str = ""
     """The argument for `restrict.py`, if the peers run below it."""
@@ -69,6 +70,7 @@ SETUPS = {
             fetches_on_demand=False,
             has_filter=False,
             has_sandbox=False,
+            has_inotify=False,
             variables={"GRID_FORCE_FALLBACKS": "1"},
             programs_per_job=20,
         ),
