@@ -105,6 +105,7 @@ nav:
       - design/replication.md
       - design/scheduling.md
       - design/scripts.md
+      - design/files.md
       - design/call-path.md
       - design/dependent-calls.md
       - design/actors.md
