@@ -7,6 +7,7 @@ loss of machines in the same way as any other job. `grid.packing.commands` prepa
 - `driver.py` maps the commands over the grid, and prints their output in order.
 - `stage.py` is that map. It counts failures, limits the running commands and stops them.
 - `task.py` runs one command as a task, with its own copies of its input files.
+- `own_files.py` warns of a command that has missed the input file of another one.
 - `process.py` starts the command's process and captures what it prints.
 - `slurm/` gives a script that was written for Slurm its variables and output files.
 

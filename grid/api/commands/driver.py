@@ -14,6 +14,7 @@ from functools import partial
 from typing import Final
 
 from grid.api.commands import plan, process, slurm, task
+from grid.api.commands.own_files import OwnFiles
 from grid.api.commands.stage import CommandStage
 from grid.api.errors import TaskTimeout, tell
 from grid.api.folders import folder
@@ -37,7 +38,9 @@ def main() -> int:
     assert folder.current is not None, "a job of commands has no copy of its folder"
     conflicts: list[str] = []
     folder.current.copy.arrivals.conflicts = conflicts
-    folder.current.copy.arrivals.inputs = _all_own_files(lines, folder.current.copy.root)
+    own_files = OwnFiles(lines, folder.current.copy.root)
+    folder.current.copy.arrivals.inputs = own_files.names
+    folder.current.copy.arrivals.check_miss = own_files.check_miss
     if (judge := current().judge) is not None:
         judge.commands = partial(_item, judge.book.kept), lambda result: result.ended.status != 0
     input_reads.paths_in = _own_files
@@ -78,13 +81,6 @@ def main() -> int:
 def _own_files(line: str) -> list[str]:
     """Return the paths under which the manifest lists the files that only this command gets."""
     return [plain_name(plan.input_name(path)) for path in plan.Call(*json.loads(line)).files]
-
-
-def _all_own_files(lines: list[str], root: str) -> set[str]:
-    """Return the names, relative to `root`, of the files that only some commands get."""
-    here = os.path.relpath(os.getcwd(), root)
-    paths = (path for line in lines for path in plan.Call(*json.loads(line)).files)
-    return {os.path.normpath(os.path.join(here, path)) for path in paths}
 
 
 def _item(kept: tuple[str, ...], line: str) -> str | None:

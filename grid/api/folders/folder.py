@@ -70,7 +70,7 @@ from grid.api.folders.changes import (
 )
 from grid.api.folders.layers import EAGER_BYTES_MAX, LayerBuilder, Layers, written
 from grid.api.folders.local_copy import LocalCopy, removals, replaces_folder
-from grid.api.folders.merging import kinds, lookups
+from grid.api.folders.merging import kinds, lookups, temporary
 from grid.api.folders.merging.arrivals import Arrivals
 from grid.api.folders.merging.kinds import Kind
 from grid.api.pickling import serialize
@@ -624,7 +624,10 @@ def begin_in_user_folder(root: str, name: str) -> None:
     `name` is the relative path that this folder has within the workers' copies.
     """
     global _user_folder
+    if _user_folder is None:
+        temporary.watch_script()
     _user_folder = Arrivals(root, name)
+    _user_folder.check_miss = functools.partial(lookups.check_own_folder, _user_folder)
 
 
 def arrive(found: Sequence[Change], key: changes.Key) -> None:
@@ -635,7 +638,7 @@ def arrive(found: Sequence[Change], key: changes.Key) -> None:
     """
     arrivals = _user_folder if current is None else current.copy.arrivals
     if arrivals is not None:
-        lookups.receive(filter(lookups.is_note, found), key, arrivals, current is None)
+        lookups.receive(filter(lookups.is_note, found), key, arrivals)
     found = outside_writes.current.arrive((each for each in found if each.name), key[0])
     if current is not None and found:
         current.copy.arrivals.make(found, key)

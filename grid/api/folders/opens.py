@@ -66,10 +66,31 @@ sees_lookups = False
 on_reread: Callable[[str], None] = lambda path: None  # noqa: E731
 """A function that is called when Python reads a file that the task has read and appended to."""
 _root = ""
-_script_log: FileIO | None = None
+_script_log: _ScriptLog | None = None
 
 
-def watch(setup: wire.Setup, wants_lookups: bool) -> int:
+class _ScriptLog:
+    """Writes the entries of the script's own process to its log, each of them once."""
+
+    def __init__(self) -> None:
+        self._file, self._pid = FileIO(open_log.path_for(_root), "a"), os.getpid()
+        self._file.truncate(0)
+        self._written: set[Entry] = set()
+
+    def add(self, entry: Entry) -> None:
+        if (key := entry._replace(number=bool(entry.number))) in self._written:
+            return
+        if len(self._written) >= PATHS_MAX:
+            self._written.clear()
+        self._written.add(key)
+        if os.getpid() == self._pid:
+            self._file.write(entry.encode())
+        else:
+            # A forked process may have closed the descriptor, and reused its number.
+            open_log.add(open_log.path_for(_root), entry)
+
+
+def watch(setup: wire.Setup) -> int:
     """Have the kernel report the calls that this process needs to know of. Raises OSError.
 
     Call this before the process opens any of the job's files. Return the size of the input files of
@@ -90,10 +111,10 @@ def watch(setup: wire.Setup, wants_lookups: bool) -> int:
             inputs=setup.inputs and os.path.realpath(setup.inputs),
             placeholders=setup.placeholders,
             copy_bytes_max=copy_bytes_max,
-            sees_lookups=wants_lookups,
+            sees_lookups=setup.lacks_files,
         )
         sees_programs = open_filter.start(watched)
-        sees_lookups = sees_programs and wants_lookups
+        sees_lookups = sees_programs and setup.lacks_files
     if setup.placeholders:
         large_files.table = Table(setup.placeholders)
     else:
@@ -106,11 +127,10 @@ def watch(setup: wire.Setup, wants_lookups: bool) -> int:
 def begin_script(began_ns: int) -> None:
     """Start the log of the script's process, whose copy of the folder was complete at this time."""
     global _script_log
-    _script_log = FileIO(open_log.path_for(_root), "a")
-    _script_log.truncate(0)
-    _script_log.write(Entry(open_log.BEGAN, number=began_ns).encode())
+    _script_log = _ScriptLog()
+    _script_log.add(Entry(open_log.BEGAN, number=began_ns))
     if not sees_programs:
-        _script_log.write(Entry(open_log.BLIND).encode())
+        _script_log.add(Entry(open_log.BLIND))
 
 
 def record(kind: str, path: str, number: int = 0) -> None:
@@ -118,7 +138,7 @@ def record(kind: str, path: str, number: int = 0) -> None:
     if not _root or not f"{path}/".startswith(f"{_root}/"):
         return
     if _script_log is not None:
-        _script_log.write(Entry(kind, path[len(_root) + 1 :], number).encode())
+        _script_log.add(Entry(kind, path[len(_root) + 1 :], number))
     else:
         _see(kind, path, number)
 

@@ -15,7 +15,7 @@ import sys
 import time
 import types
 
-from grid.api.folders import folder, opens, outside_writes, unsent_hooks, unsent_messages
+from grid.api.folders import folder, opens, outside_writes, unsent_hooks
 from grid.api.folders.private import Journal, Private
 from grid.api.pickling import exceptions, paths
 from grid.api.settings import process, standard
@@ -45,7 +45,7 @@ def start_child(channel: Channel) -> wire.Setup:
     # job.
     with contextlib.suppress(_locale.Error):  # type: ignore[attr-defined]
         _locale.setlocale(_locale.LC_CTYPE, "")
-    room_bytes = opens.watch(setup, bool(setup.unsent) or unsent_messages.is_session(setup))
+    room_bytes = opens.watch(setup)
     if setup.base_snapshot:
         folder.begin(setup.code, setup.base_snapshot, setup.role == "worker", room_bytes)
         paths.set_code(setup.code)

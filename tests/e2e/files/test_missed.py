@@ -52,6 +52,14 @@ def test_commands_are_told_what_they_missed_and_destroy_nothing(peer):
 
 
 @sees_programs
+def test_a_command_is_told_of_the_files_that_only_other_commands_get(peer):
+    (peer.folder / "data1/y.csv").touch()
+    done = peer("submit", "--each", "data1/*", "--", "sh", "-c", 'ls "$(dirname $0)"', "{}")
+    runs(done, "x.csv\ny.csv\n")
+    assert [each.rpartition("--file ")[2] for each in warnings_in(done)] == ["data1/y.csv"]
+
+
+@sees_programs
 def test_a_job_that_only_replaces_earlier_outputs_gets_no_message(peer):
     (peer.folder / "helper.py").write_text("ROW = 'new'\n")
     script = """
@@ -103,6 +111,21 @@ print(*grid.map(look, [2, 1]))
     )
     told = [line.split()[5] for line in done.stderr.splitlines() if "a task looked for" in line]
     assert sorted(told) == ["data1/x.csv,", "done1,"], done.stderr
+
+
+@sees_programs
+def test_large_tables_with_a_header_keep_all_rows_in_any_order_of_results(peer):
+    script = """
+import os, grid
+def add(n):
+    os.system(f"test -f all || echo id,x > all; yes {n} | head -600000 >> all")
+futures = [grid.submit(add, n) for n in range(3)]
+for future in reversed(futures):
+    future.result()
+"""
+    runs(peer.job(script), "")
+    rows = "".join(f"{n}\n" * 600_000 for n in range(3))
+    assert (peer.folder / "all").read_text() == f"id,x\n{rows}"
 
 
 def test_tasks_that_meet_outside_the_rule_are_told(peer):

@@ -18,7 +18,7 @@ import hashlib
 import os
 import threading
 from bisect import bisect
-from collections.abc import Container, Sequence
+from collections.abc import Callable, Container, Sequence
 from typing import Any, Final, NamedTuple
 
 from grid.api.channel import requests
@@ -68,6 +68,8 @@ class Arrivals:
         """
         self.inputs: Container[str] = ()
         """The names of the input files that only some tasks get, and that this folder lacks."""
+        self.check_miss: Callable[[str, bool, Key], None] = lambda name, is_pattern, key: None
+        """A function that warns if a name that a task has missed or listed is the user's file."""
         self.siblings = Siblings(self.shown)
         self._told: dict[str, list[str]] = {}
         """The names about which each warning has been given, by the warning's text."""
@@ -146,7 +148,10 @@ class Arrivals:
         at = bisect(pieces, key, key=lambda piece: piece.key)
         later = pieces[at:]
         kind = change.kind
-        if kind == DEFERRED:
+        length = memoryview(change.data).nbytes if kind <= EDIT else 0
+        if kind == DEFERRED and changes.heading_size(change):
+            kind, length = APPENDED, change.data[1] - changes.heading_size(change)
+        elif kind == DEFERRED:
             kind = EDIT if change.before == changes.NEW else WHOLE
         is_superseded = any(piece.kind != APPENDED for piece in later)
         tail = sum(piece.size for piece in later)
@@ -165,8 +170,7 @@ class Arrivals:
             self._insert(change, path, tail)
         else:
             changes.make(self.root, change)
-        length = memoryview(change.data).nbytes if change.kind <= EDIT else 0
-        if change.kind != APPENDED:
+        if kind != APPENDED:
             pieces[:at] = [_Piece(key, kind, length)]
         elif at and pieces[at - 1][:2] == ((key[0], key[1] - 1), APPENDED):
             # The previous piece was appended by the task just before this one. No other task's

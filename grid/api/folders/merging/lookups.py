@@ -63,31 +63,27 @@ def in_vain() -> Iterator[tuple[int, str]]:
             yield LISTED, path
 
 
-def receive(notes: Iterable[Change], key: Key, arrivals: Arrivals, is_connected: bool) -> None:
+def receive(notes: Iterable[Change], key: Key, arrivals: Arrivals) -> None:
     """Check the notes of the task at position `key`. Call this before its changes are applied."""
     for each in notes:
         text = os.fsdecode(each.before)
         name = text.removeprefix(arrivals.below)
-        if each.mode == TEMPORARY:
-            temporary.check(text)
-        elif each.mode == READ_ANY and not is_connected:
-            with arrivals.lock:
+        is_inside = text.startswith(arrivals.below) and ".." not in name.split("/")
+        with arrivals.lock:
+            if each.mode == TEMPORARY:
+                temporary.check(text)
+            elif each.mode == READ_ANY:
                 arrivals.siblings.read(siblings.ANY_FILE, key)
-        elif not text.startswith(arrivals.below) or ".." in name.split("/") or "\0" in name:
-            continue
-        elif is_connected and each.mode != READ:
-            _check_own_folder(name, each.mode == LISTED, arrivals)
-        elif each.mode == LISTED:
-            with arrivals.lock:
-                arrivals.siblings.listed(name, key)
-        else:
-            with arrivals.lock:
-                arrivals.siblings.read(name, key)
+            elif is_inside and not name.startswith("/") and "\0" not in name:
+                use = arrivals.siblings.listed if each.mode == LISTED else arrivals.siblings.read
+                use(name, key)
+                if each.mode != READ:
+                    arrivals.check_miss(name, each.mode == LISTED, key)
 
 
-def _check_own_folder(name: str, is_pattern: bool, arrivals: Arrivals) -> None:
+def check_own_folder(arrivals: Arrivals, name: str, is_pattern: bool, key: Key) -> None:
     """Warn if the user's folder has a file that a task of `grid.connect` has failed to find."""
-    if len(_told) >= TOLD_MAX or name.startswith("/"):
+    if len(_told) >= TOLD_MAX:
         return
     pattern = name if is_pattern else glob.escape(name)
     found = glob.iglob(pattern, root_dir=arrivals.root, recursive=True)
