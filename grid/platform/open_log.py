@@ -59,7 +59,8 @@ class Entry(NamedTuple):
 
 def path_for(root: str) -> str:
     """Return the path of the log of the process whose copy of the job's folder is `root`."""
-    return f"{root}.opens"
+    folder, name = os.path.split(root)
+    return f"{folder}/.opens-{name}"
 
 
 def add(log: str, entry: Entry) -> None:
