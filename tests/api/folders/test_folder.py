@@ -113,6 +113,7 @@ def test_no_result_is_reported_while_its_files_are_being_taken(
 ) -> None:
     """The worker's timer thread reports the results that are due, and may run at any time."""
     sent: list[bytes] = []
+    monkeypatch.setenv("TMPDIR", folder.copy.base_snapshot + "/absent")
     channel = SimpleNamespace(send=lambda message, *parts: sent.append(b"".join(parts)))
     prints = SimpleNamespace(flush=lambda: None, noted=True)
     reporter = Reporter(SimpleNamespace(channel=channel), prints, folder)  # type: ignore[arg-type]
