@@ -77,7 +77,7 @@ class Siblings:
             return
         name = self._shown(writer.name)
         if place == ANY_FILE:
-            what = f"ran a program that may have read {name!r} while other tasks changed that file"
+            what = f"ran a program that may have read files that other tasks changed, like {name!r}"
         elif not place.endswith("/"):
             what = f"read or looked for {name!r} while other tasks changed that file"
         elif fnmatchcase(writer.name, reader.name):

@@ -121,6 +121,8 @@ def _names(message: str, path: str) -> bool:
 def _tells(message: str, hazard: Hazard) -> bool:
     """Return True if a message tells the user of this hazard."""
     if hazard.name != HOME_FILE:
+        if hazard.is_unseen and MAY_HAVE_READ.search(message):
+            return True
         is_named = any(_names(message, path) for path in hazard.paths)
         return is_named and not REMOVED.search(message)
     if hazard.is_unseen and UNSEEN.search(message):

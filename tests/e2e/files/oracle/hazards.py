@@ -81,7 +81,8 @@ class _Planter:
             # The shell replaces the file, because it may be a shared one.
             self._add(FIRST_MAP, 0, "append('{path}', '{row}')", "sed -i 1i{row} {path}")
             step = self._read(FIRST_MAP, 1)
-        return Hazard("a task reads a file that a sibling changes", (self._path,), (step,))
+        hazard = Hazard("a task reads a file that a sibling changes", (self._path,), (step,))
+        return replace(hazard, is_unseen=self._is_shell and not self._setup.has_inotify)
 
     def hard_link(self) -> Hazard:
         stage = self._rng.choice([FIRST_MAP - 1, FIRST_MAP]) if self._is_script else FIRST_MAP
