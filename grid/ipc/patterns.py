@@ -28,8 +28,6 @@ STDLIB = "{stdlib}"
 """A placeholder for the folder of Python's standard library. It begins a pattern."""
 MODELS = "@/.models/"
 """The beginning of the names of models' files in a manifest (see `grid.worker.model_cache`)."""
-OWN_FILES = "@/files/"
-"""The beginning of the names of the files that only some commands get (see `grid.api.commands`)."""
 PEER_HOME = frozenset({"identity", "machine.json"})
 """The file names by which a peer's home is recognised (see `grid.peer.home`). That folder holds a
 secret key, so it is never sent as an input.

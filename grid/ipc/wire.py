@@ -281,8 +281,6 @@ class Setup(ToChild, tag=1, frozen=True):
     """The folder of the job's table of placeholders, or "" if the child may create none."""
     copy_bytes_max: int = 0
     """The size of the copies of input files for which this machine has room in each process."""
-    lacks_files: bool = False
-    """True if the child's copy of the job's folder may lack files that the user's folder has."""
 
 
 class Function(ToChild, tag=2, frozen=True):

@@ -2,14 +2,14 @@
 
 Patching Python can't reveal a call that is made by C code or by another program. Linux can report
 such calls through seccomp user notification (see seccomp_unotify(2)). Each paused call takes a
-round trip to another process, and a signal can interrupt it, so a filter matches as few as it can:
+round trip to another process, and a signal can interrupt it, so a filter matches only these:
 
 - After `echo done >> log.txt` in a task, the line must be added to the lines from other tasks.
   After `echo done > log.txt`, it must replace them. Both commands leave the same file and cause the
   same inotify events, and only the flags of the call differ. Every filter therefore matches the
   calls of `open` that append, or that create a file but would keep an existing one.
-- A program that looks for a file that was not sent would go on without it. If files stayed at home,
-  the filter therefore matches every lookup by another program. The lookups of the job's own Python
+- A program may act on the absence of a file that was not sent, or that another task has written.
+  Every filter therefore also matches all lookups by other programs. Those of the job's own Python
   processes are told apart by the address of the calling code, and are not paused.
 - A placeholder must be filled before anything reads it (see `grid.platform.placeholders`). The
   *wide* filter also matches every call that reaches a file's content by its path. A process gets it
@@ -86,8 +86,6 @@ class Watched(NamedTuple):
     """The folder of the job's `placeholders.Table`, or "" if this machine has no placeholders."""
     copy_bytes_max: int = 0
     """The size of the inputs that a task reads from copies of its own, before it shares them."""
-    sees_lookups: bool = False
-    """True if other programs' lookups are paused."""
 
 
 @functools.cache
@@ -246,8 +244,6 @@ def _rule(call: Call, is_wide: bool) -> _Program:
     elif call.purpose == LOOK:
         # The C library implements `fstat` with this flag.
         decide(_AT_EMPTY_PATH, _AT_EMPTY_PATH, _ALLOW)
-    if not _watched.sees_lookups:
-        return [*rule, _ALLOW]
     # BPF compares 32 bits at a time. The fork server ignores a lookup that is paused needlessly
     # because the library's code crosses a multiple of 4 GiB.
     high, start = divmod(own_code().start, _WORD)

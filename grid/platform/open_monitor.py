@@ -173,7 +173,7 @@ class _Process:
     def _describe(self, call: PausedCall, file: int, path: str, missing: str) -> None:
         """Log what a call says about the file or folder at `path`, or about a missing one in it."""
         name = os.path.normpath(os.path.join(self._name(path), missing))
-        is_lookup = self.watched.sees_lookups and call.address not in open_filter.own_code()
+        is_lookup = call.address not in open_filter.own_code()
         if "/" in missing.rstrip("/") and call.flags & os.O_CREAT and is_lookup:
             self._add(Entry(open_log.SOUGHT, os.path.dirname(name)))
         elif call.flags & os.O_APPEND and not call.flags & os.O_TRUNC:
@@ -186,7 +186,8 @@ class _Process:
             self._add(Entry(open_log.REMOVED, name))
         elif missing and is_lookup and _only_reads(call) and not call.flags & os.O_DIRECTORY:
             self._add(Entry(open_log.UNREAD, name))
-        elif missing and is_lookup and not call.flags & os.O_CREAT:
+        elif missing and is_lookup:
+            # This includes creating a file with O_EXCL, by which gzip refuses to overwrite one.
             self._add(Entry(open_log.SOUGHT, name, int(call.program in COPYING_PROGRAMS)))
         elif call.flags & os.O_DIRECTORY and is_lookup:
             self._note_opened_folder(call, path)

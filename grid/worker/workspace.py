@@ -398,15 +398,9 @@ class _Builder:
             resumes_tasks=True,
             fills_placeholders=self.placeholders is not None,
             placeholders=self.placeholders.folder if self.placeholders else "",
-            lacks_files=bool(spec.unsent) or _is_connected(spec) or self._has_own_files(),
             copy_bytes_max=self._script_copy_bytes(),
             defers_inputs=data.inputs is not None and data.inputs.is_deferred,
         )
-
-    def _has_own_files(self) -> bool:
-        """Return True if the job has input files that only some of its commands get."""
-        names = self._data.inputs.manifest.files if self._data.inputs else ()
-        return any(name.startswith(patterns.OWN_FILES) for name in names)
 
     def _script_copy_bytes(self) -> int:
         """Return the size of the input files of which the script's process may have copies."""

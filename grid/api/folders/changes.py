@@ -81,7 +81,10 @@ DAMAGED: Final = b"damaged"
 `large_files.py`). Its data is the machine's name. No digest equals this value, so earlier releases
 report a conflict.
 """
-_HEADING: Final = b"heading "
+HEADER, FIRST_LINE = b"header", b"first line"
+"""The two kinds of `header_mark`. The task has written a `HEADER` before its first append, whereas
+a `FIRST_LINE` was appended like the rest.
+"""
 MAP_BYTES: Final = 64 << 10
 """Contents of at least this size are memory-mapped instead of read."""
 MAPS_MAX: Final = 256
@@ -143,24 +146,24 @@ class Change(NamedTuple):
     """
     before: bytes = b""
     """The digest of the contents that an `EDIT` started from, or b"" if the file didn't exist. It
-    may also be `NEW`, `UNSURE`, `LOOKED`, `DAMAGED` or a `heading_mark`.
+    may also be `NEW`, `UNSURE`, `LOOKED`, `DAMAGED` or a `header_mark`.
     """
     time_ns: int = 0
     """The modification time if it was set explicitly. With 0, the file gets the current time."""
 
 
-def heading_mark(size: int) -> bytes:
+def header_mark(kind: bytes, size: int) -> bytes:
     """Return the `before` of a new file whose first `size` bytes are wanted only once.
 
     The change is `APPENDED`, or `DEFERRED` if the file is large.
     """
-    return _HEADING + b"%d" % size
+    return b"%s %d" % (kind, size)
 
 
-def heading_size(change: Change) -> int:
-    """Return the size in a change's `heading_mark`, or 0 if it has none."""
-    size = change.before.removeprefix(_HEADING)
-    return int(size) if size.isdigit() else 0
+def header_size(change: Change) -> int:
+    """Return the size in a change's `header_mark`, or 0 if it has none."""
+    kind, _, size = change.before.rpartition(b" ")
+    return int(size) if kind in (HEADER, FIRST_LINE) else 0
 
 
 def size_of(changes: Iterable[Change]) -> int:

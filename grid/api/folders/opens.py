@@ -60,9 +60,7 @@ read_first: set[str] = set()
 seen: dict[tuple[str, str], int] = {}
 """The task's log entries, by kind and absolute path. Each has the number that it had first."""
 sees_programs = False
-"""True if the kernel reports how C code and other programs open files for writing."""
-sees_lookups = False
-"""True if the kernel also reports what other programs look for."""
+"""True if the kernel reports how C code writes files, and what other programs write and seek."""
 on_reread: Callable[[str], None] = lambda path: None  # noqa: E731
 """A function that is called when Python reads a file that the task has read and appended to."""
 _root = ""
@@ -96,7 +94,7 @@ def watch(setup: wire.Setup) -> int:
     Call this before the process opens any of the job's files. Return the size of the input files of
     which the process may have copies of its own.
     """
-    global sees_programs, sees_lookups, _root
+    global sees_programs, _root
     copy_bytes_max = setup.copy_bytes_max
     if setup.role == "worker":
         copy_bytes_max = min(copy_bytes_max, large_files.COPY_BYTES_MAX)
@@ -111,10 +109,8 @@ def watch(setup: wire.Setup) -> int:
             inputs=setup.inputs and os.path.realpath(setup.inputs),
             placeholders=setup.placeholders,
             copy_bytes_max=copy_bytes_max,
-            sees_lookups=setup.lacks_files,
         )
         sees_programs = open_filter.start(watched)
-        sees_lookups = sees_programs and setup.lacks_files
     if setup.placeholders:
         large_files.table = Table(setup.placeholders)
     else:
@@ -171,6 +167,8 @@ def _before_open(call: patches.Call) -> None:
     if not isinstance(mode, str) or not path:
         return
     if mode.strip("rbt"):
+        if "x" in mode and not os.access(path, os.F_OK):
+            record(open_log.SOUGHT, path)
         _before_write(path, sum(flags for letter, flags in _MODE_FLAGS.items() if letter in mode))
     elif path.startswith(_root) and _script_log is None:
         if path not in opened and len(read_first) < PATHS_MAX:
@@ -226,7 +224,7 @@ def note_missing(path: str) -> None:
 
 def has_news() -> bool:
     """Return True if a lookup may have been recorded since the last `forget`."""
-    return bool(seen) or (sees_lookups and os.access(open_log.path_for(_root), os.F_OK))
+    return bool(seen) or (sees_programs and os.access(open_log.path_for(_root), os.F_OK))
 
 
 def complete() -> None:

@@ -175,19 +175,19 @@ class _Names:
             and self.is_absent(name)
         )
 
-    def first_match(self, pattern: str) -> str:
-        """Return a name that matches `pattern` and that the job lacks, or "".
+    def matching(self, pattern: str) -> list[str]:
+        """Return the names that match `pattern` and that the job lacks.
 
         Any pattern that leads into a folder with unknown contents might match, and is returned.
         """
         start, rest = patterns.split(pattern)
         if self.lacks(start) and self.lacks(pattern):
-            return pattern
+            return [pattern]
         matches = patterns.matcher(pattern, whole=True)
         names = self.all() if "/" in rest or "**" in rest else self._by_folder.get(start, ())
         if not rest:
             names = [start]
-        return next((name for name in names if matches(name) and self.lacks(name)), "")
+        return [name for name in names if matches(name) and self.lacks(name)]
 
     def outermost(self, name: str) -> str:
         """Return the outermost missing folder above `name`, which one `--file` option can send."""
@@ -224,16 +224,18 @@ class _Unsent:
         names, name = self._lists[1], self._relative(path)
         if not name or len(self._told) >= TOLD_MAX:
             return
-        found = names.first_match(name) if is_pattern else name
-        if names.has(found):
-            self._tell(names.outermost(found), is_certain=True)
+        found = names.matching(name) if is_pattern else [name]
+        known = [names.outermost(each.rstrip("/")) for each in found if names.has(each)]
+        if known:
+            missed = [os.path.join(self._setup.code, each) for each in dict.fromkeys(known)]
+            text = unsent_messages.missed(missed, self._setup, is_pattern)
         elif folder := names.unknown_above(name):
-            self._tell(names.outermost(folder), is_certain=False)
-
-    def _tell(self, name: str, is_certain: bool) -> None:
-        self._told.add(name)
-        path = os.path.join(self._setup.code, name)
-        outside_writes.current.warn(unsent_messages.missed(path, self._setup, is_certain))
+            missed = [os.path.join(self._setup.code, names.outermost(folder))]
+            text = unsent_messages.may_have_missed(missed[0], self._setup)
+        else:
+            return
+        self._told.add(missed[0])
+        outside_writes.current.warn(text)
 
     def _refuse(self, name: str) -> None:
         path = os.path.join(self._setup.code, self._lists[0].outermost(name))
@@ -259,7 +261,7 @@ class _Unsent:
             patches.observe("shutil.rmtree", before=self._before_rmtree)
         if (
             self._setup.unsent or unsent_messages.is_session(self._setup)
-        ) and not opens.sees_lookups:
+        ) and not opens.sees_programs:
             patches.observe("os.system", before=self._before_program)
             patches.observe("subprocess.Popen._execute_child", before=self._before_program)
 
@@ -280,7 +282,7 @@ class _Unsent:
             return
         if _is_asked_by_job(call, self._setup):
             refused = self._lists[0]
-            if refused.lacks(name) or refused.first_match(f"{glob.escape(name)}/*"):
+            if refused.lacks(name) or refused.matching(f"{glob.escape(name)}/*"):
                 self._refuse(name)
             opens.record(open_log.LISTED, path)
         # Many libraries list the import path in search of plugins.
@@ -303,7 +305,7 @@ class _Unsent:
             path = os.path.abspath(os.path.join(*map(os.fsdecode, parts)))
         if not (pattern := self._relative(path)):
             return
-        if _is_asked_by_job(call, self._setup) and self._lists[0].first_match(pattern):
+        if _is_asked_by_job(call, self._setup) and self._lists[0].matching(pattern):
             self._refuse(pattern)
         opens.record(open_log.MATCHED, path)
 

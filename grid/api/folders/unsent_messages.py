@@ -37,13 +37,29 @@ def error(path: str, setup: wire.Setup) -> GridError:
     return GridError(f"{name} {_not_sent(name, setup)}")
 
 
-def missed(path: str, setup: wire.Setup, is_certain: bool) -> str:
-    """Return the warning for an absolute path that the job has looked for or would have listed."""
-    name = os.path.relpath(path, setup.workdir)
-    what = name if is_certain else f"files in {name}"
+def missed(paths: list[str], setup: wire.Setup, is_listing: bool) -> str:
+    """Return the warning for absolute paths that the job has looked for or would have listed."""
+    names = [os.path.relpath(path, setup.workdir) for path in paths]
+    if not is_listing:
+        return (
+            f"the job looked for {names[0]}, which stayed on your machine: "
+            f"if the job needs that, add --file {shlex.quote(names[0])}"
+        )
+    # The working folder may hold anything, so sending all of it is no good advice.
+    folder = os.path.dirname(names[0])
+    wanted = folder if os.path.basename(folder).strip(".") else names[0]
     return (
-        f"the job looked for {what}, which stayed on your machine: "
-        f"if the job needs that, add --file {shlex.quote(name)}"
+        f"the job listed a folder without {first_few(names, SHOWN_MAX)}, which stayed on your "
+        f"machine: if the job needs any of that, send it, as with --file {shlex.quote(wanted)}"
+    )
+
+
+def may_have_missed(path: str, setup: wire.Setup) -> str:
+    """Return the warning for a folder whose unsent files are too many to be known by name."""
+    name = os.path.relpath(path, setup.workdir)
+    return (
+        f"the job looked for files in {name}, some of which stayed on your machine: "
+        "if the job needs those, send them with --file"
     )
 
 

@@ -128,6 +128,27 @@ for future in reversed(futures):
     assert (peer.folder / "all").read_text() == f"id,x\n{rows}"
 
 
+@sees_programs
+def test_gzip_loses_no_file_that_it_would_refuse_to_overwrite(peer):
+    (peer.folder / "a.bam.gz").write_text("precious")
+    done = peer("submit", "--", "gzip", "-k", "a.bam")
+    assert "--file a.bam.gz" in done.err
+    assert [path.read_text() for path in peer.folder.glob("grid-*/previous/*")] == ["precious"]
+
+
+def test_a_header_that_each_task_appends_to_a_missing_file_is_kept_once(peer):
+    script = """
+import os, grid
+def add(n):
+    is_new = not os.path.exists("table")
+    with open("table", "a") as file:
+        file.write("number\\n" * is_new + f"{n}\\n")
+list(grid.map(add, range(3)))
+"""
+    runs(peer.job(script), "")
+    assert (peer.folder / "table").read_text() == "number\n0\n1\n2\n"
+
+
 def test_tasks_that_meet_outside_the_rule_are_told(peer):
     script = """
 import os, tempfile, grid

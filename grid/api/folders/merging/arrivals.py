@@ -5,7 +5,7 @@ as if the tasks had run one after another. These are the rules:
 
 - If two tasks overwrite the same file, the task that was called later wins.
 - If several tasks append to a file, their bytes appear in the order of the calls. If each of them
-  found the file missing and began it with the same heading, the heading is kept once.
+  found the file missing and began it with the same header, the header is kept once.
 - If a task's machine could not tell whether the task appended or overwrote, the later task wins,
   and the other version is kept in the folder `VERSIONS` beside the file.
 - If two tasks change the same file in place, their changes can't be merged. This raises an error,
@@ -25,14 +25,13 @@ from grid.api.channel import requests
 from grid.api.errors import GridError, tell
 from grid.api.folders import changes, opens
 from grid.api.folders.changes import APPENDED, DEFERRED, EDIT, UNSURE, WHOLE, Change, Key, State
+from grid.api.folders.merging import kinds
 from grid.api.folders.merging.siblings import Siblings
 from grid.platform import open_log
 
 VERSIONS: Final = "grid-versions"
 TOLD_FILES_MAX: Final = 5
 """The number of files that are named in each kind of warning."""
-LINE_BYTES_MAX: Final = 1 << 12
-"""The length of the longest line that is recognized as a table's heading."""
 
 
 class _Piece(NamedTuple):
@@ -131,14 +130,14 @@ class Arrivals:
         if change.kind == DEFERRED and os.access(path, os.F_OK):
             if change.before == changes.NEW:
                 change = change._replace(kind=EDIT, data=_contents(change), before=b"")
-            elif changes.heading_size(change):
+            elif changes.header_size(change):
                 change = change._replace(kind=APPENDED, data=_contents(change))
         if change.kind == APPENDED:
-            change = self._without_heading(change, path)
+            change = self._without_header(change, path)
         self._merge(change, key, path)
         if change.name in self.inputs:
             opens.record(open_log.SENT, path)
-        elif change.kind == DEFERRED and changes.heading_size(change):
+        elif change.kind == DEFERRED and changes.header_size(change):
             opens.record(open_log.CONTINUED, path)
         elif change.before in (UNSURE, changes.LOOKED, changes.NEW):
             opens.record(open_log.KEPT, path)
@@ -149,13 +148,13 @@ class Arrivals:
         later = pieces[at:]
         kind = change.kind
         length = memoryview(change.data).nbytes if kind <= EDIT else 0
-        if kind == DEFERRED and changes.heading_size(change):
-            kind, length = APPENDED, change.data[1] - changes.heading_size(change)
+        if kind == DEFERRED and changes.header_size(change):
+            kind, length = APPENDED, change.data[1] - changes.header_size(change)
         elif kind == DEFERRED:
             kind = EDIT if change.before == changes.NEW else WHOLE
         is_superseded = any(piece.kind != APPENDED for piece in later)
         tail = sum(piece.size for piece in later)
-        if kind == WHOLE and (change.before == UNSURE or change.name in self.inputs):
+        if kind == WHOLE and self._may_lose_data(change, path):
             if is_superseded:
                 self._keep_version(change, key)
             elif os.path.isfile(path) and os.path.getsize(path) > tail:
@@ -179,6 +178,17 @@ class Arrivals:
         else:
             pieces.insert(at, _Piece(key, kind, length))
 
+    def _may_lose_data(self, change: Change, path: str) -> bool:
+        """Return True if a whole file might, in a plain loop, have built on another version.
+
+        A task that has looked for the file may append to one that it finds. Or it may use that file
+        as a cache, and then all versions are usually equal.
+        """
+        if change.before == changes.LOOKED and os.path.isfile(path):
+            data = _contents(change) if change.kind == DEFERRED else change.data
+            return changes.digest(path) != hashlib.blake2b(data).digest()[:32]
+        return change.before == UNSURE or change.name in self.inputs
+
     def _insert(self, change: Change, path: str, tail: int) -> None:
         """Apply a change before the last `tail` bytes of a file, which later tasks have added."""
         size = os.path.getsize(path)
@@ -190,27 +200,35 @@ class Arrivals:
         changes.make(self.root, change)
         changes.make(self.root, Change(change.name, APPENDED, change.mode, after))
 
-    def _without_heading(self, change: Change, path: str) -> Change:
-        """Return what remains to be merged of an append, once the file has its heading."""
-        size, data = changes.heading_size(change), memoryview(change.data)
+    def _without_header(self, change: Change, path: str) -> Change:
+        """Return what remains to be merged of an append, once the file has its header."""
+        size, data = changes.header_size(change), memoryview(change.data)
         is_empty = not os.path.isfile(path) or not os.path.getsize(path)
         if not size:
-            if not is_empty and _repeats_first_line(path, bytes(data[:LINE_BYTES_MAX])):
+            line = kinds.first_line(data)
+            if not is_empty and kinds.has_columns(line) and _beginning(path, len(line)) == line:
                 self._warn(
                     "several tasks appended the line with which {} begins: "
                     "if that is a header, write it before the tasks start",
                     change.name,
                 )
             return change
-        heading = bytes(data[:size])
+        header = bytes(data[:size])
         if is_empty:
-            changes.make(self.root, change._replace(data=heading))
-        elif heading.endswith(b"\n") and _beginning(path, size) == heading:
+            changes.make(self.root, change._replace(data=header))
+        elif header.endswith(b"\n") and _beginning(path, size) == header:
             self._warn(
                 "several tasks began {} with the same header, so it is kept once, with the rows of "
                 "all tasks: to avoid this message, write the header before the tasks start",
                 change.name,
             )
+        elif change.before.startswith(changes.FIRST_LINE):
+            self._warn(
+                "several tasks found {} missing and appended to it: all their lines are kept, but "
+                "may be out of order; create the file before the tasks start",
+                change.name,
+            )
+            return change._replace(before=b"")
         else:
             return change._replace(kind=WHOLE, before=UNSURE)
         return change._replace(data=data[size:], before=b"")
@@ -294,10 +312,3 @@ def _is_rival(piece: _Piece, key: Key) -> bool:
 def _beginning(path: str, size: int) -> bytes:
     with open(path, "rb") as file:
         return file.read(size)
-
-
-def _repeats_first_line(path: str, data: bytes) -> bool:
-    """Return True if `data` has several lines, and begins like the table in the file at `path`."""
-    line, _, rest = data.partition(b"\n")
-    has_columns = any(separator in line for separator in (b",", b";", b"\t"))
-    return bool(rest) and has_columns and _beginning(path, len(line) + 1) == line + b"\n"

@@ -17,6 +17,8 @@ from grid.api.folders.changes import APPENDED, EDIT, LOOKED, UNSURE, WHOLE, Chan
 from grid.platform import open_log
 
 COMPARED_BYTES: Final = 1 << 20
+LINE_BYTES_MAX: Final = 64 << 10
+"""The length of the longest line that is recognized as a table's header."""
 _SQLITE: Final = b"SQLite format 3\0", *sqlite_wal.LOG_STARTS
 _DATABASES: Final = *_SQLITE, b"\x89HDF\r\n\x1a\n", b"\xce\x9a\x57\x13", b"\xcf\x9a\x57\x13"
 """The first bytes of files that change in place: SQLite, its write-ahead log, HDF5 and GDBM."""
@@ -38,8 +40,8 @@ def classify(path: str, state: State, old: State | None, is_read: bool, is_moved
     """
     if old is None and (open_log.REMOVED, path) in opens.seen:
         return Kind(WHOLE)
-    if (old is None or not old.size) and 0 < (size := _heading_size(path)) <= state.size:
-        return Kind(APPENDED, before=changes.heading_mark(size))
+    if (old is None or not old.size) and (mark := _header_mark(path, state, old)):
+        return Kind(APPENDED, before=mark)
     if old is None and path in opens.missing:
         return Kind(EDIT)
     found = _by_flags(path, state, old, is_read)
@@ -73,22 +75,41 @@ def _by_flags(path: str, state: State, old: State | None, is_read: bool) -> Kind
     return Kind(WHOLE if first & os.O_EXCL else EDIT)
 
 
-def _heading_size(path: str) -> int:
-    """Return the number of bytes that the task may have written only because the file was missing.
+def _header_mark(path: str, state: State, old: State | None) -> bytes:
+    """Return the mark for the bytes that a task has written only because it found no file.
 
     That is what the file held when the task first appended to it, as after
 
         [ -f all.csv ] || echo "id,value" > all.csv
         echo "7,ok" >> all.csv
 
-    It is 0 if the task is known not to have looked for the file.
+    If the task has appended all of the file, it is the first of several lines. Programs look at
+    their output for many reasons, so their line must also have the columns of a table.
     """
-    first = opens.opened.get(path, (0, 0))[0]
-    has_looked = _has_looked(path) or first & os.O_EXCL
-    is_known = opens.sees_lookups or first & os.O_TRUNC
-    if is_known and not has_looked:
-        return 0
-    return opens.seen.get((open_log.APPENDED, path), 0)
+    size = opens.seen.get((open_log.APPENDED, path))
+    if size is None or size > state.size:
+        return b""
+    # Nothing shows whether the task has tested an existing file for being empty.
+    may_have_tested = old is not None or (open_log.KEPT, path) in opens.seen
+    if size:
+        is_conditional = may_have_tested or _has_looked(path)
+        return changes.header_mark(changes.HEADER, size) if is_conditional else b""
+    if old is not None or not _has_looked(path) or opens.opened.get(path, (0, 0))[1] & os.O_TRUNC:
+        return b""
+    line = first_line(changes.read(path))
+    if line and (path in opens.missing or has_columns(line)):
+        return changes.header_mark(changes.FIRST_LINE, len(line))
+    return b""
+
+
+def first_line(data: Any) -> bytes:
+    """Return the first line of these contents with its end, or b"" unless more follows it."""
+    line, end, rest = bytes(memoryview(data)[:LINE_BYTES_MAX]).partition(b"\n")
+    return line + end if rest else b""
+
+
+def has_columns(line: bytes) -> bool:
+    return any(separator in line for separator in (b",", b";", b"\t"))
 
 
 def _is_unsure(path: str, is_moved: bool) -> bool:

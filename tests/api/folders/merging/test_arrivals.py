@@ -20,8 +20,10 @@ def arrivals(tmp_path, monkeypatch):
     return Arrivals(str(tmp_path))
 
 
-def headed(heading, row):
-    return Change("all.csv", APPENDED, FILE, heading + row, changes.heading_mark(len(heading)))
+def headed(header, row):
+    return Change(
+        "all.csv", APPENDED, FILE, header + row, changes.header_mark(changes.HEADER, len(header))
+    )
 
 
 def versions(folder):
@@ -29,7 +31,7 @@ def versions(folder):
 
 
 @pytest.mark.parametrize("order", ORDERS)
-def test_a_heading_that_each_task_writes_is_kept_once(arrivals, tmp_path, capsys, order):
+def test_a_header_that_each_task_writes_is_kept_once(arrivals, tmp_path, capsys, order):
     for index in order:
         arrivals.make([headed(b"id,value\n", b"%d,ok\n" % index)], (0, index))
     assert (tmp_path / "all.csv").read_text() == "id,value\n0,ok\n1,ok\n2,ok\n"
@@ -37,7 +39,7 @@ def test_a_heading_that_each_task_writes_is_kept_once(arrivals, tmp_path, capsys
 
 
 @pytest.mark.parametrize("order", ORDERS)
-def test_no_row_is_lost_below_headings_that_differ(arrivals, tmp_path, capsys, order):
+def test_no_row_is_lost_below_headers_that_differ(arrivals, tmp_path, capsys, order):
     for index in order:
         arrivals.make([headed(b"run %d\n" % index, b"row %d\n" % index)], (0, index))
     kept = b"".join([(tmp_path / "all.csv").read_bytes(), *versions(tmp_path)])
@@ -53,13 +55,22 @@ def test_every_version_is_kept_if_tasks_may_have_appended(arrivals, tmp_path, ca
     assert capsys.readouterr().err.count("'log'") == 1
 
 
+def test_tasks_that_looked_for_a_file_keep_their_versions_unless_those_are_equal(
+    arrivals, tmp_path
+):
+    for index in range(3):
+        arrivals.make([Change("cache", WHOLE, FILE, b"same", changes.LOOKED)], (0, index))
+        arrivals.make([Change("table", WHOLE, FILE, b"%d" % index, changes.LOOKED)], (0, index))
+    assert versions(tmp_path) == [b"0", b"1"]
+
+
 def test_a_file_that_only_one_task_may_have_appended_to_needs_no_word(arrivals, tmp_path, capsys):
     for index in range(3):
         arrivals.make([Change(f"log{index}", WHOLE, FILE, b"row", UNSURE)], (0, index))
     assert (len(list(tmp_path.iterdir())), capsys.readouterr().err) == (3, "")
 
 
-def test_a_repeated_heading_among_appended_rows_is_kept_and_told(arrivals, tmp_path, capsys):
+def test_a_repeated_header_among_appended_rows_is_kept_and_told(arrivals, tmp_path, capsys):
     for index in range(2):
         arrivals.make([Change("all.csv", APPENDED, FILE, b"a,b\n%d,1\n" % index)], (0, index))
     assert (tmp_path / "all.csv").read_text() == "a,b\n0,1\na,b\n1,1\n"

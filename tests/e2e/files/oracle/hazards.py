@@ -69,11 +69,9 @@ class _Planter:
 
     def sibling_read(self) -> Hazard:
         if self._rng.random() < 0.3:
-            # Only a filter can see a program look for a file, and it does so only in a job with
-            # unsent files.
+            # Only a filter can see a program look for a file.
             if self._is_shell and not self._setup.has_filter:
                 return self.heading()
-            self._program.inputs[self._other] = Input(40, is_sent=False)
             self._append(FIRST_MAP, 0)
             step = self._look(FIRST_MAP, 1)
         else:
