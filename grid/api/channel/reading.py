@@ -19,9 +19,11 @@ The approach. There are three roles for threads:
   then unpickle it. The user's own threads are clients. The callback thread also acts as a client
   whenever a callback calls the grid.
 
-The invariant. The reader never runs the user's code. It also never waits for a reply from the peer.
-Nor does it wait for a lock if the lock's holder might wait for a reply. The reader therefore always
-makes progress and is never re-entered, and no client can keep another client from its answer.
+The invariant. The reader never runs the user's code. Nor does it wait for a lock if the lock's
+holder might wait for a reply. The reader therefore always makes progress, and no client can keep
+another client from its answer. It needs a reply itself in one case: to store a result, it may have
+to download one of the task's files. It then goes on reading, passes on only replies, and stores all
+other messages afterwards, in their order.
 
 An example. The main thread waits in `a.result()`, and `a` has a callback that calls `b.result()`.
 The reader stores the result of `a`, queues the callback and goes on reading. The callback thread
@@ -45,12 +47,13 @@ from __future__ import annotations
 import math
 import threading
 import time
+from collections import deque
 from collections.abc import Callable
 from typing import Any, Protocol
 
 from grid.api.channel.task_slot import TaskSlot
 from grid.api.errors import GridError
-from grid.ipc import frames
+from grid.ipc import frames, wire
 from grid.ipc.channel import Channel, ChannelClosed
 
 PUMP_STEP_S = 0.05
@@ -102,6 +105,10 @@ class Reading:
         """
         self._reader = 0
         """The identifier of the thread that holds the lock, or 0."""
+        self._backlog: deque[tuple[Any, Any]] = deque()
+        """The message that is being stored, and those that were read while it waited for a reply.
+        The peer's limit on unread results bounds their number.
+        """
 
     def start(self) -> None:
         """Start the dedicated reader thread, unless it runs or Python refuses new threads."""
@@ -122,17 +129,35 @@ class Reading:
     def _take_one(self) -> bool:
         """Read and store one message. If that fails, fail the session and return False."""
         try:
-            frame = self._channel.receive()
+            self._backlog.append(self._channel.receive())
         except (ChannelClosed, frames.FrameError) as error:
             self._session.lose(error)
             return False
         try:
-            self._take(*frame)
+            while self._backlog:
+                self._take(*self._backlog[0])
+                self._backlog.popleft()
         # The message is lost, so a thread that waits for it would otherwise never wake up.
         except Exception as error:
             self._session.lose(error)
             return False
+        finally:
+            self._backlog.clear()
         return True
+
+    def _await_reply(self, ready: Ready) -> bool:
+        """Read until `ready()` is true, while this thread is storing a message."""
+        while not ready():
+            try:
+                message, body = self._channel.receive()
+            except (ChannelClosed, frames.FrameError) as error:
+                self._session.lose(error)
+                break
+            if type(message) is wire.Reply:
+                self._take(message, body)
+            else:
+                self._backlog.append((message, body))
+        return bool(ready())
 
     def wait(
         self,
@@ -149,12 +174,14 @@ class Reading:
         `for_peer` to keep the slot when waiting for a reply from the peer itself, such as a
         download. Another task would probably just wait for the same download.
 
-        Raises GridError if the calling thread is the reader. That can happen only in a finalizer or
-        a signal handler that has interrupted the reader.
+        Raises GridError if a finalizer or a signal handler has interrupted the reader, and waits
+        for anything but a reply.
         """
         if ready():
             return True
         if self._reader == threading.get_ident():
+            if for_peer and self._backlog:
+                return self._await_reply(ready)
             raise GridError(
                 "a finalizer or a signal handler can't wait for the grid: "
                 "make this call in ordinary code"

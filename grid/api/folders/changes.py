@@ -378,7 +378,7 @@ def make(root: str, change: Change) -> None:
     elif change.kind == LINK:
         remove(path)
         os.symlink(change.data, path)
-    elif change.kind == DEFERRED and _may_defer(path):
+    elif change.kind == DEFERRED and can_defer(path):
         assert large_files.table is not None
         remove(path)
         blob, size = change.data
@@ -401,7 +401,7 @@ def make(root: str, change: Change) -> None:
         sqlite_wal.arrived(path)
 
 
-def _may_defer(path: str) -> bool:
+def can_defer(path: str) -> bool:
     """Return True if the file at `path` may be replaced by a placeholder.
 
     A file that is open or has another name must instead be overwritten, as the task did.

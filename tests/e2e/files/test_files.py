@@ -383,6 +383,20 @@ os.remove("large")
     ), done.err
 
 
+def test_a_submitted_task_returns_large_files_on_a_machine_without_a_sandbox(grid) -> None:
+    script = """
+import os, grid
+def make(n):
+    open(f"large{n}", "wb").write(bytes([n]) * (2 << 20))
+futures = [grid.submit(make, n) for n in range(3)]
+list(grid.map(make, range(3, 6)))
+print([future.result() for future in futures], [open(f"large{n}", "rb").read(1)[0] for n in range(6)])
+"""
+    peer = grid.home()
+    done = peer("submit", "--local", "1", peer.script(script), GRID_SANDBOX="off")
+    runs(done, "[None, None, None] [0, 1, 2, 3, 4, 5]\n")
+
+
 IN_PLACE = """
 import os, shelve, sqlite3, time
 from pathlib import Path

@@ -118,7 +118,7 @@ def test_large_tables_with_a_header_keep_all_rows_in_any_order_of_results(peer):
     script = """
 import os, grid
 def add(n):
-    os.system(f"test -f all || echo id,x > all; yes {n} | head -600000 >> all")
+    os.system(f"test -f all || echo id,x > all; yes {n} 2>/dev/null | head -600000 >> all")
 futures = [grid.submit(add, n) for n in range(3)]
 for future in reversed(futures):
     future.result()

@@ -18,8 +18,9 @@ import hashlib
 import os
 import threading
 from bisect import bisect
+from collections import deque
 from collections.abc import Callable, Container, Sequence
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from grid.api.channel import requests
 from grid.api.errors import GridError, tell
@@ -83,25 +84,40 @@ class Arrivals:
 
         Raises GridError if a file can't be written or if the changes conflict with another task's.
         """
+        left = deque(found)
         try:
-            # Several threads may read results at once.
-            with self.lock:
-                for change in found:
-                    if not change.name.startswith(self.below):
-                        raise GridError(
-                            "a task wrote a file outside this process's working folder: "
-                            f"{change.name!r}"
-                        )
-                    name = change.name.removeprefix(self.below)
-                    path = os.path.join(self.root, name)
-                    if change.kind != changes.FOLDER:
-                        self.siblings.changed(name, key, is_new=not os.access(path, os.F_OK))
-                    elif keep_links and os.path.islink(path) and os.path.isdir(path):
-                        continue
-                    self._make(change._replace(name=name), key)
-                    self._note_made(name)
+            while left:
+                # Several threads may read results at once.
+                with self.lock:
+                    while left and self._try(left[0], key, keep_links):
+                        left.popleft()
+                # No thread may wait for the peer while it holds the lock, because the thread that
+                # reads the peer's replies may need the lock too.
+                if left:
+                    left[0] = _with_contents(left[0])
         except OSError as error:
             raise GridError(f"a task's file can't be written: {error}") from error
+
+    def _try(self, change: Change, key: Key, keep_links: bool) -> bool:
+        """Apply a change, or return False if the contents of its blob are needed for that."""
+        if not change.name.startswith(self.below):
+            raise GridError(
+                f"a task wrote a file outside this process's working folder: {change.name!r}"
+            )
+        name = change.name.removeprefix(self.below)
+        path = changes.path_of(self.root, name)
+        exists = os.access(path, os.F_OK)
+        if change.kind == DEFERRED:
+            must_merge = exists and change.before not in (b"", UNSURE)
+            if must_merge or not changes.can_defer(path):
+                return False
+        if change.kind != changes.FOLDER:
+            self.siblings.changed(name, key, is_new=not exists)
+        elif keep_links and os.path.islink(path) and os.path.isdir(path):
+            return True
+        self._make(change._replace(name=name), key, path)
+        self._note_made(name)
+        return True
 
     def forget(self) -> None:
         """Drop the merge history, so that later changes are applied on top of the current files.
@@ -121,17 +137,10 @@ class Arrivals:
             self.made[name] = changes.state_of(os.path.join(self.root, name))
             name = os.path.dirname(name)
 
-    def _make(self, change: Change, key: Key) -> None:
-        path = changes.path_of(self.root, change.name)
+    def _make(self, change: Change, key: Key, path: str) -> None:
         if change.before == changes.DAMAGED:
             self._refuse_damaged(change)
             return
-        # Another task has created the same file, so the contents are needed to merge the two.
-        if change.kind == DEFERRED and os.access(path, os.F_OK):
-            if change.before == changes.NEW:
-                change = change._replace(kind=EDIT, data=_contents(change), before=b"")
-            elif changes.header_size(change):
-                change = change._replace(kind=APPENDED, data=_contents(change))
         if change.kind == APPENDED:
             change = self._without_header(change, path)
         self._merge(change, key, path)
@@ -185,8 +194,7 @@ class Arrivals:
         as a cache, and then all versions are usually equal.
         """
         if change.before == changes.LOOKED and os.path.isfile(path):
-            data = _contents(change) if change.kind == DEFERRED else change.data
-            return changes.digest(path) != hashlib.blake2b(data).digest()[:32]
+            return changes.digest(path) != hashlib.blake2b(change.data).digest()[:32]
         return change.before == UNSURE or change.name in self.inputs
 
     def _insert(self, change: Change, path: str, tail: int) -> None:
@@ -300,8 +308,12 @@ class Arrivals:
         self.conflicts.append(reason)
 
 
-def _contents(change: Change) -> Any:
-    return changes.read(requests.current().fetch(*change.data))
+def _with_contents(change: Change) -> Change:
+    """Return the change for which a `DEFERRED` one stands. Raises GridError or OSError."""
+    data = changes.read(requests.current().fetch(*change.data))
+    if change.before == changes.NEW:
+        return change._replace(kind=EDIT, data=data, before=b"")
+    return change._replace(kind=APPENDED if changes.header_size(change) else WHOLE, data=data)
 
 
 def _is_rival(piece: _Piece, key: Key) -> bool:
