@@ -95,20 +95,25 @@ class LocalCopy:
         """
         self.poll()
         recent = self.since_task if self._worker else self.since_call
-        created = {name: kinds for name, kinds in recent.items() if kinds & CREATE}
+        # A task may make thousands of files private, and each of those is renamed into its place.
+        self._private.add(own := os.path.relpath(path, self.root))
+        new = (name for name in recent.keys() - self._private if recent[name] & (CREATE | MOVED))
+        created = {name: recent[name] for name in sorted(new)}
         created[os.path.relpath(large_files.placed_at(inode), self.root)] = 0
         found = self._scan("") if watcher.FOLDERS in recent else self._examine(created)
         names = [name for name, state in found.items() if state.inode == inode]
         for name in names:
             os.unlink(self.path(name))
             os.link(path, self.path(name))
-        return [*names, os.path.relpath(path, self.root)]
+        return [*names, own]
 
     def settle(self) -> None:
         """Discard all pending events, so that later changes are measured from the current state."""
         self.watch.take()
         opens.forget()
         self.since_task, self.since_call = {}, {}
+        self._private: set[str] = set()
+        """The names that `relink` has been given since then."""
         self.since_ns = changes.now_ns()
         """The time of the last `settle`. Any file that is written afterwards gets at least this
         timestamp.

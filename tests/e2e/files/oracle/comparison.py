@@ -62,7 +62,9 @@ class Judgement:
         return "wrong" if self.differences else "told" if self.is_told else "exact"
 
 
-def judge(program: Program, serial: Run, job: Run, has_inotify: bool = True) -> Judgement:
+def judge(
+    program: Program, serial: Run, job: Run, has_inotify: bool = True, has_filter: bool = True
+) -> Judgement:
     """Return the judgement of one of a job's programs. See also `judge_whole_job`."""
     hazard = program.hazard
     messages = MESSAGE.findall(job.stderr)
@@ -80,6 +82,7 @@ def judge(program: Program, serial: Run, job: Run, has_inotify: bool = True) -> 
         if program.seed in seeds_in(message)
         and not (hazard and any(_names(message, path) for path in hazard.paths))
         and message not in telling
+        and (has_filter or not UNSEEN.search(message))
         and (has_inotify or not MAY_HAVE_READ.search(message))
         and not _is_documented(message, program, serial)
     ]

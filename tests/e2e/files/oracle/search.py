@@ -70,7 +70,8 @@ class Search:
     def _together(self, programs: Sequence[Program]) -> list[Result]:
         serial, job = self._run(programs)
         seeds = [program.seed for program in programs]
-        judged = [comparison.judge(each, serial, job, self._setup.has_inotify) for each in programs]
+        abilities = self._setup.has_inotify, self._setup.has_filter
+        judged = [comparison.judge(each, serial, job, *abilities) for each in programs]
         results = [Result(*pair, seeds) for pair in zip(programs, judged, strict=True)]
         unclaimed = comparison.judge_whole_job(programs, serial, job, self._setup)
         if len(programs) == 1:
