@@ -147,8 +147,8 @@ class LocalCopy:
         """Return the current state of each name that has changed, or None if it was removed.
 
         `events` says which names to examine, and `before` holds their earlier states. A file that
-        was written counts as changed even if its size and time are the same. In the result, each
-        folder precedes its contents.
+        was written or replaced counts as changed even if its size and time are the same. In the
+        result, each folder precedes its contents.
         """
         if watcher.FOLDERS in events:
             now = self._scan("")
@@ -156,14 +156,25 @@ class LocalCopy:
         else:
             now = self._examine(events)
             names = {*events, *now, *_in_moved_folders(events, before)}
-        written = CLOSE_WRITE | (MODIFY if self._worker else 0)
         found = {
             name: now.get(name)
             for name in sorted(names)
             if now.get(name) != before.get(name)
-            or (name in now and events.get(name, 0) & written == written)
+            or (name in now and self._has_new_content(name, now[name], events.get(name, 0)))
         }
         return self._with_other_names(found, before)
+
+    def _has_new_content(self, name: str, state: State, mask: int) -> bool:
+        """Return True if the events in `mask` show that a file was written or replaced.
+
+        The inode's number doesn't reveal every replacement. A file system may hand a freed number
+        out again, so a file that is replaced twice can end with the number that it began with.
+        """
+        written = CLOSE_WRITE | (MODIFY if self._worker else 0)
+        if mask & written == written:
+            return True
+        is_replaced = bool(mask & (CREATE | MOVED)) and name not in self._private
+        return is_replaced and stat.S_ISREG(state.mode)
 
     def _with_other_names(
         self, found: dict[str, State | None], before: dict[str, State]
