@@ -293,7 +293,8 @@ class Arrivals:
                 "so all but one of the changes would be lost: "
                 "have each task return its data, and write the file in the script"
             )
-        self.conflicts.append(f"its change to {name!r} is lost: another command changed that file")
+        name = name if name.isprintable() else repr(name)
+        self.conflicts.append(f"its change to {name} is lost: another command changed that file")
         return False
 
     def _refuse_damaged(self, change: Change) -> None:
