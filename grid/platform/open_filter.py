@@ -73,7 +73,7 @@ applies if a test is true, and the second if it is false. It is the number of in
 
 
 class Watched(NamedTuple):
-    """What the fork server knows about a process that installs filters."""
+    """Describes to the fork server a process that installs seccomp filters, and its folders."""
 
     pid: int = 0
     root: str = ""

@@ -37,7 +37,7 @@ class _Use(NamedTuple):
     name: str
     """The file's name. For a reader of a folder, it is a pattern."""
     seen_from: int = 0
-    """For a writer, the number from which calls see the change."""
+    """If the task wrote the file, this is the number of the first call that sees the change."""
 
 
 class Siblings:
