@@ -9,7 +9,8 @@ import time
 from collections.abc import Iterator, Sequence
 from typing import Any
 
-INTERRUPTS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+from grid.ipc.control_client import INTERRUPTS
+
 REPEAT_S = 5.0
 """For this long after an interrupt, further ones count as the same request. Later ones act again,
 so that the user can still end a command whose cleanup hangs.

@@ -17,6 +17,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import signal
 import socket
 from pathlib import Path
 from typing import Any, TypeAlias, TypeVar
@@ -37,6 +38,8 @@ POINTER_NAME = "control.path"
 """The file in which a peer of an old release (commit 19180a6) stores the socket's path. That
 release writes the file if the home's path is too long for a socket address.
 """
+INTERRUPTS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
+"""The signals by which a user ends a command."""
 CONNECT_TIMEOUT_S = 5.0
 """The timeout for connecting, which takes only microseconds unless the peer is stopped or hung."""
 ANSWER_TIMEOUT_S = 60.0
@@ -150,11 +153,17 @@ def typed(kind: type[T], value: object) -> T:
 
     Unknown keys are ignored. Raises ControlError if the value has another shape.
     """
+    # msgspec runs Python code to inspect a type, and discards some of that code's exceptions. A
+    # KeyboardInterrupt would be lost among them, so signals must wait until it is done.
+    blocked = signal.pthread_sigmask(signal.SIG_BLOCK, ())
     try:
+        signal.pthread_sigmask(signal.SIG_BLOCK, INTERRUPTS)
         return msgspec.convert(value, kind)
     except (msgspec.ValidationError, ValueError) as error:
         message = f"this machine's peer gave an answer that can't be read: {error}"
         raise ControlError("protocol", message, release.RESTART_HINT) from None
+    finally:
+        signal.pthread_sigmask(signal.SIG_SETMASK, blocked)
 
 
 def plain(answer: object) -> Any:
