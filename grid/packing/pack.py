@@ -104,6 +104,8 @@ def pack(
     large |= copies.into_archive(snapshot)
     apart = [*large, *copies.superseded]
     unsent_list = unsent.write(snapshot, staging, collector.bases, apart, oversized=oversized)
+    if shipment.lock:
+        checks.check_sidecars([*map(str, snapshot.files), *large], notes)
     needs = job_path.add(snapshot, collector, found, staging) + shipment.needs
     snapshot.hide_header_urls(real, staging)
     snapshot.write(staging / ARCHIVE)
