@@ -279,8 +279,10 @@ class Setup(ToChild, tag=1, frozen=True):
     """True if the peer understands `CommandCounts`."""
     placeholders: str = ""
     """The folder of the job's table of placeholders, or "" if the child may create none."""
-    copy_bytes_max: int = 0
-    """The size of the copies of input files for which this machine has room in each process."""
+    script_copy_bytes: int = 1 << 30
+    """The size of the copies of input files for which this machine has room in the script."""
+    worker_copy_bytes: int = 1 << 30
+    """The same size for each worker. A peer of an earlier release gives neither."""
 
 
 class Function(ToChild, tag=2, frozen=True):

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import stat
 from collections.abc import Iterable, Iterator
 from io import FileIO
 from typing import Final, NamedTuple
@@ -67,6 +68,16 @@ def add(log: str, entry: Entry) -> None:
     """Append an entry to a log, and create the log if necessary. Raises OSError."""
     with FileIO(log, "a") as file:
         file.write(entry.encode())
+
+
+def note_write(root: str, status: os.stat_result) -> None:
+    """Have a process examine its whole folder `root`, if a file with several names is written.
+
+    inotify reports a write only under the name that was opened, which may be gone by the time that
+    the process looks. A change of the root's own attributes tells it to look at everything.
+    """
+    if stat.S_ISREG(status.st_mode) and status.st_nlink > 1:
+        os.chmod(root, os.stat(root).st_mode)
 
 
 def parse(data: bytes) -> Iterator[Entry]:

@@ -174,6 +174,8 @@ class _Process:
         """Log what a call says about the file or folder at `path`, or about a missing one in it."""
         name = os.path.normpath(os.path.join(self._name(path), missing))
         is_lookup = call.address not in open_filter.own_code()
+        if call.flags & _WRITING:
+            open_log.note_write(self.watched.root, os.fstat(file))
         if "/" in missing.rstrip("/") and call.flags & os.O_CREAT and is_lookup:
             self._add(Entry(open_log.SOUGHT, os.path.dirname(name)))
         elif call.flags & os.O_APPEND and not call.flags & os.O_TRUNC:

@@ -79,8 +79,10 @@ STAT_S_MAX = 10.0
 because the folders may be on a file server that is down. In that case the sandbox later fails to
 start, and the job reports that error.
 """
-SCRIPT_COPY_SHARE = 0.25
-"""The script's process may fill this share of the job's room with its own copies of input files."""
+COPY_SHARE = 0.25
+"""The script's process may fill this share of the job's room with its own copies of input files,
+and so may all workers together.
+"""
 LANES_KEPT_MAX = 64
 """The number of jobs whose lane stays in memory after they have left this machine, so that their
 leaders can still collect it.
@@ -365,6 +367,7 @@ class _Builder:
     ) -> wire.Setup:
         """Return the first message to each of the job's processes."""
         spec, services, data = self._spec, self._services, self._data
+        copy_bytes = self._copy_bytes()
         return wire.Setup(
             role="worker",
             job=self._job.hex(),
@@ -398,16 +401,17 @@ class _Builder:
             resumes_tasks=True,
             fills_placeholders=self.placeholders is not None,
             placeholders=self.placeholders.folder if self.placeholders else "",
-            copy_bytes_max=self._script_copy_bytes(),
+            script_copy_bytes=copy_bytes,
+            worker_copy_bytes=copy_bytes // max(self._services.slots.total, 1),
             defers_inputs=data.inputs is not None and data.inputs.is_deferred,
         )
 
-    def _script_copy_bytes(self) -> int:
-        """Return the size of the input files of which the script's process may have copies."""
+    def _copy_bytes(self) -> int:
+        """Return `COPY_SHARE` of the room that the job has on this machine."""
         if self._data.inputs is None:
             return 0
         free_bytes = self._services.store.disk.available_bytes(self.folder)
-        return int(SCRIPT_COPY_SHARE * min(self._data.inputs.room_bytes, free_bytes))
+        return int(COPY_SHARE * min(self._data.inputs.room_bytes, free_bytes))
 
     async def start_processes(self, setup: wire.Setup, environment: Environment) -> JobProcesses:
         """Start the job's fork server, and check that the program of its commands exists."""

@@ -6,7 +6,7 @@ file must still look like any other, so it is never a symbolic link. There are t
 
 - Where the machine can fetch a file at the moment when it is opened, the file is a placeholder (see
   `grid.platform.placeholders`).
-- Any other machine fetches the file first. Each process copies files up to `COPY_BYTES_MAX` in all,
+- Any other machine fetches the file first. Each process copies as many files as it has room for,
   and gets hard links to the rest. Those are called *shared* files.
 
 A write to a shared file would reach all processes. Before Python opens one for writing, the process
@@ -30,7 +30,7 @@ from grid.platform.files import open_files
 from grid.platform.placeholders import Content, Table
 
 COPY_BYTES_MAX: Final = 128 << 20
-"""The total size of the input files of which a worker has copies of its own."""
+"""A worker has its own copies of at most this much input, if the disk has room."""
 SCRIPT_COPY_BYTES_MAX: Final = 512 << 20
 """The script's process copies at most this much before the script starts, if the disk has room."""
 SHARED: Final = ".shared"

@@ -45,7 +45,7 @@ class LocalCopy:
         changes.compares_ctime = not self.watch.active and large_files.table is None
         submitted = changes.scan(base_snapshot)
         room_bytes = min(room_bytes, large_files.SCRIPT_COPY_BYTES_MAX)
-        self._shared = self._too_large(submitted, max(room_bytes, large_files.COPY_BYTES_MAX))
+        self._shared = self._too_large(submitted, room_bytes)
         """The names of the inputs that this process shares with others."""
         os.makedirs(root, exist_ok=True)
         for name in submitted:

@@ -95,9 +95,9 @@ def watch(setup: wire.Setup) -> int:
     which the process may have copies of its own.
     """
     global sees_programs, _root
-    copy_bytes_max = setup.copy_bytes_max
+    copy_bytes_max = setup.script_copy_bytes
     if setup.role == "worker":
-        copy_bytes_max = min(copy_bytes_max, large_files.COPY_BYTES_MAX)
+        copy_bytes_max = min(setup.worker_copy_bytes, large_files.COPY_BYTES_MAX)
     if setup.defers_inputs and not setup.placeholders:
         raise OSError("the peer runs an earlier release than is installed: restart the peer")
     if setup.base_snapshot:
@@ -193,6 +193,8 @@ def _before_write(path: str, flags: int) -> None:
     is_replaced = bool(flags & (os.O_TRUNC | os.O_EXCL))
     if not flags & os.O_EXCL:
         large_files.make_private(path, _root, keeps_content=not is_replaced)
+        if path.startswith(_root) and os.access(path, os.F_OK):
+            open_log.note_write(_root, os.stat(path))
     if flags & os.O_APPEND and not is_replaced:
         # Resolve links, because changes are detected under the file's real name.
         path = os.path.realpath(path)

@@ -30,7 +30,7 @@ from typing import Any, Final
 
 from grid.api import patches
 from grid.api.folders import opens, outside_writes, sandbox_messages, unsent_messages
-from grid.api.folders.merging import lookups, temporary
+from grid.api.folders.merging import lookups, siblings, temporary
 from grid.ipc import patterns, wire
 from grid.platform import open_log
 
@@ -64,6 +64,7 @@ def guard(setup: wire.Setup) -> None:
         _unsent.guard()
     if setup.base_snapshot and setup.role == "driver":
         temporary.watch_script()
+        siblings.are_unreported = setup.verify
     if setup.unsent_folders:
         _guard_oversized_folders(setup)
     if setup.sandbox is not None:

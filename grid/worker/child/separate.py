@@ -20,6 +20,7 @@ from typing import Any
 
 from grid.api.folders import outside_writes
 from grid.api.folders.changes import LEFTOVER, OUTSIDE, Change
+from grid.api.folders.merging.lookups import TEMPORARY
 from grid.api.pickling.class_table import ClassTable
 from grid.api.pickling.classes import set_namespace
 from grid.api.pickling.serialize import ResultWriter
@@ -96,7 +97,9 @@ class SeparateReporter(Reporter):
 
     def _attach_notes(self, index: int, notes: Iterable[Change]) -> None:
         # Each note is sent only with the first task that causes it, so equal results would differ.
-        pass
+        # The user gets general warnings instead (see also `siblings.are_unreported`).
+        if self._session.setup.is_remote and any(note.mode == TEMPORARY for note in notes):
+            self._session.channel.send(wire.Print(self._run.stage, index, 2), LEFT_BEHIND)
 
     def _attach(self, index: int, files: list[Change]) -> None:
         super()._attach(max(index, self._lo + self._writer.count), files)

@@ -467,3 +467,15 @@ time.sleep(600)
     assert three[0]("cancel", job).status == 0
     three[1]("result", job, "-o", "left")
     assert (three[1].folder / "left/made").read_text() == "before"
+
+
+def test_workers_share_the_inputs_for_whose_copies_a_machine_has_no_room(grid, monkeypatch):
+    monkeypatch.setenv("GRID_SANDBOX", "off")
+    peer = grid.home().start("--scratch", "100M", slots=4)
+    for name, size in (("small", 2 << 20), ("large", 20 << 20)):
+        (peer.folder / name).write_bytes(bytes(size))
+    script = """
+import grid, os
+print(*grid.map(lambda name: os.stat(name).st_nlink > 1, ["small", "large"]))
+"""
+    runs(peer.job(script, "--file", "small", "--file", "large"), "False True\n")

@@ -170,3 +170,29 @@ with tempfile.TemporaryDirectory() as folder:
     assert "'journal' while other tasks changed that file" in done.err
     # Without a sandbox, the two peers of this test share their temporary folder.
     assert ("their own copy of the temporary" in done.err) == (done.out == "[]\n"), done.err
+
+
+@pytest.mark.parametrize("writer", ["Python", pytest.param("a program", marks=sees_programs)])
+@pytest.mark.parametrize("caller", ["edit()", "grid.submit(edit).result()"])
+def test_a_write_through_a_hard_link_that_is_removed_again_is_kept(peer, writer, caller):
+    write = (
+        "print(1, file=open('link', 'a'))" if writer == "Python" else "os.system('echo 1 >> link')"
+    )
+    script = f"""
+import os, grid
+def edit():
+    os.link("notes", "link")
+    {write}
+    os.remove("link")
+{caller}
+print(grid.submit(lambda: open("notes").read()).result(), end="")
+"""
+    runs(peer.job(script), "old\n1\n")
+    assert (peer.folder / "notes").read_text() == "old\n1\n"
+
+
+def test_a_verified_job_is_told_that_reads_of_other_tasks_files_go_unnoticed(peer):
+    script = "import grid, os\nlist(grid.map(lambda n: os.mknod(f'part{n}'), range(3)))"
+    done = peer.job(script, "--verify", "spot:50%")
+    assert done.status == 0, done.err
+    assert done.err.count("can't warn of a task that reads what other tasks") == 1

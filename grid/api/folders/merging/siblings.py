@@ -30,6 +30,8 @@ ANY_FILE: Final = ""
 
 calls = itertools.count()
 """The counter that numbers this process's calls. Tasks' changes are merged in this order."""
+are_unreported = False
+"""True if results don't say what their tasks have read, and the user has yet to be told so."""
 
 
 class _Use(NamedTuple):
@@ -60,6 +62,13 @@ class Siblings:
 
     def changed(self, name: str, key: Key, is_new: bool) -> None:
         """Record that a task's change to a file is being applied."""
+        global are_unreported
+        if are_unreported:
+            are_unreported = False
+            tell(
+                "with --verify, the grid can't warn of a task that reads what other tasks of its "
+                f"map write, such as {self._shown(name)!r}: read such files only in a later call"
+            )
         writer = _Use(key, name, next(calls))
         for place in (name, f"{os.path.dirname(name)}/" if is_new else ANY_FILE):
             _remember(self._writers, place, writer)

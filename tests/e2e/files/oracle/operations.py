@@ -46,6 +46,7 @@ PYTHON = (
     "os.remove('{over}'); write('{over}', '{word}', {size})",
     "os.link('{opened}', '{temp}'); append('{opened}', '{word}'); show('{temp}'); "
     "os.remove('{temp}')",
+    "os.link('{opened}', '{temp}'); append('{temp}', '{word}'); os.remove('{temp}')",
     "os.link('{gone}', '{new}'); append('{new}', '{word}'); show('{gone}'); os.remove('{gone}')",
     "os.symlink('{target}', '{link}')",
     "os.remove('{old_link}')",
