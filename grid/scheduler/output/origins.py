@@ -24,7 +24,7 @@ import trio
 from grid.platform import open_log
 from grid.protocol.errors import PeerError
 from grid.protocol.job import APPENDED_UNSEEN, MAYBE_UNSEEN, BlobRef
-from grid.scheduler.output.output_search import touched_in
+from grid.scheduler.output.output_search import Submitted, touched_in
 from grid.storage import trees
 
 if TYPE_CHECKING:
@@ -62,12 +62,11 @@ class Origins:
             mode |= mark
         return mode
 
-    async def edited(self, top: int) -> set[str]:
+    async def edited(self, top: int, before: Submitted) -> set[str]:
         """Return the submitted files whose contents have changed without their size or time."""
         if self._began_ns is None:
             return set()
-        base_snapshot = self._place.setup.code
-        touched = await trio.to_thread.run_sync(touched_in, top, base_snapshot, self._began_ns)
+        touched = await trio.to_thread.run_sync(touched_in, top, before, self._began_ns)
         return {name for name in touched if not await self._is_as_submitted(top, name)}
 
     async def _is_as_submitted(self, top: int, name: str) -> bool:

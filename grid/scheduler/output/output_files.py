@@ -39,6 +39,7 @@ from grid.scheduler.output.output_search import (
     Tally,
     left_in,
     link_target,
+    submitted,
     umask_of,
     within_limits,
 )
@@ -108,9 +109,10 @@ async def _keep(
     home = place.setup.workdir.removeprefix(place.setup.code).strip("/") or "."
     tally, kept, why = Tally(), _FileList(services.store, owner), ""
     origins = await trio.to_thread.run_sync(Origins, place, root)
-    edited = await origins.edited(top)
+    before = await trio.to_thread.run_sync(submitted, place)
+    edited = await origins.edited(top, before)
     found = await trio.to_thread.run_sync(
-        left_in, top, root, place.setup.code, umask_of(place), tally, edited
+        left_in, top, root, before, umask_of(place), tally, edited
     )
     if passed := tally.passed():
         why = f"a job can return at most {passed}. Write fewer files, or write to grid://"
@@ -150,7 +152,7 @@ def blobs_by_name(place: Workspace, root: Path) -> dict[str, bytes]:
     Raises OSError, PeerError or `trees.TooDeepError`.
     """
     with trees.opened(place.folder, str(root.relative_to(place.folder))) as top:
-        found = left_in(top, root, place.setup.code, umask_of(place), Tally())
+        found = left_in(top, root, submitted(place), umask_of(place), Tally())
         blobs = {name: content.blob for name, content in _placeholders(place, top, found).items()}
     return {name: blobs.get(name, b"") for name, *_ in found}
 

@@ -34,10 +34,13 @@ from grid.api.folders import changes
 from grid.ipc import umask
 from grid.protocol import limits
 from grid.storage import trees
+from grid.storage.blobs.extract import mode_of
 
 if TYPE_CHECKING:
     from grid.worker.workspace import Workspace
 
+Submitted: TypeAlias = dict[str, changes.State]
+"""The state of each file that was submitted with the job, by name."""
 LOOK_S: Final = 1.0
 """The interval between checks of the free inodes. The files are counted at most this often."""
 PAUSE_PER_COUNT: Final = 100
@@ -81,12 +84,12 @@ class Tally:
 def left_in(
     top: int,
     root: Path,
-    base_snapshot: str,
+    before: Submitted,
     mask: int,
     tally: Tally,
     edited: Container[str] = (),
 ) -> list[Found]:
-    """Return the files in `root` that differ from `base_snapshot` or are `edited`, sorted by name.
+    """Return the files in `root` that differ from `before` or are `edited`, sorted by name.
 
     `top` is an open file descriptor of `root`, and `mask` is the job's umask. Every file is added
     to `tally`, but the returned list is capped to bound memory use. A job's output has one limit on
@@ -97,7 +100,7 @@ def left_in(
     runs: list[list[Found]] = [[]]
     listed = Tally()
     in_folder: Counter[str] = Counter()
-    for file in _changed(top, root, base_snapshot, mask, edited):
+    for file in _changed(top, root, before, mask, edited):
         tally.add(file)
         folder = file[0].rpartition("/")[0]
         has_room = (
@@ -153,12 +156,12 @@ def _cut(
     return found
 
 
-def touched_in(top: int, base_snapshot: str, since_ns: int) -> list[str]:
+def touched_in(top: int, before: Submitted, since_ns: int) -> list[str]:
     """Return the submitted files that keep their size and time, but may have been edited.
 
     Their inodes have changed since `since_ns`, at which the script's copy was complete.
     """
-    before, found = _submitted(base_snapshot), []
+    found = []
     for name, old in before.items():
         with suppress(OSError), trees.opened(top, os.path.dirname(name)) as folder:
             status = os.stat(os.path.basename(name), dir_fd=folder, follow_symlinks=False)
@@ -168,25 +171,28 @@ def touched_in(top: int, base_snapshot: str, since_ns: int) -> list[str]:
     return found
 
 
-def _submitted(base_snapshot: str) -> dict[str, changes.State]:
-    """Return the states of the submitted files. The snapshot has links in place of some inputs."""
-    states = changes.scan(base_snapshot)
+def submitted(place: Workspace) -> Submitted:
+    """Return the states of the files in the base snapshot.
+
+    The snapshot has links in place of some inputs. The script may have changed their targets
+    through hard links, so their states are taken from the manifest.
+    """
+    states = changes.scan(place.setup.code)
+    placed = place.data.inputs.placed if place.data.inputs else {}
     for name, state in states.items():
-        if state.is_link:
-            target = os.stat(os.path.join(base_snapshot, name))
-            states[name] = changes.State(target.st_mode, target.st_size, target.st_mtime_ns)
+        if state.is_link and (file := placed.get(os.path.join(place.setup.code, name))):
+            states[name] = changes.State(stat.S_IFREG | mode_of(file), file.size, state.changed_ns)
     return states
 
 
 def _changed(
-    top: int, root: Path, base_snapshot: str, mask: int, edited: Container[str] = ()
+    top: int, root: Path, before: Submitted, mask: int, edited: Container[str] = ()
 ) -> Iterator[Found]:
     """Yield the new or changed files and links, and some of the new folders.
 
     A new folder is yielded only if it is empty or has an unusual mode. Other folders need no entry,
     because the download creates them for the files in them.
     """
-    before = _submitted(base_snapshot)
     maybe_empty: Found | None = None
     for name, status in trees.walk(top):
         mode, old = status.st_mode, before.get(name)
@@ -275,6 +281,6 @@ async def warn_of_limits(
 def _count(place: Workspace, root: Path) -> Tally:
     tally = Tally()
     with trees.opened(place.folder, str(root.relative_to(place.folder))) as top:
-        for file in _changed(top, root, place.setup.code, umask_of(place)):
+        for file in _changed(top, root, submitted(place), umask_of(place)):
             tally.add(file)
     return tally

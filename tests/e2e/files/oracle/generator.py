@@ -93,7 +93,7 @@ class _Generator:
                 size = self._size(self.style.weight == "heavy")
                 mtime_s = 1_200_000_000 + self.rng.randrange(10**6)
                 self.program.inputs[path] = Input(size, self.rng.choice(INPUT_MODES), mtime_s)
-                self.model.files[path] = File(input_size=size)
+                self.model.files[path] = File(input_size=size, is_input=True)
 
     def _add_map(self, stage: int, task_count: int) -> None:
         self.program.stages[stage] = [[] for _ in range(task_count)]
@@ -149,7 +149,8 @@ class _Generator:
         is_new = not existing or self.rng.random() < 0.5
         path = self._name(root, "log") if is_new else self.rng.choice(existing)
         self.model.owners[path] = APPENDERS
-        if self.is_script and not is_new and self.rng.random() < 0.3:
+        may_hold = not is_new and self.model.script_may_hold(path)
+        if self.is_script and may_hold and self.rng.random() < 0.3:
             reader = f"reader_{self.program.seed}_{stage}"
             self.program.add(stage - 1, 0, f"{reader} = open('{path}', 'rb', 0)", False)
             self.program.add(stage + 1, 0, f"with {reader}: show_rest({reader})", False)

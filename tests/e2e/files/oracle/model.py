@@ -30,6 +30,8 @@ class File:
     """True if the current task has written the file, so that it surely has a copy of its own."""
     input_size: int | None = None
     """The size of an input that no step has changed."""
+    is_input: bool = False
+    """True if the script may still have the inode that it got with the job."""
 
 
 class Model:
@@ -80,10 +82,16 @@ class Model:
         has_copy = self.actor == SCRIPT or file.is_fresh or self._is_light
         if role == "edited":
             return has_copy or not self.may_share
+        if role == "held" and self.actor == SCRIPT:
+            return self.script_may_hold(path)
         if role == "held":
             is_small = file.input_size is not None and file.input_size < BUDGET_BYTES // 2
             return has_copy or (not self.may_share and self.is_first_step and is_small)
         return True
+
+    def script_may_hold(self, path: str) -> bool:
+        """Return True if the script's reader of an existing file would see later writes."""
+        return not (self.may_share and self.files[path].is_input)
 
     def places(self) -> list[str]:
         """Return the folders in which the actor may create a file."""
@@ -93,7 +101,8 @@ class Model:
         """Record the effects of an operation, given the path for each of its roles."""
         for role in ("opened", "edited", "held", "through"):
             if path := paths.get(role):
-                self.files[self.files[path].target or path] = File()
+                path = self.files[path].target or path
+                self.files[path] = File(is_input=self.files[path].is_input)
         moved = self.files.pop(paths["gone"]) if "gone" in paths else File()
         if path := paths.get("new") or paths.get("over"):
             self.files[path] = moved

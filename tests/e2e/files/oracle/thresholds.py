@@ -26,6 +26,7 @@ THRESHOLDS = {
     "grid.api.folders.layers:EAGER_BYTES_MAX": BUDGET_BYTES,
     "grid.api.folders.changes:MAP_BYTES": LARGE_BYTES // 4,
     "grid.api.folders.large_files:COPY_BYTES_MAX": BUDGET_BYTES,
+    "grid.api.folders.large_files:SCRIPT_COPY_BYTES_MAX": BUDGET_BYTES,
     "grid.api.folders.saved:CHUNK_BYTES": LARGE_BYTES,
     "grid.api.folders.saved:INLINE_BYTES_MAX": 256,
     "grid.scheduler.output.output_files:PACK_BYTES": 8 * LARGE_BYTES,
