@@ -1,9 +1,10 @@
 """Stops the product's clocks that would make a test's outcome depend on the machine's speed.
 
-A peer acts by itself when something takes too long: it replaces a silent leader, starts a second
-copy of a late task, and prints the progress of a slow job. On a busy machine all of this happens to
-healthy jobs too. The real peers and commands of a test therefore run without these clocks, unless
-the test asks for them with a mark:
+A peer acts by itself when something takes too long: it replaces a silent leader, gives up the
+recorded order of a replay that stands still, starts a second copy of a late task, and prints the
+progress of a slow job. On a busy machine all of this happens to healthy jobs too. The real peers
+and commands of a test therefore run without these clocks, unless the test asks for them with a
+mark:
 
     @pytest.mark.clocks("failures")
     def test_job_outlives_its_leader(grid): ...
@@ -37,6 +38,7 @@ CLOCKS = {
         "grid.protocol.limits:LEASE_HEARTBEATS": int(2 * SILENCE_S),
         "grid.transport.limits:DEAD_S": SILENCE_S,
     },
+    "order": {"grid.scheduler.replay.replayer:QUIET_SWEEPS_MAX": int(2 * SILENCE_S)},
     "speculation": {"grid.scheduler.tasks.speculation:Speculator.sweep": lambda *_: False},
     "priority": {"grid.platform.priority:lower": lambda pid: True},
     "progress": {

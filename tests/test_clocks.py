@@ -15,11 +15,13 @@ from cli.display import progress
 from grid.platform import priority
 from grid.replication import repair
 from grid.replication.raft import base
+from grid.scheduler.replay import replayer
 from grid.scheduler.tasks.speculation import Speculator
 from grid.transport import link
 silences = base.ELECTION_S, repair.LOST_S, link.DEAD_S
 print(json.dumps({
     "failures": min(silences) < tests.clocks.SILENCE_S,
+    "order": replayer.QUIET_SWEEPS_MAX < tests.clocks.SILENCE_S,
     "speculation": Speculator.sweep.__module__ == Speculator.__module__,
     "priority": priority.lower.__module__ == priority.__name__,
     "progress": max(progress.LINE_INTERVAL_S, progress.LONG_S) < tests.clocks.NEVER_S,
