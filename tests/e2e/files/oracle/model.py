@@ -102,7 +102,10 @@ class Model:
         for role in ("opened", "edited", "held", "through"):
             if path := paths.get(role):
                 path = self.files[path].target or path
-                self.files[path] = File(is_input=self.files[path].is_input)
+                old = self.files[path]
+                # An edit may be a mere change of the mode, which fetches no copy.
+                is_fresh = old.is_fresh or role != "edited"
+                self.files[path] = File(is_fresh=is_fresh, is_input=old.is_input)
         moved = self.files.pop(paths["gone"]) if "gone" in paths else File()
         if path := paths.get("new") or paths.get("over"):
             self.files[path] = moved
