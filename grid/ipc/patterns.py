@@ -36,6 +36,8 @@ RECOVERY_KEY = "gridkey1"
 """The first line of a key file from `grid keys export`. Such a file is never sent as an input."""
 ZARR_METADATA = frozenset({".zarray", ".zattrs", ".zgroup", ".zmetadata"})
 """The only dotfiles that are sent with a job. A Zarr store can't be read without them."""
+LINKED = ".//"
+"""The prefix of a linked file in the list of unsent names (see `grid.packing.unsent`)."""
 _INSTALLED = frozenset({"site-packages", "dist-packages"})
 """The folders inside the standard library's folder that hold third-party packages."""
 

@@ -18,6 +18,10 @@ otherwise fail a script that merely tests for such a name. The prefix marks:
 - a folder of the second form that the job has, where most missing names exist on no machine;
 - what is too large to send, since the user has been warned and the script may do without it;
 - what lies outside the base folders.
+
+The list also has the files that are sent, but that are linked to another name on the user's
+machine. Each begins with `patterns.LINKED`. The job gets a plain copy under each name, so it warns
+if it has changed one.
 """
 
 from __future__ import annotations
@@ -25,13 +29,14 @@ from __future__ import annotations
 import contextlib
 import json
 import os
+import stat
 from collections import deque
 from collections.abc import Collection, Iterable, Sequence
 from itertools import islice
 from pathlib import Path
 from typing import Final
 
-from grid.ipc.patterns import PEER_HOME
+from grid.ipc.patterns import LINKED, PEER_HOME
 from grid.packing.archive import FolderSnapshot
 
 NAMES_MAX: Final = 5_000
@@ -69,11 +74,29 @@ def write(
         for prefix, path, suffix in scan.names
         if suffix or path not in created
     ]
+    linked = (Path(path) for path in _linked(sent) if Path(path).is_relative_to(snapshot.root))
+    names += [LINKED + snapshot.name(path) for path in islice(linked, NAMES_MAX)]
     if not names:
         return None
     file = staging / "unsent.json"
     file.write_text(json.dumps(names), "ascii")
     return str(file)
+
+
+def _linked(paths: Iterable[str]) -> list[str]:
+    """Return the files that are symbolic or hard links, or to which another of `paths` leads."""
+    found: set[str] = set()
+    first_paths: dict[tuple[int, int], str] = {}
+    for path in paths:
+        with contextlib.suppress(OSError):
+            status = os.lstat(path)
+            if stat.S_ISLNK(status.st_mode) or status.st_nlink > 1:
+                found.add(path)
+                status = os.stat(path)
+            first = first_paths.setdefault((status.st_dev, status.st_ino), path)
+            if first != path:
+                found.update((first, path))
+    return sorted(found)
 
 
 class _Scan:

@@ -149,6 +149,15 @@ def _entries(submission: Submission) -> list[str]:
         return tar.getnames()
 
 
+def test_sent_files_that_have_other_names_are_marked(desk: Path) -> None:
+    fill(desk, "in/target", "in/hard", "in/plain", "in/run/log")
+    (desk / "in/soft").symlink_to("target")
+    (desk / "in/latest").symlink_to("run")
+    os.link(desk / "in/hard", desk / ".backup")
+    linked = {"target", "soft", "hard", "run/log", "latest/log"}
+    assert names(packed(desk, "", files=["in"])) == {f".//in/{name}" for name in linked}
+
+
 def test_files_that_a_library_would_read_beside_the_sent_ones_are_named(desk: Path) -> None:
     fill(desk, "a.bam", "a.bam.bai", "b.bam.bai", "roads.shp", "roads.shx", "roads.prj", "a.csv")
     notes: list[str] = []

@@ -79,8 +79,8 @@ from grid.ipc.phrases import first_few
 from grid.platform import open_log
 from grid.platform.notifications import MODIFY, MOVED
 
-REMOVED_SHOWN_MAX: Final = 5
-"""The number of files that the warning about removed files lists by name."""
+SHOWN_MAX: Final = 5
+"""The number of files that a warning at the script's end lists by name."""
 _SHARED: Final = b"shared"
 """The value of `before` with which a worker marks a layer's file that it won't copy."""
 
@@ -411,6 +411,13 @@ class Folder:
         gone = {name: None for name in self.copy.first if not os.path.lexists(self.copy.path(name))}
         return [self.copy.path(name) for name in gone if os.path.dirname(name) not in gone]
 
+    def is_written(self, name: str) -> bool:
+        """Return True if a file exists, and differs from the submitted one in its size or time."""
+        state, first = changes.state_of(self.copy.path(name)), self.copy.first.get(name)
+        if state is None or first is None:
+            return state is not None
+        return (state.size, state.changed_ns) != (first.size, first.changed_ns)
+
     def enter(self, layers: Layers) -> None:
         """Make this copy match the folder of the caller that has sent `layers`.
 
@@ -596,16 +603,24 @@ def begin(root: str, base_snapshot: str, worker: bool, room_bytes: int) -> None:
 
 
 def report_end(beside: str) -> None:
-    """Warn of files that the script has missed, and of those that it has removed from its copy.
+    """Warn of files that the script has missed or removed, and of changes that links would share.
 
     This runs when the script ends. Paths are shown relative to the folder `beside`.
     """
     opens.complete()
     review_lookups()
-    names = [] if current is None else [os.path.relpath(path, beside) for path in current.removed()]
-    if names:
+    if current is None:
+        return
+    linked = map(current.copy.path, filter(current.is_written, unsent_hooks.linked()))
+    if names := [os.path.relpath(path, beside) for path in linked]:
         tell(
-            f"the script removed {first_few(names, REMOVED_SHOWN_MAX)}, but only from the job's "
+            f"the job changed {first_few(names, SHOWN_MAX)}, which on your machine is "
+            "linked to another name. The job had a plain copy, so the change doesn't reach that "
+            "name, and the new file replaces a link: give the job only the file's real name"
+        )
+    if names := [os.path.relpath(path, beside) for path in current.removed()]:
+        tell(
+            f"the script removed {first_few(names, SHOWN_MAX)}, but only from the job's "
             "copy: a job never removes files from the folder that it was submitted from"
         )
 

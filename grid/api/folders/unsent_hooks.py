@@ -87,6 +87,13 @@ def review(in_vain: Iterable[tuple[int, str]]) -> None:
             _unsent.review(path, is_pattern=kind == lookups.LISTED)
 
 
+def linked() -> list[str]:
+    """Return the submitted files that are linked to another name on the user's machine."""
+    entries = [] if _unsent is None else _unsent.entries
+    prefix = patterns.LINKED
+    return [name.removeprefix(prefix) for name in entries if name.startswith(prefix)]
+
+
 def _asker(call: patches.Call) -> tuple[str, str]:
     """Return the name and the file of the module on whose behalf `call` is made."""
     for frame in call.callers():
@@ -206,12 +213,17 @@ class _Unsent:
         self._has_run_program = False
 
     @functools.cached_property
+    def entries(self) -> list[str]:
+        """The list as it was submitted."""
+        if not self._setup.unsent:
+            return []
+        with open(self._setup.unsent, encoding="ascii") as file:
+            return list(json.load(file))
+
+    @functools.cached_property
     def _lists(self) -> tuple[_Names, _Names]:
         """The names whose lookup by the job's own code is an error, and all unsent names."""
-        names: list[str] = []
-        if self._setup.unsent:
-            with open(self._setup.unsent, encoding="ascii") as file:
-                names = json.load(file)
+        names = [name for name in self.entries if not name.startswith(patterns.LINKED)]
         refused = _Names(self._setup.code, (name for name in names if not name.startswith("./")))
         return refused, _Names(self._setup.code, (name.removeprefix("./") for name in names))
 
@@ -330,4 +342,5 @@ class _Unsent:
             return
         self._has_run_program = True
         paths = [os.path.join(self._setup.code, name) for name in self._lists[1].all()]
-        outside_writes.current.warn(unsent_messages.unobserved(self._setup, paths))
+        if paths or unsent_messages.is_session(self._setup):
+            outside_writes.current.warn(unsent_messages.unobserved(self._setup, paths))

@@ -300,9 +300,9 @@ class Arrivals:
     def _refuse_damaged(self, change: Change) -> None:
         machine = os.fsdecode(bytes(change.data))
         reason = (
-            f"a program changed the large file {self.shown(change.name)!r} in place, but the "
-            f"workers on {machine} share that file, so the change is lost: "
-            "have the program write a new file, and rename that"
+            f"a task changed the large file {self.shown(change.name)!r} in place or set its time, "
+            f"but the workers on {machine} share that file, so the change is lost: "
+            "write a new file and rename that, or change the file in the script"
         )
         if self.conflicts is None:
             raise GridError(reason)
