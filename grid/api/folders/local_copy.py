@@ -44,7 +44,9 @@ class LocalCopy:
         self.watch = watcher.Watch(root, watcher.ALL if worker else watcher.FINISHED)
         changes.compares_ctime = not self.watch.active and large_files.table is None
         submitted = changes.scan(base_snapshot)
-        room_bytes = min(room_bytes, large_files.SCRIPT_COPY_BYTES_MAX)
+        # Only inotify shows an edit of a shared file that restores the file's time.
+        if self.watch.active:
+            room_bytes = min(room_bytes, large_files.SCRIPT_COPY_BYTES_MAX)
         self._shared = self._too_large(submitted, room_bytes)
         """The names of the inputs that this process shares with others."""
         os.makedirs(root, exist_ok=True)
