@@ -167,6 +167,20 @@ def with_inputs(story, count=20):
     return [blake3(input_of(number)).digest() for number in range(count)]
 
 
+@pytest.fixture
+def on_demand(monkeypatch):
+    """Let the machines fetch only the inputs that their tasks ask for.
+
+    Simulated machines have no sandbox, so they would fetch all inputs before their first task. That
+    would hide which copies the job itself has made.
+    """
+
+    async def lay_out(tree, place):
+        pass
+
+    monkeypatch.setattr("grid.storage.blobs.inputs.InputTree.lay_out", lay_out)
+
+
 def packs_on(host, packs):
     return sum(map(host.peer.services.store.has, packs))
 
@@ -202,7 +216,7 @@ def test_detaching_waits_for_slow_copies_while_they_make_progress(monkeypatch):
     play(plot, 3)
 
 
-def test_only_a_replica_of_an_earlier_release_gets_all_inputs(monkeypatch):
+def test_only_a_replica_of_an_earlier_release_gets_all_inputs(monkeypatch, on_demand):
     hello, earlier = Profile.hello, (features.PREPARE, features.NEEDS, features.DETACH)
     monkeypatch.setattr(
         Profile,
@@ -220,7 +234,7 @@ def test_only_a_replica_of_an_earlier_release_gets_all_inputs(monkeypatch):
     play(plot, 4)
 
 
-def test_packs_too_many_to_list_for_the_replicas_are_found_in_the_manifest(monkeypatch):
+def test_packs_too_many_to_list_for_the_replicas_are_found_in_the_manifest(monkeypatch, on_demand):
     monkeypatch.setattr(input_copies, "LISTED_MAX", 10)
 
     async def plot(story, laptop, *others):
