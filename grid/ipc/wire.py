@@ -283,6 +283,8 @@ class Setup(ToChild, tag=1, frozen=True):
     """The size of the copies of input files for which this machine has room in the script."""
     worker_copy_bytes: int = 1 << 30
     """The same size for each worker. A peer of an earlier release gives neither."""
+    notes_reads: bool = True
+    """True if results say which files their tasks have read (see `grid.api.folders.merging`)."""
 
 
 class Function(ToChild, tag=2, frozen=True):

@@ -398,6 +398,7 @@ class _Builder:
             counts_ended=True,
             counts_commands=True,
             limits_calls=not spec.options.verify,
+            notes_reads=not spec.options.verify,
             resumes_tasks=True,
             fills_placeholders=self.placeholders is not None,
             placeholders=self.placeholders.folder if self.placeholders else "",

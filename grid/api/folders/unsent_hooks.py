@@ -64,7 +64,7 @@ def guard(setup: wire.Setup) -> None:
         _unsent.guard()
     if setup.base_snapshot and setup.role == "driver":
         temporary.watch_script()
-        siblings.are_unreported = setup.verify
+        siblings.are_unreported = not setup.notes_reads
     if setup.unsent_folders:
         _guard_oversized_folders(setup)
     if setup.sandbox is not None:
