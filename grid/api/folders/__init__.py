@@ -9,7 +9,8 @@ Each process has its own copy of the job's folder. These modules synchronize the
 - `layers.py` packs the changes of a script or task, to be sent with the tasks that it submits.
 - `changes.py` describes one change to a file, and `merging/` combines the changes of many tasks.
 - `local_copy.py` finds the changed files, using the kernel's events from `watcher.py`.
-- `large_files.py` gives a process large files without copying them.
+- `large_files.py` gives a process large files without copying them, and `digests.py` finds
+  hidden edits of those files.
 - `opens.py` records how a task opened its files, and which ones it failed to find.
 - `sqlite_wal.py` handles SQLite databases that have a write-ahead log.
 - `saved.py` saves and restores the files as part of a checkpoint, which is a saved state from which

@@ -249,7 +249,10 @@ class Folder:
         notes = [lookups.note(lookups.READ, name) for name in sorted(files)]
         notes += [lookups.note(kind, path[start:]) for kind, path in lookups.in_vain()]
         if (open_log.BLIND, self.copy.root) in opens.seen:
-            notes.append(lookups.note(lookups.READ_ANY, ""))
+            if not self.copy.watch.active:
+                notes.append(lookups.note(lookups.READ_ANY, ""))
+            if not opens.sees_programs:
+                notes.append(lookups.note(lookups.MISSED_ANY, ""))
         # A dependent call has seen the files of some other tasks, which its caller doesn't track.
         return [] if inherited else notes
 
@@ -593,7 +596,7 @@ def begin(root: str, base_snapshot: str, worker: bool, room_bytes: int) -> None:
     opens.note_modes()
     large_files.warn = outside_writes.current.warn
     large_files.on_private = current.made_private
-    if worker and not current.copy.watch.active:
+    if worker and not (current.copy.watch.active and opens.sees_programs):
         importlib.import_module("subprocess")
         for starter in ("os.system", "subprocess.Popen._execute_child"):
             patches.notify(starter, functools.partial(opens.record, open_log.BLIND, root))

@@ -25,6 +25,7 @@ import stat
 from collections.abc import Callable, Iterator
 from typing import Final, NamedTuple
 
+from grid.api.folders import digests
 from grid.platform import open_filter
 from grid.platform.files import open_files
 from grid.platform.placeholders import Content, Table
@@ -54,6 +55,8 @@ on_private: Callable[[str, int], None] = lambda path, inode: None  # noqa: E731
 """A function that learns of each path that `make_private` has replaced, with the shared inode."""
 warn: Callable[[str], None] = lambda text: None  # noqa: E731
 """A function that makes the script print a warning."""
+unwatched_root = ""
+"""This process's copy of the job's folder if inotify doesn't watch it, and otherwise ""."""
 _shared: dict[int, _Shared] = {}
 """The shared files that this process has linked, by inode."""
 
@@ -163,6 +166,20 @@ def _link(shared: str, path: str, time_ns: int) -> None:
     else:
         status = os.stat(path)
         _shared[status.st_ino] = _Shared(shared, path, stat.S_IMODE(status.st_mode), time_ns)
+        _reveal_edit(_shared[status.st_ino])
+
+
+def reveal_edits() -> None:
+    """Give a new time to each shared file whose edit would otherwise go unnoticed."""
+    if unwatched_root:
+        for inode in filter(is_shared, list(_shared)):
+            _reveal_edit(_shared[inode])
+
+
+def _reveal_edit(file: _Shared) -> None:
+    looks_unchanged = bool(unwatched_root) and os.stat(file.path).st_mtime_ns == file.time_ns
+    if looks_unchanged and not digests.is_intact(unwatched_root, file.path):
+        os.utime(file.path)
 
 
 def has_shared() -> bool:

@@ -20,7 +20,7 @@ from typing import Final, TypeAlias
 from grid.api.folders import changes, large_files, opens, watcher
 from grid.api.folders.changes import Change, State
 from grid.api.folders.merging.arrivals import Arrivals
-from grid.platform.notifications import CLOSE_WRITE, CREATE, IS_FOLDER, MODIFY, MOVED
+from grid.platform.notifications import CLOSE_WRITE, CREATE, DELETE, IS_FOLDER, MODIFY, MOVED
 
 Events: TypeAlias = dict[str, int]
 """The combined inotify event mask of each name, as returned by `Watch.take`."""
@@ -43,8 +43,9 @@ class LocalCopy:
         self.base_snapshot = base_snapshot
         self.watch = watcher.Watch(root, watcher.ALL if worker else watcher.FINISHED)
         changes.compares_ctime = not self.watch.active and large_files.table is None
+        large_files.unwatched_root = "" if self.watch.active else root
         submitted = changes.scan(base_snapshot)
-        # Only inotify shows an edit of a shared file that restores the file's time.
+        # Without inotify, the script's edit of a shared file can't keep the file's time.
         if self.watch.active:
             room_bytes = min(room_bytes, large_files.SCRIPT_COPY_BYTES_MAX)
         self._shared = self._too_large(submitted, room_bytes)
@@ -152,7 +153,8 @@ class LocalCopy:
         was written or replaced counts as changed even if its size and time are the same. In the
         result, each folder precedes its contents.
         """
-        if watcher.FOLDERS in events:
+        if watcher.FOLDERS in events or _may_hide_link(events):
+            large_files.reveal_edits()
             now = self._scan("")
             names: Iterable[str] = now.keys() | before.keys()
         else:
@@ -239,6 +241,16 @@ class LocalCopy:
         in an event, or in both.
         """
         return changes.scan(self.root, below, lambda folder: self.watch.follow([folder]))
+
+
+def _may_hide_link(events: Events) -> bool:
+    """Return True if a file may have been written through a hard link that is gone again.
+
+    inotify names only the link. A machine that sees other programs' calls notices the write itself.
+    """
+    if opens.sees_programs:
+        return False
+    return any(mask & DELETE and mask & (CREATE | MOVED) for mask in events.values())
 
 
 def _in_moved_folders(events: Events, before: dict[str, State]) -> list[str]:

@@ -302,7 +302,7 @@ class Arrivals:
         reason = (
             f"a task changed the large file {self.shown(change.name)!r} in place or set its time, "
             f"but the workers on {machine} share that file, so the change is lost: "
-            "write a new file and rename that, or change the file in the script"
+            "write a new file and rename that, or change the file before the tasks start"
         )
         if self.conflicts is None:
             raise GridError(reason)

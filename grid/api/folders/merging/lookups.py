@@ -24,10 +24,11 @@ from grid.api.folders.merging.arrivals import Arrivals
 from grid.ipc import patterns
 from grid.platform import open_log
 
-READ, MISSED, LISTED, TEMPORARY, READ_ANY = range(1, 6)
+READ, MISSED, LISTED, TEMPORARY, READ_ANY, MISSED_ANY = range(1, 7)
 """The kinds of note. The text of a `TEMPORARY` note is a report of `temporary.Entries`, and that of
-a `LISTED` note is a pattern. `READ_ANY` has no text, and says that a task has run a program on a
-machine without inotify. The other texts are names in the job's folder.
+a `LISTED` note is a pattern. `READ_ANY` and `MISSED_ANY` have no text. They say that a task has run
+a program on a machine without inotify, or without a seccomp filter. The other texts are names in
+the job's folder.
 """
 NOTES_MAX: Final = 10_000
 """The maximum number of notes on one bundle of tasks."""
@@ -74,6 +75,8 @@ def receive(notes: Iterable[Change], key: Key, arrivals: Arrivals) -> None:
                 temporary.check(text)
             elif each.mode == READ_ANY:
                 arrivals.siblings.read(siblings.ANY_FILE, key)
+            elif each.mode == MISSED_ANY:
+                arrivals.siblings.read(siblings.ANY_NEW_FILE, key)
             elif is_inside and not name.startswith("/") and "\0" not in name:
                 use = arrivals.siblings.listed if each.mode == LISTED else arrivals.siblings.read
                 use(name, key)

@@ -29,6 +29,8 @@ REMOVED = re.compile(r"removed.*only from the job's cop")
 SCRATCH = re.compile(r"several tasks wrote")
 UNSEEN = re.compile(r"can(?:'t|not) see which files")
 """Matches the general note of a machine that has no seccomp filter."""
+MAY_HAVE_SOUGHT = re.compile(r"needs another's new file")
+"""Matches the note of a machine without a filter on tasks whose programs create files."""
 MAY_HAVE_READ = re.compile(r"ran a program that may have read")
 """Matches the warning of a machine without inotify, which can't tell what a program has read."""
 KEPT_VERSIONS = re.compile(r"(?:x\d+/)?grid-(?:versions|[0-9a-f]{8,})(?:/|$)")
@@ -68,6 +70,9 @@ def judge(
     """Return the judgement of one of a job's programs. See also `judge_whole_job`."""
     hazard = program.hazard
     messages = MESSAGE.findall(job.stderr)
+    if not has_filter:
+        # This note names an arbitrary file, so it is no fault and excuses none.
+        messages = [each for each in messages if not MAY_HAVE_SOUGHT.search(each)]
     telling = [each for each in messages if hazard and _tells(each, hazard)]
     excused = hazard if telling else None
     found = list(_lost_at_home(program, serial, job))
