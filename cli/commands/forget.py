@@ -59,4 +59,7 @@ def _report(result: Forgotten) -> None:
             f"{clean(machine.name)} still keeps job {job}: {clean(machine.reason)}", "yellow"
         )
     if result.kept_on:
-        console.say(f"To try again later, type: grid forget {job}")
+        console.say(
+            "A machine that is off removes the job when it is back, if its peergrid is current. "
+            f"To try again yourself, type: grid forget {job}"
+        )

@@ -9,6 +9,8 @@ import sys
 import time
 from typing import Annotated
 
+from msgspec import UNSET
+
 from cli.commands.results import ending_lines, time_taken
 from cli.display.console import console, is_terminal, size
 from cli.display.overview import LIVE_STATES, in_order, job_lines, owner_of, plain_jobs
@@ -70,7 +72,7 @@ def jobs(json: Json = False, debug: Debug = False) -> None:
 def show(job: LastJob = "last", json: Json = False, debug: Debug = False) -> None:
     """Show a job's progress, the machines that keep it, and the work that each did."""
     with open_job(job) as (_, client, full):
-        found = client.call("show", job=full)
+        found = client.call("show", job=full, reach=True)
         findings, remarks, _ = findings_of(client, full)
     if json:
         console.record(found, findings)
@@ -97,7 +99,7 @@ def _properties(job: Description) -> list[Line]:
         "took": time_taken(job),
         "error": job.error,
         "runs on": _machines(job),
-        "copies on": ", ".join(name_in(job, peer) for peer in job.replicas),
+        "copies on": _keepers(job),
         "needs": ", ".join(job.needs),
         "priority": str(job.priority or ""),
         "gpus": f"{job.gpus:g} per task" if job.gpus else "",
@@ -105,12 +107,12 @@ def _properties(job: Description) -> list[Line]:
         "not copied": f"{format_size(job.uncopied_bytes)}, which so far only one machine has"
         if job.uncopied_bytes
         else "",
-        "files": str(job.files or ""),
+        "files": _files(job),
         "kept until": _kept_until(job),
         # A branch id's first 16 characters give the point at which the branch began. Branches may
         # share that point, so the part after these characters is shown.
         "branch": short(job.branch[16:]) if job.branch and others else "",
-        "recovered": RECOVERED * job.recovered,
+        "recovered": RECOVERED if job.recovered and job.state != "cancelled" else "",
         "outcomes": f"{len(others) + 1}, since the job continued in two places. "
         f"The other outcome: {listed(others)}"
         if others
@@ -139,6 +141,28 @@ def _machines(job: Description) -> str:
     # An epoch is a numbered period during which one machine leads the job.
     epoch = f" (epoch {job.epoch})" if job.conflicts else ""
     return listed([name_in(job, job.leader) + role + epoch, *helpers], MACHINES_SHOWN_MAX)
+
+
+def _keepers(job: Description) -> str:
+    """Name the machines that keep a job. If files are missing, also name those that may have."""
+    if job.kept_on is UNSET:
+        return ", ".join(name_in(job, peer) for peer in job.replicas)
+    names = ", ".join(sorted(name_in(job, peer) for peer in job.kept_on))
+    former = dict.fromkeys([*job.replicas, *(job.peers if job.unreachable_files else ())])
+    if others := [name_in(job, peer) for peer in former if peer not in job.kept_on]:
+        return f"{names}\nformerly {listed(others, MACHINES_SHOWN_MAX)}".strip()
+    return names
+
+
+def _files(job: Description) -> str:
+    if not job.files or job.unreachable_files is UNSET:
+        return str(job.files or "")
+    if not job.unreachable_files:
+        return f"{job.files}, all within reach"
+    return (
+        f"{job.files}, of which {job.unreachable_files} can't be reached. "
+        "Start the job's former machines, or submit it again"
+    )
 
 
 def _kept_until(job: Description) -> str:

@@ -318,9 +318,10 @@ def leave(
 ) -> None:
     """Take this machine out of the grid. Its jobs continue elsewhere.
 
-    A job that no other machine keeps stays on this disk, and goes on when the machine joins again.
+    Results that only this machine has are first copied to the others. A job that no other machine
+    keeps stays on this disk, and goes on when the machine joins again.
 
-    Such a job would be lost with --forget, so --forget is then refused.
+    --forget is refused if it would lose such a job, or output files that no other machine takes.
     """
     from cli.peer_process import service
     from cli.peer_process.restart import wait_until_free

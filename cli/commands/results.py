@@ -218,13 +218,19 @@ def report_end(client: Client, job: str, outcome: Ending, *, output: bool = Fals
 
     If `output` is true, also print the command that fetches the job's output and files.
     """
-    if error := outcome.error:
-        console.fail(ControlError(error.code, error.message, error.hint))
-        return
     shown = Description()
     # The reply to "show" only adds details, so the outcome is reported even if this request fails.
     with suppress(ControlError):
         shown = client.ask(Description, "show", job=job)
+    if shown.failed_alone:
+        console.say(
+            "the job has failed here without most of the machines that keep it, and may still be "
+            f"running on those. When they are back, type: grid wait {short(job)}",
+            "yellow",
+        )
+    if error := outcome.error:
+        console.fail(ControlError(error.code, error.message, error.hint))
+        return
     console.say_line(end_line(shown.name or f"job {short(job)}", outcome, shown))
     if output:
         files = f" -o .  ({plural(shown.files, 'file')})" if shown.files else ""

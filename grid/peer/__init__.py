@@ -13,6 +13,7 @@ also answers the user's commands. A *blob* is a stored file that is named by its
 - `router.py` passes each message from another peer to its handler, and `asking.py` sends requests.
 - `job_registry.py` is the table of all jobs that this peer knows. `jobs/` accepts and stores jobs,
   runs their scripts, and answers questions about them. `archive/` keeps the jobs that have ended.
+- `kept/` repairs the copies of ended jobs across the grid, and makes their removal known.
 - `takeover/` finds another machine that can continue a job.
 - `wheels/` gets packages from other members for a machine without an index, and supplies them.
 - `rest/` stops the work of a machine that is paused, in use, or about to be taken away.

@@ -43,7 +43,6 @@ from grid.protocol import answers, codec, limits
 from grid.protocol.gossip.job_board import JobBoard
 from grid.protocol.job import FAILED, FINAL, PENDING, RUNNING, JobId, JobSpec, Outcome, SignedSpec
 from grid.protocol.lineage import Lineage
-from grid.protocol.messages import Announcement
 from grid.scheduler.job_run import JobRun
 from grid.scheduler.summary import describe, logged_progress, summary
 from grid.storage.disk import write_file
@@ -155,7 +154,7 @@ class JobRegistry:
         """The number of jobs that have ended while this peer led them, by their final state."""
         self.closed = trio.lowlevel.ParkingLot()
         """Coroutines wait here for `is_open` to become false for some job."""
-        self.on_archived: Callable[[JobId], object] = lambda job: None
+        self.on_archived: list[Callable[[JobId], object]] = []
         self.names = names
         """A function that formats the names of some machines for a message to the user."""
         self.owners = owners or Owners()
@@ -168,7 +167,7 @@ class JobRegistry:
         for job in reversed(self.archived.newest(RECENT_JOBS)):
             with contextlib.suppress(OSError, codec.CodecError):
                 folder = f"{self.folder}/{job.hex()}"
-                end = codec.decode(folders.read(f"{folder}/{END}"), Announcement)
+                end = folders.decode_end(folders.read(f"{folder}/{END}"))
                 self.board.hear(job, folders.read_spec(folder)[1], end, trio.current_time())
 
     def _recover_folder(self, folder: Path) -> bool:
@@ -281,7 +280,29 @@ class JobRegistry:
                 job, spec, outcome, folder, shown, source.output if source is not None else None
             )
         )
-        self.on_archived(job)
+        for listener in self.on_archived:
+            listener(job)
+
+    def adopt(
+        self,
+        job: JobId,
+        signed: SignedSpec,
+        spec: JobSpec,
+        outcome: Outcome,
+        shown: Description,
+        since_s: float | None = None,
+    ) -> None:
+        """Archive an ended job of which this peer has no replica, without the script's output.
+
+        `since_s` is the Unix time at which its retention period began, if that is known.
+        """
+        folder = self.host(job, signed, spec).folder
+        try:
+            if since_s is not None:
+                folders.kept_since(str(folder), max(0.0, since_s))
+            self.archive(job, spec, outcome, shown)
+        finally:
+            self.release(job)
 
     def keep_end(self, job: JobId) -> None:
         """Save the announcement of a job's end.
@@ -347,6 +368,13 @@ class JobRegistry:
     def get(self, job: JobId) -> KnownJob | None:
         """Return the most informative record of a job that is led, archived or hosted here."""
         return self.running(job) or self.archived.get(job) or self.hosted.get(job)
+
+    def owner_of(self, job: JobId) -> bytes | None:
+        """Return the owner of a job that this peer has, had or has heard of, and otherwise None."""
+        if (entry := self.archived.entry_of(job)) is not None:
+            return entry.owner
+        known = self.get(job) or self.board.get(job)
+        return None if known is None else known.spec.owner
 
     def describe(self, job: JobId) -> Description:
         """Return a job's description, which is empty if `get` doesn't find the job."""

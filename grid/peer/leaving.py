@@ -1,4 +1,4 @@
-"""Passes a peer's jobs and tasks to other peers before it leaves the grid."""
+"""Passes a peer's jobs, tasks and files to other peers before it leaves the grid."""
 
 from __future__ import annotations
 
@@ -9,10 +9,13 @@ from typing import Final
 import trio
 
 from grid.ipc.phrases import plural
+from grid.peer.asking import for_each
 from grid.peer.home import Home
 from grid.peer.jobs.hosted_jobs import HostedJobs
+from grid.peer.kept.repair import Repair
 from grid.peer.members.membership import forget_grid
 from grid.peer.members.profile import Profile
+from grid.peer.rest.departure import Leave
 from grid.peer.usage.accounts import Accounts
 from grid.protocol.job import FINAL
 
@@ -26,12 +29,32 @@ LEAVE_S: Final = 5.0
 
 @dataclass
 class Leaving:
-    """The step of `grid leave` that concerns jobs. A borrowed machine takes it by itself."""
+    """The two steps of `grid leave`. A borrowed machine takes them by itself."""
 
     home: Home
     profile: Profile
     hosted: HostedJobs
     accounts: Accounts
+    repair: Repair
+    leave_filesystem: Leave
+
+    async def hand_over_files(self, note: Callable[[str], Awaitable[None]], strict: bool) -> None:
+        """Hand over this machine's last copies of ended jobs, and its part of grid://.
+
+        With `strict`, raise ControlError and stay in the grid if files would be lost.
+        """
+        steps = self.repair.hand_over, self.leave_filesystem
+        self.repair.holdings.is_leaving = True
+        try:
+            if strict:
+                for step in steps:
+                    await step(note, True)
+            else:
+                # A borrowed machine has little time, which neither step must use up alone.
+                await for_each(lambda step: step(note, False), steps)
+        except BaseException:
+            self.repair.holdings.is_leaving = False
+            raise
 
     async def leave(self, note: Callable[[str], Awaitable[None]], forget: bool) -> None:
         """Hand over the jobs that are led here, stop taking tasks, and deliver outstanding results.

@@ -231,7 +231,8 @@ class Peer:
         wiring.command("restart", partial(self._restart, parts.leaving))
         # The machine's tags and its reasons to rest must be known before a job is resumed.
         await parts.settings.secrets_changed()
-        await lead.manners.start(work.files.leave, parts.leaving.leave, self.stop.cancel)
+        leaving = parts.leaving
+        await lead.manners.start(leaving.hand_over_files, leaving.leave, self.stop.cancel)
         await nursery.start(lead.replicas.run)
         self.router.ready.set()
         wiring.start(net.overseer)

@@ -26,12 +26,14 @@ A network fault separates D and E from the others, so they open a branch based o
 and C have in fact continued, they later announce (1, 8). That shows that the root still has a
 majority, so the root wins when the network recovers. If they were switched off instead, the root's
 latest announcement is still (1, 7), and the branch wins.
+
+`simulations/model/branches.pml` is a model of these rules, and must change together with them.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Final, TypeAlias
+from typing import Final, Literal, TypeAlias
 
 import msgspec
 from blake3 import blake3
@@ -44,8 +46,12 @@ ENDORSEMENT_DOMAIN: Final = "grid/epoch/1"
 VOTERS_MAX: Final = 32
 """The maximum number of voters in one Raft group. The Raft implementation has the same limit."""
 DEPTH_MAX: Final = 16
-"""The maximum number of ancestors that a branch may have. A job gains an ancestor each time that it
-loses the majority of its voters.
+"""The maximum number of ancestors that a branch lists. A job gains an ancestor each time that it
+loses the majority of its voters, so a long list is shortened (see `_shortened`).
+"""
+ELISION: Final = bytes(16)
+"""The start of the name that stands for the oldest ancestors in a shortened list. No branch has a
+lower name, so every release prefers the history that has gone on for longer.
 """
 END_MAX: Final = (1 << 32) - 1
 """The largest Raft term or log index that fits into a branch's name."""
@@ -53,6 +59,8 @@ RANK_BYTES: Final = 8
 """The length of the prefix of a branch's name. The prefix encodes how much of the parent's log the
 branch copied.
 """
+Position: TypeAlias = tuple[bytes, int, int]
+"""The name of a branch, and the term and index of an entry in its log."""
 
 
 class Branch(msgspec.Struct, array_like=True, frozen=True):
@@ -79,6 +87,11 @@ class Branch(msgspec.Struct, array_like=True, frozen=True):
     the job's option `alone_after_s`.
     """
 
+    @property
+    def is_shown(self) -> bool:
+        """True if this branch is the root, or if it is confirmed or may be."""
+        return self.shown >= len(self.ancestors)
+
     def base(self, ancestor: bytes) -> tuple[int, int]:
         """Return the (epoch, version) at which this history left the branch named `ancestor`.
 
@@ -98,6 +111,10 @@ class Branch(msgspec.Struct, array_like=True, frozen=True):
         child = path(self)[self.ancestors.index(ancestor) + 1]
         return child[:RANK_BYTES] > _rank(term, index)
 
+    def has(self, name: bytes, term: int, index: int) -> bool:
+        """Return whether this history includes the branch `name` up to the entry (term, index)."""
+        return name in path(self) and not self.lacks(name, term, index)
+
     def child(
         self, last_term: int, last_index: int, state: bytes, opener: bytes, epoch: int, version: int
     ) -> Branch:
@@ -105,16 +122,38 @@ class Branch(msgspec.Struct, array_like=True, frozen=True):
 
         `last_term` and `last_index` identify the last entry of the copy, and `state` is the job's
         encoded state. `epoch` and `version` are those of this branch's newest known announcement.
-        Raises RefusedError if this branch already has `DEPTH_MAX` ancestors.
         """
-        if len(self.ancestors) >= DEPTH_MAX:
-            raise RefusedError("the job has lost the majority of its voters too often")
         digest = blake3(
             codec.encode((self.name, last_term, last_index, blake3(state).digest(), opener))
         ).digest(12)
         name = _rank(last_term, last_index) + digest
         bases = (*self.bases, (self.base_epoch, self.base_version)) if self.ancestors else ()
-        return Branch(name, (*self.ancestors, self.name), epoch, version, bases, self.shown)
+        child = Branch(name, (*self.ancestors, self.name), epoch, version, bases, self.shown)
+        while len(child.ancestors) > DEPTH_MAX:
+            child = _shortened(child)
+        return child
+
+
+def _shortened(branch: Branch) -> Branch:
+    """Return the branch with one ancestor less, chosen so that recent rivals still compare alike.
+
+    A rival must be judged by what it has of the last confirmed ancestor, so that ancestor and its
+    child stay. If many unconfirmed ancestors follow those two, one of them is dropped, because no
+    user has seen its output. Otherwise the oldest ancestors after the root are replaced by an
+    *elision*, whose name counts them.
+    """
+    ancestors, bases, shown = list(branch.ancestors), list(branch.bases), branch.shown
+    if shown < DEPTH_MAX // 2:
+        dropped = shown + 2
+    else:
+        is_elision = ancestors[1].startswith(ELISION)
+        count_down = int.from_bytes(ancestors[1][len(ELISION) :]) if is_elision else END_MAX
+        ancestors[1] = ELISION + max(0, count_down % (END_MAX + 1) - 1).to_bytes(4)
+        dropped, shown = 2, shown - 1
+    del ancestors[dropped], bases[dropped : dropped + 1]
+    return msgspec.structs.replace(
+        branch, ancestors=tuple(ancestors), bases=tuple(bases), shown=shown
+    )
 
 
 def _rank(term: int, index: int) -> bytes:
@@ -208,9 +247,11 @@ def check_leader_proof(
 
 # ---- choosing between two histories of a job ----
 
-Standing: TypeAlias = tuple[Branch, int, int, bool]
+LONE: Final = "lone"
+"""Stands for a failure that was reached without the majority (see `grid.replication.minority`)."""
+Standing: TypeAlias = tuple[Branch, int, int, bool | Literal["lone"]]
 """The parts of a job's announcement that `wins` compares: the branch, the epoch, the version, and
-whether the job has ended.
+whether the job has ended, which may be `LONE`.
 """
 
 
@@ -219,18 +260,23 @@ def wins(a: Standing, b: Standing) -> bool:
 
     The first rule that applies decides:
 
-    1. A job that has ended wins over one that is running. Users may have seen the outcome, and
+    1. A lone failure loses to any other outcome, and to any history that has run on without it.
+    2. A job that has ended wins over one that is running. Users may have seen the outcome, and
        continuing could only contradict it.
-    2. Within one branch, the higher (epoch, version) wins, but an outcome is never replaced.
-    3. Between a branch and its ancestor, the ancestor wins if both have ended. It also wins if its
+    3. Within one branch, the higher (epoch, version) wins, but an outcome is never replaced.
+    4. Between a branch and its ancestor, the ancestor wins if both have ended. It also wins if its
        announcement is newer than the one that the branch is based on, because that shows that it
        still had a majority. Otherwise the branch wins.
-    4. Between any other two branches, `precedes` decides.
+    5. Between any other two branches, `precedes` decides.
     """
     branch_a, *order_a, final_a = a
     branch_b, *order_b, final_b = b
+    if final_a == LONE != final_b:
+        return not outlives(b, branch_a)
+    if final_b == LONE != final_a:
+        return outlives(a, branch_b)
     if final_a != final_b:
-        return final_a
+        return bool(final_a)
     if branch_a.name == branch_b.name:
         return order_a > order_b and not final_b
     if branch_a.name in branch_b.ancestors:
@@ -240,25 +286,37 @@ def wins(a: Standing, b: Standing) -> bool:
     return precedes(branch_a, branch_b)
 
 
+def outlives(other: Standing, failed: Branch) -> bool:
+    """Return whether the announcement `other` wins over a lone failure on the branch `failed`."""
+    name = other[0].name
+    if name in failed.ancestors:
+        return _parent_wins(other, failed)
+    return name != failed.name
+
+
 def _parent_wins(parent: Standing, child: Branch) -> bool:
     branch, epoch, version, final = parent
-    return final or (epoch, version) > child.base(branch.name)
+    return bool(final) or (epoch, version) > child.base(branch.name)
 
 
 def precedes(a: Branch, b: Branch) -> bool:
     """Return whether `a` wins over `b`, where neither branch is an ancestor of the other.
 
     If only one of the two histories has shown output to users since they diverged, that history
-    wins. Otherwise their paths from the root are compared, and the lower name wins at the first
-    position where they differ. This favours the branch that copied more of the common ancestor's
-    log (see `_rank`).
+    wins. Otherwise the lower name wins among the two children of their last common ancestor. This
+    favours the branch that copied more of that ancestor's log (see `_rank`).
     """
     path_a, path_b = path(a), path(b)
-    parted = next(
-        (at for at, (one, other) in enumerate(zip(path_a, path_b, strict=False)) if one != other), 0
-    )
-    shown = a.shown >= parted
-    return path_a < path_b if shown == (b.shown >= parted) else shown
+    # In shortened lists, the same ancestor may have different positions.
+    common = [name for name in path_a if name in path_b]
+    if not common:
+        return path_a < path_b
+    last = max(common, key=lambda name: (path_a.index(name) + path_b.index(name), name))
+    parted_a, parted_b = path_a.index(last) + 1, path_b.index(last) + 1
+    is_shown = a.shown >= parted_a
+    if is_shown != (b.shown >= parted_b):
+        return is_shown
+    return path_a[parted_a:] < path_b[parted_b:]
 
 
 def path(branch: Branch) -> tuple[bytes, ...]:

@@ -23,7 +23,7 @@ a job uses. See `grid.protocol.gossip.needs`.
 
 FORGET: Final = "forget"
 """The peer answers `Ask` messages with the methods "forget" and "fetched", which serve to remove
-ended jobs. See `grid.peer.jobs.owner_requests`.
+ended jobs. See `grid.peer.kept.owner_requests`.
 """
 
 FORMAT_1: Final = "format-1"
@@ -130,6 +130,14 @@ HUBS: Final = "hubs"
 CONDA: Final = "conda"
 """The peer installs the conda packages in a job's lock. See `grid.worker.processes.conda`."""
 
+LONE_FAILURES: Final = "lone-failures"
+"""The peer understands the message `LoneFailure`. See `grid.replication.minority`."""
+
+KEEPING: Final = "keeping"
+"""The peer repairs the copies of ended jobs, and passes on their removal. See
+`grid.peer.kept`.
+"""
+
 ABILITIES: Final[dict[str, str]] = {
     PREPARE: "prepare a job's packages ahead of a takeover",
     FORGET: "remove a job when its owner types `grid forget`",
@@ -162,6 +170,8 @@ ABILITIES: Final[dict[str, str]] = {
     HUBS: "combine its messages to a job's leader with those of other machines",
     CONDA: "install conda packages",
     COMMAND_OPTIONS: "run Slurm scripts, or limit how many commands run at once",
+    LONE_FAILURES: "tell a job's failure from that of a machine that was cut off",
+    KEEPING: "repair or hand over the output files of ended jobs",
 }
 """Each feature of this release, with a phrase that completes "this machine can't ..." in messages.
 In a takeover, another machine starts to run a job's script, for example after a crash.

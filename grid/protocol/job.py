@@ -22,6 +22,7 @@ from dht.core.identity import Identity, PeerId, peer_id, verify
 from dht.core.membership import Certificate, Chain, Role
 from grid.ipc.units import PRIORITY_MAX as PRIORITY_MAX
 from grid.protocol import codec, features
+from grid.protocol.branches import Branch
 from grid.protocol.errors import RefusedError
 from grid.protocol.resources import Gpus
 
@@ -311,3 +312,7 @@ class Outcome(msgspec.Struct, array_like=True, frozen=True):
     """The number of the signal that killed the script, or 0."""
     code: str = ""
     """A stable code for `error` that programs can test."""
+    alone_in: Branch | None = None
+    """The history in which the job failed, if that history lacked the majority. Such a *lone
+    failure* is withdrawn if the job proves to have gone on elsewhere.
+    """

@@ -98,6 +98,14 @@ class Announcement(Message, tag=1, frozen=True):
     """The leaders that the job's log has recorded. An earlier leader's grants stay valid."""
 
 
+class LoneFailure(Announcement, tag=3, frozen=True):
+    """The announcement of a failure that was reached without the majority of the job's replicas.
+
+    It is sent only to peers with the feature `LONE_FAILURES`. Any other peer would let it end the
+    job's healthy histories.
+    """
+
+
 class JobsWanted(Message, tag=2, frozen=True):
     """Asks a peer to send the announcements of all running jobs.
 
@@ -584,6 +592,8 @@ class Question(msgspec.Struct, frozen=True):
     """
     for_progress: bool = False
     """True if "explain" is asked for a progress line, which keeps repeating the question."""
+    notice: str = ""
+    """The encoded `Notice`, in hex, that comes with "forget"."""
 
 
 class Answer(Message, tag=41, frozen=True):
@@ -954,8 +964,75 @@ class MachineStacks(Message, tag=136, frozen=True):
     """True if the script is a user's own process on that machine, which `grid.connect` serves."""
 
 
+# ---- ended jobs, which need the feature `KEEPING` (see `grid.peer.kept`) ----
+
+PARTS_ASKED_MAX = 10_000
+"""The most parts or jobs in one question. A part takes 70 bytes, and a message may have 1 MiB."""
+PARTS_ADOPTED_MAX = 64
+"""The most parts that a peer is asked to keep at once."""
+NOTICES_MAX = 64
+"""The most notices in one answer."""
+_Hashes: TypeAlias = Annotated[tuple[bytes, ...], msgspec.Meta(max_length=PARTS_ASKED_MAX)]
+
+
+class PartsWanted(Message, tag=160, frozen=True):
+    """Asks which of these pairs of a job and a part the receiver has. The reply is `Parts`."""
+
+    parts: Annotated[tuple[tuple[bytes, bytes], ...], msgspec.Meta(max_length=PARTS_ASKED_MAX)]
+
+
+class Parts(Message, tag=161, frozen=True):
+    """The state of each wanted part on the sender's machine, as one byte."""
+
+    states: bytes
+    is_leaving: bool
+
+
+class Adopt(Message, tag=162, frozen=True):
+    """A request to keep parts of an ended job. The reply is `Have`, or `Nothing` for a refusal."""
+
+    job: bytes
+    spec: SignedSpec
+    lineage: Lineage
+    """The proof that the receiver may answer for the job, if the sender has the job's record."""
+    age_s: codec.Time
+    """The part of the job's retention period that has passed."""
+    is_fetched: bool
+    parts: Annotated[tuple[tuple[bytes, int], ...], msgspec.Meta(max_length=PARTS_ADOPTED_MAX)]
+    """The name and the size of each part."""
+    sources: Annotated[tuple[bytes, ...], msgspec.Meta(max_length=PARTS_ADOPTED_MAX)]
+    """The peers besides the sender that have some of the parts."""
+
+
+class Notice(msgspec.Struct, array_like=True, frozen=True):
+    """The signed evidence of a job's end or removal."""
+
+    job: bytes
+    order: Signed | None = None
+    """The order to forget the job, signed by the machine whose certificates are in `chain`."""
+    chain: Chain = ()
+    end: Announcement | LoneFailure | None = None
+    """The announcement of the job's end, with an empty spec, if the job was not forgotten."""
+    inputs: _Hashes = ()
+    """Blobs with the job's inputs, for a receiver that lacks their manifest."""
+
+
+class NoticesWanted(Message, tag=163, frozen=True):
+    """Asks which of the sender's jobs have ended or were removed. The reply is `Notices`."""
+
+    running: _Hashes
+    kept: _Hashes
+
+
+class Notices(Message, tag=164, frozen=True):
+    """The reply to `NoticesWanted`. If it is full, there may be more."""
+
+    notices: Annotated[tuple[Notice, ...], msgspec.Meta(max_length=NOTICES_MAX)]
+
+
 AnyMessage: TypeAlias = (
     Announcement
+    | LoneFailure
     | JobsWanted
     | PolicyChanged
     | Describe
@@ -1018,6 +1095,11 @@ AnyMessage: TypeAlias = (
     | TracePart
     | StacksWanted
     | MachineStacks
+    | PartsWanted
+    | Parts
+    | Adopt
+    | NoticesWanted
+    | Notices
 )
 
 _decoder: msgpack.Decoder[AnyMessage] = msgpack.Decoder(AnyMessage)

@@ -15,6 +15,8 @@ parts of this package too. Start with `replicas.py` and `replica.py`.
   `repair.py` decides when a job's group needs such a change.
 - `survey.py`, `recovery.py` and `branch_choice.py` let a job continue after most of its replicas
   are lost. Read them in this order.
+- `former.py` keeps a peer without a replica from helping to confirm a branch that lacks its log.
+- `minority.py` keeps a failure that was reached without the majority from ending the job elsewhere.
 - `absence.py` keeps a job from waiting for a machine that has a full disk or was switched off.
 - `aside.py` preserves stored data that cannot be read.
 - `raft/` is the consensus algorithm, `journal/` is the log's file on disk, and `state/` defines the

@@ -23,7 +23,9 @@ peer's copy of one history). The module adds these safeguards to the ranking:
   the winning history whether that history still exists.
 
 An announcement may say that the job has already ended in a branch. The first three safeguards
-then don't keep a replica from yielding to that branch. The ranking alone decides.
+then don't keep a replica from yielding to that branch. The ranking alone decides. A lone
+failure is the exception, and stops no replica here. A replica without a leader takes it over by
+itself if it has nothing that the failed history lacks (see `recovery.py`).
 
 The invariant: if this peer has two replicas of one job, one of them is stopped as soon as both have
 data.
@@ -43,12 +45,13 @@ from typing import Final
 import msgspec
 
 from dht.core.identity import PeerId
-from grid.protocol.branches import Branch, Standing, precedes, wins
+from grid.protocol.branches import LONE, Branch, Standing, precedes, wins
 from grid.protocol.errors import RefusedError
 from grid.protocol.job import JobId, first_leader
 from grid.protocol.messages import Survey, Surveyed
 from grid.replication.client import ReplicaClient
-from grid.replication.recovery import SURVEY_TIMEOUT_S, Knowledge, may_lack, standing
+from grid.replication.former import Former
+from grid.replication.recovery import SURVEY_TIMEOUT_S, Knowledge, may_lack, may_lack_log, standing
 from grid.replication.replica import Replica
 from grid.replication.survey import RECOVERY_S
 
@@ -110,16 +113,23 @@ class BranchChoice:
     def _is_orphaned(self, replica: Replica) -> bool:
         return not replica.loop.was_led or self._clock() - replica.loop.heard_s >= ORPHANED_S
 
-    def check_first_enlist(self, peer: PeerId, job: JobId) -> None:
+    def check_first_enlist(
+        self, peer: PeerId, job: JobId, branch: Branch, former: Former | None
+    ) -> None:
         """Check `peer`'s request to create a replica here, when this peer has no data for the job
         yet.
 
         Raises RefusedError if a peer other than `peer` has recently announced that it leads the
-        job.
+        job. The same happens if `branch` is not confirmed, and may lack entries of the replica that
+        this peer has had before.
         """
         known = self._knowledge.standing(job)
         if known is not None and known[1] != peer and known[2] < RECOVERY_S:
             raise RefusedError("another peer leads the job")
+        announced = known[0][0] if known is not None else None
+        is_confirmed = announced and announced.name == branch.name and announced.is_shown
+        if former is not None and not is_confirmed and may_lack_log(branch, *former):
+            raise RefusedError("the branch lacks entries that this peer may have helped to commit")
 
     def check_enlist(self, peer: PeerId, branch: Branch, replica: Replica) -> None:
         """Check `peer`'s request to replace `replica` with a replica of `branch`.
@@ -169,7 +179,7 @@ class BranchChoice:
     def beats(self, announced: Standing, replica: Replica) -> bool:
         """Return whether the `announced` history wins over the replica's history."""
         branch, _, _, final = announced
-        if branch.name == replica.branch.name or replica.empty:
+        if branch.name == replica.branch.name or replica.empty or final == LONE:
             return False
         if replica.loop.hears_leader():
             # If the branch was forked from this history, the group still has its majority. The
@@ -178,7 +188,7 @@ class BranchChoice:
         else:
             # An unconfirmed branch may be lost before it has enlisted this peer. Without its log,
             # the peer would then help to confirm any other branch.
-            stays = branch.shown < len(branch.ancestors)
+            stays = not branch.is_shown
         if not final and (stays or may_lack(branch, replica)):
             return False
         return wins(announced, standing(replica, self._knowledge))
@@ -233,12 +243,14 @@ def surveyed(held: Collection[Replica], asked: Survey, final: bool, steady: bool
     of_branch = [
         each
         for each in held
-        if branch in (each.branch.name, *each.branch.ancestors) and each.loop.hears_leader()
+        if branch in (each.branch.name, *each.branch.ancestors)
+        and each.loop.hears_leader()
+        and (each is replica or each.job_state.outcome is None)
     ]
     about = Surveyed(
         0,
         led=any(not each.branch.lacks(branch, asked.term, asked.index) for each in of_branch),
-        final=final or any(each.job_state.outcome is not None for each in held),
+        final=final or (replica is not None and replica.job_state.outcome is not None),
         overtaken=any(
             each is not replica and not each.empty and each.job_state.provisional is None
             for each in of_branch

@@ -14,8 +14,8 @@ meet, `branch_choice.py` ends one of them.
 
 The invariant: a replica opens a branch only if it hears from no leader and cannot reach a majority.
 Silence while the machine was suspended says nothing about the leader, so the wait starts again when
-the machine wakes up. A job with the `strict` option waits for its majority instead, unless it or
-its missing replicas belong to revoked machines (see `survey.judge`).
+the machine wakes up. A job with the `strict` option waits for its majority instead, unless it was
+cancelled, or it or its missing replicas belong to revoked machines (see `survey.judge`).
 
 For example, a job has replicas on A, B and C, and A and B lose power. After `RECOVERY_S` (six
 seconds), C's survey gets no answer, so C opens a branch and restarts the script from its own log.
@@ -34,8 +34,7 @@ import trio
 
 from dht.core.identity import PeerId
 from grid.protocol import codec
-from grid.protocol.branches import Branch, Standing, path, precedes
-from grid.protocol.errors import RefusedError
+from grid.protocol.branches import Branch, Position, Standing, path, precedes
 from grid.protocol.job import JobId
 from grid.protocol.messages import Survey
 from grid.replication.absence import awaited_voters
@@ -88,14 +87,15 @@ class Knowledge(Protocol):
         announcement of the job is known.
         """
 
-    def is_final(self, job: JobId) -> bool:
+    def is_final(self, job: JobId, position: Position | None = None) -> bool:
         """Return whether this peer has stored the job's outcome, which says how the job ended.
 
-        An announcement that the job has ended is not enough, because its sender may be gone.
+        An announcement that the job has ended is not enough, because its sender may be gone. If
+        `position` is given, a lone failure counts only if its history includes that position.
         """
 
     async def learn_outcome(self, replica: Replica, peers: Sequence[PeerId]) -> bool:
-        """Fetch the job's outcome from one of `peers`. Return False if none of them has it."""
+        """Fetch the job's outcome from one of `peers`. Return False if `replica` must go on."""
 
 
 class QuorumRecovery:
@@ -107,7 +107,7 @@ class QuorumRecovery:
         clock: Callable[[], float],
         client: ReplicaClient,
         open_branch: Callable[
-            [Replica, Branch, bytes, tuple[bytes, ...], list[PeerId]], Awaitable[None]
+            [Replica, Branch, bytes, tuple[bytes, ...], list[PeerId]], Awaitable[Replica | None]
         ],
         knowledge: Knowledge,
         found: bool,
@@ -117,7 +117,8 @@ class QuorumRecovery:
 
         `client` sends the surveys. `open_branch` founds a branch. It is called with the replica,
         the new branch, the encoded state of the job, the log entries after that state, and the
-        surviving peers. `name` returns a machine's name for a message to the user.
+        surviving peers, and returns the new replica if there is one. `name` returns a machine's
+        name for a message to the user.
         """
         self._name = name
         self.waiting = ""
@@ -178,11 +179,33 @@ class QuorumRecovery:
             self.waiting = ""
             if replica.leader != replica.node.peer and replica.loop.hears_leader():
                 self.may_be_superseded = False
-        elif self._knowledge.is_final(replica.job) or await self._fetch_announced_outcome():
+            await self._look_for_missed_end()
+        elif (
+            self._knowledge.is_final(replica.job, replica.position)
+            or await self._fetch_announced_outcome()
+        ):
             replica.stop("final")
         else:
             self.may_be_superseded = True
             await self._survey()
+
+    async def _look_for_missed_end(self) -> None:
+        """End a resumed branch if the job has ended while this machine was off.
+
+        A laptop often wakes before its network does, and opens a branch. That branch was not
+        running when the job failed on the other machine, so it must not outlive the failure.
+        """
+        replica, provisional = self._replica, self._replica.job_state.provisional
+        if replica.resumed_at is None or provisional is None or replica.closed.is_set():
+            return
+        old_voters = dict.fromkeys(PeerId(peer) for group in provisional.groups for peer in group)
+        for peer in old_voters:
+            if peer not in replica.members and peer in self._client.ages():
+                survey = Survey(replica.job, *replica.position)
+                answer = await self._client.survey(peer, survey, SURVEY_TIMEOUT_S)
+                if answer and answer.final and await self._knowledge.learn_outcome(replica, [peer]):
+                    self._client.end_group(replica, "final")
+                    return
 
     async def _fetch_announced_outcome(self) -> bool:
         """Fetch the outcome if the job was announced as ended, and return whether that succeeded.
@@ -193,7 +216,7 @@ class QuorumRecovery:
         known = self._knowledge.standing(self._replica.job)
         return (
             known is not None
-            and known[0][3]
+            and bool(known[0][3])
             and await self._knowledge.learn_outcome(self._replica, [known[1]])
         )
 
@@ -211,10 +234,16 @@ class QuorumRecovery:
         if any(answer.overtaken for answer in answers.values()):
             replica.stop("superseded")
             return
+        keepers = [PeerId(node.peer) for node, answer in answers.items() if answer.final]
+        if keepers and await self._knowledge.learn_outcome(replica, keepers):
+            replica.stop("final")
+            return
+        # A job that needs a leader only in order to be cancelled waits for nobody.
+        strict = replica.spec.options.strict and not replica.is_ending
+        if replica.is_ending:
+            answers = {node: answer for node, answer in answers.items() if not answer.final}
         raft_log = replica.raft.log
         end = raft_log.last_term, raft_log.last_index
-        # The job of a revoked submitter needs a leader only in order to be cancelled.
-        strict = replica.spec.options.strict and not replica.is_submitter_revoked
         verdict = judge(replica.node, end, raft_log.config, answers, strict, replica.revoked())
         lines = _waiting_message(replica, verdict, self._name), replica.explain_takeovers()
         self.waiting = "; ".join(filter(None, lines))
@@ -224,10 +253,7 @@ class QuorumRecovery:
             verdict.step.value,
             self.waiting,
         )
-        keepers = [PeerId(node.peer) for node, answer in answers.items() if answer.final]
-        if verdict.step is Step.FINAL and await self._knowledge.learn_outcome(replica, keepers):
-            replica.stop("final")
-        elif (
+        if (
             verdict.step is Step.OPEN
             and self._clock() >= self._open_after_s
             and not self._led_elsewhere()
@@ -257,19 +283,14 @@ class QuorumRecovery:
         provisional = replica.job_state.branched(awaited)
         state, payloads = encode_state(replica.job_state, provisional), replica.uncommitted()
         epoch, version = base(replica, self._knowledge)
-        try:
-            branch = replica.standing_branch.child(
-                raft_log.last_term,
-                raft_log.last_index,
-                codec.encode((state, payloads)),
-                replica.node.peer,
-                epoch,
-                version + ANNOUNCEMENT_SLACK,
-            )
-        except RefusedError as error:
-            self.waiting = str(error)
-            await trio.sleep(SURVEY_S)
-            return
+        branch = replica.standing_branch.child(
+            raft_log.last_term,
+            raft_log.last_index,
+            codec.encode((state, payloads)),
+            replica.node.peer,
+            epoch,
+            version + ANNOUNCEMENT_SLACK,
+        )
         log.warning(
             "job %s: a majority of its replicas is gone; the job continues from this machine's "
             "replica (entry %d of epoch %d)",
@@ -277,7 +298,10 @@ class QuorumRecovery:
             raft_log.last_index,
             raft_log.last_term,
         )
-        await self._open(replica, branch, state, payloads, survivors)
+        position, was_off = replica.position, self._awake_s >= replica.loop.heard_s
+        if opened := await self._open(replica, branch, state, payloads, survivors):
+            opened.is_cancelled = replica.is_cancelled
+            opened.resumed_at = position if was_off else None
 
 
 def may_lack(branch: Branch, replica: Replica) -> bool:
@@ -287,9 +311,13 @@ def may_lack(branch: Branch, replica: Replica) -> bool:
     the parent's entries against rival branches too. A rival is judged by `precedes`, which prefers
     the history that is confirmed, and then the one that copied more of the common ancestor's log.
     """
-    own = replica.standing_branch
+    return may_lack_log(branch, replica.standing_branch, replica.final_end)
+
+
+def may_lack_log(branch: Branch, own: Branch, end: tuple[int, int]) -> bool:
+    """Do what `may_lack` does, for a log of the branch `own` that ends with this term and index."""
     if own.name in path(branch) or branch.name in own.ancestors:
-        return branch.lacks(own.name, *replica.final_end)
+        return branch.lacks(own.name, *end)
     return precedes(own, branch)
 
 

@@ -17,6 +17,8 @@ Replacing lost members:
 - If a peer announces that it is leaving, it is removed from the group at once. Unlike a silent
   peer, it can't be continuing the job on the other side of a network partition. The group can
   therefore safely shrink. A revoked peer is removed at once too, because it will never return.
+- A voter whom this history has left behind is added when it is back, even if the group is full. The
+  history has its majority again only when most such voters have joined it (see `minority.py`).
 
 Meeting the job's requirements:
 
@@ -34,8 +36,8 @@ Confirming and ending:
 - If a group loses its majority, the survivors may form a new group, called a branch. A branch holds
   back the job's output at first. The output is released when the leader confirms the branch. The
   leader does so once most of the old voters have joined, or after a waiting time that is set by the
-  job's option `alone_after_s`. It doesn't wait if the job's submitter was revoked, because the
-  branch then has nothing left to do but to record that the job is cancelled.
+  job's option `alone_after_s`. It doesn't wait if the job was cancelled or its submitter was
+  revoked, because the branch then has nothing left to do but to record that.
 - When the job's outcome is in the log, the leader waits up to `FAREWELL_S` for all members to store
   the outcome, and then dismisses the members. A dismissed member deletes its replica.
 """
@@ -49,9 +51,10 @@ from typing import Final
 import trio
 
 from dht.core.identity import PeerId
+from grid.protocol.branches import VOTERS_MAX
 from grid.protocol.errors import NotLeadingError
 from grid.protocol.messages import Enlist
-from grid.replication import membership
+from grid.replication import membership, minority
 from grid.replication.absence import DetachedMember
 from grid.replication.client import ReplicaClient
 from grid.replication.placement import newcomers
@@ -59,7 +62,6 @@ from grid.replication.raft.limits import ELECTION_S
 from grid.replication.raft.messages import Config, NodeId
 from grid.replication.replica import Replica
 from grid.replication.state.events import Confirmed, Needed
-from grid.replication.state.job_state import Provisional
 from grid.replication.survey import RECOVERY_S
 
 SILENT_S: Final = ELECTION_S + 5.0
@@ -132,8 +134,8 @@ class GroupRepair:
             now_s = self._clock()
             self._alone_s += min(now_s - last_s, 2 * UPKEEP_S)
             last_s = now_s
-            if self._replica.job_state.provisional is not None:
-                self._confirm(self._replica.job_state.provisional)
+            if self._replica.leads():
+                self._confirm()
             if self._replica.job_state.outcome is not None:
                 self._dissolve()
             elif self._replica.leads() and membership.is_settled(self._replica.raft):
@@ -143,18 +145,24 @@ class GroupRepair:
             elif not self._replica.leads():
                 self._replacing_since_s = self._dropped = None
 
-    def _confirm(self, provisional: Provisional) -> None:
-        """Confirm the branch if most of the old voters have joined, if it has waited long enough,
-        or if the job's submitter was revoked.
+    def _confirm(self) -> None:
+        """Note which old voters are missing, and confirm a provisional branch if that is due.
+
+        It is due if most of the old voters have joined, if the branch has waited long enough, or if
+        the job is only going to be cancelled.
         """
-        replica = self._replica
-        if replica.leads() and (
-            provisional.met(self._joined(), replica.revoked())
-            or replica.is_submitter_revoked
+        replica, joined = self._replica, self._joined()
+        events = minority.changed_notes(replica, joined)
+        provisional = replica.job_state.provisional
+        if provisional is not None and (
+            provisional.met(joined, replica.revoked())
+            or replica.is_ending
             or self._alone_s >= replica.spec.options.alone_after_s
         ):
+            events.append(Confirmed())
+        if events:
             with suppress(NotLeadingError):
-                replica.propose([Confirmed()])
+                replica.propose(events)
 
     def _joined(self) -> list[bytes]:
         """Return the voters that have stored the current list of voters.
@@ -249,10 +257,22 @@ class GroupRepair:
         config = replica.raft.log.config
         silent = [node for node in config.members if node != replica.node and self._is_lost(node)]
         lost = self._to_remove(config, silent)
-        if changed := membership.next_config(replica.raft, self._size, lost, replica.recruit):
+        if changed := membership.next_config(replica.raft, self._size, lost, self._recruit()):
             replica.change(changed)
         elif membership.has_vacancy(config, self._size) or self._can_recruit():
             await self._grow()
+
+    def _recruit(self) -> PeerId | None:
+        """Return the peer that should become a voter even if the group is full.
+
+        An old voter that is back must be able to join, or the history would never get its majority.
+        """
+        replica = self._replica
+        missing = {peer for group in minority.unmet(replica, replica.voters) for peer in group}
+        if replica.recruit is not None or not missing or len(replica.voters) >= VOTERS_MAX:
+            return replica.recruit
+        waiting = (*replica.members[len(replica.voters) :], *self._candidates())
+        return next((peer for peer in waiting if peer in missing), None)
 
     @property
     def _size(self) -> int:
@@ -288,15 +308,18 @@ class GroupRepair:
         return silent[0] if silent and (smaller or self._newcomers()) else None
 
     def _newcomers(self) -> list[PeerId]:
+        recruit = self._recruit()
+        return sorted(self._candidates(), key=lambda peer: peer != recruit)
+
+    def _candidates(self) -> list[PeerId]:
         now_s = self._clock()
         backed_off = [peer for peer, until_s in self._backoff_until_s.items() if now_s < until_s]
-        found = newcomers(
+        return newcomers(
             self._client.candidates(self._replica.spec), self._replica.members, backed_off
         )
-        return sorted(found, key=lambda peer: peer != self._replica.recruit)
 
     def _can_recruit(self) -> bool:
-        recruit, learners = self._replica.recruit, self._replica.raft.log.config.learners
+        recruit, learners = self._recruit(), self._replica.raft.log.config.learners
         return not learners and recruit is not None and recruit in self._newcomers()
 
     async def _grow(self) -> None:

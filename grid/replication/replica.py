@@ -32,7 +32,7 @@ import trio
 from dht.core.identity import PeerId, peer_id
 from grid.ipc.phrases import format_size
 from grid.platform.host import BOOT_CLOCK
-from grid.protocol.branches import Branch, LeaderProof
+from grid.protocol.branches import Branch, LeaderProof, Position
 from grid.protocol.codec import CodecError
 from grid.protocol.errors import NotLeadingError, RefusedError
 from grid.protocol.gossip.needs import NeedTable, in_words
@@ -181,6 +181,12 @@ class Replica:
         self.closed = trio.Event()
         self.recruit: PeerId | None = None
         """A peer to add as a voter even if the group is full, but only while this member leads."""
+        self.is_cancelled = False
+        """True if a user has asked this peer to cancel the job, and was allowed to."""
+        self.resumed_at: Position | None = None
+        """If this peer has opened this branch after a restart or a suspension, this is the parent's
+        `position`. The job may have failed while the machine was off.
+        """
         self._takeovers = 0
         """The number of takeovers since the job last made progress."""
         self._futile_takeovers = 0
@@ -267,9 +273,9 @@ class Replica:
         return PeerId(self.raft.leader.peer) if self.raft.leader is not None else None
 
     @property
-    def is_submitter_revoked(self) -> bool:
-        """True if the job's submitter was revoked, so that any leader will only cancel the job."""
-        return peer_id(self.spec.submitter) in self.revoked()
+    def is_ending(self) -> bool:
+        """True if a leader would only cancel the job, as also after its submitter's revocation."""
+        return self.is_cancelled or peer_id(self.spec.submitter) in self.revoked()
 
     @property
     def voters(self) -> tuple[PeerId, ...]:
@@ -304,6 +310,16 @@ class Replica:
         if len(raft_log.config.voters) == 2:
             index = max(self.raft.commit, raft_log.config_index)
         return raft_log.term_at(index) or 0, index
+
+    @property
+    def position(self) -> Position:
+        """The part of the job's history that a lone failure must include in order to count here.
+
+        A branch that was resumed has nothing of its own as long as it is provisional.
+        """
+        if self.resumed_at is not None and self.job_state.provisional is not None:
+            return self.resumed_at
+        return self.branch.name, *self.final_end
 
     def leads(self) -> bool:
         """Return whether this member may act as the leader at this moment.

@@ -53,6 +53,7 @@ from grid.protocol.messages import (
 from grid.replication import aside, membership, placement
 from grid.replication.branch_choice import BranchChoice, surveyed
 from grid.replication.client import ReplicaClient, collect_endorsements
+from grid.replication.former import FormerReplicas
 from grid.replication.journal.journal import (
     FaultHook,
     Journal,
@@ -91,6 +92,8 @@ UNREPORTED_FATES: Final = frozenset({"", "abandoned"})
 """The values of `Replica.fate` for which `Hooks.gone` is not called: this peer is shutting down
 (""), or it abandoned a group that it was founding.
 """
+YIELDING_FATES: Final = frozenset({"superseded", "dismissed", "replaced"})
+"""The values of `Replica.fate` after which the job may go on without this peer."""
 GIVEN_UP_MAX: Final = 64
 """The number of abandoned groups that this peer remembers. A group is abandoned if founding it
 fails, and its members are then told to stop. A member that missed this request is told again when
@@ -152,6 +155,7 @@ class ReplicaManager:
         self.changed = trio.lowlevel.ParkingLot()
         """Tasks that park here are woken whenever a replica is added or removed."""
         self._store = ReplicaStore(folder, environment.disk, environment.at)
+        self._former = FormerReplicas(folder.with_name(f"{folder.name}.former"))
         self._identity = identity
         self._client = ReplicaClient(
             identity, links, environment.clock, environment.wall, admission.has_left, admission.runs
@@ -339,6 +343,10 @@ class ReplicaManager:
             log.debug(
                 "job %s: this peer's replica was removed: %s", replica.job.hex()[:8], replica.fate
             )
+            has_successor = any(not (each.empty or each.fate) for each in self._of(replica.job))
+            is_done = replica.empty or replica.job_state.outcome is not None
+            if replica.fate in YIELDING_FATES and not (is_done or has_successor):
+                self._former.add(replica)
             await self._forget(place)
         self._remove(replica)
         self._client.release(
@@ -490,9 +498,9 @@ class ReplicaManager:
         state: bytes,
         payloads: tuple[bytes, ...],
         survivors: list[PeerId],
-    ) -> None:
-        """Start `branch`, which continues the log of `parent`. Its members are the `survivors` of
-        the old group, plus other reachable peers.
+    ) -> Replica | None:
+        """Start `branch`, which continues the log of `parent`, and return its replica if that
+        succeeds. Its members are the `survivors` of the old group, plus other reachable peers.
         """
         wanted = max(1, parent.spec.options.replicas)
         # The branch inherits the parent's uncommitted entries, so its members must have the
@@ -513,13 +521,14 @@ class ReplicaManager:
         info = replace(parent.info, branch=branch, node=self._new_node())
         async with self._lock(parent.job):
             if parent.loop.hears_leader() or branch.name in self._held.get(parent.job, {}):
-                return
+                return None
             try:
-                await self._found(info, [*survivors, *others][: wanted - 1], state, payloads)
+                return await self._found(info, [*survivors, *others][: wanted - 1], state, payloads)
             except OSError as error:
                 log.warning(
                     "job %s can't continue on this machine: %s", parent.job.hex()[:8], error
                 )
+                return None
 
     def _lock(self, job: JobId) -> trio.Lock:
         """Return the lock that ensures that only one replica of the job is created at a time."""
@@ -610,7 +619,8 @@ class ReplicaManager:
         job = JobId(survey.job)
         replica = self._held.get(job, {}).get(survey.branch)
         steady = replica in self._recoveries and self._recoveries[replica].steady
-        return surveyed(self._of(job), survey, self._knowledge.is_final(job), steady)
+        is_final = self._knowledge.is_final(job, (survey.branch, survey.term, survey.index))
+        return surveyed(self._of(job), survey, is_final, steady)
 
     async def _enlisted(self, peer: PeerId, enlist: Enlist) -> Enlisted:
         """Create an empty replica at the request of `peer`. It is on disk when this returns."""
@@ -631,7 +641,7 @@ class ReplicaManager:
             if len(self.all()) >= REPLICAS_HELD_MAX:
                 raise RefusedError("this peer holds as many replicas as it can")
             if all(replica.empty for replica in self._of(job)):
-                self._branches.check_first_enlist(peer, job)
+                self._branches.check_first_enlist(peer, job, enlist.branch, self._former.get(job))
             for replica in self._of(job):
                 self._branches.check_enlist(peer, enlist.branch, replica)
                 if replica.branch.name == enlist.branch.name or replica.empty:
@@ -667,6 +677,11 @@ class ReplicaManager:
         for replica in self._of(job):
             if self._nursery is not None and self._branches.beats(announced, replica):
                 self._nursery.start_soon(self._branches.give_way, replica, announced)
+
+    def drop(self, job: JobId) -> None:
+        """Stop and delete this peer's replicas of a job that has been removed from the grid."""
+        for replica in self._of(job):
+            replica.stop("removed")
 
     def hand_over(self) -> None:
         """Resign from leading all jobs, so that other peers take them over."""

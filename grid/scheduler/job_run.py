@@ -35,6 +35,7 @@ import trio
 from dht.core.identity import BadSignature, PeerId
 from grid.ipc.answers.jobs import Description
 from grid.protocol import codec, features
+from grid.protocol.branches import Branch
 from grid.protocol.codec import CodecError
 from grid.protocol.errors import NotLeadingError, PeerError, cause_of, in_one_line
 from grid.protocol.job import (
@@ -370,6 +371,9 @@ class JobRun:
                         self._services.store,
                         payloads.Spool(self.folder / "spool"),
                     )
+                if self._final(outcome, recorder.length).state == FAILED:
+                    alone_in = await self._weigh_failure(recorder)
+                    outcome = msgspec.structs.replace(outcome, alone_in=alone_in)
                 outcome = self._final(outcome, recorder.length)
                 if self.copies is not None and outcome.files:
                     await self._secure_files(outcome.files, self.copies, self.replica)
@@ -384,6 +388,10 @@ class JobRun:
                 with contextlib.suppress(NotLeadingError):
                     await recorder.end(pack_outcome(outcome), pack_shown(self.describe()))
                     await self.ended.wait()
+
+    async def _weigh_failure(self, recorder: EventRecorder) -> Branch | None:
+        """Return the value of `Outcome.alone_in` for a job with a log that is about to fail."""
+        return None
 
     async def _secure_files(
         self, files: Sequence[OutputFile], copies: CopyManager, replica: Replica
@@ -445,7 +453,8 @@ class JobRun:
             if code == "disk":
                 self._discard_files(files)
                 files = ()
-            outcome = Outcome(state, exit_code, why, files=files, code=code)
+            alone_in = outcome.alone_in if state == FAILED else None
+            outcome = Outcome(state, exit_code, why, files=files, code=code, alone_in=alone_in)
         return msgspec.structs.replace(
             outcome,
             ended_s=time.time(),

@@ -62,6 +62,7 @@ def describe(
         leader=known.leader,
         replicas=known.replicas or ([known.leader] if known.leader else []),
         recovered=bool(known.branch or (outcome and outcome.recovered)),
+        failed_alone=bool(outcome and outcome.alone_in and outcome.recovered) or UNSET,
         needs=sorted({*spec.needs, *known.needs}),
         stages=known.stages,
         peers=known.peers,
@@ -84,6 +85,7 @@ def machines_in(shown: Description) -> list[PeerId]:
     verify = shown.verify or Verification()
     found = {shown.leader, *shown.replicas, *shown.peers, *(verify.quarantined or ())}
     found.update(each.peer for each in verify.failing or ())
+    found.update(shown.kept_on or ())
     return [PeerId(bytes.fromhex(peer)) for peer in sorted(found) if peer]
 
 

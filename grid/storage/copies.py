@@ -204,7 +204,7 @@ class CopyHolder:
         with trio.CancelScope() as scope:
             scopes[scope] = blob
             try:
-                store = self._store_file if is_file else self._store_durably
+                store = self.store_file if is_file else self._store_durably
                 await store(name, size, sources, owner_of(job))
                 await trio.lowlevel.checkpoint_if_cancelled()
             except (*BLOB_ERRORS, OSError) as error:
@@ -238,7 +238,7 @@ class CopyHolder:
             raise ValueError(f"the blob has {self.store.size(blob)} bytes, not {size}")
         await self.store.secure(blob, owner)
 
-    async def _store_file(
+    async def store_file(
         self, blob: BlobId, size: int, sources: Sequence[PeerId], owner: str
     ) -> None:
         """Store a blob of files outside the store's quota. Raises StoreFull if it doesn't fit."""
@@ -302,6 +302,10 @@ class CopyHolder:
             scope.cancel()
         self.kept_bytes -= sum(self._kept.pop(job, {}).values())
         self.store.unpin(owner_of(job))
+
+    def reopen(self, job: JobId) -> None:
+        """Accept requests for a job again, because it has not ended after all."""
+        self._ended_jobs.pop(job, None)
 
 
 class CopyManager:

@@ -1,4 +1,4 @@
-"""Ended jobs on real peers: `grid forget`, `grid join --keep`, and long lists."""
+"""Ended jobs on real peers: `grid forget`, `grid leave`, `grid join --keep`, and long lists."""
 
 from __future__ import annotations
 
@@ -63,17 +63,30 @@ def test_owner_forgets_a_job_on_every_machine(grid: Grid) -> None:
     is_called_removed(desk, job)
 
     away.start()
-    until(lambda: desk("result", job).out == "done\n", "the replica that has the job serves it")
-    runs(desk("result", job, "-o", "fetched"), "done\n")
-    assert (desk.folder / "fetched" / "made.txt").read_text() == "a file"
-    assert [row["state"] for row in desk("jobs", "--json").json["jobs"] if row["id"] == job] == [
-        "finished"
-    ]
-    until(lambda: laptop("show", job).status == 0, "the owner finds the job again")
+    until(lambda: not folders[2].exists(), "the machine that was off removes the job")
+    is_called_removed(away, job)
     assert "is removed from" in laptop("forget", job, running).err
-    assert not folders[2].exists()
     assert "already been removed" in laptop("forget", job).err
     is_called_removed(grid.join(laptop), job)
+
+
+def test_results_move_on_until_the_last_machine_would_lose_them(grid: Grid) -> None:
+    first = grid.found()
+    runs(first.job(JOB), "done\n")
+    job = first.show("last")["id"]
+    second = grid.join(first)
+    until(lambda: len(first.status()["peers"]) == 2, "the peers meet")
+    assert first("leave", "--forget").status == 0
+
+    shown = second.show(job)
+    assert (shown["kept_on"], shown["unreachable_files"]) == ([second.id], 0)
+    assert "1, all within reach" in second("show", job).out
+    runs(second("result", job, "-o", "out"), "done\n")
+    assert (second.folder / "out" / "made.txt").read_text() == "a file"
+
+    refused = second("leave", "--forget")
+    assert (refused.status, f"job.py ({job[:8]})" in refused.err) == (1, True)
+    assert second("leave", "--forget", "--force").status == 0
 
 
 def test_keep_is_remembered_and_ends_a_jobs_time(grid: Grid) -> None:

@@ -43,6 +43,7 @@ class Peer:
             neighbours=lambda: [NEAR, FAR],
             learn=lambda *known: None,
             unkeep=lambda peer: None,
+            hello=lambda peer: None,
         )
         self.gossip = Gossip(
             ME,
@@ -54,6 +55,7 @@ class Peer:
             lambda chain: MEMBERSHIP.check(chain, NOW_S),
             random.Random(1),
             lambda job, entry: None,
+            lambda job, leader: None,
             cast(Any, SimpleNamespace(check=lambda job, spec, claim, by, believe: believe(claim))),
         )
 
@@ -182,7 +184,7 @@ def alone(name: bytes) -> Announcement:
     opened.
     """
     proof = LeaderProof((LEADER.id,), (endorse(JOB, name, 2, LEADER.id, LEADER),))
-    branch = Branch(name, (b"",), 1, 1)
+    branch = Branch(name, (b"",), 1, 1, shown=1)
     return sign_announcement(
         Announcement(SIGNED, 2, LEADER.id, ("h", 1), 1, FINISHED, True, proof=proof, branch=branch),
         LEADER,

@@ -182,7 +182,7 @@ async def test_missing_output_that_comes_after_a_change_of_branch_is_dropped(hom
             jobs, none, cast("Any", queries), none, none, none, nursery, lambda _: none
         )
         hosted.replicas = cast("Any", {})
-        hosted._begin_filling(JOB, followed.output, b"")
+        hosted.begin_filling(JOB, followed.output, b"")
     assert followed.output.log(1).length == 0
 
 

@@ -371,16 +371,14 @@ async def test_cancel_at_a_leader_that_loses_its_epoch_goes_to_the_next(
     assert answer == Cancelled(CANCELLED)
 
 
-async def test_cancel_that_is_not_final_yet_says_when_it_counts(
+async def test_cancel_that_is_not_final_yet_says_so(
     autojump_clock: Clock, world: World, peers: list[Peer]
 ) -> None:
     lead = peers[0].lead(1)
-    lead.replica.job_state.provisional = cast(Any, SimpleNamespace(groups=((IDS[0], IDS[1]),)))
     world.tell(peers[0], 1)
-    with pytest.raises(
-        ControlError, match=r"was stopped here.*becomes final once they are back"
-    ) as caught:
+    with pytest.raises(ControlError, match=r"was stopped here.*isn't final yet") as caught:
         await peers[3].ask("cancel")
+    assert lead.replica.is_cancelled
     assert caught.value.code == "not-final"
 
 
@@ -637,7 +635,7 @@ async def test_two_outcomes_are_shown(
     autojump_clock: Clock, world: World, peers: list[Peer]
 ) -> None:
     archive(peers[1], Description(leader=IDS[1].hex(), epoch=4, branch="aa"))
-    branches = Branch(b"\xaa", (b"",)), Branch(b"\xbb", (b"",))
+    branches = Branch(b"\xaa", (b"",), shown=1), Branch(b"\xbb", (b"",), shown=1)
     for branch, state in zip(branches, (FINISHED, CANCELLED), strict=True):
         announcement = Announcement(SIGNED, 4, IDS[1], ("", 0), 1, state, False, branch=branch)
         peers[1].board.hear(JOB, SPEC, announcement, 0.0)

@@ -89,8 +89,8 @@ def test_outcome_beats_later_news_of_the_same_branch() -> None:
     assert hear(board, 1, 1.0, epoch=3, version=2, state=FINISHED)
 
 
-CHILD = Branch(b"c" * 20, (b"",), 2, 5)
-SIBLING = Branch(b"d" * 20, (b"",), 2, 5)
+CHILD = Branch(b"c" * 20, (b"",), 2, 5, shown=1)
+SIBLING = Branch(b"d" * 20, (b"",), 2, 5, shown=1)
 
 
 def on(
@@ -158,9 +158,9 @@ def test_outcome_of_a_branch_ends_a_job_whose_ancestor_still_runs() -> None:
 
 def test_conflicts_are_bounded() -> None:
     board = JobBoard()
-    board.hear(job(1), SPEC, on(Branch(b"a", (b"",)), 3, 1, FINISHED), 0.0)
+    board.hear(job(1), SPEC, on(Branch(b"a", (b"",), shown=1), 3, 1, FINISHED), 0.0)
     for number in range(2 * CONFLICTS_MAX):
-        board.hear(job(1), SPEC, on(Branch(b"b%d" % number, (b"",)), 3, 1, FINISHED), 1.0)
+        board.hear(job(1), SPEC, on(Branch(b"b%d" % number, (b"",), shown=1), 3, 1, FINISHED), 1.0)
     entry = board.get(job(1))
     assert entry is not None
     assert len(entry.conflicts) == CONFLICTS_MAX

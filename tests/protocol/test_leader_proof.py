@@ -5,11 +5,13 @@ A branch is one history of a job's log.
 
 from __future__ import annotations
 
+import random
+
 import msgspec
 import pytest
 
 from dht.core.identity import BadSignature, Identity
-from grid.protocol import codec
+from grid.protocol import branches, codec
 from grid.protocol.branches import (
     DEPTH_MAX,
     ENDORSEMENT_DOMAIN,
@@ -19,6 +21,8 @@ from grid.protocol.branches import (
     LeaderProof,
     check_leader_proof,
     endorse,
+    precedes,
+    wins,
 )
 from grid.protocol.errors import RefusedError
 
@@ -141,13 +145,43 @@ def test_branch_is_named_by_all_it_is_based_on() -> None:
     assert codec.decode(codec.encode(branch), Branch) == branch
 
 
-def test_branches_of_branches_end() -> None:
-    branch = ROOT
-    for depth in range(DEPTH_MAX):
-        assert len(branch.ancestors) == depth
-        branch = branch.child(1, depth, b"", LEADER.id, 1, 1)
-    with pytest.raises(RefusedError, match="too often"):
-        branch.child(1, 99, b"", LEADER.id, 1, 1)
+def confirmed(branch: Branch) -> Branch:
+    return msgspec.structs.replace(branch, shown=len(branch.ancestors))
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_shortened_ancestry_ranks_near_rivals_as_the_whole_one_does(seed, monkeypatch) -> None:
+    """A history loses its majority again and again. A rival may branch off at each of its steps."""
+
+    def histories() -> list[tuple[Branch, Branch]]:
+        rng, line, pairs = random.Random(seed), [ROOT], []
+        rate = rng.choice((0.05, 0.5, 1.0))
+
+        def child_of(parent: Branch) -> Branch:
+            child = parent.child(1, rng.randrange(9), b"", rng.randbytes(4), 1, 1)
+            return confirmed(child) if rng.random() < rate else child
+
+        for _ in range(100):
+            line.append(child_of(line[-1]))
+            pairs.append((line[-1], child_of(rng.choice(line[-4:-1]))))
+        return pairs
+
+    shortened = histories()
+    monkeypatch.setattr(branches, "DEPTH_MAX", 1_000)
+    for (one, rival), whole in zip(shortened, histories(), strict=True):
+        assert len(one.bases) < len(one.ancestors) <= DEPTH_MAX
+        assert (one.ancestors[0], one.is_shown) == (b"", whole[0].is_shown)
+        assert precedes(one, rival) == precedes(*whole) != precedes(rival, one)
+
+
+def test_history_after_a_thousand_outages_beats_each_of_its_forgotten_ancestors() -> None:
+    line = [ROOT]
+    for number in range(1_000):
+        line.append(confirmed(line[-1].child(1, number % 7, b"", LEADER.id, 1, 1)))
+    assert len(codec.encode(line[-1])) < 600
+    for earlier in line[:-1]:
+        assert wins((line[-1], 1, 1, False), (earlier, 1, 1, False))
+        assert not wins((earlier, 1, 1, False), (line[-1], 1, 1, False))
 
 
 def test_branch_of_the_first_version_is_the_root() -> None:

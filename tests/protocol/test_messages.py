@@ -147,6 +147,12 @@ EXAMPLES: list[Message] = [
     messages.Files(b"request"),
     messages.WheelsWanted(J, ("six==1.17.0",), ("py3-none-any",)),
     messages.Wheels((), (("six==1.17.0", "unreachable"),)),
+    messages.LoneFailure(*msgspec.structs.astuple(announcement())),
+    messages.PartsWanted(((J, b"b" * 32),)),
+    messages.Parts(b"\2", False),
+    messages.Adopt(J, signed_spec(), (), 9.0, False, ((b"b" * 32, 9),), (b"p" * 20,)),
+    messages.NoticesWanted((J,), ()),
+    messages.Notices((messages.Notice(J, end=announcement()),)),
 ]
 
 

@@ -61,6 +61,7 @@ REPLIES = {
     "RosterPage",
 }
 REPLIES |= {"Prepared", "Described", "Usage", "Wheels", "TracePart", "MachineStacks"}
+REPLIES |= {"Parts", "Notices"}
 FOR_ALL = {
     "Bundle",
     "Numbered",
@@ -78,7 +79,7 @@ FOR_ALL = {
     "RosterWanted",
 }
 FOR_ALL |= {"Evidence", "Survey", "UsageWanted", "KeepUsage", "WheelsWanted", "TraceWanted"}
-FOR_ALL |= {"StacksWanted"}
+FOR_ALL |= {"StacksWanted", "LoneFailure", "PartsWanted", "NoticesWanted"}
 
 
 def grant(giver: Identity, to: Identity, epoch: int = 1, job: bytes = JOB) -> signed.Signed:

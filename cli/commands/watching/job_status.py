@@ -32,7 +32,7 @@ def job_status(home: Home, client: Client, job: str, width: int) -> tuple[list[A
     """Return the parts of a job's JSON object, and its lines. A `width` of 0 means no limit."""
     explained = client.call("explain", job=job)
     findings, remarks, tasks = findings_of(client, job)
-    answer = client.call("show", job=job)
+    answer = client.call("show", job=job, reach=True)
     shown = typed(Description, answer)
     if shown.state in LIVE_STATES:
         lines = [*_live_lines(shown, typed(Explanation, explained)), *_warnings(tasks)]

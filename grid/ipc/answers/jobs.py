@@ -155,6 +155,12 @@ class Description(Struct):
     """The time until which an ended job is kept, if there is room. This is the date of this machine
     if it keeps the job, and otherwise of one that does.
     """
+    failed_alone: bool | UnsetType = UNSET
+    """True if the job has failed without most of its replicas. It may still run on those."""
+    kept_on: list[Hex] | UnsetType = UNSET
+    """The ids of the reachable machines that have some of an ended job's results."""
+    unreachable_files: Count | UnsetType = UNSET
+    """The number of an ended job's output files that no reachable machine has."""
     conflicts: list[Conflict] | UnsetType = UNSET
     """The outcomes of a job that ended on more than one branch."""
     errors: dict[str, str] | Unprinted = UNSET

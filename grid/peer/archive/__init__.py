@@ -6,5 +6,5 @@
 - `keeping.py` writes what an ended job keeps for `--reuse`.
 - `retention.py` chooses the jobs to remove when they expire or disk space is short.
 
-`grid forget`, which removes a job from all machines, is in `grid.peer.jobs.owner_requests`.
+`grid.peer.kept` repairs the copies of ended jobs across the grid, and carries out `grid forget`.
 """

@@ -37,7 +37,8 @@ from grid.peer.archive.folders import ArchivedJob
 from grid.peer.archive.index import Entry, Index, name_hash
 from grid.protocol import answers, codec
 from grid.protocol.errors import in_one_line
-from grid.protocol.job import JobId, JobSpec, Outcome
+from grid.protocol.job import JobId, JobSpec, Outcome, SignedSpec
+from grid.protocol.messages import Notice
 from grid.replication import aside
 from grid.scheduler.summary import describe, summary
 
@@ -52,7 +53,9 @@ LOADED_MAX: Final = 200
 memory, so it is lost when the job is unloaded.
 """
 TOMBSTONES_MAX: Final = 10_000
-"""The number of tombstones that are kept. Each takes about 400 bytes of memory and 900 of disk."""
+"""The number of tombstones that are kept. Each takes about 400 bytes of memory and 2 kB of disk."""
+NOTICE_BYTES_MAX: Final = 8_192
+"""A larger notice is not kept. Only a job that has moved between dozens of machines has one."""
 BATCH_JOBS: Final = 250
 """The number of jobs that are read or written at once, so that a long list is never in memory as a
 whole. The peer sends the `grid jobs` command one row for each job. A batch of these rows fits into
@@ -76,7 +79,14 @@ class Tombstone(msgspec.Struct):
     why: str = ""
     """The reason for the removal."""
     holders: list[str] = []
-    """The ids of the peers that had replicas of the job."""
+    """The ids of the peers that may still have the job."""
+    notice: str = ""
+    """The encoded `Notice`, in hex, for machines that were away (see `grid.peer.kept.removals`)."""
+
+
+def inputs_of(spec: JobSpec) -> tuple[bytes, ...]:
+    """Return the value of `Entry.inputs` for a job."""
+    return tuple(ref.id for ref in (spec.code, spec.inputs) if ref is not None)
 
 
 def pins_of(job: bytes) -> str:
@@ -153,7 +163,7 @@ class Archive(Mapping[JobId, ArchivedJob]):
             path, entry = f"{self._folder}/{name}", indexed.get(name)
             if name.endswith(DELETING_SUFFIX):
                 shutil.rmtree(path, ignore_errors=True)
-            elif (stamp := folders.stamp(path)) and entry is not None and stamp == entry.stamp:
+            elif (stamp := folders.stamp(path)) and _is_current(entry, stamp):
                 del indexed[name]
             elif stamp or recover(Path(path)):
                 changed.append(path)
@@ -227,11 +237,15 @@ class Archive(Mapping[JobId, ArchivedJob]):
         blobs = {file.blob.id: max(0, file.blob.size) for file in outcome.files}
         reusable = folders.reusable_blobs(path)
         held = folders.sizes_in(f"{path}/{folders.HELD}")
-        blobs |= (reusable or {}) | (held or {})
+        blobs |= held or {}
+        output_blobs = len(blobs)
+        blobs |= reusable or {}
         entry = Entry(
             job, spec.owner, name_hash(row.name), spec.created_s, since_s, folders.stamp(path)
         )
         entry.is_reusable, entry.is_spread = reusable is not None, held is not None
+        entry.output_blobs, entry.inputs = output_blobs, inputs_of(spec)
+        entry.has_record = folders.has_record(path, spec, outcome, self._me)
         entry.folder_bytes = folders.disk_bytes(path)
         entry.fetched = os.access(f"{path}/{folders.FETCHED}", os.F_OK)
         entry.blobs, entry.blob_bytes = tuple(blobs), min(sum(blobs.values()), 1 << 62)
@@ -265,28 +279,45 @@ class Archive(Mapping[JobId, ArchivedJob]):
 
     # ---- removing ----
 
-    def remove(self, jobs: Iterable[JobId], why: str) -> None:
+    def remove(self, jobs: Iterable[JobId], why: str, order: Notice | None = None) -> None:
         """Delete jobs with their output and files, and leave a tombstone for each.
 
-        `why` is the reason that users are shown. A job is kept if its folder can't be read or
-        renamed, or if the folder still contains a journal (the job's Raft log).
+        `why` is the reason that users are shown, and `order` is the owner's order to forget the
+        job, if there is one. A job is kept if its folder can't be read or renamed. None of the jobs
+        may have a replica that is running. A journal that a failing disk has left behind goes too.
         """
         now_s, records = time.time(), list[Record]()
         for job in jobs:
-            ended = self.get(job)
-            if ended is not None and not any((self._folder / job.hex()).glob(folders.JOURNALS)):
-                shown, entry = ended.describe(), self.entries[job]
-                row = replace(
-                    summary(shown), state=REMOVED, ended_as=shown.state, removed_s=now_s, files=0
-                )
-                details = Tombstone(answers.valid_row(row), why, shown.replicas)
+            if (ended := self.get(job)) is not None:
+                entry = self.entries[job]
+                details = _tombstone(ended.describe(), why, order or self.notice_of_end(job))
                 records.append(
                     (Entry(job, entry.owner, entry.name_hash, entry.submitted_s, now_s), details)
                 )
         self._tombstones.put(records, durable=True)
         for entry, _ in records:
-            self._delete(JobId(entry.job))
+            self.delete(JobId(entry.job))
         self._tidy()
+
+    def notice_of_end(self, job: JobId) -> Notice | None:
+        """Return the signed announcement of a kept job's end, if its folder has that."""
+        with contextlib.suppress(OSError, codec.CodecError):
+            end = folders.decode_end(folders.read(f"{self._path(job)}/{folders.END}"))
+            # The peers that need the notice have the spec, which may be large and private.
+            return Notice(job, end=replace(end, spec=SignedSpec(b"", b"", ())))
+        return None
+
+    def bury_running(
+        self, spec: JobSpec, shown: Description, why: str, order: Notice | None
+    ) -> None:
+        """Leave a tombstone for a job that was removed before this peer had archived it."""
+        job = bytes.fromhex(shown.id)
+        entry = Entry(job, spec.owner, name_hash(shown.name), spec.created_s, time.time())
+        self._tombstones.put([(entry, _tombstone(shown, why, order))], durable=True)
+
+    def bury(self, job: JobId, tombstone: Tombstone) -> None:
+        """Replace the details of a job's tombstone."""
+        self._tombstones.put([(self._tombstones.entries[job], tombstone)], durable=True)
 
     def drop_reusable(self, job: JobId, trim: Callable[[str, frozenset[bytes]], object]) -> None:
         """Release what a job keeps for `--reuse`. Its output and its files stay.
@@ -301,7 +332,8 @@ class Archive(Mapping[JobId, ArchivedJob]):
             self.entries[job].is_reusable = False
             trim(pins_of(job), frozenset(self.entries[job].blobs))
 
-    def _delete(self, job: JobId) -> None:
+    def delete(self, job: JobId) -> None:
+        """Delete a job with its output and files, without leaving a tombstone."""
         path = self._path(job)
         try:
             with contextlib.suppress(FileNotFoundError):
@@ -331,6 +363,16 @@ class Archive(Mapping[JobId, ArchivedJob]):
     def tombstone(self, job: JobId) -> Tombstone:
         """Return the details of a removed job. They are empty if there is no tombstone for it."""
         return msgspec.convert(self._tombstones.details([job]).get(job, {}), Tombstone)
+
+    def notices(self, jobs: Iterable[bytes]) -> Iterator[Notice]:
+        """Yield the notices of those of `jobs` that were removed and have one."""
+        for details in self._tombstones.details(map(JobId, jobs)).values():
+            with contextlib.suppress(ValueError, codec.CodecError):
+                yield codec.decode(bytes.fromhex(details.get("notice", "")), Notice)
+
+    def entry_of(self, job: JobId) -> Entry | None:
+        """Return the entry of a job that is kept or was removed, or None for any other."""
+        return self.entries.get(job) or self._tombstones.entries.get(job)
 
     # ---- listing ----
 
@@ -388,6 +430,19 @@ class Archive(Mapping[JobId, ArchivedJob]):
             if job in self:
                 row.kept_until_s = self.kept_until_s(job)
         return rows
+
+
+def _is_current(entry: Entry | None, stamp: int) -> bool:
+    return entry is not None and entry.stamp == stamp and entry.output_blobs >= 0
+
+
+def _tombstone(shown: Description, why: str, notice: Notice | None) -> Tombstone:
+    row = replace(
+        summary(shown), state=REMOVED, ended_as=shown.state, removed_s=time.time(), files=0
+    )
+    encoded = codec.encode(notice) if notice is not None else b""
+    kept = encoded.hex() if len(encoded) <= NOTICE_BYTES_MAX else ""
+    return Tombstone(answers.valid_row(row), why, shown.replicas, kept)
 
 
 def damaged(folder: Path, error: Exception) -> None:

@@ -19,7 +19,8 @@ from typing import Final
 from dht.core.identity import PeerId
 from grid.ipc.answers.jobs import Description
 from grid.protocol import answers, codec
-from grid.protocol.job import JobId, JobSpec, Outcome, SignedSpec, job_id
+from grid.protocol.job import JobId, JobSpec, Outcome, SignedSpec, first_leader, job_id
+from grid.protocol.messages import Announcement, decode
 from grid.scheduler.summary import describe
 from grid.storage.job_output import JobOutput
 
@@ -50,7 +51,7 @@ REUSABLE: Final = "reusable"
 REUSABLE_BLOBS: Final = "reusable-blobs"
 """The file with the size of each blob that `REUSABLE` needs. It stays if `REUSABLE` is dropped."""
 HELD: Final = "held"
-"""The file with the size of each blob of output files that this machine has. It exists only if
+"""The file with the size of each blob of output files that this machine keeps. It exists only if
 those files are spread over the grid. See `grid.peer.jobs.held_files`.
 """
 SIGNS_OF_AN_END: Final = ("outcome", "shown.json", KEPT)
@@ -120,6 +121,14 @@ def read_end(folder: str, me: PeerId) -> tuple[Outcome, Description]:
     return outcome, shown
 
 
+def decode_end(data: bytes) -> Announcement:
+    """Return the announcement in the file `END`, which may be a lone failure. Raises CodecError."""
+    end = decode(data)
+    if not isinstance(end, Announcement):
+        raise codec.CodecError(f"the end of a job is a {type(end).__name__}")
+    return end
+
+
 def kept_since(folder: str, now_s: float) -> float:
     """Return the Unix time at which the job was archived, recording `now_s` if none is stored.
 
@@ -172,6 +181,19 @@ def sizes_in(path: str) -> dict[bytes, int] | None:
         return dict(codec.decode(read(path), list[tuple[bytes, int]]))
     except (OSError, codec.CodecError):
         return None
+
+
+def has_record(folder: str, spec: JobSpec, outcome: Outcome, me: PeerId) -> bool:
+    """Return the value of `Entry.has_record`. A job of `grid.connect()` has no record to share."""
+    try:
+        names = os.listdir(folder)
+        for name, length in (("stdout", outcome.stdout_bytes), ("stderr", outcome.stderr_bytes)):
+            size = os.path.getsize(f"{folder}/{name}") if name in names else 0
+            if size < length or f"{name}.missing" in names:
+                return False
+    except OSError:
+        return False
+    return ALONE not in names and (LINEAGE in names or me in (first_leader(spec), *spec.replicas))
 
 
 def has_ended(folder: Path) -> bool:

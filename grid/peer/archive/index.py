@@ -53,6 +53,12 @@ class Entry(msgspec.Struct, array_like=True, gc=False):
     """True if the job's results are kept for `--reuse`. `blobs` and `blob_bytes` include them."""
     is_spread: bool = False
     """True if the job's output files are spread over the grid, and this machine has a share."""
+    output_blobs: int = -1
+    """The number of the first `blobs` that hold output files. An earlier release wrote none."""
+    has_record: bool = False
+    """True if this machine has all of the script's output, and can prove that it keeps the job."""
+    inputs: tuple[bytes, ...] = ()
+    """The blobs with the job's code and with the manifest of its input files, if it has any."""
 
 
 def name_hash(name: str) -> int:

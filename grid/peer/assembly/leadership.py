@@ -10,16 +10,21 @@ from dht.core.membership import Certificate, Chain
 from grid.peer.assembly.connections import Connections
 from grid.peer.assembly.local import Local
 from grid.peer.assembly.work import Work
+from grid.peer.jobs.cancellations import Cancellations
 from grid.peer.jobs.gossip import Gossip
 from grid.peer.jobs.hosted_jobs import HostedJobs
 from grid.peer.jobs.job_answers import JobAnswers
 from grid.peer.jobs.job_list import JobList
 from grid.peer.jobs.leader_check import Witnesses
 from grid.peer.jobs.led_jobs import LedJobs
-from grid.peer.jobs.owner_requests import OwnerRequests
 from grid.peer.jobs.queries import JobQueries
 from grid.peer.jobs.submission import Submissions
 from grid.peer.jobs.verification import Verification
+from grid.peer.kept.adoption import Adoption
+from grid.peer.kept.holdings import Holdings
+from grid.peer.kept.owner_requests import OwnerRequests
+from grid.peer.kept.removals import Removals
+from grid.peer.kept.repair import Repair
 from grid.peer.policy.quarantine import Quarantine
 from grid.peer.rest.manners import Manners
 from grid.peer.reuse.requests import ReuseRequests
@@ -51,6 +56,7 @@ class Leadership:
             self._check,
             local.rng,
             lambda job, entry: self.hosted.heard(job, entry),
+            lambda job, leader: self.cancellations.heard_running(job, leader),
             Witnesses(jobs.me, jobs.board, lambda *asked: self.replicas.survey(*asked), overseer),
         )
         self.quarantine = Quarantine(
@@ -80,13 +86,22 @@ class Leadership:
             self.manners.scripts.elected,
         )
         self.queries = JobQueries(self._answers(), mesh, membership.grid)
-        self.owner_requests: OwnerRequests = OwnerRequests(jobs, self.queries, membership, overseer)
+        self.cancellations: Cancellations = Cancellations(
+            local.home.path / "jobs.cancelled", self.queries, overseer
+        )
         self.reuse: ReuseRequests = ReuseRequests(self.queries, store, net.fetcher, membership)
         self.job_list = JobList(jobs, net.node, mesh, net.presence, membership)
         self.hosted: HostedJobs = HostedJobs(
             jobs, self.led, self.queries, work.helper, store, copies, overseer, self._replicas
         )
         self.replicas: ReplicaManager = self.hosted.replicas
+        self.holdings = Holdings(jobs, local.profile, mesh, net.node, net.fetcher)
+        self.adoption = Adoption(self.hosted, self.holdings, net.access)
+        self.repair = Repair(jobs, self.holdings, self.adoption, net.access)
+        self.removals = Removals(self.hosted, self.holdings, membership)
+        self.owner_requests: OwnerRequests = OwnerRequests(
+            jobs, self.queries, membership, self.removals, overseer
+        )
         self.submissions: Submissions = Submissions(
             membership,
             store,

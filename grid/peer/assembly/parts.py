@@ -47,7 +47,9 @@ class Parts:
         self._local, self._net, self._work, self._lead = local, net, work, lead
         profile, mesh, node, wall_s = local.profile, net.mesh, net.node, local.machine.wall_s
         self._accounts = Accounts(local.home, profile, net.members, node, mesh, wall_s)
-        self.leaving = Leaving(local.home, profile, lead.hosted, self._accounts)
+        self.leaving = Leaving(
+            local.home, profile, lead.hosted, self._accounts, lead.repair, work.files.leave
+        )
         self.grid_commands = GridCommands(
             node,
             mesh,
@@ -58,7 +60,7 @@ class Parts:
             lead.job_list,
             net.members,
             wall_s,
-            work.files.leave,
+            self.leaving.hand_over_files,
             self.leaving.leave,
             stop,
             lambda: refusals(
@@ -80,6 +82,8 @@ class Parts:
             work.services,
             node,
             lead.owner_requests,
+            lead.cancellations,
+            lead.holdings,
             net.releases,
             Detaching(lead.hosted, lead.led.candidates, net.inventory, lead.manners.neighbours),
         )
@@ -113,11 +117,15 @@ class Parts:
             work,
             lead.gossip,
             hubs,
-            JobMessages(jobs, work.helper, net.outgoing, lead.hosted, hubs),
+            JobMessages(jobs, work.helper, lead.hosted, hubs),
             LogMessages(lead.replicas, work.files.node.group),
             net.presence,
             lead.led,
             lead.hosted,
+            lead.holdings,
+            lead.adoption,
+            lead.repair,
+            lead.removals,
             lead.manners,
             lead.quarantine,
             FileCommands(work.files, Exchange(home.staging, home.staging)),

@@ -68,7 +68,7 @@ class GridCommands:
     members: Members
     wall_s: Callable[[], float]
     hand_over_files: Leave
-    """A function that hands this machine's part of the grid's shared file system over to other
+    """A function that hands this machine's ended jobs and its part of grid:// over to other
     machines. If its second argument is true, it raises ControlError when files would be lost.
     """
     hand_over: Leave

@@ -41,20 +41,23 @@ from grid.peer.commands.detaching import Detaching
 from grid.peer.commands.downloads import Download, Holders
 from grid.peer.commands.follower import Follower
 from grid.peer.control import Call
+from grid.peer.kept.reach import add_reach
 from grid.peer.params import bad_request
 from grid.protocol.errors import PeerError
-from grid.protocol.job import FAILED, JobId
+from grid.protocol.job import FAILED, FINAL, JobId
 from grid.scheduler.summary import machines_in
 from grid.storage.blobs.blob import BlobId, BlobMissing, BlobUnavailable, StoreFull
 
 if TYPE_CHECKING:
     from dht.node import Node
+    from grid.peer.jobs.cancellations import Cancellations
     from grid.peer.jobs.hosted_jobs import HostedJobs
     from grid.peer.jobs.job_list import JobList
     from grid.peer.jobs.led_jobs import LedJobs
-    from grid.peer.jobs.owner_requests import OwnerRequests
     from grid.peer.jobs.queries import JobQueries
     from grid.peer.jobs.submission import Submissions
+    from grid.peer.kept.holdings import Holdings
+    from grid.peer.kept.owner_requests import OwnerRequests
     from grid.peer.members.presence import Presence
     from grid.peer.members.releases import Releases
     from grid.peer.wiring import Wiring
@@ -81,6 +84,8 @@ class Commands:
     services: Services
     node: Node
     owner_requests: OwnerRequests
+    cancellations: Cancellations
+    holdings: Holdings
     releases: Releases
     detaching: Detaching
     _early: dict[Download, JobId] = field(default_factory=dict, init=False)
@@ -334,8 +339,13 @@ class Commands:
         return rows
 
     async def show(self, call: Call) -> Description:
-        """Return a job's description for `grid show`, with the names of its machines."""
+        """Return a job's description for `grid show`, with the names of its machines.
+
+        With the parameter "reach", also find out which machines keep an ended job and its files.
+        """
         shown = await self.queries.show(_job(call.params))
+        if call.params.get("reach") and shown.state in FINAL:
+            await add_reach(shown, self.holdings, self.hosted.held_files)
         # A machine that this one has never met keeps the name that the answering machine gave it.
         told, shown.names = shown.names or {}, {}
         for peer in machines_in(shown):
@@ -354,9 +364,7 @@ class Commands:
 
     async def cancel(self, call: Call) -> Cancelled:
         """Cancel a job of this user. With "force", an admin can cancel any user's job."""
-        force = bool(call.params.get("force"))
-        found, _ = await self.queries.ask(_job(call.params), "cancel", {"force": force})
-        return Cancelled(found.state)
+        return await self.cancellations.cancel(_job(call.params), bool(call.params.get("force")))
 
     async def forget(self, call: Call) -> Forgotten:
         """Remove this user's ended job from all machines, and report any that still have a copy."""

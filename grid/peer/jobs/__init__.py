@@ -22,5 +22,5 @@ Questions about jobs:
 - `job_answers.py` answers questions about the jobs that this peer has.
 - `queries.py` finds the peer that can answer a question about any job.
 - `job_list.py` merges the peers' lists for `grid jobs`.
-- `owner_requests.py` removes an ended job from all machines for `grid forget`.
+- `cancellations.py` repeats a user's `grid cancel` to every history of the job.
 """

@@ -30,12 +30,12 @@ from dht.core.backoff import Backoff
 from dht.core.bounded import BoundedTable
 from dht.core.identity import PeerId
 from dht.core.membership import ANY_TIME, Certificate, Chain, verify_chain
-from grid.protocol import limits
+from grid.protocol import features, limits
 from grid.protocol.branches import wins
 from grid.protocol.gossip.announcements import check_announcement
 from grid.protocol.gossip.job_board import Entry, JobBoard, standing
 from grid.protocol.job import FINAL, JobId, JobSpec, job_id, open_spec
-from grid.protocol.messages import Announcement, JobsWanted
+from grid.protocol.messages import Announcement, JobsWanted, LoneFailure
 
 if TYPE_CHECKING:
     from dht.node import Node
@@ -68,6 +68,8 @@ class Gossip:
     check: Callable[[Chain], Certificate]
     rng: random.Random
     heard: Callable[[JobId, Entry], None]
+    heard_running: Callable[[JobId, PeerId], None]
+    """A function that learns of each claim to run a job, even if the claim's branch has lost."""
     witnesses: Witnesses
     _neighbours: set[PeerId] = field(default_factory=set, init=False)
     _corrected: BoundedTable[tuple[PeerId, JobId], float] = field(
@@ -76,7 +78,8 @@ class Gossip:
 
     def declare(self, wiring: Wiring) -> None:
         """Exchange announcements with the neighbours, and keep them connected."""
-        wiring.message(Announcement, lambda peer, message: self.hear(message, peer))
+        for kind in (Announcement, LoneFailure):
+            wiring.message(kind, lambda peer, message: self.hear(message, peer))
         wiring.message(JobsWanted, lambda peer, message: self.wanted(peer))
         wiring.on_up.append(lambda peer, hello: self.up(peer))
         wiring.task(self.run)
@@ -86,6 +89,13 @@ class Gossip:
     def tell(self, announcement: Announcement) -> None:
         """Publish an announcement of a job that this peer leads."""
         self.hear(announcement, None)
+
+    def send(self, peer: PeerId, announcement: Announcement) -> None:
+        """Send an announcement to a peer, unless that peer's release would misread it."""
+        hello = self.mesh.hello(peer)
+        knows_lone = hello is not None and features.LONE_FAILURES in hello.features
+        if knows_lone or not isinstance(announcement, LoneFailure):
+            self.outgoing.post(peer, announcement)
 
     def hear(self, announcement: Announcement, by: PeerId | None) -> None:
         """Verify an announcement, store it, and forward it if it is new.
@@ -137,16 +147,18 @@ class Gossip:
         if fresh and announcement.leader != self.me:
             self.mesh.learn(PeerId(announcement.leader), [announcement.leader_address])
         self.heard(job, entry)
+        if announcement.state not in FINAL:
+            self.heard_running(job, PeerId(announcement.leader))
         if fresh:
             for peer in self.mesh.neighbours():
                 if peer != by and peer != announcement.leader:
-                    self.outgoing.post(peer, announcement)
+                    self.send(peer, announcement)
         if end is not None and end.branch.name != entry.announcement.branch.name:
             # This peer knew the ending `end`, and another branch's ending has replaced it. Peers on
             # the other side of the split may never have heard of `end`, so send it to all
             # neighbours.
             for peer in self.mesh.neighbours():
-                self.outgoing.post(peer, end)
+                self.send(peer, end)
         if by is not None and wins(standing(entry.announcement), standing(announcement)):
             self._correct(by, job, entry, announcement)
 
@@ -165,7 +177,7 @@ class Gossip:
         if now_s - self._corrected.get((by, job), -limits.ANNOUNCE_S) < limits.ANNOUNCE_S:
             return
         self._corrected.renew((by, job), now_s)
-        self.outgoing.post(by, entry.announcement)
+        self.send(by, entry.announcement)
 
     def wanted(self, peer: PeerId) -> None:
         """Send the announcements of all running jobs to a neighbour that has asked for them."""
@@ -183,8 +195,9 @@ class Gossip:
         The neighbour may have been on the other side of a network split, where such a job ended
         differently.
         """
-        for message in (JobsWanted(), *self.board.ended_branches()):
-            self.outgoing.post(peer, message)
+        self.outgoing.post(peer, JobsWanted())
+        for end in self.board.ended_branches():
+            self.send(peer, end)
 
     # ---- neighbours ----
 

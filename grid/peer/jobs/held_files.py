@@ -5,13 +5,14 @@ keep it as one of the job's copies. When the job ends, each such machine reads t
 writes the blobs that it has into the job's folder. It also archives the job as a replica would,
 only without the script's printed output. Restarts, retention and `grid forget` thus treat all
 holders alike. Copies that the outcome doesn't name, such as overwritten files, are released.
+`grid.peer.kept` looks after the copies from then on.
 """
 
 from __future__ import annotations
 
 import logging
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 
 import trio
@@ -28,8 +29,11 @@ from grid.storage.copies import owner_of
 from grid.storage.disk import write_file
 
 if TYPE_CHECKING:
+    from dht.core.identity import PeerId
     from dht.supervision import Nursery
+    from grid.ipc.answers.following import File
     from grid.ipc.answers.jobs import Description
+    from grid.peer.archive.folders import ArchivedJob
     from grid.peer.job_registry import JobRegistry
     from grid.peer.jobs.queries import JobQueries
     from grid.protocol.gossip.job_board import Entry
@@ -52,6 +56,8 @@ class HeldFiles:
     queries: JobQueries
     copy_holder: CopyHolder
     nursery: Nursery
+    sorting: int = field(default=0, init=False)
+    """The number of ended jobs whose copies have yet to be archived or released."""
 
     def ended(self, job: JobId, outcome: Outcome, needs: tuple[str, ...]) -> None:
         """Take the outcome of a job of which this peer has a replica."""
@@ -70,6 +76,7 @@ class HeldFiles:
         store, owner = self.copy_holder.store, f"ending:{job.hex()}:{id(end)}"
         for blob in (*store.pinned_by(owner_of(job)), *store.pinned_by(job.hex())):
             store.pin(owner, blob)
+        self.sorting += 1
         self.nursery.start_soon(self._sort, job, end, owner)
 
     async def _sort(self, job: JobId, end: Outcome | Entry, owner: str) -> None:
@@ -88,21 +95,25 @@ class HeldFiles:
                         return
                 await trio.sleep(backoff.take())
         finally:
+            self.sorting -= 1
             self.copy_holder.store.unpin(owner)
 
     async def _archive(self, job: JobId, entry: Entry, owner: str) -> None:
         """Archive a job without a replica here, if this machine has some of its spread files."""
-        shown, outcome = await self._outcome(job)
-        if features.OUTPUTS in shown.needs and (held := await self._held(job, outcome, owner)):
+        shown, outcome = await self.outcome(job)
+        held = await self._held(job, outcome, owner) if features.OUTPUTS in shown.needs else {}
+        # Meanwhile the job may have been forgotten, or its lone failure may have been overruled.
+        if held and not (self.jobs.archived.was_removed(job) or entry.live):
             if job not in self.jobs.hosted and job not in self.jobs.archived:
-                self.jobs.host(job, entry.announcement.spec, entry.spec)
-                self.jobs.archive(job, entry.spec, outcome, shown)
-                self.jobs.release(job)
+                self.jobs.adopt(job, entry.announcement.spec, entry.spec, outcome, shown)
             self._record(job, held)
 
-    async def _outcome(self, job: JobId) -> tuple[Description, Outcome]:
-        """Ask the job's replicas for its description and outcome. Raises ControlError."""
-        *others, last = self.queries.holders(job)[:HOLDERS_ASKED] or [self.jobs.me]
+    async def outcome(self, job: JobId, *first: PeerId) -> tuple[Description, Outcome]:
+        """Ask `first`, and then the job's replicas, for its description and outcome.
+
+        Raises ControlError or CodecError.
+        """
+        *others, last = [*first, *self.queries.holders(job)[:HOLDERS_ASKED]] or [self.jobs.me]
         for peer in others:
             with suppress(ControlError):
                 shown, data = await self.queries.request(peer, job, "outcome", {})
@@ -111,9 +122,12 @@ class HeldFiles:
             shown, data = await self.queries.request(last, job, "outcome", {})
         return shown, codec.decode(data, Outcome)
 
-    async def _held(self, job: JobId, outcome: Outcome, owner: str) -> dict[bytes, int]:
-        """Return the size of each blob here that holds output files. Missing pages are fetched."""
-        store, blobs = self.copy_holder.store, [BlobId(file.blob.id) for file in outcome.files]
+    async def listed(self, job: JobId, outcome: Outcome, owner: str) -> list[File]:
+        """Return the entries of an outcome and of its pages, which are fetched for `owner`.
+
+        Raises ValueError, OSError or one of `BLOB_ERRORS`.
+        """
+        store, files = self.copy_holder.store, list(map(listing.entry_of, outcome.files))
         for file in outcome.files:
             if file.name == listing.STAND_IN and file.start:
                 if file.blob.size > listing.PAGE_BYTES_MAX:
@@ -121,14 +135,37 @@ class HeldFiles:
                 path = await self.copy_holder.fetcher.fetch(
                     BlobId(file.blob.id), file.blob.size, self.queries.holders(job), owner=owner
                 )
-                page = await store.disk.run(listing.unpack_page, await trio.Path(path).read_bytes())
-                blobs += [BlobId(bytes.fromhex(each.blob)) for each in page]
+                page = await trio.Path(path).read_bytes()
+                files += await store.disk.run(listing.unpack_page, page)
+        return files
+
+    async def _held(self, job: JobId, outcome: Outcome, owner: str) -> dict[bytes, int]:
+        """Return the size of each blob here that holds output files. Missing pages are fetched."""
+        store, files = self.copy_holder.store, await self.listed(job, outcome, owner)
+        blobs = (BlobId(bytes.fromhex(file.blob)) for file in files)
         return {blob: size for blob in blobs if (size := store.size(blob)) is not None}
 
+    async def is_output(self, ended: ArchivedJob, blob: bytes) -> bool:
+        """Return True if a blob holds output files of a job, and have the job keep it in that case.
+
+        All of the job's blobs are then recorded at once, because one record for each further blob
+        would take quadratic time. Raises what `listed` raises.
+        """
+        job, pins = ended.job, self.copy_holder.store.pins
+        entry = self.jobs.archived.entries[job]
+        is_pinned = pins.has(pins_of(job), BlobId(blob))
+        if not is_pinned or (features.OUTPUTS in ended.shown.needs and not entry.is_spread):
+            files = await self.listed(job, ended.outcome, pins_of(job))
+            self._record(job, {bytes.fromhex(file.blob): file.whole for file in files})
+        return pins.has(pins_of(job), BlobId(blob))
+
     def _record(self, job: JobId, held: dict[bytes, int]) -> None:
-        """Keep these blobs for as long as the job is archived. Raises OSError."""
-        write_file(self.jobs.folder / job.hex() / folders.HELD, codec.encode(list(held.items())))
-        for blob, size in held.items():
-            self.copy_holder.store.pin(pins_of(job), BlobId(blob))
-            self.copy_holder.store.exempt(BlobId(blob), size)
+        """Also keep these blobs for as long as the job is archived. Raises OSError."""
+        store, path = self.copy_holder.store, self.jobs.folder / job.hex() / folders.HELD
+        held = (folders.sizes_in(str(path)) or {}) | held
+        write_file(path, codec.encode(list(held.items())))
+        for blob in map(BlobId, held):
+            store.pin(pins_of(job), blob)
+            if (size := store.size(blob)) is not None:
+                store.exempt(blob, size)
         self.jobs.archived.refresh(job)

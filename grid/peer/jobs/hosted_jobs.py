@@ -36,16 +36,18 @@ from weakref import WeakValueDictionary
 
 import trio
 
+from dht.core.backoff import Backoff
 from dht.core.identity import PeerId
 from dht.supervision import Nursery, contained
 from grid.ipc.control_client import ControlError
 from grid.peer.archive import keeping
-from grid.peer.archive.archive import pins_of
+from grid.peer.archive.archive import REMOVED, pins_of
 from grid.peer.jobs.held_files import HeldFiles
 from grid.peer.jobs.queries import HOLDERS_ASKED
 from grid.peer.takeover import input_copies
 from grid.platform.memory import release_freed_memory
 from grid.protocol import codec, features, limits
+from grid.protocol.branches import outlives
 from grid.protocol.codec import CodecError
 from grid.protocol.errors import RefusedError
 from grid.protocol.job import (
@@ -60,7 +62,7 @@ from grid.protocol.job import (
     job_id,
 )
 from grid.protocol.limits import FREE_BYTES_MIN
-from grid.protocol.messages import Discard, Have, Keep, Release
+from grid.protocol.messages import Discard, Have, Keep, Release, Survey
 from grid.replication.aside import BROKEN, FAILED
 from grid.replication.state.events import (
     NEW_VOLUME,
@@ -86,7 +88,7 @@ if TYPE_CHECKING:
     from grid.peer.jobs.led_jobs import LedJobs
     from grid.peer.jobs.queries import JobQueries
     from grid.peer.wiring import Wiring
-    from grid.protocol.branches import Standing
+    from grid.protocol.branches import Position, Standing
     from grid.protocol.gossip.job_board import Entry
     from grid.replication.replica import Replica
     from grid.replication.replicas import ReplicaManager
@@ -100,6 +102,9 @@ FILLS_MAX: Final = 10_000
 """The maximum number of requests for a job's missing output. One request returns at most 256 KiB,
 so a gigabyte takes about 4,000 requests.
 """
+REPLACEMENTS_MAX: Final = 100
+REPLACE_PAUSE_S_MAX: Final = 30.0
+"""A winning branch's outcome is asked for this often, with pauses that double up to this limit."""
 EARLY_KEEPS_MAX: Final = 64
 """The number of requests for copies that may wait until their sender is known as the leader."""
 log = logging.getLogger(__name__)
@@ -135,7 +140,7 @@ class HostedJobs:
     """
 
     def __post_init__(self, new_manager: Callable[[HostedJobs], ReplicaManager]) -> None:
-        self._held_files = HeldFiles(self.jobs, self.queries, self.copy_holder, self.nursery)
+        self.held_files = HeldFiles(self.jobs, self.queries, self.copy_holder, self.nursery)
         self.replicas = new_manager(self)
 
     def declare(self, wiring: Wiring) -> None:
@@ -230,7 +235,7 @@ class HostedJobs:
                         "the output of %s can't be written to disk: %s", replica.spec.name, error
                     )
                     held.output.log(fd).expect(at + len(data))
-                    self._begin_filling(held.job, held.output, held.history)
+                    self.begin_filling(held.job, held.output, held.history)
                     if run := self.jobs.led.get(replica.job):
                         run.disk_failed(error)
             case Checkpointed(blobs=named):
@@ -297,7 +302,7 @@ class HostedJobs:
             )
         output.hold(provisional.lengths if provisional is not None else None)
         self._restore_output(replica, output)
-        self._begin_filling(held.job, held.output, held.history)
+        self.begin_filling(held.job, held.output, held.history)
         for stored in replica.job_state.blobs():
             self._pin_if_stored(replica.job, stored.blob, stored.is_file)
         if replica.job_state.outcome is not None:
@@ -316,34 +321,46 @@ class HostedJobs:
         except OSError as error:
             log.warning("the output of %s can't be written to disk: %s", replica.spec.name, error)
 
-    def _begin_filling(self, job: JobId, output: JobOutput, history: bytes) -> None:
-        """Start fetching the missing output of the branch `history`, unless that is in progress."""
+    def begin_filling(self, job: JobId, output: JobOutput, history: bytes, *first: PeerId) -> None:
+        """Start fetching the missing output of the branch `history`, unless that is in progress.
+
+        The peers in `first` are asked before the job's replicas.
+        """
         if (output.stdout.missing() or output.stderr.missing()) and output.filling != history:
             output.filling = history
-            self.nursery.start_soon(self._fill, job, output, history)
+            self.nursery.start_soon(self._fill, job, output, history, first)
 
-    async def _fill(self, job: JobId, output: JobOutput, history: bytes) -> None:
+    async def _fill(
+        self, job: JobId, output: JobOutput, history: bytes, first: Sequence[PeerId]
+    ) -> None:
         try:
             for _ in range(FILLS_MAX):
                 # The fetch was called off, for example because the files have switched to another
                 # branch.
                 if output.filling != history:
                     return
-                for fd, name in ((1, "stdout"), (2, "stderr")):
+                for fd in (1, 2):
                     for lo, _ in output.log(fd).missing()[:1]:
                         # The disk may be full for a while, so a failed write is repeated too.
                         with suppress(OSError):
-                            if await self._fill_from(job, output, history, fd, name, lo):
+                            if await self._fill_from(job, output, history, fd, lo, first):
                                 continue
                         await trio.sleep(FILL_AGAIN_S)
                 if not (output.stdout.missing() or output.stderr.missing()):
+                    self.jobs.archived.refresh(job)
                     return
         finally:
             if output.filling == history:
                 output.filling = None
 
     async def _fill_from(
-        self, job: JobId, output: JobOutput, history: bytes, fd: int, name: str, at: int
+        self,
+        job: JobId,
+        output: JobOutput,
+        history: bytes,
+        fd: int,
+        at: int,
+        first: Sequence[PeerId],
     ) -> bool:
         """Fetch the output at offset `at` from any replica that has it. Return True on success."""
         # The state of the replica here has the start of the output, even if the disk was full.
@@ -362,9 +379,9 @@ class HostedJobs:
             "seen": -1,
             "replica": True,
             "held": True,
-            name: at,
+            "stdout" if fd == 1 else "stderr": at,
         }
-        for peer in self.queries.holders(job)[:HOLDERS_ASKED]:
+        for peer in (*first, *self.queries.holders(job)[:HOLDERS_ASKED]):
             with suppress(ControlError):
                 answer, body = await self.queries.request(peer, job, "poll", params)
                 if output.filling != history:
@@ -388,7 +405,7 @@ class HostedJobs:
             # This peer may have missed the last output while it was unreachable. Record the final
             # length, so that the missing part is fetched.
             output.log(fd).expect(length)
-        self._begin_filling(held.job, held.output, held.history)
+        self.begin_filling(held.job, held.output, held.history)
         try:
             output.sync()
             self.jobs.save_outcome(replica.job, outcome)
@@ -396,9 +413,10 @@ class HostedJobs:
             log.warning("the outcome of %s can't be written to disk: %s", replica.spec.name, error)
         for file in outcome.files:
             self.store.pin(pins_of(replica.job), file.blob.id)  # type: ignore[arg-type]
-        self._held_files.ended(replica.job, outcome, replica.needs.of(replica.spec))
+        self.held_files.ended(replica.job, outcome, replica.needs.of(replica.spec))
         output.finish(outcome)
-        self.jobs.board.close(replica.job)
+        if outcome.alone_in is None:
+            self.jobs.board.close(replica.job)
         self.helper.over(replica.job)
         if run := self.jobs.led.get(replica.job):
             run.ended.set()
@@ -508,20 +526,23 @@ class HostedJobs:
         An announcement is a message, passed from peer to peer, with the job's leader and state.
         """
         announcement = entry.announcement
-        self.helper.heard(job, entry)
+        # A machine that has missed a job's removal may run the job until it learns of that.
+        if not (entry.live and self.jobs.archived.was_removed(job)):
+            self.helper.heard(job, entry)
         if announcement.state in FINAL:
             self.jobs.keep_end(job)
-            if job in self.jobs.archived and job not in self._replacing:
-                self._replacing.add(job)
-                self.nursery.start_soon(self._compare_outcome, job)
+        if job in self.jobs.archived and job not in self._replacing:
+            self._replacing.add(job)
+            self.nursery.start_soon(self._compare_outcome, job)
+        if entry.live and not self.is_final(job):
+            # The job may have seemed to end with a lone failure.
+            self.copy_holder.reopen(job)
         if not entry.live and job not in self.jobs.hosted:
-            self._held_files.heard_end(job, entry)
+            self.held_files.heard_end(job, entry)
             self.copy_holder.release(job)
         if entry.live and entry.leader != self.jobs.me:
             self._greet_leader(job, entry.leader)
-        self.replicas.heard(
-            job, (announcement.branch, announcement.epoch, announcement.version, not entry.live)
-        )
+        self.replicas.heard(job, entry.standing)
 
     def _greet_leader(self, job: JobId, leader: PeerId) -> None:
         """Answer the leader's early requests, and stay connected to it while keeping copies.
@@ -537,30 +558,56 @@ class HostedJobs:
             self.led.outgoing.post(leader, Have(job, ()))
 
     async def _compare_outcome(self, job: JobId) -> None:
-        """Replace the archived outcome if the announced outcome belongs to another branch.
+        """Give up the archived outcome if the job's announcement belongs to another branch.
 
-        This happens when both sides of a network split have finished the job. `jobs.board` keeps
-        the highest-ranking announcement of each job, and that announcement's branch wins.
+        This happens when both sides of a network split have gone on with the job. `jobs.board`
+        keeps the highest-ranking announcement of each job, and that announcement's branch wins
+        once it is confirmed.
         """
+        backoff = Backoff(FILL_AGAIN_S, REPLACE_PAUSE_S_MAX)
         try:
-            while (mine := self.jobs.describe(job).branch) and (entry := self.jobs.board.get(job)):
-                history = entry.announcement.branch.name
-                if history.hex() == mine or not await self._replace_outcome(job, history):
+            for _ in range(REPLACEMENTS_MAX):
+                ended, entry = self.jobs.archived.get(job), self.jobs.board.get(job)
+                if ended is None or entry is None:
                     return
+                branch, mine = entry.announcement.branch, ended.shown.branch or ""
+                alone_in = ended.outcome.alone_in
+                if branch.name.hex() == mine or not (mine or alone_in) or not branch.is_shown:
+                    return
+                if entry.live:
+                    if alone_in is not None and outlives(entry.standing, alone_in):
+                        await self._withdraw_failure(job, entry)
+                    return
+                if not await self._replace_outcome(job, branch.name):
+                    await trio.sleep(backoff.take())
         finally:
             self._replacing.discard(job)
+
+    async def _withdraw_failure(self, job: JobId, entry: Entry) -> None:
+        """Delete a lone failure, if the announced branch still has its leader.
+
+        This peer can then become a replica again. The leader repeats its announcement, so nothing
+        is lost if the failure has to stay for now.
+        """
+        branch, failed = entry.announcement.branch, self.jobs.archived.get(job)
+        answer = await self.replicas.survey(entry.leader, Survey(job, branch.name))
+        is_unchanged = self.jobs.archived.get(job) is failed and not self.jobs.is_open(job)
+        if answer is not None and answer.led and answer.incarnation and is_unchanged:
+            log.warning("job %s has gone on elsewhere, so its failure here is void", job.hex()[:8])
+            self.jobs.archived.delete(job)
+            self.copy_holder.reopen(job)
 
     async def _replace_outcome(self, job: JobId, history: bytes) -> bool:
         """Fetch the outcome of the branch `history` and archive it. Return True on success."""
         for peer in self.queries.holders(job)[:HOLDERS_ASKED]:
             with suppress(ControlError, CodecError, OSError):
                 shown, data = await self.queries.request(peer, job, "outcome", {})
-                if (shown.branch or "") == history.hex() and (
-                    old := self.jobs.archived.get(job)
-                ) is not None:
+                new, old = codec.decode(data, Outcome), self.jobs.archived.get(job)
+                if old is None or (new.alone_in is not None and old.outcome.alone_in is None):
+                    continue
+                if (shown.branch or "") == history.hex():
                     old.output.filling = None
-                    known = self.jobs.replace(job, codec.decode(data, Outcome), shown)
-                    self._begin_filling(job, known.output, history)
+                    self.begin_filling(job, self.jobs.replace(job, new, shown).output, history)
                     return True
         return False
 
@@ -573,26 +620,30 @@ class HostedJobs:
         entry = self.jobs.board.get(job)
         if entry is None:
             return None
-        announcement = entry.announcement
-        age_s = trio.current_time() - entry.heard_s
-        return (
-            (announcement.branch, announcement.epoch, announcement.version, not entry.live),
-            entry.leader,
-            age_s,
-        )
+        return entry.standing, entry.leader, trio.current_time() - entry.heard_s
 
-    def is_final(self, job: JobId) -> bool:
-        """Return whether this peer has the job's outcome, or had it before removing the job."""
-        held = self.jobs.hosted.get(job)
-        archived = job in self.jobs.archived or self.jobs.archived.was_removed(job)
-        return archived or (held is not None and held.output.outcome is not None)
+    def is_final(self, job: JobId, position: Position | None = None) -> bool:
+        """Return whether this peer has the job's outcome, or had it before removing the job.
+
+        If `position` is given, a lone failure counts only if its history includes that position.
+        """
+        known = self.jobs.archived.get(job) or self.jobs.hosted.get(job)
+        if known is None or known.output.outcome is None:
+            return self.jobs.archived.was_removed(job)
+        return position is None or _counts_at(known.output.outcome, position)
 
     async def learn_outcome(self, replica: Replica, peers: Sequence[PeerId]) -> bool:
-        """Fetch the job's outcome from one of `peers` and record it. Return True on success."""
-        held = self.jobs.hosted.get(replica.job)
+        """Fetch the job's outcome from one of `peers` and record it. Return True on success.
+
+        Also return True if the job has been removed from those peers, provided that its leader has
+        signed its end. A peer's word alone must not delete what may be the only replica.
+        """
+        held, is_removed = self.jobs.hosted.get(replica.job), False
         for peer in peers if held is not None else ():
             try:
-                shown, data = await self.queries.request(peer, replica.job, "outcome", {})
+                # A peer that has removed the job says so only to a question meant for a replica.
+                params = {"replica": True}
+                shown, data = await self.queries.request(peer, replica.job, "outcome", params)
                 outcome = codec.decode(data, Outcome)
             except (ControlError, CodecError) as error:
                 log.debug(
@@ -601,12 +652,15 @@ class HostedJobs:
                     peer.hex()[:8],
                     error,
                 )
+                is_removed |= isinstance(error, ControlError) and error.code == REMOVED
                 continue
             assert held is not None
-            held.shown = shown
-            self._ended(held, replica, outcome, bytes.fromhex(shown.branch or ""))
-            return True
-        return False
+            if _counts_at(outcome, replica.position):
+                held.shown = shown
+                self._ended(held, replica, outcome, bytes.fromhex(shown.branch or ""))
+                return True
+        entry = self.jobs.board.get(replica.job)
+        return is_removed and entry is not None and not entry.live
 
     # ---- leading ----
 
@@ -627,7 +681,7 @@ class HostedJobs:
                 # The job has ended. The previous leader may have died before announcing the end, so
                 # announce it again.
                 else:
-                    self.led.announce_state(replica.info.signed, term, held.output.state, replica)
+                    self.led.announce_state(replica.info.signed, term, held.output, replica)
 
     def _is_earlier(self, peer: PeerId) -> bool:
         """Return True for a connected peer whose release keeps a job's files only on replicas."""
@@ -663,6 +717,11 @@ class HostedJobs:
             if run.output.outcome is not None:
                 self.jobs.ended(run, held.shown)
             self.helper.resume(job)
+
+
+def _counts_at(outcome: Outcome, position: Position) -> bool:
+    """Return True unless `outcome` is a lone failure whose history lacks this position."""
+    return outcome.alone_in is None or outcome.alone_in.has(*position)
 
 
 def _is_routine(event: JobEvent) -> bool:

@@ -80,14 +80,14 @@ class JobAnswers:
     """Answers questions about the jobs in this peer's registry."""
 
     jobs: JobRegistry
-    check_cancel: Callable[[JobRun, PeerId, bool], None]
+    check_cancel: Callable[[KnownJob, PeerId, bool], None]
     """A function that raises ControlError unless a member may cancel a job. Its last argument is
     true if the user passed `--force`.
     """
     refusing: Callable[[JobSpec], list[Reason]] = lambda spec: []
     """A function that describes the machines that refuse to run a job, for `grid explain`."""
-    for_owner: Callable[[JobId, str, PeerId], Awaitable[None]] | None = None
-    """The handler of the methods "forget" and "fetched" (see `grid.peer.jobs.owner_requests`)."""
+    for_owner: Callable[[JobId, str, PeerId, str], Awaitable[None]] | None = None
+    """The handler of the methods "forget" and "fetched" (see `grid.peer.kept.owner_requests`)."""
     reusable: Callable[[JobId, PeerId], Awaitable[bytes]] | None = None
     """The handler of the method "reusable" (see `grid.peer.reuse.requests`)."""
     machines: Callable[[JobRun, bool], Awaitable[Machines]] | None = None
@@ -108,6 +108,10 @@ class JobAnswers:
         answer.
         """
         run, source = self.jobs.running(job), self.jobs.get(job)
+        notice = params.get("notice", "") if method == "forget" else ""
+        if method in ("forget", "fetched") and self.for_owner and (source is not None or notice):
+            await self.for_owner(job, method, asker, notice)
+            return {}, b""
         if source is None and self.jobs.archived.was_removed(job):
             error = removed_error(self.jobs.archived, job, self.jobs.names([self.jobs.me]))
             # Older releases don't know the error code "removed". Such a release gives up if a
@@ -123,14 +127,15 @@ class JobAnswers:
             )
         if method == "credentials":
             return None, self.jobs.credentials(job)
-        if method in ("forget", "fetched") and self.for_owner is not None:
-            await self.for_owner(job, method, asker)
-            return {}, b""
         if method == "reusable" and self.reusable is not None:
             return None, await self.reusable(job, asker)
         if isinstance(source, HostedJob) and source.output.outcome is None:
             if not params.get("replica"):
                 raise ControlError("not-leader", f"this peer does not run job {job.hex()[:12]}")
+            if method == "cancel" and source.replica is not None:
+                # The replica's next leader cancels the job, even if it lacks a majority.
+                self.check_cancel(source, asker, bool(params.get("force")))
+                source.replica.is_cancelled = True
             return await self._answer_as_replica(source, method, params)
         output = source.output
         match method:
@@ -311,6 +316,8 @@ class JobAnswers:
         ControlError if this peer loses the leadership, or if `CANCEL_S` passes.
         """
         run.end(CANCELLED, None, "")
+        if run.replica is not None:
+            run.replica.is_cancelled = True
         with trio.move_on_after(CANCEL_S):
             while run.output.outcome is None:
                 if run.abandoned:
@@ -318,11 +325,7 @@ class JobAnswers:
                 with trio.move_on_after(limits.HEARTBEAT_S):
                     await run.output.updated.park()
         if run.output.outcome is None:
-            held = why_held(run, self.jobs.names, "the cancellation becomes final")
-            text = (
-                f"the job was stopped here, but its cancellation isn't final yet"
-                f"{held and ': '}{held}"
-            )
+            text = "the job was stopped here, but its cancellation isn't final yet"
             raise ControlError("not-final", text, "check the job's state with: grid show JOB")
 
 
@@ -331,9 +334,10 @@ def removed_error(archive: Archive, job: JobId, machine: str) -> ControlError:
     tombstone, text = archive.tombstone(job), f"job {job.hex()[:8]} was removed from {machine}"
     if row := tombstone.row:
         when = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(row.removed_s or 0))
+        # A peer that has missed the job's end doesn't know how it ended.
+        about = f"{row.name}, {row.ended_as}" if row.ended_as in FINAL else row.name
         text = (
-            f"job {job.hex()[:8]} ({row.name}, {row.ended_as}) was removed from {machine} "
-            f"at {when}: {tombstone.why}"
+            f"job {job.hex()[:8]} ({about}) was removed from {machine} at {when}: {tombstone.why}"
         )
     return ControlError(REMOVED, text, REMOVED_HINT)
 

@@ -41,7 +41,6 @@ from grid.protocol.messages import (
 )
 from grid.protocol.signed import Completion
 from grid.replication.replicas import ReplicaManager
-from grid.transport.outgoing import OutgoingQueue
 from grid.worker.stealing.helper import Helper
 
 
@@ -55,7 +54,6 @@ class JobMessages:
 
     jobs: JobRegistry
     helper: Helper
-    outgoing: OutgoingQueue
     hosted: HostedJobs
     hubs: Hubs
 
@@ -103,7 +101,7 @@ class JobMessages:
             if entry is not None:
                 # The sender doesn't know yet that the job has ended, so send it the announcement
                 # that says so.
-                self.outgoing.post(peer, entry.announcement)
+                self.hosted.led.gossip.send(peer, entry.announcement)
 
     async def steal(self, peer: PeerId, message: Steal) -> Message:
         """Answer an idle peer's request for tasks. The answer holds tasks, or names peers that may

@@ -30,7 +30,7 @@ from grid.peer.jobs.need_gate import NeedGate
 from grid.peer.takeover.replicated_run import ReplicatedRun
 from grid.protocol.gossip.announcements import sign_announcement
 from grid.protocol.job import JobId, SignedSpec, first_leader, job_id
-from grid.protocol.messages import Announcement
+from grid.protocol.messages import Announcement, LoneFailure
 from grid.scheduler.helpers.helpers import HelperPolicy, Helpers
 from grid.scheduler.job_run import JobRun
 from grid.scheduler.recorder import recorded_leaders
@@ -186,13 +186,13 @@ class LedJobs:
         """Announce the state of a run, unless this peer has lost the job's leadership."""
         if not run.abandoned:
             work = run.place is not None and bool(run.place.runner.queue)
-            self.announce_state(signed, run.epoch, run.output.state, run.replica, work=work)
+            self.announce_state(signed, run.epoch, run.output, run.replica, work=work)
 
     def announce_state(
         self,
         signed: SignedSpec,
         epoch: int,
-        state: str,
+        output: JobOutput,
         replica: Replica | None,
         *,
         work: bool = False,
@@ -202,13 +202,14 @@ class LedJobs:
         `work` is True if the job has queued tasks that other peers could take.
         """
         job = job_id(signed.payload)
-        announcement = Announcement(
+        is_lone = output.outcome is not None and output.outcome.alone_in is not None
+        announcement = (LoneFailure if is_lone else Announcement)(
             signed,
             epoch,
             self.identity.id,
             parse_address(self.profile.address),
             self._version(job, epoch),
-            state,
+            output.state,
             work,
         )
         if replica is not None:

@@ -12,8 +12,9 @@ order:
 5. Other connected peers, which may have become replicas without an announcement.
 
 Replicas report only what is committed to the log, so their answers are safe to use, even
-while the job has no leader or after the job has ended. Only the first two places are tried for
-"cancel". If no place answers, the search starts again at the next announcement or after `RETRY_S`.
+while the job has no leader or after the job has ended. A replica can't cancel a job, but it passes
+that request on to its next leader. If no place answers, the search starts again at the next
+announcement or after `RETRY_S`.
 
 - A peer that is not known to be a replica must first prove that it is or was one.
 - A job is reported as removed only after every machine that may still keep it has been asked.
@@ -43,7 +44,7 @@ from grid.protocol import answers, codec, limits
 from grid.protocol.errors import RefusedError
 from grid.protocol.gossip import announcements
 from grid.protocol.gossip.job_board import Entry
-from grid.protocol.job import FINAL, JobId, SignedSpec, open_spec
+from grid.protocol.job import FAILED, FINAL, JobId, SignedSpec, open_spec
 from grid.protocol.lineage import Lineage, prove
 from grid.protocol.messages import Answer, Ask, JobsWanted, decode, encode
 from grid.transport.errors import PeerUnreachable, RemoteError, TransportError
@@ -63,6 +64,8 @@ RETRY_LEADER_S: Final = 5.0
 """The pause before an unreachable leader is asked again. Connecting is slow, so it is long."""
 HOLDERS_ASKED: Final = 8
 """The number of peers asked at once if the leader doesn't answer. Few jobs have more replicas."""
+OTHERS_ASKED: Final = 64
+"""The number of further peers that are asked then. An ended job may have moved to any machine."""
 HOLDER_POLL_S: Final = 2.0
 """The longest time that a poll waits at another peer's replica. It is short, so that polling soon
 moves to the new leader once there is one.
@@ -291,9 +294,7 @@ class _Question:
     async def _ask_around(self) -> Reply | None:
         """Ask each place in turn. Stop at the first answer, or when `_situation` changes."""
         known = self._situation()
-        places = [self._here, self._leader]
-        if self._method != "cancel":
-            places += [self._own_replica, self._replicas, self._unannounced]
+        places = self._here, self._leader, self._own_replica, self._replicas, self._unannounced
         for place in places:
             answer = await place()
             if answer is not None or self._situation() != known:
@@ -343,9 +344,8 @@ class _Question:
         entry, known = self._jobs.board.get(self._job), self._queries.replicas(self._job)
         if recently_live(entry):
             return None
-        return await self._holders(
-            [peer for peer in self._queries.holders(self._job) if peer not in known][:HOLDERS_ASKED]
-        )
+        others = [peer for peer in self._queries.holders(self._job) if peer not in known]
+        return await self._holders(others[:OTHERS_ASKED])
 
     async def _holders(self, holders: list[PeerId]) -> Reply | None:
         """Ask `holders` concurrently, and return the first useful answer."""
@@ -465,6 +465,10 @@ class _Question:
         """
         if self._method != "poll":
             return True
+        entry = self._jobs.board.get(self._job)
+        if entry is not None and answer[0].state == FAILED and recently_live(entry):
+            # Another branch's lone failure doesn't count while this one is running.
+            return bool(answer[0].history == entry.announcement.branch.name.hex())
         return bool(answer[1]) or answer[0].state in FINAL or trio.current_time() >= self._until_s
 
 

@@ -37,10 +37,9 @@ from grid.replication import placement
 from grid.scheduler.waiting import some
 
 if TYPE_CHECKING:
-    from grid.peer.job_registry import JobRegistry
+    from grid.peer.job_registry import JobRegistry, KnownJob
     from grid.peer.policy.trust import TrustList
     from grid.peer.wiring import Wiring
-    from grid.scheduler.job_run import JobRun
     from grid.transport.hello import Hello
     from grid.transport.mesh import Mesh
     from grid.transport.outgoing import OutgoingQueue
@@ -63,6 +62,7 @@ RULES: Final[dict[type[messages.Message], Who]] = {
     # Any member may forward the announcement of a job, because `grid.protocol.job.open_spec`
     # separately checks the role of the job's submitter.
     messages.Announcement: Who.MEMBER,
+    messages.LoneFailure: Who.MEMBER,
     messages.JobsWanted: Who.MEMBER,
     messages.PolicyChanged: Who.MEMBER,
     messages.Describe: Who.MEMBER,
@@ -127,6 +127,10 @@ RULES: Final[dict[type[messages.Message], Who]] = {
     messages.Dismissed: Who.WORKER,
     messages.Endorse: Who.WORKER,
     messages.Prepare: Who.WORKER,
+    # The keepers of ended jobs send these. The handlers check the signatures that matter.
+    messages.Adopt: Who.WORKER,
+    messages.PartsWanted: Who.MEMBER,
+    messages.NoticesWanted: Who.MEMBER,
 }
 
 
@@ -275,7 +279,7 @@ class Access:
 
     def _spec_of(self, message: Any) -> JobSpec | None:
         """Return the spec of the job that a message is about, or None if the job is unknown."""
-        if isinstance(message, messages.Enlist):
+        if isinstance(message, messages.Enlist | messages.Adopt):
             # The message's handler checks the spec's signature.
             return codec.decode(message.spec.payload, JobSpec)
         about = (
@@ -320,7 +324,7 @@ class Access:
             entry.helpers.add(peer)
         return True
 
-    def check_cancel(self, run: JobRun, by: PeerId, force: bool) -> None:
+    def check_cancel(self, run: KnownJob, by: PeerId, force: bool) -> None:
         """Raise ControlError unless the member `by` may cancel the job.
 
         A member with the role to submit may cancel a job if the member and the job belong to the

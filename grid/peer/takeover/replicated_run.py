@@ -14,7 +14,7 @@ this machine becomes able to start the job, it stops waiting and starts the job.
 Waiting makes sense only if some machine has been able to start the job. A job whose packages can't
 be installed anywhere would otherwise wait forever. The first successful start is therefore recorded
 in the log, as the note `STARTABLE`. Without that note, the job fails as soon as all reachable
-machines have failed to start it.
+machines have failed to start it, unless most of its replicas are missing.
 
 A machine can also fail while the script runs, because its disk fills up or breaks, or because its
 workers stop starting. The run then stops the script and waits in the same way. A job may cause this
@@ -30,7 +30,7 @@ from __future__ import annotations
 
 import errno
 import time
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
 from typing import TYPE_CHECKING, Final
@@ -43,9 +43,10 @@ from grid.peer.takeover.detach_wait import DURABLE_S
 from grid.peer.takeover.readiness import PREPARING, READY, REASON_CHARS_MAX, Readiness, unable
 from grid.peer.takeover.successors import Candidates, Search
 from grid.protocol.errors import NotLeadingError, PeerError, cause_of
-from grid.protocol.job import FAILED, RUNNING, Outcome
+from grid.protocol.job import CANCELLED, FAILED, RUNNING, Outcome
 from grid.protocol.messages import Claims, Completed, Message, Prepared
-from grid.replication.state.events import Noted, Told
+from grid.replication import minority
+from grid.replication.state.events import JobEvent, Noted, Told
 from grid.scheduler.job_run import Execution, JobRun, reason_for
 from grid.scheduler.summary import logged_progress
 from grid.scheduler.waiting import leaderless
@@ -54,20 +55,36 @@ from grid.storage.disk_health import DiskError, blame_disk, has_room
 from grid.worker.processes.fork_server import WorkerStartError
 
 if TYPE_CHECKING:
+    from grid.protocol.branches import Branch
     from grid.replication.replica import Replica
     from grid.scheduler.helpers.helpers import Helpers
+    from grid.scheduler.recorder import EventRecorder
     from grid.scheduler.scheduler import Scheduler
     from grid.storage.job_output import JobOutput
     from grid.worker.workspace import Services, Workspace
 
 STARTABLE: Final = "startable"
 """The key of a note in the log, whose value is `YES` once a machine was able to start the job."""
+FAILING: Final = "failing"
+"""The key of a note that a leader commits before it fails the job. Nothing reads the note."""
 YES: Final = b"yes"
 NO: Final = b""
 DELAY_S: Final = 5.0
 """The longest time that a script waits for a planned handover before it starts here. A script that
 has started runs again on the next leader, and repeats its side effects.
 """
+REJOIN_S: Final = 20.0
+"""The time that connected voters get to join a failing history. A peer that has refused to join is
+asked again after ten seconds.
+"""
+FAILED_ALONE: Final = (
+    "the job has failed here without most of the machines that keep it. If it is still running on "
+    "those, it will go on when they are back"
+)
+FAILED_IN_DOUBT: Final = (
+    "the job has failed after a time without most of its machines. They are back, so the script "
+    "starts again, and its failed tasks run once more"
+)
 
 
 def note_startable(replica: Replica) -> None:
@@ -130,6 +147,9 @@ class ReplicatedRun(JobRun):
 
     async def _run(self) -> Outcome:
         self._was_running = self.output.state == RUNNING
+        if self.replica.is_cancelled:
+            self.end(CANCELLED, None, "")
+            await trio.lowlevel.checkpoint()
         await self._on_elected(self)
         async with trio.open_nursery() as nursery:
             outcome = None
@@ -238,10 +258,7 @@ class ReplicatedRun(JobRun):
         # Once this note is committed, all earlier events are committed too. We must wait for that,
         # because the job's outcome records the length of the script's output. That length is read
         # from the committed part of the log.
-        with suppress(NotLeadingError):
-            await self.replica.committed(
-                self.replica.propose([Noted(STARTABLE, YES if was_startable else NO)])
-            )
+        await self._commit([Noted(STARTABLE, YES if was_startable else NO)])
 
     async def _drive(
         self, place: Workspace, scheduler: Scheduler, nursery: trio.Nursery
@@ -288,6 +305,58 @@ class ReplicatedRun(JobRun):
         else:
             super()._exceeded(error)
 
+    # ---- failing without the majority ----
+
+    async def _weigh_failure(self, recorder: EventRecorder) -> Branch | None:
+        """Return the branch if the failure is a lone one, and None if it counts everywhere.
+
+        If the failure may stem from a time without the majority, but the majority is back, the
+        script starts again and this call is cancelled. See `grid.replication.minority`.
+        """
+        replica = self.replica
+        was_alone = replica.job_state.provisional is not None
+        # The lease says only that the majority was there a moment ago. A commit shows that it has
+        # outlasted the failure, and brings all failed tasks into the state.
+        await recorder.drain()
+        await self._commit([Noted(FAILING, YES)])
+        while replica.job_state.provisional is not None:
+            await replica.progress.park()
+        was_alone |= await self._await_majority()
+        if replica.is_cancelled:
+            return None
+        if minority.unmet(replica, replica.voters):
+            if replica.branch.name:
+                recorder.tell("alone", FAILED_ALONE)
+            return replica.standing_branch
+        # The leader's upkeep may have yet to note that the majority is back.
+        was_alone |= bool(minority.changed_notes(replica, replica.voters))
+        if was_alone or replica.job_state.notes.get(minority.IN_DOUBT):
+            recorder.tell("in-doubt", FAILED_IN_DOUBT)
+            await recorder.drain()
+            await self._commit(minority.second_attempt(replica.job_state))
+            replica.resign()
+            await trio.sleep_forever()
+        return None
+
+    async def _commit(self, events: Sequence[JobEvent]) -> None:
+        """Wait until `events` are committed. If the leadership ends first, the run is abandoned."""
+        with suppress(NotLeadingError):
+            await self.replica.committed(self.replica.propose(events))
+
+    async def _await_majority(self) -> bool:
+        """Wait for a while if the missing voters are connected. Return True if any were missing.
+
+        They may just have given up their own history for this one.
+        """
+        replica, connected = self.replica, self.candidates.mesh.connected
+        were_missing = bool(minority.unmet(replica, replica.voters))
+        with trio.move_on_after(REJOIN_S):
+            while minority.unmet(replica, replica.voters) and not replica.is_cancelled:
+                if minority.unmet(replica, [*replica.voters, *connected()]):
+                    break
+                await replica.progress.park()
+        return were_missing
+
     # ---- waiting ----
 
     async def _wait(self) -> Outcome | None:
@@ -331,9 +400,11 @@ class ReplicatedRun(JobRun):
     def _is_hopeless(self) -> bool:
         """True if the job should fail rather than wait, given that no machine can start it now."""
         me, mesh = self._services.me, self.candidates.mesh
-        return not self._is_startable or (
-            self.readiness.has_given_up(self.job)
-            and all(peer == me or mesh.hello(peer) for peer in self.replica.members)
+        if not self._is_startable:
+            # The machines that are missing may be the only ones with the job's files.
+            return not minority.unmet(self.replica, self.replica.voters)
+        return self.readiness.has_given_up(self.job) and all(
+            peer == me or mesh.hello(peer) for peer in self.replica.members
         )
 
     async def hand_over(self, voters: list[PeerId]) -> None:
@@ -415,9 +486,9 @@ class ReplicatedRun(JobRun):
         ) + self.search.explain(self._own)
 
     def describe(self, stages_max: int | None = None) -> Description:
-        """Return the job's description. While the job waits, its progress is read from its log."""
+        """Return the job's description. While no script runs, its progress is read from its log."""
         shown = super().describe(stages_max)
-        if self.search is not None:
+        if self.search is not None or self.scheduler is None:
             logged = logged_progress(self.replica.job_state)
             shown.stages, shown.peers = logged.stages, logged.peers
         return shown

@@ -121,7 +121,7 @@ class Traces:
         self._loaded: dict[JobId, _Loaded] = {}
         self._ending: dict[JobId, int] = {}
         """The ended jobs whose traces are not final yet, each with its remaining attempts."""
-        jobs.on_archived = lambda job: self._ending.setdefault(job, LAST_PULLS_MAX)
+        jobs.on_archived.append(lambda job: self._ending.setdefault(job, LAST_PULLS_MAX))
 
     def declare(self, wiring: Wiring) -> None:
         """Collect traces, and serve them to other peers and to the user."""

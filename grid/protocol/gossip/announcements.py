@@ -28,7 +28,7 @@ from grid.protocol.branches import DEPTH_MAX, Branch, check_leader_proof, path
 from grid.protocol.errors import FencedError, RefusedError
 from grid.protocol.job import JobSpec, first_leader, job_id
 from grid.protocol.lineage import prove
-from grid.protocol.messages import Announcement
+from grid.protocol.messages import Announcement, LoneFailure
 
 ANNOUNCEMENT_DOMAIN: Final = "grid/news/1"
 NAME_BYTES_MAX: Final = 32
@@ -41,7 +41,9 @@ def _signed(announcement: Announcement) -> bytes:
     """Return the bytes that the leader signs. They omit the lineage, which has its own
     signatures.
     """
-    return codec.encode(
+    # The mark keeps a forwarding peer from passing a lone failure off as an ordinary one.
+    mark = b"lone" if isinstance(announcement, LoneFailure) else b""
+    return mark + codec.encode(
         (
             job_id(announcement.spec.payload),
             announcement.spec.signature,

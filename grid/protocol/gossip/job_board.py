@@ -8,9 +8,9 @@ After a network partition, a job may have several histories, called branches, ea
 leader. `branches.wins` decides whether an announcement replaces the stored one.
 
 A job that has ended stays in the table, so that users can ask for its outcome. A stored outcome is
-replaced only by the outcome of a branch that wins against it. The outcomes of losing branches are
-remembered as conflicts. When the table is full, ended jobs are evicted first, and then the jobs
-that have been silent longest.
+replaced only by the outcome of a branch that wins against it, except that a lone failure also gives
+way to a running branch. The outcomes of losing branches are remembered as conflicts. When the table
+is full, ended jobs are evicted first, and then the jobs that have been silent longest.
 """
 
 from __future__ import annotations
@@ -22,10 +22,10 @@ from typing import Final
 from dht.core.identity import PeerId
 from dht.core.membership import Chain
 from grid.protocol import limits
-from grid.protocol.branches import Standing, wins
+from grid.protocol.branches import LONE, Standing, wins
 from grid.protocol.gossip.needs import NeedTable
 from grid.protocol.job import FINAL, JobId, JobSpec, first_leader
-from grid.protocol.messages import Announcement
+from grid.protocol.messages import Announcement, LoneFailure
 
 CONFLICTS_MAX: Final = 4
 """The maximum number of conflicting outcomes that are remembered for one job. Conflicts are rare.
@@ -47,7 +47,7 @@ def standing(announcement: Announcement) -> Standing:
         announcement.branch,
         announcement.epoch,
         announcement.version,
-        announcement.state in FINAL,
+        LONE if isinstance(announcement, LoneFailure) else announcement.state in FINAL,
     )
 
 
@@ -98,9 +98,17 @@ class Entry:
         return not self.over and self.announcement.state not in FINAL
 
     @property
+    def standing(self) -> Standing:
+        """The rank of the announcement. The job counts as ended unless it is `live`."""
+        branch, epoch, version, final = standing(self.announcement)
+        return branch, epoch, version, final or self.over
+
+    @property
     def conflict(self) -> Conflict | None:
         """An outcome that contradicts the job's accepted outcome, or None."""
-        return None if self.live or not self.conflicts else self.conflicts[0]
+        # An unconfirmed branch can only have taken over another branch's outcome.
+        has_own_outcome = not self.live and self.announcement.branch.is_shown
+        return self.conflicts[0] if has_own_outcome and self.conflicts else None
 
     @property
     def holders(self) -> tuple[PeerId, ...]:
@@ -144,7 +152,7 @@ class JobBoard:
         known = self._entries.get(job)
         if known is None:
             return True
-        if not known.live and announcement.state not in FINAL:
+        if known.over and announcement.state not in FINAL:
             return False
         return wins(standing(announcement), standing(known.announcement))
 
@@ -157,6 +165,7 @@ class JobBoard:
         if (
             known is None
             or announcement.state not in FINAL
+            or not announcement.branch.is_shown
             or announcement.branch.name == known.announcement.branch.name
         ):
             return False
@@ -195,8 +204,9 @@ class JobBoard:
         return job in self._entries
 
     def _replace(self, job: JobId, known: Entry, announcement: Announcement, now_s: float) -> None:
-        if not known.live and announcement.branch.name != known.announcement.branch.name:
-            _remember(known, known.announcement)
+        old = known.announcement
+        if not known.live and old.branch.is_shown and announcement.branch.name != old.branch.name:
+            _remember(known, old)
         known.conflicts = tuple(
             each for each in known.conflicts if each.branch != announcement.branch.name
         )
@@ -214,14 +224,15 @@ class JobBoard:
 
     def ended_branches(self) -> list[Announcement]:
         """Return the last announcements of recent jobs that ended on a branch other than their
-        original history.
+        original history, or with a lone failure.
         """
         ends = [
             entry.announcement
             for entry in self._entries.values()
             if entry.announcement.state in FINAL
         ]
-        return [end for end in ends if end.branch.name][-ENDS_TOLD_MAX:]
+        told = [end for end in ends if end.branch.name or isinstance(end, LoneFailure)]
+        return told[-ENDS_TOLD_MAX:]
 
     def live(self, now_s: float) -> list[tuple[JobId, Entry]]:
         """Return the jobs that may have work, because they are running and were announced

@@ -142,6 +142,8 @@ class Redo(Event, tag=7, frozen=True):
     stage: int
     lo: int
     hi: int
+    with_failures: bool = False
+    """True if the tasks among them that have failed run again too. Earlier releases ignore this."""
 
 
 class Discarded(Event, tag=25, frozen=True):

@@ -22,7 +22,7 @@ from __future__ import annotations
 import itertools
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
-from typing import Any, Final, get_args
+from typing import Any, Final, TypeAlias, get_args
 
 import msgspec
 
@@ -43,6 +43,21 @@ starts from a snapshot fetches any further output from another machine.
 """
 TOLD_MAX: Final = 10_000
 """The limit on the keys in `JobState.told` and in `JobState.notes`. No real job comes close."""
+GROUPS_MAX: Final = 16
+"""The number of different groups of voters whose return a history keeps track of."""
+Groups: TypeAlias = tuple[tuple[bytes, ...], ...]
+
+
+def is_met(group: Iterable[bytes], voters: Iterable[bytes], revoked: Iterable[bytes]) -> bool:
+    """Return whether `voters` include a majority of the members of `group` that are not revoked."""
+    members = {*group}
+    return 2 * len(members.intersection(voters)) > len(members.difference(revoked))
+
+
+def distinct(groups: Iterable[Iterable[bytes]]) -> Groups:
+    """Return each group once. Too many are cut off by an empty group, which is never met."""
+    found = tuple(dict.fromkeys(tuple(sorted({*group})) for group in groups))
+    return found if len(found) <= GROUPS_MAX else (*found[: GROUPS_MAX - 1], ())
 
 
 class Provisional(msgspec.Struct, array_like=True, frozen=True):
@@ -71,7 +86,7 @@ class Provisional(msgspec.Struct, array_like=True, frozen=True):
         They therefore do not count towards a group's size.
         """
         now, out = {*voters}, {*revoked}
-        return all(2 * len(now.intersection(group)) > len({*group} - out) for group in self.groups)
+        return all(is_met(group, now, out) for group in self.groups)
 
 
 class Dropped(msgspec.Struct, array_like=True):
@@ -436,6 +451,9 @@ class JobState:
             del stage.blobs[task]
             if stage.failures.pop(task, None):
                 stage.failed.remove(task, task + 1)
+        for lo, hi in stage.failed.remove(event.lo, event.hi) if event.with_failures else ():
+            for task in range(lo, hi):
+                del stage.failures[task]
         if stage.left_results is not None:
             stage.left_results.cut(event.lo, event.hi)
         if stage.queues and rows:
@@ -536,7 +554,9 @@ class JobState:
         `voters` are the voters of the group that has lost its majority.
         """
         if self.provisional is not None:
-            return Provisional(self.provisional.lengths, (*self.provisional.groups, voters))
+            return Provisional(
+                self.provisional.lengths, distinct((*self.provisional.groups, voters))
+            )
         return Provisional((self.output_length[1], self.output_length[2]), (voters,))
 
     def _confirmed(self, event: events.Confirmed) -> None:

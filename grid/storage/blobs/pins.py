@@ -36,6 +36,10 @@ class Pins:
     def __contains__(self, blob: BlobId) -> bool:
         return blob in self._counts
 
+    def has(self, owner: str, blob: BlobId) -> bool:
+        """Return whether `owner` has pinned the blob."""
+        return blob in self._owners.get(owner, ())
+
     def of(self, owner: str) -> list[BlobId]:
         """Return the blobs that `owner` has pinned."""
         return list(self._owners.get(owner, ()))

@@ -316,6 +316,12 @@ class BlobStore:
         self._record_check(blob, entry, await self.disk.run(self._hash_now, blob))
         return blob in self._entries
 
+    async def seems_intact(self, blob: BlobId) -> bool:
+        """Do what `intact` does, but don't hash a file only because this process never has."""
+        entry = self._entries.get(blob)
+        is_unverified = entry is not None and not entry.small and entry.stamp is None
+        return (is_unverified and self.links(blob) > 0) or await self.intact(blob)
+
     async def path(self, blob: BlobId) -> Path | None:
         """Return the path of a read-only file with the blob's content, or None if the blob is
         absent or damaged.

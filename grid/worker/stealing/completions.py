@@ -8,6 +8,8 @@ results and failures to a `CompletionQueue`, and sends the batches that the queu
 - Batches are numbered from 1 within a session, which is the helper's exchange with one leader. When
   the leader changes, a new session begins, and all unacknowledged results are signed again for the
   new leader's term (its epoch).
+- A failure is never offered to another leader, or over another connection. This machine may have
+  been cut off, and the task may have failed for that very reason. The task runs again instead.
 - A new leader runs the script again and may give a task different inputs. Each result therefore
   identifies the function and the arguments from which it was computed.
 - Large results are stored as blobs on this peer, and only their hashes are sent. After the
@@ -67,6 +69,7 @@ class _Batch:
     size: int
     """The size of the results, including those in blobs."""
     sent_us: int
+    has_failures: bool
 
 
 class CompletionQueue:
@@ -130,6 +133,13 @@ class CompletionQueue:
         self._waiting.setdefault(stage, RangeSet()).add(lo, hi)
         self.filled.unpark_all()
 
+    def _stop_waiting(self, work: TaskRange) -> None:
+        waiting = self._waiting.get(work.stage)
+        if waiting is not None:
+            waiting.remove(work.lo, work.hi)
+            if not waiting:
+                del self._waiting[work.stage]
+
     # ---- state ----
 
     @property
@@ -168,6 +178,11 @@ class CompletionQueue:
         for batch in batches:
             yield from batch.ranges
 
+    @property
+    def has_failures(self) -> bool:
+        """True if a failure was sent, but not acknowledged."""
+        return any(batch.has_failures for batch in self._sent.values())
+
     def unacknowledged(self) -> list[Completed]:
         """Return the batches that were sent but not acknowledged, oldest first."""
         return [batch.message for batch in self._sent.values()]
@@ -192,9 +207,12 @@ class CompletionQueue:
         self.filled.unpark_all()
 
     def renew(self, epoch: int) -> None:
-        """Begin a session for a new leader, which will be sent all unacknowledged results."""
+        """Begin a new session, in which all unacknowledged results but no failures are sent."""
         self._to_resend.extendleft(reversed(self._sent.values()))
         self._sent.clear()
+        while self._failures:
+            failure = self._failures.pop()
+            self._stop_waiting(TaskRange(failure.stage, failure.index, failure.index + 1))
         self.epoch = epoch
         self._number = self._offered = 0
         self._session = max(self._session + 1, int(trio.current_time() * 1e6))
@@ -242,7 +260,6 @@ class CompletionQueue:
         ranges: list[TaskRange] = []
         blobs: list[bytes] = []
         results: list[ResultRange] = []
-        failures: list[TaskFailure] = []
         size = 0
         while self._to_resend:
             payload = self._to_resend[0].message.signed.payload
@@ -250,18 +267,12 @@ class CompletionQueue:
             if ranges and size > limits.COMPLETION_BYTES_MAX:
                 break
             old = codec.decode(payload, Completion)
-            fits = (
-                len(results) + len(old.results) <= RESULTS_MAX
-                and len(failures) + len(old.failures) <= FAILURES_MAX
-            )
-            if ranges and not fits:
+            if ranges and len(results) + len(old.results) > RESULTS_MAX:
                 break
-            earlier = self._to_resend.popleft()
             results += old.results
-            failures += old.failures
-            ranges += earlier.ranges
-            blobs += earlier.blobs
-        batch = self._sign(results, failures, ranges, blobs)
+            ranges += [TaskRange(each.stage, each.lo, each.hi) for each in old.results]
+            blobs += self._to_resend.popleft().blobs
+        batch = self._sign(results, [], ranges, blobs)
         self._offered = self._number
         await trio.lowlevel.checkpoint()
         return batch
@@ -312,11 +323,7 @@ class CompletionQueue:
             TaskRange(failure.stage, failure.index, failure.index + 1) for failure in failures
         ]
         for work in ranges:
-            waiting = self._waiting.get(work.stage)
-            if waiting is not None:
-                waiting.remove(work.lo, work.hi)
-                if not waiting:
-                    del self._waiting[work.stage]
+            self._stop_waiting(work)
         return self._sign(results, failures, ranges, blobs)
 
     def _receipt(self, result: _Result) -> bytes:
@@ -347,7 +354,7 @@ class CompletionQueue:
             sign(completion, COMPLETION_DOMAIN, self._identity), self._data.exposure
         )
         size = sum(result.size for result in results)
-        batch = _Batch(message, ranges, blobs, size, self._data.lane.now_us())
+        batch = _Batch(message, ranges, blobs, size, self._data.lane.now_us(), bool(failures))
         self._sent[self._number] = batch
         return batch
 

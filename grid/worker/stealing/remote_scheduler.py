@@ -206,6 +206,8 @@ class RemoteScheduler:
 
     def reconnected(self) -> None:
         """Resend all unacknowledged messages. Call this after reconnecting to the leader."""
+        if self.completions.has_failures:
+            self.completions.renew(self.epoch)
         for message in (*self.intake.proofs(), *self.completions.unacknowledged()):
             self._post(message)
 

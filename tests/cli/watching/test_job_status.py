@@ -31,7 +31,7 @@ class Peer(contextlib.nullcontext):
         super().__init__()
         self.answers = answers
 
-    def call(self, method: str, job: str) -> Any:
+    def call(self, method: str, job: str, reach: bool = False) -> Any:
         return plain(self.answers[method])
 
     def stream(self, method: str, **params: object) -> list[Any]:

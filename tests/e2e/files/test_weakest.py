@@ -30,7 +30,8 @@ def peer(two, tmp_path):
 def test_an_edit_of_a_shared_file_that_restores_its_time_fails_the_task(peer):
     (peer.folder / "big").write_bytes(content := os.urandom(4 * thresholds.BUDGET_BYTES))
     done = peer.job(f"import grid, os\ngrid.submit(os.system, {EDIT!r}).result()", "--file", "big")
-    assert done.status == 1 and "changed the large file 'big' in place" in done.err, done.err
+    assert done.status == 1, done.err
+    assert "changed the large file 'big' in place" in done.err, done.err
     # The script gets the edit too if it shares the file with the task.
     assert (peer.folder / "big").read_bytes() in (content, b"X" + content[1:])
 
@@ -55,7 +56,7 @@ print(grid.submit(lambda: open("notes").read()).result(), end="")
     assert (peer.folder / "notes").read_text() == "old\nnew\n"
 
 
-@pytest.mark.parametrize("second, notes", [("test -f made", 1), ("", 0)])
+@pytest.mark.parametrize(("second", "notes"), [("test -f made", 1), ("", 0)])
 def test_a_program_that_may_test_for_a_siblings_new_file_gets_one_note(peer, second, notes):
     lines = ["touch made", *[second] * 3 * notes]
     done = peer.job(f"import grid, os\nlist(grid.map(os.system, {lines}))")

@@ -136,7 +136,7 @@ class Host:
         self.final.add(replica.job)
         return True
 
-    def is_final(self, job: JobId) -> bool:
+    def is_final(self, job: JobId, position: object = None) -> bool:
         return job in self.final
 
     # ---- links ----

@@ -8,7 +8,8 @@ The owner is the user who submitted the job. There are two requests, both about 
 
 Each request is an `Ask` message with that method name, and is sent only to peers that announce the
 feature `FORGET`. Each receiver checks for itself that the sender's certificate names the job's
-owner.
+owner. "forget" comes with a signed order, which later reaches the machines that are off (see
+`grid.peer.kept.removals`). Earlier releases neither send nor read that order.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
 
-import trio
+from msgspec.structs import replace
 
 from dht.core.bounded import BoundedTable
 from dht.core.identity import PeerId
@@ -29,26 +30,22 @@ from grid.ipc.answers.values import Named
 from grid.ipc.control_client import ControlError
 from grid.peer.archive.archive import REMOVED
 from grid.peer.asking import for_each
-from grid.protocol import features
+from grid.peer.kept.removals import INVALID, Removals
+from grid.protocol import codec, features
 from grid.protocol.job import FINAL, JobId
+from grid.protocol.messages import Notice
 
 if TYPE_CHECKING:
     from dht.supervision import Nursery
     from grid.peer.job_registry import JobRegistry
     from grid.peer.jobs.queries import JobQueries
 
-CLOSING_S: Final = 8.0
-"""If a job has only just ended, the receiver of "forget" waits up to this long for the job's log to
-close. The wait is shorter than the sender's timeout, so that the sender still gets a reply.
-"""
 MACHINES_ASKED_MAX: Final = 64
 """The maximum number of machines that are asked to forget a job. The job's replicas (the machines
 that store its log) are chosen first, and then other connected peers.
 """
 DOWNLOADS_MAX: Final = 32
 """The number of jobs whose unfinished downloads this peer tracks at once."""
-# This reason completes the message "job ID was removed from MACHINE at TIME: REASON".
-FORGOTTEN: Final = "its owner ran grid forget"
 
 
 @dataclass
@@ -58,6 +55,7 @@ class OwnerRequests:
     jobs: JobRegistry
     queries: JobQueries
     membership: Membership
+    removals: Removals
     nursery: Nursery
     _missing: dict[JobId, set[str]] = field(
         default_factory=lambda: BoundedTable(DOWNLOADS_MAX), init=False
@@ -71,7 +69,8 @@ class OwnerRequests:
 
         Raises ControlError if the job is unknown, has not ended, or belongs to another owner.
         """
-        replicas = self.jobs.archived.tombstone(job).holders
+        archive = self.jobs.archived
+        replicas = archive.tombstone(job).holders
         try:
             shown = await self.queries.show(job)
         except ControlError as error:
@@ -84,7 +83,11 @@ class OwnerRequests:
             if shown.state not in FINAL:
                 raise _running(job)
             replicas = shown.replicas
-        known = [*(PeerId(bytes.fromhex(peer)) for peer in replicas), *self.queries.replicas(job)]
+        known = [PeerId(bytes.fromhex(peer)) for peer in replicas]
+        if not archive.was_removed(job):
+            known += self.queries.replicas(job)
+        await self.removals.holdings.connect(known)
+        order = await self.removals.order(job)
         peers = list(dict.fromkeys((self.jobs.me, *known, *self.queries.holders(job))))[
             :MACHINES_ASKED_MAX
         ]
@@ -93,7 +96,7 @@ class OwnerRequests:
 
         async def ask(peer: PeerId) -> None:
             try:
-                await self._forget_on(peer, job)
+                await self._forget_on(peer, job, order)
                 removed.append(peer)
             except ControlError as error:
                 if error.code == "leader-unreachable":
@@ -103,6 +106,10 @@ class OwnerRequests:
                     kept[peer] = error.message
 
         await for_each(ask, peers)
+        if archive.was_removed(job):
+            # A repeated command must not name the machines that have removed the job and are off.
+            holders = [peer.hex() for peer in kept]
+            archive.bury(job, replace(archive.tombstone(job), holders=holders))
         names = self.jobs.names
         return Forgotten(
             job.hex(),
@@ -110,17 +117,19 @@ class OwnerRequests:
             [Keeper(peer.hex(), names([peer]), kept[peer]) for peer in peers if peer in kept],
         )
 
-    async def _forget_on(self, peer: PeerId, job: JobId) -> None:
+    async def _forget_on(self, peer: PeerId, job: JobId, order: Notice) -> None:
+        params = {"notice": codec.encode(order).hex()}
         if peer == self.jobs.me:
-            await self.queries.local.answer(job, "forget", {}, peer)
+            await self.queries.local.answer(job, "forget", params, peer)
             return
-        # First find out whether the peer has the job. We use the "credentials" request for that,
-        # because peers of every release answer it if they have the job. The request also opens a
-        # connection, whose handshake shows which features the peer has.
-        await self.queries.request_unproved(peer, job, "credentials", {})
-        if not self._understands(peer):
-            raise ControlError("too-old", "it runs an older release, which can't forget jobs")
-        await self.queries.request_unproved(peer, job, "forget", {})
+        if not self.removals.holdings.understands(peer):
+            # First find out whether the peer has the job. We use the "credentials" request for
+            # that, because peers of every release answer it if they have the job. The request also
+            # opens a connection, whose handshake shows which features the peer has.
+            await self.queries.request_unproved(peer, job, "credentials", {})
+            if not self._understands(peer):
+                raise ControlError("too-old", "it runs an older release, which can't forget jobs")
+        await self.queries.request_unproved(peer, job, "forget", params)
 
     def _understands(self, peer: PeerId) -> bool:
         hello = self.queries.mesh.hello(peer)
@@ -157,28 +166,26 @@ class OwnerRequests:
 
     # ---- answering ----
 
-    async def answer(self, job: JobId, method: str, asker: PeerId) -> None:
-        """Carry out "forget" or "fetched" for a job that this peer has. Raises ControlError."""
+    async def answer(self, job: JobId, method: str, asker: PeerId, notice: str) -> None:
+        """Carry out "forget" or "fetched". Raises ControlError.
+
+        This peer must have the job, unless "forget" comes with the owner's order in `notice`.
+        """
+        if notice and method == "forget":
+            try:
+                await self.removals.obey(codec.decode(bytes.fromhex(notice), Notice))
+            except (ValueError, *INVALID) as error:
+                raise ControlError("not-owner", str(error)) from None
+            return
         source, entry = self.jobs.get(job), self.jobs.board.get(job)
         assert source is not None
         self._check_owner(asker, job, source.spec.owner.hex(), source.spec.owner_name)
         if method == "fetched":
             self.jobs.archived.mark_fetched(job)
-            return
-        with trio.move_on_after(CLOSING_S):
-            while self.jobs.is_open(job):
-                await self.jobs.closed.park()
-        if self.jobs.is_open(job):
-            if source.output.outcome is None and (entry is None or entry.live):
-                raise _running(job)
-            raise ControlError(
-                "busy", "the job has only just ended, and its log is still open on that machine"
-            )
-        self.jobs.archived.remove([job], FORGOTTEN)
-        if job in self.jobs.archived:
-            raise ControlError(
-                "disk", "the job's folder can't be removed on that machine: see that peer's log"
-            )
+        elif source.output.outcome is None and (entry is None or entry.live):
+            raise _running(job)
+        else:
+            await self.removals.remove(job, None)
 
     def _check_owner(self, asker: PeerId, job: JobId, owner: str, owner_name: str) -> None:
         """Raise ControlError unless `asker` is a machine of `owner` that may submit jobs."""

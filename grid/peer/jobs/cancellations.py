@@ -1,0 +1,85 @@
+"""Makes `grid cancel` last until every history of the job has obeyed it.
+
+A machine that is cut off can only cancel its own branch of a job, and the other side may not accept
+that branch. A machine that reaches no replica can't cancel anything. This peer therefore remembers
+the jobs that its user has cancelled. Whenever it hears that one of them is running, it asks the
+leader again, which checks this machine's rights as it does for any other request.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+from dht.core.bounded import BoundedTable
+from dht.core.identity import PeerId
+from grid.ipc.answers.jobs import Cancelled
+from grid.ipc.control_client import ControlError
+from grid.protocol import codec
+from grid.protocol.job import JobId
+from grid.storage.disk import write_file
+
+if TYPE_CHECKING:
+    from dht.supervision import Nursery
+    from grid.peer.jobs.queries import JobQueries
+
+REMEMBERED_MAX: Final = 256
+"""The number of most recently cancelled jobs that this peer remembers."""
+REFUSALS: Final = frozenset({"not-owner", "role"})
+"""The error codes which say that this machine may not cancel the job."""
+DELAYS: Final = frozenset({"no-leader", "leader-unreachable", "not-final"})
+"""The error codes which say that the job can't be cancelled yet."""
+
+
+class Cancellations:
+    """The jobs that this machine's user has cancelled. They are kept in the file `path`."""
+
+    def __init__(self, path: Path, queries: JobQueries, nursery: Nursery) -> None:
+        self._path, self._queries, self._nursery = path, queries, nursery
+        self._is_forced = BoundedTable[bytes, bool](REMEMBERED_MAX)
+        self._asking: set[JobId] = set()
+        with suppress(OSError, codec.CodecError):
+            self._is_forced.update(codec.decode(path.read_bytes(), list[tuple[bytes, bool]]))
+
+    async def cancel(self, job: JobId, force: bool) -> Cancelled:
+        """Cancel a job, and return its state. Raises ControlError."""
+        self._is_forced.renew(job, force)
+        self._save()
+        try:
+            answer, _ = await self._queries.ask(job, "cancel", {"force": force})
+        except ControlError as error:
+            self._note(job, error)
+            if error.code not in DELAYS:
+                raise
+            hint = "this machine will cancel the job as soon as it can. To check: grid show JOB"
+            raise ControlError(error.code, error.message, hint) from None
+        return Cancelled(answer.state)
+
+    def heard_running(self, job: JobId, leader: PeerId) -> None:
+        """Handle an announcement that `leader` runs a job, in whichever of its histories."""
+        if job in self._is_forced and job not in self._asking:
+            self._asking.add(job)
+            self._nursery.start_soon(self._ask_again, job, leader, self._is_forced[job])
+
+    async def _ask_again(self, job: JobId, leader: PeerId, force: bool) -> None:
+        queries = self._queries
+        try:
+            if leader == queries.mesh.id:
+                await queries.local.answer(job, "cancel", {"force": force}, leader)
+            else:
+                await queries.request_unproved(leader, job, "cancel", {"force": force})
+        except ControlError as error:
+            self._note(job, error)
+        finally:
+            self._asking.discard(job)
+
+    def _note(self, job: JobId, error: ControlError) -> None:
+        if error.code in REFUSALS:
+            self._is_forced.pop(job, None)
+            self._save()
+
+    def _save(self) -> None:
+        # A full disk must not keep the user from cancelling the job that has filled it.
+        with suppress(OSError):
+            write_file(self._path, codec.encode(list(self._is_forced.items())))

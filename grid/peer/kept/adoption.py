@@ -1,0 +1,174 @@
+"""Makes a machine a keeper of an ended job, at the request of another keeper.
+
+The new keeper archives the job as a replica would, so restarts, retention and `grid forget` treat
+all keepers alike. It takes the outcome only from a peer that proves to have been a replica or a
+keeper of the job's record, and it stores only blobs that this outcome names. With the record it
+gets such a proof of its own. It counts the job's retention period from the same moment as the
+sender, because a job would otherwise live on by moving from one machine to the next.
+"""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Collection
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import partial
+from typing import TYPE_CHECKING, Final
+
+import trio
+
+from dht.core.identity import PeerId
+from dht.core.membership import ANY_TIME, verify_chain
+from grid.ipc.control_client import ControlError
+from grid.peer.archive import folders
+from grid.peer.archive.archive import pins_of
+from grid.peer.archive.retention import delete_pinned
+from grid.peer.asking import try_request
+from grid.peer.jobs.queries import recently_live
+from grid.peer.kept.holdings import KEPT
+from grid.protocol import codec, lineage
+from grid.protocol.job import JobId, JobSpec, SignedSpec, open_spec
+from grid.protocol.messages import Adopt, Have, Message, Nothing
+from grid.storage.blobs.blob import BLOB_ERRORS, BlobId
+from grid.storage.copy_plan import COPY_TIMEOUT_BYTES_PER_S, COPY_TIMEOUT_S, Order
+from grid.storage.disk import write_file
+from grid.storage.disk_health import has_room
+
+if TYPE_CHECKING:
+    from grid.peer.archive.folders import ArchivedJob
+    from grid.peer.jobs.hosted_jobs import HostedJobs
+    from grid.peer.kept.holdings import Holdings
+    from grid.peer.policy.access import Access
+    from grid.peer.wiring import Wiring
+
+CLOSING_S: Final = 12.0
+"""The longest wait for the archiving of jobs that have just ended. Their replicas may wait for ten
+seconds before they dissolve.
+"""
+CHECK_S: Final = 0.1
+"""The interval at which a wait for the archive checks its condition."""
+log = logging.getLogger(__name__)
+
+
+@dataclass
+class Adoption:
+    """Sends and handles the request `Adopt`."""
+
+    hosted: HostedJobs
+    holdings: Holdings
+    access: Access
+
+    def __post_init__(self) -> None:
+        self._jobs, self._store = self.hosted.jobs, self.hosted.store
+
+    def declare(self, wiring: Wiring) -> None:
+        """Keep parts of ended jobs for other peers."""
+        wiring.request(Adopt, self._answer)
+
+    async def settled(self) -> None:
+        """Wait for a while until each job that has ended here is in the archive with its files."""
+        hosted = self._jobs.hosted.values()
+        with trio.move_on_after(CLOSING_S):
+            while self.hosted.held_files.sorting or any(each.output.outcome for each in hosted):  # noqa: ASYNC110
+                await trio.sleep(CHECK_S)
+
+    # ---- asking ----
+
+    def size_of(self, ended: ArchivedJob, name: bytes) -> int:
+        """Return the size of a part that this machine has."""
+        if name == ended.job:
+            return ended.outcome.stdout_bytes + ended.outcome.stderr_bytes
+        return self._store.size(BlobId(name)) or 0
+
+    async def ask(self, ended: ArchivedJob, order: Order) -> Collection[bytes] | None:
+        """Have a peer keep parts of a job. Return those that it keeps, or None if it takes none."""
+        job, entry = ended.job, self._jobs.archived.entries.get(ended.job)
+        try:
+            signed, own = codec.decode(
+                self._jobs.credentials(job), tuple[SignedSpec, lineage.Lineage]
+            )
+        except codec.CodecError:
+            return None
+        if entry is None:
+            return None
+        identity = self.access.membership.identity
+        proof = lineage.extend(own, job, order.peer, identity) if entry.has_record else ()
+        age_s = max(0.0, time.time() - entry.since_s)
+        request = Adopt(job, signed, proof, age_s, entry.fetched, order.blobs, order.sources)
+        size = sum(size for _, size in order.blobs)
+        timeout_s = CLOSING_S + COPY_TIMEOUT_S + size / COPY_TIMEOUT_BYTES_PER_S
+        answer = await try_request(self.holdings.mesh, order.peer, request, timeout_s, Have)
+        return None if answer is None else answer.blobs
+
+    # ---- answering ----
+
+    async def _answer(self, peer: PeerId, request: Adopt) -> Message:
+        """Keep the requested parts. Raises RefusedError, BadSignature or CodecError."""
+        grid = self.access.membership.grid
+        job, spec = open_spec(request.spec, partial(verify_chain, grid, now_s=ANY_TIME), grid)
+        await self._closed(job)
+        kept = []
+        try:
+            if job not in self._jobs.archived and self._is_welcome(job, spec, request.age_s):
+                await self._archive(job, spec, peer, request)
+            for name, size in request.parts:
+                if (ended := self._jobs.archived.get(job)) is None:
+                    break
+                if name == job:
+                    await self._take_record(ended, peer, request.lineage)
+                elif await self.hosted.held_files.is_output(ended, name):
+                    await self._take_blob(job, name, size, [*map(PeerId, request.sources), peer])
+                if await self.holdings.state_of((job, name)) == KEPT:
+                    kept.append(name)
+        except (ControlError, ValueError, OSError, *BLOB_ERRORS) as error:
+            log.debug("job %s is not kept for %s: %s", job.hex()[:8], peer.hex()[:8], error)
+            return Nothing()
+        if job not in self._jobs.archived or self.holdings.is_leaving:
+            return Nothing()
+        return Have(job, tuple(kept))
+
+    async def _closed(self, job: JobId) -> None:
+        """Wait for a while if this machine's replica of the job is about to be archived."""
+        with trio.move_on_after(CLOSING_S):
+            while job in self._jobs.hosted and job not in self._jobs.archived:
+                await self._jobs.closed.park()
+
+    def _is_welcome(self, job: JobId, spec: JobSpec, age_s: float) -> bool:
+        """Return True if this machine is willing to keep a job that it doesn't have."""
+        jobs = self._jobs
+        is_running = job in jobs.hosted or recently_live(jobs.board.get(job))
+        is_over = jobs.archived.was_removed(job) or age_s >= jobs.archived.keep_s
+        is_able = has_room(self._store) and not self.holdings.is_leaving
+        return is_able and self.access.runs(jobs.me, spec) and not (is_running or is_over)
+
+    async def _archive(self, job: JobId, spec: JobSpec, sender: PeerId, request: Adopt) -> None:
+        """Archive a job without its output and files. Raises ControlError, CodecError, OSError."""
+        shown, outcome = await self.hosted.held_files.outcome(job, sender)
+        if job not in self._jobs.archived and self._is_welcome(job, spec, request.age_s):
+            since_s = time.time() - request.age_s
+            self._jobs.adopt(job, request.spec, spec, outcome, shown, since_s)
+            if request.is_fetched:
+                self._jobs.archived.mark_fetched(job)
+
+    async def _take_record(
+        self, ended: ArchivedJob, sender: PeerId, proof: lineage.Lineage
+    ) -> None:
+        """Store this machine's proof, and fetch the script's output. Raises OSError."""
+        job, output = ended.job, ended.output
+        if proof := lineage.prove(proof, job, ended.spec, self._jobs.me):
+            write_file(self._jobs.folder / job.hex() / folders.LINEAGE, codec.encode(proof))
+        self.hosted.begin_filling(job, output, bytes.fromhex(ended.shown.branch or ""), sender)
+        while output.filling is not None:  # noqa: ASYNC110  # The sender's timeout ends the wait.
+            await trio.sleep(CHECK_S)
+        await trio.to_thread.run_sync(output.sync)
+        self._jobs.archived.refresh(job)
+
+    async def _take_blob(self, job: JobId, name: bytes, size: int, sources: list[PeerId]) -> None:
+        """Store one blob of output files, unless there is no room or no source for it."""
+        with suppress(ValueError, OSError, *BLOB_ERRORS):
+            await self.hosted.copy_holder.store_file(BlobId(name), size, sources, pins_of(job))
+        if job not in self._jobs.archived:
+            # The job was removed during the download.
+            delete_pinned(self._store, pins_of(job))

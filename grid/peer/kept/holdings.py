@@ -1,0 +1,165 @@
+"""Finds out which machines have the parts of ended jobs, and answers the same question from others.
+
+A job's parts are the blobs with its output files, and its *record*. The record consists of the
+outcome, the script's printed output, and the proof that its keeper may answer for the job. It takes
+the job's id in place of a blob's name, so that all parts can be counted and copied alike.
+
+No list of keepers is stored, because it would be outdated whenever a machine is lost.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Final, TypeAlias
+
+import trio
+
+from dht.core.identity import PeerId
+from grid.peer.archive.archive import pins_of
+from grid.peer.asking import for_each, try_request
+from grid.protocol import features
+from grid.protocol.job import JobId
+from grid.protocol.messages import PARTS_ASKED_MAX, Parts, PartsWanted
+from grid.replication import placement
+from grid.storage.blobs.blob import BlobId
+from grid.transport.errors import TransportError
+
+if TYPE_CHECKING:
+    from dht.node import Node
+    from grid.peer.job_registry import JobRegistry
+    from grid.peer.members.profile import Profile
+    from grid.peer.wiring import Wiring
+    from grid.storage.blobs.fetch import Fetcher
+    from grid.transport.mesh import Mesh
+
+ABSENT, CACHED, KEPT = range(3)
+"""The states of a part on one machine. A cached part can be read, but may be evicted."""
+CONNECT_S: Final = 3.0
+"""The time limit for connecting to further machines."""
+ASK_S: Final = 10.0
+"""The time limit for a connected machine's answer."""
+MACHINES_MAX: Final = 128
+"""The number of machines that are asked about one job."""
+LOOKS_MAX: Final = 1_000
+"""The number of blobs for which the peers of earlier releases are asked, one request each."""
+
+Part: TypeAlias = tuple[JobId, bytes]
+"""A job, and the name of one of its blobs or of its record."""
+
+
+@dataclass
+class Census:
+    """The answers of the machines that were asked about some parts, including this machine."""
+
+    states: dict[Part, dict[PeerId, int]]
+    """The machines that have each part, with `CACHED` or `KEPT`."""
+    is_borrowed: dict[PeerId, bool] = field(default_factory=dict)
+    """Whether each machine that has answered is borrowed. Those that are leaving are left out."""
+
+
+@dataclass
+class Holdings:
+    """Takes a census of the parts of ended jobs."""
+
+    jobs: JobRegistry
+    profile: Profile
+    mesh: Mesh
+    node: Node
+    fetcher: Fetcher
+    is_leaving: bool = field(default=False, init=False)
+    """True while this machine's copies must not be counted on."""
+
+    def declare(self, wiring: Wiring) -> None:
+        """Tell other peers which parts are here."""
+        wiring.request(PartsWanted, lambda peer, wanted: self._answer(wanted))
+
+    async def _answer(self, wanted: PartsWanted) -> Parts:
+        states = [await self.state_of((JobId(job), name)) for job, name in wanted.parts]
+        return Parts(bytes(states), self.is_leaving)
+
+    async def state_of(self, part: Part) -> int:
+        """Return the state of a part on this machine."""
+        job, name = part
+        if name == job:
+            entry, hosted = self.jobs.archived.entries.get(job), self.jobs.hosted.get(job)
+            if entry is None:
+                return KEPT if hosted is not None and hosted.output.outcome else ABSENT
+            return KEPT if entry.has_record else ABSENT
+        store = self.fetcher.store
+        if not await store.seems_intact(BlobId(name)):
+            return ABSENT
+        return KEPT if store.pins.has(pins_of(job), BlobId(name)) else CACHED
+
+    async def census(
+        self, parts: Sequence[Part], suffices: Callable[[Census], bool], likely: Iterable[PeerId]
+    ) -> Census:
+        """Ask the connected machines about `parts`. If that doesn't suffice, ask all known ones.
+
+        `likely` are the machines that are known to have had some of the parts.
+        """
+        census = await self._ask_connected(parts)
+        if not suffices(census) and await self.connect(likely):
+            census = await self._ask_connected(parts)
+        return census
+
+    async def connect(self, likely: Iterable[PeerId]) -> bool:
+        """Connect to the `likely` machines and all known ones. Return True if any is new."""
+        before = {self.mesh.id, *self.mesh.connected()}
+        known = dict.fromkeys((*likely, *(contact.id for contact in self.node.contacts())))
+        others = [peer for peer in known if peer not in before][:MACHINES_MAX]
+        await for_each(self.reaches, others)
+        return not before.issuperset(self.mesh.connected())
+
+    async def reaches(self, peer: PeerId) -> bool:
+        """Connect to a machine unless it is connected, and return True if it is then."""
+        with trio.move_on_after(CONNECT_S), suppress(TransportError):
+            await self.mesh.connect(peer)
+        return self.mesh.hello(peer) is not None
+
+    def understands(self, peer: PeerId) -> bool:
+        """Return True for a connected peer that has the feature `KEEPING`."""
+        hello = self.mesh.hello(peer)
+        return hello is not None and features.KEEPING in hello.features
+
+    async def _ask_connected(self, parts: Sequence[Part]) -> Census:
+        census = Census({part: {} for part in parts})
+
+        async def ask(peer: PeerId) -> None:
+            is_staying = True
+            for first in range(0, len(parts), PARTS_ASKED_MAX):
+                wanted = PartsWanted(tuple(parts[first : first + PARTS_ASKED_MAX]))
+                if peer == self.mesh.id:
+                    answer: Parts | None = await self._answer(wanted)
+                else:
+                    answer = await try_request(self.mesh, peer, wanted, ASK_S, Parts)
+                if answer is None:
+                    return
+                is_staying &= not answer.is_leaving
+                for (job, name), state in zip(wanted.parts, answer.states, strict=False):
+                    if state != ABSENT:
+                        census.states[JobId(job), name][peer] = state
+            hello = self.mesh.hello(peer)
+            tenure = placement.tenure(hello.info) if hello else self.profile.tenure
+            if is_staying:
+                census.is_borrowed[peer] = tenure == placement.Tenure.BORROWED
+
+        await for_each(ask, [self.mesh.id, *filter(self.understands, self.mesh.connected())])
+        return census
+
+    def earlier_peers(self) -> list[PeerId]:
+        """Return the connected peers whose release takes no part in a census."""
+        return [peer for peer in self.mesh.connected() if not self.understands(peer)]
+
+    async def on_earlier_peers(self, blobs: Sequence[bytes]) -> dict[bytes, PeerId]:
+        """Return a peer of an earlier release for each of these blobs that one of them has."""
+        found: dict[bytes, PeerId] = {}
+
+        async def look(peer: PeerId) -> None:
+            for blob in blobs[:LOOKS_MAX]:
+                if blob not in found and (await self.fetcher.look(peer, BlobId(blob))).size:
+                    found[blob] = peer
+
+        await for_each(look, self.earlier_peers(), ASK_S)
+        return found

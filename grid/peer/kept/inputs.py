@@ -1,0 +1,52 @@
+"""Frees the script and the input files of a forgotten job.
+
+After a job's end, these blobs stay in the store as a cache, so that the next job with the same
+inputs sends nothing. Only their manifest says which job they belong to.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable
+from contextlib import suppress
+from typing import TYPE_CHECKING
+
+from grid.peer.archive.archive import inputs_of
+from grid.peer.archive.retention import delete_pinned
+from grid.protocol.job import JobId
+from grid.storage.blobs.blob import BLOB_ERRORS, BlobId
+from grid.storage.blobs.manifest import Manifest
+
+if TYPE_CHECKING:
+    from grid.peer.job_registry import JobRegistry
+    from grid.storage.blobs.store import BlobStore
+
+
+async def unshared(
+    job: JobId, more: Collection[bytes], jobs: JobRegistry, store: BlobStore
+) -> list[bytes]:
+    """Return the job's input blobs, and `more`, except those of other kept or running jobs."""
+    named = {each: inputs_of(entry.spec) for each, entry in jobs.board.entries() if entry.live}
+    named |= {each: inputs_of(hosted.spec) for each, hosted in jobs.hosted.items()}
+    named |= {each: entry.inputs for each, entry in jobs.archived.entries.items()}
+    entry = jobs.board.get(job)
+    own = named.pop(job, inputs_of(entry.spec) if entry is not None else ())
+    found = dict.fromkeys([*more, *await _with_packs(own, store)])
+    for inputs in dict.fromkeys(named.values()):
+        for blob in await _with_packs(inputs, store) if found else ():
+            found.pop(blob, None)
+    return list(found)
+
+
+async def _with_packs(inputs: tuple[bytes, ...], store: BlobStore) -> list[bytes]:
+    """Extend a result of `inputs_of` by the packs in its manifest, if this machine has that."""
+    with suppress(ValueError, OSError, *BLOB_ERRORS):
+        if len(inputs) > 1 and (path := await store.path(BlobId(inputs[1]))):
+            return [*inputs, *(await store.disk.run(Manifest.read, path)).packs]
+    return list(inputs)
+
+
+def free(blobs: Iterable[bytes], store: BlobStore) -> None:
+    """Delete each of these blobs as soon as nothing has it pinned."""
+    for blob in filter(store.has, map(BlobId, blobs)):
+        store.pin("forgotten", blob)
+    delete_pinned(store, "forgotten")

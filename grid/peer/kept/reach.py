@@ -1,0 +1,61 @@
+"""Finds out for `grid show` whether all output files of an ended job can be downloaded now."""
+
+from __future__ import annotations
+
+import secrets
+from collections import Counter
+from contextlib import suppress
+from typing import TYPE_CHECKING, Final
+
+import trio
+
+from grid.ipc.control_client import ControlError
+from grid.protocol import codec, listing
+from grid.protocol.job import JobId, Outcome
+from grid.scheduler.summary import machines_in
+from grid.storage.blobs.blob import BLOB_ERRORS
+
+if TYPE_CHECKING:
+    from grid.ipc.answers.jobs import Description
+    from grid.peer.jobs.held_files import HeldFiles
+    from grid.peer.kept.holdings import Census, Holdings
+
+PAGES_S: Final = 30.0
+"""The time limit for fetching a long list of files. Without the list, no file can be downloaded."""
+
+
+async def add_reach(shown: Description, holdings: Holdings, held_files: HeldFiles) -> None:
+    """Fill in `kept_on` and `unreachable_files` of an ended job. Raises ControlError."""
+    job = JobId(bytes.fromhex(shown.id))
+    files_by_blob = await _files_by_blob(job, held_files) if shown.files else Counter()
+    blobs = list(files_by_blob or ())
+
+    def missing(census: Census) -> list[bytes]:
+        return [blob for blob in blobs if not census.states[job, blob]]
+
+    parts = [(job, name) for name in (job, *blobs)]
+    census = await holdings.census(parts, lambda found: not missing(found), machines_in(shown))
+    elsewhere = await holdings.on_earlier_peers(missing(census))
+    keepers = {peer for states in census.states.values() for peer in states}
+    keepers.update(elsewhere.values())
+    keepers.update(peer for peer in holdings.earlier_peers() if peer.hex() in shown.replicas)
+    shown.kept_on = sorted(peer.hex() for peer in keepers)
+    if files_by_blob is None:
+        shown.unreachable_files = shown.files
+    else:
+        lost = (blob for blob in missing(census) if blob not in elsewhere)
+        shown.unreachable_files = sum(map(files_by_blob.__getitem__, lost))
+
+
+async def _files_by_blob(job: JobId, held_files: HeldFiles) -> Counter[bytes] | None:
+    """Return the number of files in each blob, or None if their list can't be had."""
+    owner = f"reach:{secrets.token_hex(8)}"
+    try:
+        with trio.move_on_after(PAGES_S), suppress(ControlError, ValueError, OSError, *BLOB_ERRORS):
+            outcome = codec.decode((await held_files.queries.ask(job, "outcome", {}))[1], Outcome)
+            files = await held_files.listed(job, outcome, owner)
+            named = (file for file in files if file.whole and file.name != listing.STAND_IN)
+            return Counter(bytes.fromhex(file.blob) for file in named)
+        return None
+    finally:
+        held_files.copy_holder.store.unpin(owner)

@@ -1,0 +1,187 @@
+"""Makes a job's removal reach the machines that were away at the time.
+
+A machine that removes a job keeps a notice in the job's tombstone. Whenever two peers connect, each
+asks the other for the notices about its own jobs. A notice counts only for what is signed in it, so
+the word of the peer that passes it on deletes nothing:
+
+- `grid forget` signs an order with the key of one of the owner's machines. The order removes
+  everything of the job, even a replica that is running it.
+- A job that has expired or was evicted leaves its leader's announcement of its end. That stops a
+  replica which has missed the end. It removes no results, because each machine has its own limits.
+
+The announcement is also sent for a job that is still kept. A machine that has copies of the job's
+blobs but no replica has no other way to learn of an end that it has missed.
+"""
+
+from __future__ import annotations
+
+import logging
+import time
+from contextlib import suppress
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Final
+
+import trio
+from msgspec.structs import replace
+
+from dht.core.identity import BadSignature, PeerId
+from dht.core.membership import Membership, MembershipError, Role
+from grid.ipc.control_client import ControlError
+from grid.peer.archive.archive import REMOVED
+from grid.peer.asking import try_request
+from grid.peer.kept import inputs
+from grid.peer.kept.holdings import ASK_S
+from grid.protocol import codec
+from grid.protocol.errors import RefusedError
+from grid.protocol.job import JobId, SignedSpec
+from grid.protocol.messages import NOTICES_MAX, PARTS_ASKED_MAX, Notice, Notices, NoticesWanted
+from grid.protocol.signed import open_signed, sign
+from grid.storage.blobs.blob import BLOB_ERRORS, BlobId
+
+if TYPE_CHECKING:
+    from grid.peer.jobs.hosted_jobs import HostedJobs
+    from grid.peer.kept.holdings import Holdings
+    from grid.peer.wiring import Wiring
+
+ORDER_DOMAIN: Final = "grid/forget/1"
+CLOSING_S: Final = 8.0
+"""The longest wait for a forgotten job's processes and replicas to end. It is shorter than the
+timeout of the machine that has asked, so that this machine still gets a reply.
+"""
+INPUTS_KEPT_MAX: Final = 32
+"""The number of input blobs that a stored notice names. A machine that was away finds the others in
+the job's manifest, if it has that.
+"""
+# This reason completes the message "job ID was removed from MACHINE at TIME: REASON".
+FORGOTTEN: Final = "its owner ran grid forget"
+INVALID: Final = (RefusedError, BadSignature, MembershipError, codec.CodecError)
+log = logging.getLogger(__name__)
+
+
+@dataclass
+class Removals:
+    """Issues, passes on and obeys the notices of removed jobs."""
+
+    hosted: HostedJobs
+    holdings: Holdings
+    membership: Membership
+    _is_loaded: trio.Event = field(default_factory=trio.Event, init=False)
+
+    def __post_init__(self) -> None:
+        self._jobs, self._store = self.hosted.jobs, self.hosted.store
+
+    def declare(self, wiring: Wiring) -> None:
+        """Exchange notices with each peer that connects."""
+        wiring.request(NoticesWanted, lambda peer, wanted: self._notices(wanted))
+        wiring.on_up.append(lambda peer, hello: self.hosted.nursery.start_soon(self._ask, peer))
+        wiring.task(self._begin, restart=False)
+
+    async def _begin(self) -> None:
+        """Let the questions begin. Background tasks start only when all replicas are loaded."""
+        self._is_loaded.set()
+
+    # ---- passing notices on ----
+
+    def _notices(self, wanted: NoticesWanted) -> Notices:
+        archive = self._jobs.archived
+        ended = filter(archive.__contains__, map(JobId, wanted.running))
+        found = [*archive.notices(wanted.running), *filter(None, map(archive.notice_of_end, ended))]
+        found += (notice for notice in archive.notices(wanted.kept) if notice.order is not None)
+        return Notices(tuple(found[:NOTICES_MAX]))
+
+    async def _ask(self, peer: PeerId) -> None:
+        """Ask a peer which of this machine's jobs have been removed, and act on its notices."""
+        await self._is_loaded.wait()
+        copied = self.hosted.copy_holder.jobs()
+        jobs = list(dict.fromkeys([*self._jobs.hosted, *copied, *self._jobs.archived]))
+        while jobs and self.holdings.understands(peer):
+            batch, jobs = jobs[:PARTS_ASKED_MAX], jobs[PARTS_ASKED_MAX:]
+            running = tuple(job for job in batch if job not in self._jobs.archived)
+            wanted = NoticesWanted(running, tuple(filter(self._jobs.archived.__contains__, batch)))
+            answer = await try_request(self.holdings.mesh, peer, wanted, ASK_S, Notices)
+            notices = answer.notices if answer is not None else ()
+            for notice in notices:
+                await self._take(notice, peer)
+            rest = {*batch}.difference(notice.job for notice in notices)
+            if len(notices) == NOTICES_MAX and len(rest) < len(batch):
+                jobs += [job for job in batch if job in rest]
+
+    async def _take(self, notice: Notice, peer: PeerId) -> None:
+        try:
+            if notice.order is not None:
+                await self.obey(notice)
+            elif notice.end is not None and (spec := self._signed_spec(JobId(notice.job))):
+                self.hosted.led.gossip.hear(replace(notice.end, spec=spec), peer)
+        except (ControlError, *INVALID) as error:
+            log.debug("job %s: a notice of its removal fails: %s", notice.job.hex()[:8], error)
+
+    def _signed_spec(self, job: JobId) -> SignedSpec | None:
+        if (replica := self.hosted.replicas.get(job)) is not None:
+            return replica.info.signed
+        entry = self._jobs.board.get(job)
+        return None if entry is None else entry.announcement.spec
+
+    # ---- forgetting ----
+
+    async def order(self, job: JobId) -> Notice:
+        """Return this machine's signed order to forget a job."""
+        known = self._jobs.get(job) or self._jobs.board.get(job)
+        if known is not None and (manifest := known.spec.inputs) is not None:
+            # The machines that have only some of the inputs need this machine to name those.
+            with trio.move_on_after(ASK_S), suppress(ValueError, OSError, *BLOB_ERRORS):
+                holders = list(self.holdings.mesh.connected())
+                await self.holdings.fetcher.ensure(BlobId(manifest.id), manifest.size, holders)
+        unneeded = await inputs.unshared(job, (), self._jobs, self._store)
+        signed = sign(job, ORDER_DOMAIN, self.membership.identity)
+        return Notice(job, signed, self.membership.chain, inputs=tuple(unneeded[:PARTS_ASKED_MAX]))
+
+    async def obey(self, notice: Notice) -> None:
+        """Remove all that this machine has of the job in an order, and free the job's inputs.
+
+        Raises ControlError if there was no job to remove, or if it is still here. Raises one of
+        `INVALID` if the order is not that of the job's owner.
+        """
+        job, archive = JobId(notice.job), self._jobs.archived
+        self._check(notice)
+        unneeded = await inputs.unshared(job, notice.inputs, self._jobs, self._store)
+        notice = replace(notice, inputs=notice.inputs[:INPUTS_KEPT_MAX])
+        was_here = self._jobs.get(job) is not None
+        if was_here:
+            await self.remove(job, notice)
+        elif archive.was_removed(job):
+            archive.bury(job, replace(archive.tombstone(job), notice=codec.encode(notice).hex()))
+        self._jobs.board.close(job)
+        self.hosted.helper.over(job)
+        self.hosted.copy_holder.release(job)
+        inputs.free(unneeded, self._store)
+        if not was_here:
+            raise ControlError(REMOVED, f"no job {job.hex()[:12]} is kept here")
+
+    def _check(self, notice: Notice) -> None:
+        if notice.order is None:
+            raise RefusedError("the request to forget a job has no signed order")
+        job, certificate = JobId(notice.job), self.membership.check(notice.chain, time.time())
+        _, named = open_signed(notice.order, ORDER_DOMAIN, bytes)
+        is_signed = named == job and notice.order.key == certificate.key
+        # A machine that doesn't know the job has nothing of it but cached inputs.
+        is_owner = self._jobs.owner_of(job) in (None, certificate.owner)
+        if not (is_signed and is_owner and certificate.roles & Role.SUBMIT):
+            raise RefusedError(f"only the owner of job {job.hex()[:8]} can forget it")
+
+    async def remove(self, job: JobId, notice: Notice | None) -> None:
+        """Stop and delete a job that this peer has, for its owner. Raises ControlError."""
+        jobs = self._jobs
+        if (hosted := jobs.hosted.get(job)) is not None and job not in jobs.archived:
+            # The tombstone comes first, so that no leader can make this peer a replica again.
+            jobs.archived.bury_running(hosted.spec, hosted.describe(), FORGOTTEN, notice)
+        with trio.move_on_after(CLOSING_S):
+            while jobs.is_open(job):
+                self.hosted.replicas.drop(job)
+                await jobs.closed.park()
+        if jobs.is_open(job):
+            text = "the job has only just ended, and its log is still open on that machine"
+            raise ControlError("busy", text)
+        jobs.archived.remove([job], FORGOTTEN, notice)
+        if job in jobs.archived:
+            text = "the job's folder can't be removed on that machine: see that peer's log"
+            raise ControlError("disk", text)

@@ -1,0 +1,241 @@
+"""Keeps two copies of each part of an ended job, and hands the last ones over before leaving.
+
+Each keeper looks after the parts that it has itself, so no leader or shared record is needed. It
+takes a census when a job has ended, when a machine that it counts on is lost, and now and then in
+any case. If a part has too few copies, `CopyPlan` chooses the machines for further ones. It ranks
+them alike on every keeper, so two keepers that repair the same part choose the same machine.
+
+- A part should have two copies, of which one is on a machine that is not borrowed.
+- New copies go only to machines that may run the job. Borrowed machines come last, and before them
+  the job's submitter, which is often a laptop.
+- Surplus copies stay, for example when a lost machine returns. They go with the job.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Awaitable, Callable, Collection, Sequence
+from dataclasses import dataclass, field
+from functools import partial
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+import trio
+
+from dht.core.backoff import Backoff
+from dht.core.identity import PeerId
+from grid.ipc.control_client import ControlError
+from grid.ipc.phrases import first_few
+from grid.peer.asking import for_each
+from grid.peer.kept.holdings import KEPT, Census, Part
+from grid.protocol.job import JobId, first_leader
+from grid.storage.copy_plan import FILE_COPIES, CopyPlan, Order
+
+if TYPE_CHECKING:
+    from grid.peer.archive.folders import ArchivedJob
+    from grid.peer.job_registry import JobRegistry
+    from grid.peer.kept.adoption import Adoption
+    from grid.peer.kept.holdings import Holdings
+    from grid.peer.policy.access import Access
+    from grid.peer.wiring import Wiring
+
+PAUSE_S: Final = 5.0
+"""The pause before a census. By then, a restarting peer is back, and a job is archived."""
+RETRY_S: Final = 10.0
+RECHECK_S: Final = 3_600.0
+"""All jobs are checked every `RECHECK_S`, because a keeper may remove a job or lose a blob without
+leaving. Jobs that still lack copies are checked after pauses that double from `RETRY_S` to that.
+"""
+BATCH_JOBS: Final = 500
+"""The number of jobs in one census."""
+NAMED_MAX: Final = 5
+"""The number of jobs that a message names."""
+
+
+class Goal(NamedTuple):
+    """A number of copies that each part should have."""
+
+    copies: int
+    counts_borrowed: bool
+
+    def machines(self, census: Census) -> list[PeerId]:
+        """Return the machines whose copies count."""
+        found = census.is_borrowed.items()
+        return [peer for peer, is_borrowed in found if self.counts_borrowed or not is_borrowed]
+
+    def unmet(self, census: Census) -> list[Part]:
+        """Return the parts that have too few copies."""
+        counted = {*self.machines(census)}
+        return [
+            part
+            for part, states in census.states.items()
+            if sum(peer in counted and states[peer] == KEPT for peer in states) < self.copies
+        ]
+
+
+SAFE: Final = (Goal(1, counts_borrowed=False), Goal(FILE_COPIES, counts_borrowed=True))
+HANDED_OVER: Final = (Goal(1, counts_borrowed=True),)
+"""The goal of a leaving machine, whose own copies don't count. The new keepers do the rest."""
+
+
+@dataclass
+class Repair:
+    """Has copies made of the ended jobs that this machine keeps."""
+
+    jobs: JobRegistry
+    holdings: Holdings
+    adoption: Adoption
+    access: Access
+    _due: dict[JobId, None] = field(default_factory=dict, init=False)
+    _short: dict[JobId, None] = field(default_factory=dict, init=False)
+    """The jobs that lacked copies after their last check."""
+    _keepers: dict[PeerId, None] = field(default_factory=dict, init=False)
+    """The machines whose copies have been counted."""
+    _changed: trio.Event = field(default_factory=trio.Event, init=False)
+
+    def declare(self, wiring: Wiring) -> None:
+        """Check the jobs in the background, whenever one ends or the machines change."""
+        self.jobs.on_archived.append(lambda job: self._check_soon([job]))
+        wiring.on_up.append(lambda peer, hello: self._check_soon(self._short))
+        wiring.on_down.append(lambda peer: peer in self._keepers and self._changed.set())
+        wiring.task(self._run)
+
+    def _check_soon(self, jobs: Collection[JobId]) -> None:
+        if jobs:
+            self._due.update(dict.fromkeys(jobs))
+            self._changed.set()
+
+    async def _run(self) -> None:
+        backoff, recheck_s = Backoff(RETRY_S, RECHECK_S), trio.current_time()
+        while True:
+            retry_s = trio.current_time() + backoff.take() if self._short else math.inf
+            with trio.move_on_at(min(recheck_s, retry_s)):
+                await self._changed.wait()
+                backoff.reset()
+            await trio.sleep(PAUSE_S)
+            self._changed = trio.Event()
+            if await self._has_lost_keeper() or trio.current_time() >= recheck_s:
+                recheck_s = trio.current_time() + RECHECK_S
+                self._due.update(dict.fromkeys(self.jobs.archived))
+            due, self._due = [*{**self._due, **self._short}], {}
+            if not self.holdings.is_leaving:
+                self._short = dict.fromkeys(job for job, _ in await self._meet(SAFE, due))
+
+    async def _has_lost_keeper(self) -> bool:
+        """Return True if a keeper is gone. Its connection may also have ended for being idle."""
+        count = len(self._keepers)
+
+        async def probe(peer: PeerId) -> None:
+            if not await self.holdings.reaches(peer):
+                del self._keepers[peer]
+
+        await for_each(probe, list(self._keepers))
+        return len(self._keepers) < count
+
+    async def hand_over(self, note: Callable[[str], Awaitable[None]], strict: bool) -> None:
+        """Have other machines keep all that only this one has, and tell `note` of any rest.
+
+        With `strict`, raise ControlError if output files would be lost. The caller must set
+        `Holdings.is_leaving` first.
+        """
+        await self.adoption.settled()
+        left = await self._meet(HANDED_OVER, list(self.jobs.archived), note)
+        files = [(job, blob) for job, blob in left if blob != job]
+        elsewhere = await self.holdings.on_earlier_peers([blob for _, blob in files])
+        losing = dict.fromkeys(job for job, blob in files if blob not in elsewhere)
+        if not losing:
+            return
+        rows = self.jobs.archived.rows(losing).values()
+        names = first_few([f"{row.name} ({row.id[:8]})" for row in rows], NAMED_MAX)
+        text = f"no other machine that can be reached has all output files of {names}"
+        if strict:
+            hint = (
+                "download them with grid result JOB -o DIR and type grid forget JOB, start a "
+                "machine that has room for them, or lose them with: grid leave --forget --force"
+            )
+            raise ControlError("results-here", text, hint)
+        await note(f"{text}, so those files leave with this machine")
+
+    async def _meet(
+        self,
+        goals: Sequence[Goal],
+        jobs: Sequence[JobId],
+        note: Callable[[str], Awaitable[None]] | None = None,
+    ) -> list[Part]:
+        """Have copies made of this machine's parts of `jobs`. Return those that still lack some."""
+        left: list[Part] = []
+        for first in range(0, len(jobs), BATCH_JOBS):
+            parts = await self._own_parts(jobs[first : first + BATCH_JOBS])
+            if not parts:
+                continue
+            census = await self.holdings.census(
+                parts, lambda found: not any(goal.unmet(found) for goal in goals), self._keepers
+            )
+            for goal in goals:
+                if len(goal.machines(census)) >= goal.copies:
+                    await self._copy_all(goal, census, note)
+                left += goal.unmet(census)
+            for states in census.states.values():
+                self._keepers.update(dict.fromkeys(peer for peer in states if peer != self.jobs.me))
+        return left
+
+    async def _own_parts(self, jobs: Sequence[JobId]) -> list[Part]:
+        entries = [self.jobs.archived.entries[job] for job in jobs if job in self.jobs.archived]
+        parts = [
+            (JobId(entry.job), name)
+            for entry in entries
+            for name in (entry.job, *entry.blobs[: entry.output_blobs])
+        ]
+        return [part for part in parts if await self.holdings.state_of(part) == KEPT]
+
+    async def _copy_all(
+        self, goal: Goal, census: Census, note: Callable[[str], Awaitable[None]] | None
+    ) -> None:
+        """Meet one goal as far as the machines are willing, and enter the copies in `census`."""
+        lacking: dict[JobId, dict[Part, dict[PeerId, int]]] = {}
+        for part in goal.unmet(census):
+            lacking.setdefault(part[0], {})[part] = census.states[part]
+        for job, states in lacking.items():
+            if (ended := self.jobs.archived.get(job)) is None:
+                continue
+            reluctance = {
+                peer: (census.is_borrowed[peer], peer == first_leader(ended.spec))
+                for peer in goal.machines(census)
+                if peer != self.jobs.me and self.access.runs(peer, ended.spec)
+            }
+            if reluctance and note is not None:
+                await note(f"handing over the results of {ended.spec.name}")
+            for limit in sorted({*reluctance.values()}):
+                targets = {peer for peer in reluctance if reluctance[peer] <= limit}
+                await self._copy(ended, goal, Census(states, census.is_borrowed), targets)
+
+    async def _copy(
+        self, ended: ArchivedJob, goal: Goal, census: Census, targets: Collection[PeerId]
+    ) -> None:
+        """Have `targets` make the copies that one job's parts lack, until none will make more."""
+        me, job, counted = self.jobs.me, ended.job, goal.machines(census)
+        plan = CopyPlan(me, may_run=targets.__contains__)
+        plan.set_departing([] if me in counted else [me])
+        for peer in counted:
+            plan.up(peer)
+        for part in goal.unmet(census):
+            size = self.adoption.size_of(ended, part[1])
+            sources = census.states[part]
+            plan.add(part[1], size, goal.copies, vital=True, spread=True, unconfirmed=sources)
+        # The plan's time stands still, so a machine that has refused a part is not asked again.
+        while (orders := plan.plan(0.0)) or plan.wake_s() < 0:
+            await for_each(partial(self._send, ended, plan, census), orders)
+            if job not in self.jobs.archived or (self.holdings.is_leaving and me in counted):
+                return
+
+    async def _send(self, ended: ArchivedJob, plan: CopyPlan, census: Census, order: Order) -> None:
+        names = [name for name, _ in order.blobs]
+        kept = names if order.peer == self.jobs.me else await self.adoption.ask(ended, order)
+        if kept is None:
+            plan.down(order.peer)
+            return
+        for name in names:
+            if name in kept:
+                plan.kept(order.peer, name, 0.0)
+                census.states[ended.job, name][order.peer] = KEPT
+            else:
+                plan.refused(order.peer, name, 0.0)

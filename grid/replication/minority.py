@@ -1,0 +1,80 @@
+"""Keeps track of whether a job's history runs with or without the majority of its machines.
+
+A machine that is cut off from the other replicas often lacks the rest of the network too. Its tasks
+then fail for a reason that says nothing about the job, while the other side may be running it well.
+A failure that was reached without the majority must therefore never end another history.
+
+A history lacks the majority from the moment when it leaves a group of voters behind, until most of
+that group has joined it. Confirming a branch after a wait doesn't change that. The leader keeps the
+groups that are still *unmet* in a note of the log, so that later leaders and branches inherit them.
+This has two consequences (see `ReplicatedRun._weigh_failure`):
+
+- A job that fails while a group is unmet has a *lone failure*. Users who can reach that history see
+  the failure, but it yields to a history that is still running (see `grid.protocol.branches.wins`).
+- Tasks that have failed by the time that the majority is back are in doubt. If the job is about to
+  fail later on, they first run once more.
+
+Earlier releases write no such note, so their histories count as having the majority. This module
+does no I/O.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from contextlib import suppress
+from typing import TYPE_CHECKING, Final
+
+from grid.protocol import codec
+from grid.replication.absence import DETACHED
+from grid.replication.state.events import JobEvent, Noted, Redo
+from grid.replication.state.job_state import Groups, JobState, distinct, is_met
+
+if TYPE_CHECKING:
+    from grid.replication.replica import Replica
+
+UNMET: Final = "unmet"
+"""The key of the note with the groups of voters of which no majority has joined this history."""
+IN_DOUBT: Final = "in-doubt"
+"""The key of a note that is not empty while failed tasks are in doubt."""
+
+
+def unmet(replica: Replica, joined: Collection[bytes]) -> Groups:
+    """Return the groups that the history has left behind, and whose majority is not in `joined`."""
+    state = replica.job_state
+    groups = _noted(state) + (state.provisional.groups if state.provisional else ())
+    # A group of two goes on without the machine on which the user has detached (see `absence.py`).
+    # That machine may be cut off rather than closed, so it is still needed for a majority.
+    if detached := state.notes.get(DETACHED):
+        if not groups and len(replica.voters) == 1:
+            groups = (replica.voters,)
+        groups = tuple((*group, detached) if len(group) == 1 else group for group in groups)
+    return distinct(group for group in groups if not is_met(group, joined, replica.revoked()))
+
+
+def changed_notes(replica: Replica, joined: Collection[bytes]) -> list[JobEvent]:
+    """Return the events that bring the log's notes up to date. Usually there are none."""
+    state, groups = replica.job_state, unmet(replica, joined)
+    if groups == _noted(state):
+        return []
+    notes: list[JobEvent] = [Noted(UNMET, codec.encode(groups))]
+    if not groups and any(state.failures()):
+        notes.append(Noted(IN_DOUBT, b"yes"))
+    return notes
+
+
+def second_attempt(state: JobState) -> list[JobEvent]:
+    """Return the events that reopen all failed tasks, for a history that has its majority."""
+    events: list[JobEvent] = [
+        Redo(index, lo, hi, with_failures=True)
+        for index, stage in state.stages.items()
+        for lo, hi in stage.failed
+    ]
+    return [*events, Noted(UNMET, b""), Noted(IN_DOUBT, b"")]
+
+
+def _noted(state: JobState) -> Groups:
+    if noted := state.notes.get(UNMET):
+        # A malformed note from an earlier leader must not keep this peer from leading the job.
+        with suppress(codec.CodecError):
+            return codec.decode(noted, tuple[tuple[bytes, ...], ...])
+    return ()
