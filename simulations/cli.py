@@ -9,7 +9,8 @@ import multiprocessing
 import os
 import sys
 from collections.abc import Iterator
-from concurrent.futures import ProcessPoolExecutor, as_completed
+from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor, as_completed
+from functools import partial
 from typing import Annotated
 
 import typer
@@ -18,6 +19,7 @@ from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, T
 
 from simulations import scenario, world
 from simulations.experiments import sabotage, scale, shares
+from simulations.model import spin
 
 app = typer.Typer(
     add_completion=False, no_args_is_help=True, help="Worlds of real peers in virtual time."
@@ -133,6 +135,24 @@ def measure_shares(owners: int = 10, peers: int = 50, seconds: float = 60, seed:
     for text in report.violations:
         print(text, file=sys.stderr)
     raise typer.Exit(0 if report.ok else 1)
+
+
+@app.command()
+def model(
+    machines: Annotated[int, typer.Option(min=2, max=5)] = 3,
+    branches: Annotated[int, typer.Option(min=1, max=3)] = 3,
+    without: Annotated[list[str] | None, typer.Option(help=", ".join(spin.RULES))] = None,
+) -> None:
+    """Check the model of the branches exhaustively, optionally without some of its rules."""
+    if not spin.is_available():
+        print("the model needs the programs spin and gcc: apt install spin gcc", file=sys.stderr)
+        raise typer.Exit(2)
+    check = partial(spin.check, machines=machines, branches=branches, without=without or ())
+    with ThreadPoolExecutor() as pool:
+        verdicts = list(pool.map(check, spin.PARTS))
+    for part, verdict in zip(spin.PARTS, verdicts, strict=True):
+        print(f"{part:6} {verdict.states:11,} states: {verdict.error or 'ok'}")
+    raise typer.Exit(1 if any(verdict.error for verdict in verdicts) else 0)
 
 
 def _failure(report: world.Report) -> str:
