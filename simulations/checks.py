@@ -14,13 +14,14 @@ simulated command that watches a job. A serial run is a run of the same script w
 
 from __future__ import annotations
 
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import trio
 
 from grid.ipc.control_client import ControlError
 from grid.protocol import limits
-from grid.protocol.job import FINISHED
+from grid.protocol.job import CANCELLED, FAILED, FINISHED, JobId
 from simulations.host import Host
 from simulations.scene import Scene, SimJob
 
@@ -101,6 +102,9 @@ class Checks:
         self._compare(job, f"a follower on {host}", fd, at, data)
 
     def _compare(self, job: SimJob, who: str, fd: int, at: int, data: bytes) -> None:
+        # Each history that ends early has its own last words.
+        if fd == 2 and (job.is_cancelled or "failing outages" in self._scene.counters):
+            return
         seen = self._shown.setdefault((job.id, fd), Shown())
         change = seen.add(at, data)
         if change is not None:
@@ -112,6 +116,7 @@ class Checks:
         has_notes = (
             job.spec.verify != "none"
             or any(host.failures for host in self._scene.hosts)
+            or self._scene.scenario.is_drawn
             or "full disks" in self._scene.counters
         )
         if job.expected.any_order if fd == 1 else has_notes:
@@ -126,27 +131,48 @@ class Checks:
     def final(self, job: SimJob, host: Host, outcome: dict[str, Any]) -> None:
         """Check the outcome that a follower has received."""
         scene = self._scene
+        is_cut_short = job.is_cancelled or "failing outages" in scene.counters
+        if is_cut_short and outcome["state"] != FINISHED and not self._is_over_everywhere(job):
+            # Another history may have gone on, so the follower asks again.
+            return
         if not job.outcomes:
             job.final_s = trio.current_time()
             scene.count("job_s", job.final_s - job.submitted_s)
             scene.count("jobs")
-            if outcome["state"] != FINISHED or outcome["exit_code"] != 0:
+            if outcome["state"] in (FAILED * job.may_fail, CANCELLED * job.is_cancelled):
+                scene.count(f"{outcome['state']} jobs")
+            elif outcome["state"] != FINISHED or outcome["exit_code"] != 0:
                 scene.violation(f"job {job.number} ended as {outcome}")
             elif not job.expected.printed(self._shown.get((job.id, 1), Shown()).whole()):
                 scene.violation(f"job {job.number} ended with output missing")
         job.outcomes[host.name] = outcome
         scene.trace.add("final", host.name, job.number, outcome["state"])
         branches = self._scene.groups.branches(job.id)
-        if job.spec.strict and branches > 1:
+        if job.spec.strict and branches > 1 and not job.is_cancelled:
             scene.violation(f"job {job.number} is strict and has {branches} branches")
         for first in job.outcomes.values():
             # Each branch of the job may have its own outcome.
-            other_branch = branches > 1 and first["recovered"] != outcome["recovered"]
+            other_branch = branches > 1 and (
+                first["recovered"] != outcome["recovered"] or bool(scene.scenario.after)
+            )
             if first != outcome and not other_branch:
                 scene.violation(
                     f"job {job.number} has a different outcome on {host.name}: {outcome}, before: {first}"
                 )
                 break
+
+    def _is_over_everywhere(self, job: SimJob) -> bool:
+        """Return True if the faults are over, and the running machines have only one outcome."""
+        id_ = JobId(bytes.fromhex(job.id))
+        hosts = [host for host in self._scene.hosts if not host.is_away]
+        peers = [host.peer for host in hosts if host.peer is not None and host.ready.is_set()]
+        kept = [peer.jobs.archived.get(id_) for peer in peers]
+        return (
+            self._scene.healed
+            and len(peers) == len(hosts)
+            and not any(peer.jobs.is_open(id_) for peer in peers)
+            and len({each.outcome for each in kept if each is not None}) == 1
+        )
 
     async def agreement(self, within_s: float) -> None:
         """Check at the end that all followers learn each job's outcome, with right results."""
@@ -154,19 +180,25 @@ class Checks:
         for job in scene.jobs:
             if not job.id:
                 continue
-            await scene.until(lambda job=job: len(job.outcomes) == len(scene.followers), within_s)  # type: ignore[misc]
-            for host in scene.followers:
+            followers = [host for host in scene.followers if not host.is_away]
+            names = {host.name for host in followers}
+            await scene.until(partial(_have_all, names, job), within_s)
+            for host in followers:
                 if host.name not in job.outcomes:
                     scene.violation(
                         f"the member {host.name} does not know how job {job.number} ended"
                     )
-            await self._results(job)
+            if scene.scenario.is_drawn:
+                # A machine that was cut off until now rightly shows its own outcome at first.
+                await scene.until(partial(self._is_over_everywhere, job), within_s)
+            await self.results(job)
 
-    async def _results(self, job: SimJob) -> None:
+    async def results(self, job: SimJob) -> None:
+        """Check a finished job's output and files, as any running machine downloads them."""
         scene = self._scene
         if next(iter(job.outcomes.values()))["state"] != FINISHED:
             return
-        host = scene.rng.choice(scene.hosts)
+        host = scene.rng.choice([each for each in scene.hosts if each.up])
         text = bytearray()
 
         def event(name: str, data: dict[str, Any], body: bytes) -> None:
@@ -183,6 +215,8 @@ class Checks:
             scene.violation(
                 f"the result of job {job.number} can't be fetched on {host.name}: {error}"
             )
+            return
+        if answer["state"] == CANCELLED and job.is_cancelled:
             return
         if not job.expected.printed(bytes(text)):
             scene.violation(
@@ -260,3 +294,7 @@ class Checks:
                 self._scene.violation(
                     f"{len(host.network.streams)} connections are left on {host.name}"
                 )
+
+
+def _have_all(names: set[str], job: SimJob) -> bool:
+    return names <= job.outcomes.keys()

@@ -125,7 +125,7 @@ class Fault:
 
     def start(self, host: Host) -> None:
         """Switch a host on if it is off."""
-        if not host.up:
+        if not host.up and not host.is_away:
             host.start(self.scene.nursery)
 
 
@@ -419,9 +419,11 @@ async def suspend(fault: Fault) -> None:
         if offline_s:
             fault.scene.network.partition([host.name], others, False)
         host.freezer.freeze()
-        await trio.sleep(fault.draw("last", ["exp", 8]))
-        fault.scene.trace.add("resume", host.name)
-        host.freezer.thaw()
+        try:
+            await trio.sleep(fault.draw("last", ["exp", 8]))
+            fault.scene.trace.add("resume", host.name)
+        finally:
+            host.freezer.thaw()
         if offline_s:
             await trio.sleep(offline_s)
             fault.scene.network.heal([host.name], others)

@@ -14,7 +14,7 @@ from grid.ipc.ranges import TaskRange
 from grid.peer.jobs.hosted_jobs import HostedJobs
 from grid.peer.router import MessageRouter
 from grid.peer.takeover import input_copies
-from grid.protocol import codec
+from grid.protocol import branches, codec
 from grid.protocol.messages import AnyMessage
 from grid.replication.journal.journal import Journal
 from grid.replication.raft import base, log
@@ -53,6 +53,8 @@ SMALL_VOLUMES: list[tuple[Any, str, Any]] = [
     (actors, "RUN_CALLS", 2),
 ]
 """The lower limits that apply if the scenario sets `small_volumes`."""
+DRAWN_DEPTH_MAX = 6
+"""The number of ancestors that a branch lists in a drawn scenario, which has only a few outages."""
 NAMES: dict[bytes, str] = {
     codec.encode(kind.__struct_config__.tag): kind.__name__ for kind in get_args(AnyMessage)
 }
@@ -150,6 +152,7 @@ def installed(scene: Scene, checks: Checks) -> Iterator[None]:
         *(plain_links.replacements(scene) if scene.scenario.plain_links else []),
         *(SMALL if scene.scenario.small_batches else []),
         *(SMALL_VOLUMES if scene.scenario.small_volumes else []),
+        *([(branches, "DEPTH_MAX", DRAWN_DEPTH_MAX)] if scene.scenario.is_drawn else []),
     ]
     before = [(owner, name, getattr(owner, name)) for owner, name, _ in replaced]
     faults = Faults(scene)

@@ -130,6 +130,13 @@ class Host(Machine):
         self.fails_at = ""
         """The step at which jobs fail to start on this machine (see `SimPool.before`), or ""."""
         self.failures = 0
+        self.fails_tasks = False
+        """True while tasks fail on this machine, because they need its network."""
+        self.is_away = False
+        """True if no fault may switch this machine on, and neither does the end of the faults."""
+        self.is_borrowed = number in setting.scenario.borrowed
+        if self.is_borrowed:
+            self.options["until_s"] = EPOCH_S + 30 * 86_400
         self.peer: Peer | None = None
         self.handlers: dict[str, Handler] = {}
         self.calls: trio.Nursery | None = None
@@ -368,8 +375,10 @@ class Host(Machine):
             self.setting.trace.add("stall", self.name, f"{seconds:.3f}")
             self.setting.count("stalls")
             self.freezer.freeze()
-            await trio.sleep(seconds)
-            self.freezer.thaw()
+            try:
+                await trio.sleep(seconds)
+            finally:
+                self.freezer.thaw()
 
     def _lose_output(self) -> None:
         for name in ("stdout", "stderr"):
@@ -393,7 +402,7 @@ class Host(Machine):
         if self.killed:
             await self.buried()
 
-    async def leave(self) -> None:
+    async def leave(self, forget: bool = False) -> None:
         """Simulate `grid leave`, which drains the peer's work and then stops the peer."""
         self.setting.trace.add("leave", self.name)
         with trio.move_on_after(END_S) as patience:
@@ -401,7 +410,7 @@ class Host(Machine):
             if not self._ended.is_set():
                 # The peer may exit before it replies.
                 with contextlib.suppress(ControlError):
-                    await self.ask("leave", {})
+                    await self.ask("leave", {"forget": forget})
             await self._ended.wait()
         if patience.cancelled_caught:
             self.setting.violation(f"the peer on {self.name} does not leave")
@@ -474,7 +483,7 @@ class Host(Machine):
         return outcome[0]
 
 
-def memberships(rng: random.Random) -> Callable[[Identity], Membership]:
+def memberships(rng: random.Random, one_owner: bool = False) -> Callable[[Identity], Membership]:
     """Return a function that admits a machine to a new grid.
 
     The root key signs each certificate directly, so chains have length one and are cheap to check.
@@ -483,7 +492,7 @@ def memberships(rng: random.Random) -> Callable[[Identity], Membership]:
 
     def admit(identity: Identity) -> Membership:
         expires_s = int(EPOCH_S) + 365 * 86_400
-        owner = bytes(identity.id)
+        owner = bytes(root.id if one_owner else identity.id)
         return Membership(
             root.public,
             identity,

@@ -16,6 +16,7 @@ class Job(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """One job. `submitter` is a host's number, or -1 for any host.
 
     `tasks` and `mean_s` are the number and the mean duration of the tasks in one run of `program`.
+    The job is submitted with `-d` if it `detaches`.
     """
 
     program: str = "sums"
@@ -32,6 +33,7 @@ class Job(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     gpus: float = 0.0
     tags: tuple[str, ...] = ()
     priority: int = 0
+    detaches: bool = True
 
 
 class Link(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -98,6 +100,10 @@ class Scenario(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     - `gpus` is the number of GPUs that each machine offers.
     - `expects` names counters of the report that must not stay zero. A world in which its faults
       never struck would otherwise pass without having tested anything.
+    - `borrowed` has the numbers of the hosts that have joined with `--until`.
+    - `after` lists what happens once the jobs have ended (see `aftermath.py`).
+    - `is_drawn` means that the seed chooses everything else (see `drawn.py`). All machines then
+      have one owner, and a branch lists only a few of its ancestors.
     """
 
     name: str
@@ -117,6 +123,9 @@ class Scenario(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     plain_links: bool = False
     gpus: int = 0
     expects: tuple[str, ...] = ()
+    is_drawn: bool = False
+    borrowed: tuple[int, ...] = ()
+    after: tuple[str, ...] = ()
     without_udp: tuple[int, ...] = ()
     site: tuple[Site, ...] = ()
     link: Link = Link()

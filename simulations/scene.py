@@ -27,6 +27,8 @@ class SimJob:
     final_s: float = 0.0
     lost: str = ""  # why it was never accepted
     can_close: bool = False  # what `grid submit -d` said
+    may_fail: bool = False  # its tasks failed for lack of a network while it ran nowhere else
+    is_cancelled: bool = False
     outcomes: dict[str, dict[str, Any]] = field(default_factory=dict)  # by host
 
 

@@ -32,7 +32,8 @@ from blake3 import blake3
 
 from grid.ipc.control_client import ControlError
 from grid.worker.processes.environment import python_minor
-from simulations import faults, hooks, scenario
+from simulations import drawn, faults, hooks, outages, scenario
+from simulations.aftermath import Aftermath
 from simulations.checks import Checks
 from simulations.doubles import sources
 from simulations.doubles.clock import WorldClock
@@ -44,6 +45,8 @@ RETRY_S = 1.0
 """The pause before a follower (a user who watches a job) repeats a refused request."""
 AGREE_S = 30.0
 """The time that all members have to report a job as final, once all jobs are final."""
+WITHOUT_S = 60.0
+"""The time that jobs get to end without a machine that is away."""
 READY_S = 30.0
 STARTING_S = 10.0
 """All machines are switched on within this time, however many they are."""
@@ -87,7 +90,7 @@ class World(Scene):
 
     async def run(self) -> None:
         """Run the world, from the start of the first machine to the last check."""
-        admit = memberships(random.Random(f"grid {self.seed}"))
+        admit = memberships(random.Random(f"grid {self.seed}"), self.scenario.is_drawn)
         self.hosts = [Host(self, number, admit) for number in range(self.scenario.peers)]
         count = self.scenario.followers or len(self.hosts)
         self.followers = (
@@ -104,9 +107,8 @@ class World(Scene):
             for number, job in enumerate(self.scenario.job):
                 self.nursery.start_soon(self._submit, number, job)
             for number, fault in enumerate(self.scenario.fault):
-                troubles.start_soon(
-                    faults.KINDS[fault.kind], faults.Fault(self, number, dict(fault.options))
-                )
+                kind = (faults.KINDS | outages.KINDS)[fault.kind]
+                troubles.start_soon(kind, faults.Fault(self, number, dict(fault.options)))
             ended = await self.until(self._all_final, self.scenario.faults_s)
             if self.scenario.ends_despite_faults and not ended:
                 self.violation("the jobs have not ended, although the faults allow them to")
@@ -115,11 +117,13 @@ class World(Scene):
             troubles.cancel_scope.cancel()
         await faults.heal(self)
         self.healed = True
-        for host in self.hosts:
-            if not host.up:
-                host.start(self.nursery)
-        await self.until(lambda: all(host.ready.is_set() for host in self.hosts), READY_S)
-        if not await self.until(self._all_final, self.scenario.settle_s):
+        await self._start_all()
+        if any(host.is_away for host in self.hosts) and not await self._ends(WITHOUT_S):
+            # The job may rightly wait for the machine that is away.
+            for host in self.hosts:
+                host.is_away = False
+            await self._start_all()
+        if not await self._ends(self.scenario.settle_s):
             for each in self.jobs:
                 if not each.outcomes:
                     self.violation(
@@ -128,7 +132,20 @@ class World(Scene):
                     self.checks.explain(each)
         else:
             await self.checks.agreement(AGREE_S)
+            if self.scenario.after and not self.violations:
+                await Aftermath(self, self.checks).run()
         await self._end()
+
+    async def _start_all(self) -> None:
+        hosts = [host for host in self.hosts if not host.is_away]
+        for host in hosts:
+            if not host.up:
+                host.start(self.nursery)
+        await self.until(lambda: all(host.ready.is_set() for host in hosts), READY_S)
+
+    async def _ends(self, within_s: float) -> bool:
+        """Return True once all jobs are final, or False after `within_s`."""
+        return await self.until(self._all_final, within_s)
 
     async def _begin(self) -> None:
         for host in self.hosts:
@@ -195,9 +212,16 @@ class World(Scene):
         def event(name: str, data: dict[str, Any], body: bytes) -> None:
             if name == "accepted":
                 job.id, job.can_close = str(data["job"]), bool(data.get("can_close"))
+                accepted.set()
 
+        accepted = trio.Event()
         try:
-            await host.ask("submit", {"submission": submission, "detach": True}, event)
+            if spec.detaches:
+                await host.ask("submit", {"submission": submission, "detach": True}, event)
+            else:
+                self.nursery.start_soon(_stay, host, submission, event, accepted)
+                await accepted.wait()
+                job.lost = "" if job.id else "the peer did not accept it"
         except ControlError as error:
             if not job.id:
                 job.lost = str(error)
@@ -234,6 +258,18 @@ class World(Scene):
                 }
                 await host.ask("follow", params, event)
             await trio.sleep(RETRY_S)
+
+
+async def _stay(
+    host: Host,
+    submission: dict[str, Any],
+    event: Callable[[str, dict[str, Any], bytes], None],
+    answered: trio.Event,
+) -> None:
+    """Submit a job as a user who keeps watching it, and set `answered` at the latest afterwards."""
+    with contextlib.suppress(ControlError):
+        await host.ask("submit", {"submission": submission}, event)
+    answered.set()
 
 
 def _pack(path: Path, script: bytes) -> None:
@@ -287,6 +323,8 @@ def run(
     """Run a world to its end."""
     began_s = time.perf_counter()
     report = Report(of.name, seed)
+    if of.is_drawn and not of.after:
+        of = drawn.draw(of, seed)
     freezes = of.disk.stall > 0 or any(fault.kind in faults.FREEZES for fault in of.fault)
     with _folder() as folder, sources.installed(seed, freezes):
         world = make(of, seed, folder, show)

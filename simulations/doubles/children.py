@@ -26,6 +26,7 @@ from simulations.doubles import dependents, long_tasks
 from simulations.doubles.actors import Drawing
 from simulations.doubles.processes import SimChild
 from simulations.doubles.session import Session, SimStage, TaskFailedError, segment
+from simulations.doubles.sources import here
 from simulations.programs import (
     FILE_BYTES,
     PART_OFFSET,
@@ -52,6 +53,12 @@ even small jobs have many segments.
 PAGE_SEGMENTS = 4
 BURST_MAX = 5
 """The most submitted calls in one page, the message in which a driver sends calls to the peer."""
+NO_NETWORK = "the network can't be reached"
+"""The error of a task on a host that `fails_tasks`. No program catches it."""
+
+
+class UncaughtError(Exception):
+    """Ends a simulated script with status 1."""
 
 
 # ---- workers ----
@@ -126,7 +133,7 @@ class _Worker:
                 child.say(wire.Slow(run.bundle, index, "", 0, False))
             try:
                 value = await self._task(function, argument)
-            except TaskFailedError as error:
+            except (TaskFailedError, OSError) as error:
                 if done:
                     child.say(
                         wire.Done(run.bundle, lo, index, int(spent_s * 1e6), False),
@@ -167,6 +174,8 @@ class _Worker:
             await long_tasks.run(self.session, self.setup, function, argument)
         else:
             await child.work(function.seconds(argument))
+        if getattr(here.get(), "fails_tasks", False):
+            raise TaskFailedError(NO_NETWORK)
         if function.fails(argument):
             raise TaskFailedError(f"argument {argument} is odd")
         data = function.stored(argument)
@@ -275,6 +284,8 @@ class _Driver:
         self, stage: SimStage, index: int, function: Function, argument: int, value: Any
     ) -> int | None:
         """Check that a result which the script receives is the right one for its task."""
+        if isinstance(value, TaskFailedError) and NO_NETWORK in str(value):
+            raise UncaughtError(NO_NETWORK)
         found = None if isinstance(value, TaskFailedError) else value
         wanted = value_of(function, argument)
         if self.got is not None:
@@ -408,9 +419,17 @@ async def driver(
 
         child.take_in(take)
         await child.work(0.02)
-        await PROGRAMS[program](script)
-        await script.session.finish()
-    return 0
+        status = 0
+        try:
+            await PROGRAMS[program](script)
+        except* (UncaughtError, OSError) as errors:
+            script.say(str(errors.exceptions[0]), fd=2)
+            status = 1
+        if status:
+            nursery.cancel_scope.cancel()
+        else:
+            await script.session.finish()
+    return status
 
 
 def _read(path: str) -> bytes:

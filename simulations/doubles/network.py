@@ -177,6 +177,11 @@ class MemoryNetwork:
                     self._cut.pop((y, x), None)
         self._wake()
 
+    def isolate(self, name: str, is_isolated: bool) -> None:
+        """Cut a host off from all others, or end that. `heal` doesn't affect this."""
+        self.host(name).is_isolated = is_isolated
+        self._wake()
+
     def kill(self, name: str, *, silent: bool = False) -> None:
         """Simulate the death of the host's process: close its sockets and reset its streams.
 
@@ -198,7 +203,9 @@ class MemoryNetwork:
 
     def is_cut(self, a: str, b: str) -> bool:
         """Return whether traffic from `a` to `b` is currently blocked."""
-        return (a, b) in self._cut or self.host(b).silent or self.host(a).silent
+        one, other = self.host(a), self.host(b)
+        is_isolated = a != b and (one.is_isolated or other.is_isolated)
+        return (a, b) in self._cut or one.silent or other.silent or is_isolated
 
     async def _until_open(self, a: str, b: str) -> None:
         while self.is_cut(a, b):
@@ -276,6 +283,7 @@ class MemoryHost(Network):
         self.site: Site | None = None
         self.firewalled = False
         """True if the host drops every packet that is not an answer to one of its own."""
+        self.is_isolated = False
         self.has_udp = True
         self._solicited: FlowTable[Flow, bool] = FlowTable()
         self._connecting: dict[Flow, _Connecting] = {}

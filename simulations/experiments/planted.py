@@ -12,11 +12,18 @@ from collections.abc import Awaitable, Callable, Iterator
 from contextlib import AbstractContextManager
 from typing import Any
 
+import trio
+
+from grid.peer.archive.archive import Archive
+from grid.peer.kept.repair import Repair
+from grid.peer.takeover.replicated_run import ReplicatedRun
+from grid.protocol import branches
 from grid.replication.raft.base import Role
 from grid.replication.raft.effects import BecameLeader, Change
 from grid.replication.raft.messages import AppendEntries, config_of
 from grid.replication.raft.raft import Raft
 from grid.replication.raft_loop import RaftLoop
+from grid.replication.recovery import QuorumRecovery
 from grid.replication.replica import Replica
 from grid.replication.state.events import Output
 from grid.scheduler.replay.matching import RecordMatcher
@@ -151,6 +158,41 @@ def matches_whole_segments() -> AbstractContextManager[None]:
     return _replaced(RecordMatcher, "_is_call", lambda self, stage, count, data: False)
 
 
+def spreads_lone_failures() -> AbstractContextManager[None]:
+    """A failure that was reached without the majority counts like any other."""
+
+    async def weigh(self: ReplicatedRun, recorder: Any) -> None:
+        await trio.lowlevel.checkpoint()
+
+    return _replaced(ReplicatedRun, "_weigh_failure", weigh)
+
+
+def never_repairs() -> AbstractContextManager[None]:
+    """An ended job's files get no further copies, not even when their last keeper leaves."""
+
+    async def meet(self: Repair, *arguments: Any) -> list[Any]:
+        await trio.lowlevel.checkpoint()
+        return []
+
+    return _replaced(Repair, "_meet", meet)
+
+
+def limits_outages() -> AbstractContextManager[None]:
+    """A replica opens no branch once the list of ancestors is full."""
+    branch: Callable[..., Awaitable[None]] = QuorumRecovery._branch
+
+    async def limited(self: QuorumRecovery, *arguments: Any) -> None:
+        if len(self._replica.branch.ancestors) < branches.DEPTH_MAX:
+            await branch(self, *arguments)
+
+    return _replaced(QuorumRecovery, "_branch", limited)
+
+
+def keeps_removals_secret() -> AbstractContextManager[None]:
+    """A machine that was away during a job's removal is never told of it."""
+    return _replaced(Archive, "notices", lambda self, jobs: iter(()))
+
+
 def _home(kind: type, name: str) -> type:
     """Return the class that defines the method `name`, which is `kind` or one of its bases."""
     return next(each for each in kind.__mro__ if name in each.__dict__)
@@ -167,6 +209,10 @@ BUGS: dict[str, Callable[[], AbstractContextManager[None]]] = {
     "frees the GPU of an idle worker": frees_idle_gpus,
     "keeps results that rest on an actor's lost answers": keeps_answers,
     "forgets dependent calls that are batched differently": matches_whole_segments,
+    "lets a lone failure end the job everywhere": spreads_lone_failures,
+    "never repairs an ended job's files": never_repairs,
+    "survives only a few outages": limits_outages,
+    "keeps a removal from machines that were away": keeps_removals_secret,
 }
 WHERE: dict[str, str] = {
     "drops an fsync": "blackout",
@@ -179,4 +225,8 @@ WHERE: dict[str, str] = {
     "frees the GPU of an idle worker": "gpus",
     "keeps results that rest on an actor's lost answers": "actors",
     "forgets dependent calls that are batched differently": "pipeline",
+    "lets a lone failure end the job everywhere": "everything",
+    "never repairs an ended job's files": "everything",
+    "survives only a few outages": "everything",
+    "keeps a removal from machines that were away": "everything",
 }

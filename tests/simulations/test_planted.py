@@ -16,6 +16,12 @@ from simulations.experiments.planted import BUGS, WHERE
 from tests.simulations.test_worlds import seeds_of
 
 SEEDS = 200
+FIRST = {
+    "lets a lone failure end the job everywhere": (154,),
+    "survives only a few outages": (1291,),
+    "keeps a removal from machines that were away": (25,),
+}
+"""The revealing seeds of bugs that share their scenario with others."""
 
 
 class UntilViolation(world.World):
@@ -37,7 +43,8 @@ def is_clean(name: str, seed: int) -> bool:
 @pytest.mark.parametrize("bug", BUGS)
 def test_planted_bug_is_caught(bug: str) -> None:
     of = scenario.load(WHERE[bug])
-    for seed in sorted(range(1, SEEDS + 1), key=lambda seed: seed not in seeds_of(of.name)):
+    first = (*FIRST.get(bug, ()), *seeds_of(of.name))
+    for seed in dict.fromkeys((*first, *range(1, SEEDS + 1))):
         with BUGS[bug]():
             planted = world.run(of, seed, make=UntilViolation)
         # A patch that no longer fits the product crashes, which proves nothing about the checkers.

@@ -18,7 +18,7 @@ from simulations.faults import POINTS
 from simulations.programs import PROGRAMS, serial
 from tests import PATIENCE_S
 
-LONG_ONES = ("leaders", "partitions", "suspend", "dht", "nats")
+LONG_ONES = ("leaders", "everything", "suspend", "dht", "nats")
 """The scenarios that are replayed although their worlds take several seconds."""
 SEEDS = {
     "history": (1, 54),  # With 54, a volume is being stored when the job ends.
@@ -31,6 +31,8 @@ SEEDS = {
     "actors": (8,),
     "elections": (8,),
     "pipeline": (2,),
+    # The first four worlds reveal planted bugs. The others have revealed faults of the product.
+    "everything": (1, 25, 154, 1291, 132, 178, 438, 442, 486),
 }
 
 

@@ -1,0 +1,237 @@
+"""Tests that an ended job's files outlast its machines, and that a removed job stays removed."""
+
+from __future__ import annotations
+
+import pytest
+import trio
+from blake3 import blake3
+from msgspec.structs import replace
+
+from grid.ipc.control_client import ControlError
+from grid.peer.archive.archive import pins_of
+from grid.peer.kept.removals import ORDER_DOMAIN
+from grid.protocol import codec
+from grid.protocol.job import JobId
+from grid.protocol.messages import Notice
+from grid.protocol.signed import sign
+from simulations import world
+from simulations.programs import file_of, input_of
+from simulations.scenario import Job, Scenario
+from tests.simulations import test_takeover
+
+long = pytest.mark.long
+JOB = Job("files", 8, 0.5)
+LARGE = blake3(file_of(7)).digest()
+INPUTS = [blake3(input_of(number)).digest() for number in range(JOB.tasks)]
+
+
+def order_of(host, job):
+    membership = host.peer.members.membership
+    return Notice(job, sign(job, ORDER_DOMAIN, host.identity), membership.chain)
+
+
+class Story(test_takeover.Story):
+    def submission(self, **options):
+        inputs = world._stage_inputs(self.folder / f"inputs{len(self.jobs)}", JOB.tasks)
+        return super().submission(**options) | inputs
+
+    @property
+    def id(self):
+        return JobId(bytes.fromhex(self.job.id))
+
+    async def finish(self, host, **options):
+        await self.detach(**options)
+        await self.finishes(host)
+        await trio.sleep(15)
+
+    def keepers(self, blob=LARGE):
+        stores = {host: host.peer.services.store for host in self.hosts if host.up}
+        return [
+            host
+            for host, store in stores.items()
+            if store.has(blob) and store.pins.has(pins_of(self.id), blob)
+        ]
+
+    def inputs_left(self):
+        stores = [host.peer.services.store for host in self.hosts if host.up]
+        return sum(store.has(blob) for store in stores for blob in INPUTS)
+
+    async def unreachable(self, host):
+        shown = await host.ask("show", {"job": self.job.id, "reach": True})
+        return shown["unreachable_files"]
+
+    async def restart(self, host):
+        await host.kill()
+        host.start(self.nursery)
+        await host.ready.wait()
+
+
+@pytest.fixture
+def play(monkeypatch):
+    memberships = test_takeover.memberships
+
+    def play(plot, peers, one_owner=True, **more):
+        def make(*arguments):
+            story = Story(*arguments)
+            story.plot = plot
+            return story
+
+        monkeypatch.setattr(test_takeover, "JOB", JOB)
+        monkeypatch.setattr(test_takeover, "memberships", lambda rng: memberships(rng, one_owner))
+        of = Scenario("kept", "", peers=peers, slots=1, **more)
+        found = world.run(of, 1, make=make).violations
+        assert not found, "\n".join(reversed(found))
+
+    return play
+
+
+@long
+@pytest.mark.parametrize("how", ["kill", "leave"])
+def test_results_outlast_every_machine_that_had_them(play, how):
+    async def plot(story, *hosts):
+        await story.finish(hosts[0], replicas=2)
+        ended_s = hosts[0].peer.jobs.archived.kept_until_s(story.id)
+        while len(up := [host for host in hosts if host.up]) > 1:
+            await getattr(max(up, key=lambda host: story.id in host.peer.jobs.archived), how)()
+            await trio.sleep(30 if how == "kill" else 0)
+            await story.checks.results(story.job)
+        assert await story.unreachable(up[0]) == 0
+        assert up[0].peer.jobs.archived.kept_until_s(story.id) == pytest.approx(ended_s, abs=5)
+
+    play(plot, 5)
+
+
+def test_one_copy_moves_to_a_machine_that_is_not_borrowed(play):
+    async def plot(story, laptop, *borrowed):
+        await story.finish(laptop)
+        assert laptop in story.keepers()
+        for host in borrowed:
+            await host.kill()
+        await story.checks.results(story.job)
+
+    play(plot, 3, borrowed=(1, 2))
+
+
+@long
+def test_show_counts_the_files_that_no_reachable_machine_has(play):
+    async def plot(story, *hosts):
+        await story.finish(hosts[0])
+        holders = [host for host in hosts if host.peer.services.store.has(LARGE)]
+        viewer = next(host for host in hosts if host not in holders)
+        assert await story.unreachable(viewer) == 0
+        for host in holders:
+            await host.kill()
+        stores = [host.peer.services.store for host in hosts if host.up]
+        blobs = [blake3(file_of(number)).digest() for number in (0, 7)]
+        lost = [blob for blob in blobs if not any(store.has(blob) for store in stores)]
+        assert await story.unreachable(viewer) == len(lost) > 0
+        for host in holders:
+            host.start(story.nursery)
+        await trio.sleep(20)
+        assert await story.unreachable(viewer) == 0
+
+    play(plot, 5)
+
+
+def test_last_keeper_needs_force_to_forget_its_membership(play):
+    async def plot(story, laptop):
+        await story.finish(laptop)
+        with pytest.raises(ControlError, match=rf"output files of job \({story.job.id[:8]}\)"):
+            await laptop.ask("leave", {"forget": True})
+        assert await story.unreachable(laptop) == 0
+        notes = []
+        await laptop.ask("leave", {}, lambda name, data, body: notes.append(data["text"]))
+        assert "those files leave with this machine" in notes[0]
+        await story.until(lambda: not laptop.up, 30)
+
+    play(plot, 1)
+
+
+@long
+@pytest.mark.parametrize("has_ended_there", [False, True])
+def test_machine_that_was_off_drops_a_forgotten_job_with_its_inputs(play, has_ended_there):
+    async def plot(story, laptop, desk, other):
+        await story.detach()
+        if has_ended_there:
+            await story.finishes(laptop)
+            await trio.sleep(5)
+        await laptop.kill()
+        await story.finishes(desk)
+        await story.ask(desk, "forget")
+        assert (story.inputs_left(), story.keepers()) == (0, [])
+        await other.kill()
+        again = await story.ask(desk, "forget")
+        assert [each["name"] for each in again["kept_on"]] == [laptop.name]
+        await desk.kill()
+        other.start(story.nursery)
+        await other.ready.wait()
+        leaderships = story.counters["leaderships"]
+        laptop.start(story.nursery)
+        # A peer keeps all its blobs for two minutes after a restart.
+        await trio.sleep(130)
+        assert laptop.peer.jobs.get(story.id) is None
+        assert (story.inputs_left(), story.counters["leaderships"]) == (0, leaderships)
+        assert (await story.ask(laptop, "forget"))["removed_from"] == []
+
+    play(plot, 3)
+
+
+@long
+def test_expiry_stops_a_replica_but_deletes_no_other_machines_results(play):
+    async def plot(story, laptop, desk, patient):
+        await story.detach()
+        await laptop.kill()
+        await story.finishes(desk)
+        await trio.sleep(15)
+        desk.peer.jobs.archived.keep_s = 0
+        await trio.sleep(10)
+        await patient.kill()
+        await story.restart(desk)
+        laptop.start(story.nursery)
+        await trio.sleep(30)
+        assert laptop.peer.jobs.get(story.id) is None
+        patient.start(story.nursery)
+        await trio.sleep(30)
+        await story.checks.results(story.job)
+
+    play(plot, 3)
+
+
+@long
+def test_only_the_owners_signed_order_removes_a_job(play):
+    async def plot(story, laptop, desk, stranger):
+        await story.finish(laptop)
+        answers = desk.peer.replicas._hooks.queries.local
+        real = order_of(laptop, story.id)
+        forged = order_of(stranger, story.id)
+        other_job = order_of(laptop, JobId(bytes(32)))
+        for notice in (
+            forged,
+            replace(forged, chain=real.chain),
+            replace(other_job, job=story.id),
+            replace(real, order=None),
+        ):
+            params = {"notice": codec.encode(notice).hex()}
+            with pytest.raises(ControlError) as caught:
+                await answers.answer(story.id, "forget", params, stranger.identity.id)
+            assert (caught.value.code, story.id in desk.peer.jobs.archived) == ("not-owner", True)
+        params = {"notice": codec.encode(real).hex()}
+        await answers.answer(story.id, "forget", params, stranger.identity.id)
+        assert story.id not in desk.peer.jobs.archived
+
+    play(plot, 3, one_owner=False)
+
+
+@long
+def test_inputs_stay_until_the_last_job_that_has_them_is_forgotten(play):
+    async def plot(story, laptop, desk, other):
+        await story.finish(laptop)
+        first = story.job.id
+        await story.finish(laptop)
+        before = story.inputs_left()
+        await laptop.ask("forget", {"job": first})
+        assert story.inputs_left() == before >= 2 * JOB.tasks
+        await story.ask(laptop, "forget")
+        assert story.inputs_left() == 0
+
+    play(plot, 3)
