@@ -110,6 +110,8 @@ class Machine(Peer):
         self, command: Sequence[str], stdin: str = "", log: Path | None = None, **environment: str
     ) -> Command:
         if self.python is not None:
-            words = command[len(PROGRAM) :]
-            command = [ENV, "-u", "PYTHONPATH", str(self.python), "-P", "-c", MAIN, *words]
+            first = command.index(PROGRAM[0])
+            wrapper, words = command[:first], command[first + len(PROGRAM) :]
+            program = [ENV, "-u", "PYTHONPATH", str(self.python), "-P", "-c", MAIN]
+            command = [*wrapper, *program, *words]
         return super()._command(command, stdin, log, **environment)
