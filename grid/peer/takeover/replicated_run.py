@@ -44,6 +44,7 @@ from grid.peer.takeover.readiness import PREPARING, READY, REASON_CHARS_MAX, Rea
 from grid.peer.takeover.successors import Candidates, Search
 from grid.protocol.errors import NotLeadingError, PeerError, cause_of
 from grid.protocol.job import CANCELLED, FAILED, RUNNING, Outcome
+from grid.protocol.limits import HEARTBEAT_S
 from grid.protocol.messages import Claims, Completed, Message, Prepared
 from grid.replication import minority
 from grid.replication.state.events import JobEvent, Noted, Told
@@ -354,7 +355,9 @@ class ReplicatedRun(JobRun):
             while minority.unmet(replica, replica.voters) and not replica.is_cancelled:
                 if minority.unmet(replica, [*replica.voters, *connected()]):
                     break
-                await replica.progress.park()
+                # Nothing wakes this loop when a connection ends.
+                with trio.move_on_after(HEARTBEAT_S):
+                    await replica.progress.park()
         return were_missing
 
     # ---- waiting ----
