@@ -140,7 +140,10 @@ class GroupRepair:
                 self._dissolve()
             elif self._replica.leads() and membership.is_settled(self._replica.raft):
                 is_away = self._detached.is_away(now_s, self._client.ages, self._newcomers)
-                if not (is_away or (needs and await self._meet(needs))):
+                # A need can't wait for the detached machine, which may stay off for days.
+                may_change = membership.is_settled(self._replica.raft)
+                is_busy = may_change and needs and await self._meet(needs)
+                if not (is_away or is_busy):
                     await self._repair_members()
             elif not self._replica.leads():
                 self._replacing_since_s = self._dropped = None

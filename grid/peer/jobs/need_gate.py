@@ -36,6 +36,7 @@ from grid.protocol import features
 from grid.protocol.errors import RefusedError
 from grid.protocol.gossip.needs import NeedTable, in_words
 from grid.protocol.messages import Needs
+from grid.replication.absence import DETACHED
 from grid.scheduler.recorder import EventRecorder
 
 if TYPE_CHECKING:
@@ -170,9 +171,11 @@ class NeedGate:
             await replica.progress.park()
         if replica.voters != before:
             await self._copy_files(replica, list(replica.voters), 0.0)
-            if len(replica.voters) == 1 and isinstance(
-                recorder := self._helpers.scheduler.recorder, EventRecorder
-            ):
+            # The user knows that the job is alone once the detached machine is closed.
+            detached = PeerId(replica.job_state.notes.get(DETACHED, b""))
+            is_closed = detached in before and self.access.features_of(detached) is None
+            recorder = self._helpers.scheduler.recorder
+            if len(replica.voters) == 1 and not is_closed and isinstance(recorder, EventRecorder):
                 text = (
                     f"the job needs {in_words([feature])}, and no other machine with it could "
                     "take a copy of the job"
