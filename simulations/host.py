@@ -405,17 +405,27 @@ class Host(Machine):
     async def leave(self, forget: bool = False) -> None:
         """Simulate `grid leave`, which drains the peer's work and then stops the peer."""
         self.setting.trace.add("leave", self.name)
-        with trio.move_on_after(END_S) as patience:
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._limit_leaving, nursery.cancel_scope)
             await self._serves_or_ended()
             if not self._ended.is_set():
                 # The peer may exit before it replies.
                 with contextlib.suppress(ControlError):
                     await self.ask("leave", {"forget": forget})
             await self._ended.wait()
-        if patience.cancelled_caught:
+            nursery.cancel_scope.cancel()
+        if not self._ended.is_set():
             self.setting.violation(f"the peer on {self.name} does not leave")
             await self.kill()
         self.peer = None
+
+    async def _limit_leaving(self, scope: trio.CancelScope) -> None:
+        """Cancel `scope` after `END_S`, not counting the time in which the machine is suspended."""
+        awake_s = 0
+        while awake_s < END_S:
+            await trio.sleep(1)
+            awake_s += not self.freezer.frozen
+        scope.cancel()
 
     async def _serves_or_ended(self) -> None:
         """Wait until the peer accepts requests or has ended. A starting peer can't be asked to

@@ -207,7 +207,7 @@ class BranchChoice:
         return any(answer.overtaken for answer in answers.values())
 
     async def give_way(self, replica: Replica, announced: Standing) -> None:
-        """Stop `replica` if the announced winner still leads the job or has stored its outcome."""
+        """Stop `replica` if the announced winner still leads the job, or its outcome is stored."""
         known = self._knowledge.standing(replica.job)
         if (
             replica in self._in_doubt
@@ -224,6 +224,8 @@ class BranchChoice:
             alive = answer is not None and (
                 answer.final if announced[3] else answer.led and answer.incarnation != 0
             )
+            if announced[3] and not alive:
+                alive = bool(await self._client.keepers(replica, SURVEY_TIMEOUT_S))
             if alive and self.beats(announced, replica):
                 replica.stop("superseded")
         finally:

@@ -210,15 +210,16 @@ class QuorumRecovery:
     async def _fetch_announced_outcome(self) -> bool:
         """Fetch the outcome if the job was announced as ended, and return whether that succeeded.
 
-        The request goes to the peer that sent the announcement. Asking only the members in this
-        replica's log would not do, because the log may be too old to list that peer.
+        The request goes to the peer that sent the announcement, and then to any other keeper.
+        Asking only the members in this replica's log would not do, because they may all be gone.
         """
-        known = self._knowledge.standing(self._replica.job)
-        return (
-            known is not None
-            and bool(known[0][3])
-            and await self._knowledge.learn_outcome(self._replica, [known[1]])
-        )
+        replica, known = self._replica, self._knowledge.standing(self._replica.job)
+        if known is None or not known[0][3]:
+            return False
+        if await self._knowledge.learn_outcome(replica, [known[1]]):
+            return True
+        keepers = await self._client.keepers(replica, SURVEY_TIMEOUT_S)
+        return await self._knowledge.learn_outcome(replica, keepers)
 
     async def _survey(self) -> None:
         """Ask the other members about their logs, and act on the answers."""

@@ -177,6 +177,44 @@ def test_machine_that_was_off_drops_a_forgotten_job_with_its_inputs(play, has_en
 
 
 @long
+@pytest.mark.parametrize("offline_s", [0, 30])
+def test_machine_that_missed_the_end_learns_it_after_all_other_replicas_have_left(play, offline_s):
+    async def plot(story, laptop, desk, *others):
+        for host in others:
+            await host.kill()
+        await trio.sleep(10)
+        assert (await story.detach(replicas=2, **{"alone-after": 60.0}))["can_close"]
+        await laptop.kill()
+        await story.finishes(desk)
+        for host in others:
+            host.start(story.nursery)
+            await host.ready.wait()
+        await trio.sleep(15)
+        await desk.leave(forget=True)
+        story.network.isolate(laptop.name, True)
+        laptop.start(story.nursery)
+        await laptop.ready.wait()
+        await trio.sleep(offline_s)
+        assert laptop.peer.jobs.is_open(story.id)
+        story.network.isolate(laptop.name, False)
+        assert await story.until(lambda: not laptop.peer.jobs.is_open(story.id), 30)
+        assert (await story.ask(laptop, "show"))["state"] == "finished"
+
+    play(plot, 3)
+
+
+@long
+def test_first_large_file_does_not_wait_for_the_laptop_that_was_closed(play):
+    async def plot(story, laptop, desk):
+        assert (await story.detach())["can_close"]
+        await laptop.kill()
+        assert not desk.peer.replicas.get(story.id).job_state.needs
+        await story.finishes(desk)
+
+    play(plot, 2)
+
+
+@long
 def test_expiry_stops_a_replica_but_deletes_no_other_machines_results(play):
     async def plot(story, laptop, desk, patient):
         await story.detach()

@@ -38,7 +38,7 @@ from grid.peer.archive.index import Entry, Index, name_hash
 from grid.protocol import answers, codec
 from grid.protocol.errors import in_one_line
 from grid.protocol.job import JobId, JobSpec, Outcome, SignedSpec
-from grid.protocol.messages import Notice
+from grid.protocol.messages import Announcement, Notice
 from grid.replication import aside
 from grid.scheduler.summary import describe, summary
 
@@ -299,13 +299,18 @@ class Archive(Mapping[JobId, ArchivedJob]):
             self.delete(JobId(entry.job))
         self._tidy()
 
-    def notice_of_end(self, job: JobId) -> Notice | None:
+    def end_of(self, job: JobId) -> Announcement | None:
         """Return the signed announcement of a kept job's end, if its folder has that."""
         with contextlib.suppress(OSError, codec.CodecError):
-            end = folders.decode_end(folders.read(f"{self._path(job)}/{folders.END}"))
-            # The peers that need the notice have the spec, which may be large and private.
-            return Notice(job, end=replace(end, spec=SignedSpec(b"", b"", ())))
+            return folders.decode_end(folders.read(f"{self._path(job)}/{folders.END}"))
         return None
+
+    def notice_of_end(self, job: JobId) -> Notice | None:
+        """Return the result of `end_of` as a notice."""
+        if (end := self.end_of(job)) is None:
+            return None
+        # The peers that need the notice have the spec, which may be large and private.
+        return Notice(job, end=replace(end, spec=SignedSpec(b"", b"", ())))
 
     def bury_running(
         self, spec: JobSpec, shown: Description, why: str, order: Notice | None

@@ -93,6 +93,9 @@ class Adoption:
             return None
         if entry is None:
             return None
+        # A replica that has missed the end may one day find no other keeper than this new one.
+        if (end := self._jobs.archived.end_of(job)) is not None:
+            self.hosted.led.gossip.send(order.peer, end)
         identity = self.access.membership.identity
         proof = lineage.extend(own, job, order.peer, identity) if entry.has_record else ()
         age_s = max(0.0, time.time() - entry.since_s)
