@@ -174,6 +174,19 @@ class Checks:
             and len({each.outcome for each in kept if each is not None}) == 1
         )
 
+    async def ends_without_submitters(self) -> None:
+        """Check that a job ends while its submitter is away, if the user was told that it would."""
+        scene = self._scene
+        for job in scene.jobs:
+            may_wait = job.spec.strict or "damaged blobs" in scene.counters
+            if job.host.is_away and job.can_close and not may_wait:
+                if not await scene.until(partial(self._is_archived, job), scene.scenario.settle_s):
+                    scene.violation(f"job {job.number} waits for the machine that was closed")
+
+    def _is_archived(self, job: SimJob) -> bool:
+        peers = (host.peer for host in self._scene.hosts if host.peer and host.ready.is_set())
+        return any(JobId(bytes.fromhex(job.id)) in peer.jobs.archived for peer in peers)
+
     async def agreement(self, within_s: float) -> None:
         """Check at the end that all followers learn each job's outcome, with right results."""
         scene = self._scene

@@ -118,7 +118,9 @@ class World(Scene):
         await faults.heal(self)
         self.healed = True
         await self._start_all()
-        if self._may_need_absent_host() and not await self._ends(WITHOUT_S):
+        await self.checks.ends_without_submitters()
+        if any(host.is_away for host in self.hosts) and not await self._ends(WITHOUT_S):
+            # The job may rightly wait for the machine that is away.
             for host in self.hosts:
                 host.is_away = False
             await self._start_all()
@@ -134,16 +136,6 @@ class World(Scene):
             if self.scenario.after and not self.violations:
                 await Aftermath(self, self.checks).run()
         await self._end()
-
-    def _may_need_absent_host(self) -> bool:
-        """Return True if a job may rightly wait for a host that is away.
-
-        It must not if the user was told that this host can be closed, unless a copy was damaged.
-        """
-        is_promised = "damaged blobs" not in self.counters and all(
-            job.can_close and job.host.is_away and not job.spec.strict for job in self.jobs
-        )
-        return any(host.is_away for host in self.hosts) and not is_promised
 
     async def _start_all(self) -> None:
         hosts = [host for host in self.hosts if not host.is_away]

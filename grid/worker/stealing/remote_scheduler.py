@@ -190,7 +190,9 @@ class RemoteScheduler:
 
     def stored(self) -> list[Have]:
         """Return messages that list, for a new leader, the blobs that tasks have stored here."""
-        blobs = list(self._stored_blobs)
+        return self._haves(list(self._stored_blobs))
+
+    def _haves(self, blobs: list[tuple[bytes, int, Task, bool]]) -> list[Have]:
         return [
             self._have(*blobs[at : at + limits.HAVE_MAX])
             for at in range(0, len(blobs), limits.HAVE_MAX)
@@ -208,7 +210,16 @@ class RemoteScheduler:
         """Resend all unacknowledged messages. Call this after reconnecting to the leader."""
         if self.completions.has_failures:
             self.completions.renew(self.epoch)
-        for message in (*self.intake.proofs(), *self.completions.unacknowledged()):
+        # `Have` is never acknowledged, so it may be lost for any task whose result isn't either.
+        # The leader would then take the result, and let the blob be deleted at a checkpoint.
+        held = self.held()
+        blobs = [
+            (blob, size, (stage, index), is_file)
+            for blob, size, (stage, index), is_file in self._stored_blobs
+            if index in held.get(stage, ())
+        ]
+        haves = self._haves(blobs)
+        for message in (*self.intake.proofs(), *haves, *self.completions.unacknowledged()):
             self._post(message)
 
     def disconnected(self) -> None:
