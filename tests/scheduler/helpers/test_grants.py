@@ -28,6 +28,7 @@ from grid.protocol.messages import (
     Drop,
     Give,
     GrantTaken,
+    Have,
     Message,
     Nothing,
     Poke,
@@ -574,6 +575,21 @@ async def test_resent_batch_is_acknowledged_and_not_counted_twice(make: Make) ->
     await team.deliver()
     assert not thief.remote.completions._sent
     assert team.scheduler.tallies[thief.id].executed == 5
+
+
+async def test_stored_blob_is_reported_again_until_its_task_is_acknowledged(make: Make) -> None:
+    team = make(ordered=False)
+    thief = await stolen(team)
+    blob = blake3(b"stored").digest()
+    thief.remote._stored((0, 5), blob, 6, False)
+    thief.outgoing.sent.clear()  # The report is lost with the connection.
+    thief.remote.reconnected()
+    assert [each.blobs for _, each in thief.outgoing.sent if isinstance(each, Have)] == [(blob,)]
+    report(thief, 5, 10)
+    await send_batch(thief)
+    await team.deliver()
+    thief.remote.reconnected()
+    assert not any(isinstance(each, Have) for _, each in thief.outgoing.sent)
 
 
 async def test_batch_that_was_lost_is_sent_again_after_a_while(
