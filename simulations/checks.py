@@ -179,9 +179,10 @@ class Checks:
         scene = self._scene
         for job in scene.jobs:
             may_wait = job.spec.strict or "damaged blobs" in scene.counters
-            if job.host.is_away and job.can_close and not may_wait:
-                if not await scene.until(partial(self._is_archived, job), scene.scenario.settle_s):
-                    scene.violation(f"job {job.number} waits for the machine that was closed")
+            if may_wait or not (job.host.is_away and job.can_close):
+                continue
+            if not await scene.until(partial(self._is_archived, job), scene.scenario.settle_s):
+                scene.violation(f"job {job.number} waits for the machine that was closed")
 
     def _is_archived(self, job: SimJob) -> bool:
         peers = (host.peer for host in self._scene.hosts if host.peer and host.ready.is_set())

@@ -133,7 +133,8 @@ class World(Scene):
                     self.checks.explain(each)
         else:
             await self.checks.agreement(AGREE_S)
-            if self.scenario.after and not self.violations:
+            # A job that was never accepted may still run, and would need the machines that go.
+            if self.scenario.after and not self.violations and all(job.id for job in self.jobs):
                 await Aftermath(self, self.checks).run()
         await self._end()
 

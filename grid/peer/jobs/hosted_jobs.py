@@ -148,6 +148,8 @@ class HostedJobs:
         wiring.message(Keep, self.keep)
         wiring.message(Release, self.release)
         wiring.on_policy.append(self._reconsider_helping)
+        # Another branch's end may have been announced just before this one was archived.
+        self.jobs.on_archived.append(self._compare_soon)
 
     def _reconsider_helping(self) -> None:
         for job, entry in self.jobs.board.entries():
@@ -495,7 +497,8 @@ class HostedJobs:
             raise RefusedError("only a job's leader may ask a peer to keep or discard its blobs")
         if isinstance(message, Discard):
             self.copy_holder.discard(JobId(message.job), message.blobs)
-        else:
+        # A leader that has missed the job's removal is about to drop the job without a word.
+        elif not self.jobs.archived.was_removed(JobId(message.job)):
             self.nursery.start_soon(self.copy_holder.answer_keep, peer, message)
 
     def release(self, peer: PeerId, message: Release) -> None:
@@ -531,9 +534,7 @@ class HostedJobs:
             self.helper.heard(job, entry)
         if announcement.state in FINAL:
             self.jobs.keep_end(job)
-        if job in self.jobs.archived and job not in self._replacing:
-            self._replacing.add(job)
-            self.nursery.start_soon(self._compare_outcome, job)
+        self._compare_soon(job)
         if entry.live and not self.is_final(job):
             # The job may have seemed to end with a lone failure.
             self.copy_holder.reopen(job)
@@ -556,6 +557,11 @@ class HostedJobs:
                 self.keep(peer, message)
         if job not in self.jobs.hosted and job in self.copy_holder.jobs():
             self.led.outgoing.post(leader, Have(job, ()))
+
+    def _compare_soon(self, job: JobId) -> None:
+        if job in self.jobs.archived and job not in self._replacing:
+            self._replacing.add(job)
+            self.nursery.start_soon(self._compare_outcome, job)
 
     async def _compare_outcome(self, job: JobId) -> None:
         """Give up the archived outcome if the job's announcement belongs to another branch.

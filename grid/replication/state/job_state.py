@@ -502,7 +502,8 @@ class JobState:
             if index in finished:
                 self.stages.pop(index, None)
                 if stage.blobs:
-                    history.task_blobs[index] = root, stage.blobs
+                    # A replica that has loaded a snapshot must encode the same state alike.
+                    history.task_blobs[index] = root, dict(sorted(stage.blobs.items()))
         self._drop(gone)
 
     def _drop(self, parts: list[tuple[StageRecord, int, int]]) -> None:
