@@ -20,6 +20,10 @@ RACY: Final = ("arrivals", "pipeline", "tickets")
 """The programs whose output depends on timing. No branch of theirs may show it after a wait."""
 NEVER_S: Final = 600.0
 """A value of `alone_after_s` that no world reaches."""
+SLOWED_MEANS: Final = 5 * 20
+"""A task takes up to five times the mean, and twenty times as long if it begins on a slow host. It
+stays that slow after the faults have ended.
+"""
 LOSSES: Final = ("leave", "forget machine", "return borrowed", "lose")
 ENDINGS: Final = ("", "rot", "forget", "expire")
 """The steps after the jobs' ends (see `aftermath.py`). A world has some losses and one ending."""
@@ -55,7 +59,12 @@ def draw(template: Scenario, seed: int) -> Scenario:
         after=after,
     )
     # A long world of many machines takes ten times as long to run as an average one.
-    return _prolonged(drawn) if rng.random() < (0.15 if peers == 2 else 0.02) else drawn
+    if rng.random() < (0.15 if peers == 2 else 0.02):
+        drawn = _prolonged(drawn)
+    if any(fault.kind == "slow" for fault in faults):
+        longest_s = SLOWED_MEANS * max(job.mean_s for job in drawn.job)
+        drawn = replace(drawn, settle_s=drawn.settle_s + longest_s)
+    return drawn
 
 
 def _prolonged(drawn: Scenario) -> Scenario:
