@@ -31,7 +31,9 @@ from grid.ipc.answers.machines import Machine
 from grid.ipc.answers.status import Status
 from grid.ipc.control_client import Client, ControlError, Reply, plain
 from grid.peer.commands.job_commands import Commands
+from grid.peer.jobs.cancellations import Cancellations
 from grid.peer.jobs.job_list import JobList
+from grid.peer.kept.holdings import Census
 from grid.peer.owners import Owners
 from grid.protocol import answers, codec, messages
 from simulations.doubles import sources
@@ -61,6 +63,27 @@ async def none_outdated(*_: object, **__: object) -> list[Any]:
     return []
 
 
+class NoKeepers:
+    """Stands for the parts of a peer that look for an ended job's files, and finds none."""
+
+    def __init__(self) -> None:
+        self.queries = self.copy_holder = self.store = self
+
+    async def ask(self, *_: object) -> None:
+        raise ControlError("not-here", "no peer has the job's outcome")
+
+    async def census(self, parts: list[Any], *_: object) -> Census:
+        return Census({part: {} for part in parts})
+
+    async def on_earlier_peers(self, blobs: list[bytes]) -> dict[bytes, bytes]:
+        return {}
+
+    def earlier_peers(self) -> list[bytes]:
+        return []
+
+    def unpin(self, owner: str) -> None: ...
+
+
 def job_list(*told: Any) -> JobList:
     """Return the job list of a peer that has no jobs itself, and gets `told` from other peers."""
 
@@ -84,8 +107,11 @@ def job_list(*told: Any) -> JobList:
 class Asker:
     """Acts as both a client and its peer. It receives the odd answer once, then honest answers."""
 
-    def __init__(self, honest: dict[str, Any]) -> None:
+    def __init__(self, honest: dict[str, Any], folder: Path) -> None:
         self.honest, self.odd = honest, dict[str, Any]()
+        self.cancellations = Cancellations(
+            folder / "jobs.cancelled", SimpleNamespace(ask=self.answer), None
+        )
 
     async def answer(self, job: bytes, method: str, params: object) -> tuple[Any, bytes]:
         told = self.odd.pop(method, self.honest[method])
@@ -101,6 +127,9 @@ class Asker:
         vars(commands).update(
             queries=SimpleNamespace(ask=self.answer, show=self.show),
             presence=PRESENCE,
+            cancellations=self.cancellations,
+            holdings=NoKeepers(),
+            hosted=SimpleNamespace(held_files=NoKeepers()),
             job_list=job_list(self.odd.get("jobs")),
         )
         commands._early = {}
@@ -161,7 +190,7 @@ def test_no_answer_breaks_a_command(
     honest["show"]["verify"] = honest["jobs"][0]["verify"] = verified
     honest["explain"]["reasons"] = [{"code": "running", "text": "it runs", "tasks": 1}]
     honest["jobs"].append(honest["jobs"][0] | {"id": "ab" * 32, "state": "running", "total": 2})
-    asker, faults = Asker(honest), {}
+    asker, faults = Asker(honest, tmp_path), {}
     home = SimpleNamespace(last_job=job, path=peer.home)
     for module in (jobs, options):
         monkeypatch.setattr(module, "open_client", lambda: (home, asker))
