@@ -44,7 +44,7 @@ from grid.protocol import answers, codec, limits
 from grid.protocol.errors import RefusedError
 from grid.protocol.gossip import announcements
 from grid.protocol.gossip.job_board import Entry
-from grid.protocol.job import FAILED, FINAL, JobId, SignedSpec, open_spec
+from grid.protocol.job import FAILED, FINAL, JobId, JobSpec, SignedSpec, open_spec
 from grid.protocol.lineage import Lineage, prove
 from grid.protocol.messages import Answer, Ask, JobsWanted, decode, encode
 from grid.transport.errors import PeerUnreachable, RemoteError, TransportError
@@ -131,14 +131,16 @@ class JobQueries:
             raise _unknown(job)
         return await self.request_unproved(peer, job, method, params)
 
+    def open_old_spec(self, signed: SignedSpec) -> tuple[JobId, JobSpec]:
+        """Do what `open_spec` does, but accept a submitter whose membership has ended since."""
+        return open_spec(signed, partial(verify_chain, self.grid, now_s=ANY_TIME), self.grid)
+
     async def _proves(self, peer: PeerId, job: JobId) -> bool:
         """Return whether the peer presents valid signatures that made it a replica of the job."""
         try:
             _, credentials = await self.request_unproved(peer, job, "credentials", {})
             signed, lineage = codec.decode(credentials, tuple[SignedSpec, Lineage])
-            named, spec = open_spec(
-                signed, partial(verify_chain, self.grid, now_s=ANY_TIME), self.grid
-            )
+            named, spec = self.open_old_spec(signed)
             prove(lineage, job, spec, peer)
         except ControlError as error:
             # A peer that has removed the job has deleted its proof too, so its "removed" error is

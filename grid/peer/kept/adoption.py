@@ -14,13 +14,11 @@ import time
 from collections.abc import Collection
 from contextlib import suppress
 from dataclasses import dataclass
-from functools import partial
 from typing import TYPE_CHECKING, Final
 
 import trio
 
 from dht.core.identity import PeerId
-from dht.core.membership import ANY_TIME, verify_chain
 from grid.ipc.control_client import ControlError
 from grid.peer.archive import folders
 from grid.peer.archive.archive import pins_of
@@ -29,7 +27,7 @@ from grid.peer.asking import try_request
 from grid.peer.jobs.queries import recently_live
 from grid.peer.kept.holdings import KEPT
 from grid.protocol import codec, lineage
-from grid.protocol.job import JobId, JobSpec, SignedSpec, open_spec
+from grid.protocol.job import JobId, JobSpec, SignedSpec
 from grid.protocol.messages import Adopt, Have, Message, Nothing
 from grid.storage.blobs.blob import BLOB_ERRORS, BlobId
 from grid.storage.copy_plan import COPY_TIMEOUT_BYTES_PER_S, COPY_TIMEOUT_S, Order
@@ -109,8 +107,7 @@ class Adoption:
 
     async def _answer(self, peer: PeerId, request: Adopt) -> Message:
         """Keep the requested parts. Raises RefusedError, BadSignature or CodecError."""
-        grid = self.access.membership.grid
-        job, spec = open_spec(request.spec, partial(verify_chain, grid, now_s=ANY_TIME), grid)
+        job, spec = self.hosted.queries.open_old_spec(request.spec)
         await self._closed(job)
         kept = []
         try:
