@@ -294,6 +294,10 @@ class Checks:
                     found += [f"{host.name} {replica!r}" for replica in host.peer.replicas.all()]
             return found
 
+        # A submitter may die after the replicas have accepted its job, but before it has told the
+        # job's id. No follower sees such a job end, so it still needs the time that any job gets.
+        if any(job.lost for job in scene.jobs):
+            await scene.until(lambda: not held(), scene.scenario.settle_s)
         if scene.jobs and not await scene.until(lambda: not held(), DISSOLVED_S):
             scene.violation(f"still there {DISSOLVED_S:g} s after all jobs were final: {held()}")
 
