@@ -28,7 +28,7 @@ import errno
 import logging
 import os
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import InitVar, dataclass, field
 from typing import TYPE_CHECKING, Final
@@ -335,16 +335,25 @@ class HostedJobs:
     async def _fill(
         self, job: JobId, output: JobOutput, history: bytes, first: Sequence[PeerId]
     ) -> None:
+        # The state of the replica here has the start of the output, even if the disk was full. That
+        # may be the only copy, so it is held on to when the job ends and the replica is removed.
+        logged: Mapping[int, bytearray] = {}
         try:
             for _ in range(FILLS_MAX):
                 # The fetch was called off, for example because the files have switched to another
                 # branch.
                 if output.filling != history:
                     return
+                replica = self.replicas.get(job)
+                if replica is not None and replica.branch.name == history:
+                    logged = replica.job_state.output
                 for fd in (1, 2):
                     for lo, _ in output.log(fd).missing()[:1]:
                         # The disk may be full for a while, so a failed write is repeated too.
                         with suppress(OSError):
+                            if kept := logged.get(fd, b"")[lo:]:
+                                output.write_at(fd, lo, bytes(kept))
+                                continue
                             if await self._fill_from(job, output, history, fd, lo, first):
                                 continue
                         await trio.sleep(FILL_AGAIN_S)
@@ -365,15 +374,6 @@ class HostedJobs:
         first: Sequence[PeerId],
     ) -> bool:
         """Fetch the output at offset `at` from any replica that has it. Return True on success."""
-        # The state of the replica here has the start of the output, even if the disk was full.
-        replica = self.replicas.get(job)
-        if (
-            replica is not None
-            and replica.branch.name == history
-            and (kept := replica.job_state.output[fd][at:])
-        ):
-            output.write_at(fd, at, bytes(kept))
-            return True
         params = {
             "stdout": -1,
             "stderr": -1,
