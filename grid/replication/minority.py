@@ -11,8 +11,9 @@ This has two consequences (see `ReplicatedRun._weigh_failure`):
 
 - A job that fails while a group is unmet has a *lone failure*. Users who can reach that history see
   the failure, but it yields to a history that is still running (see `grid.protocol.branches.wins`).
-- Tasks that have failed by the time that the majority is back are in doubt. If the job is about to
-  fail later on, they first run once more.
+- Tasks that have failed by the time that another machine joins are in doubt, because that machine
+  may have given up a healthy history for this one. If the job is about to fail later on, they first
+  run once more.
 
 Earlier releases write no such note, so their histories count as having the majority. This module
 does no I/O.
@@ -34,6 +35,8 @@ if TYPE_CHECKING:
 
 UNMET: Final = "unmet"
 """The key of the note with the groups of voters of which no majority has joined this history."""
+PRESENT: Final = "present"
+"""The key of the note with the history's own voters, as one group. It is kept beside `UNMET`."""
 IN_DOUBT: Final = "in-doubt"
 """The key of a note that is not empty while failed tasks are in doubt."""
 
@@ -41,7 +44,7 @@ IN_DOUBT: Final = "in-doubt"
 def unmet(replica: Replica, joined: Collection[bytes]) -> Groups:
     """Return the groups that the history has left behind, and whose majority is not in `joined`."""
     state = replica.job_state
-    groups = _noted(state) + (state.provisional.groups if state.provisional else ())
+    groups = _noted(state, UNMET) + (state.provisional.groups if state.provisional else ())
     # A group of two goes on without the machine on which the user has detached (see `absence.py`).
     # That machine may be cut off rather than closed, so it is still needed for a majority.
     if detached := state.notes.get(DETACHED):
@@ -51,29 +54,48 @@ def unmet(replica: Replica, joined: Collection[bytes]) -> Groups:
     return distinct(group for group in groups if not is_met(group, joined, replica.revoked()))
 
 
+def present(replica: Replica) -> Collection[bytes]:
+    """Return the voters that the history had when its lack of a majority was last noted."""
+    return next(iter(_noted(replica.job_state, PRESENT)), replica.voters)
+
+
+def has_regained(replica: Replica, groups: Groups, before: Collection[bytes]) -> bool:
+    """Return True if no group is unmet any more, or if the history has a voter beyond `before`."""
+    return not groups or any(voter not in before for voter in replica.voters)
+
+
 def changed_notes(replica: Replica, joined: Collection[bytes]) -> list[JobEvent]:
     """Return the events that bring the log's notes up to date. Usually there are none."""
     state, groups = replica.job_state, unmet(replica, joined)
-    if groups == _noted(state):
-        return []
-    notes: list[JobEvent] = [Noted(UNMET, codec.encode(groups))]
-    if not groups and any(state.failures()):
+    notes = _notes(replica, groups)
+    was_alone = bool(_noted(state, UNMET))
+    if was_alone and has_regained(replica, groups, present(replica)) and any(state.failures()):
         notes.append(Noted(IN_DOUBT, b"yes"))
     return notes
 
 
-def second_attempt(state: JobState) -> list[JobEvent]:
-    """Return the events that reopen all failed tasks, for a history that has its majority."""
+def second_attempt(replica: Replica) -> list[JobEvent]:
+    """Return the events that reopen all failed tasks, and so settle the doubt about them."""
     events: list[JobEvent] = [
         Redo(index, lo, hi, with_failures=True)
-        for index, stage in state.stages.items()
+        for index, stage in replica.job_state.stages.items()
         for lo, hi in stage.failed
     ]
-    return [*events, Noted(UNMET, b""), Noted(IN_DOUBT, b"")]
+    return [*events, *_notes(replica, unmet(replica, replica.voters)), Noted(IN_DOUBT, b"")]
 
 
-def _noted(state: JobState) -> Groups:
-    if noted := state.notes.get(UNMET):
+def _notes(replica: Replica, groups: Groups) -> list[JobEvent]:
+    """Return the notes that the log lacks for a history with these unmet groups."""
+    wanted = {UNMET: groups, PRESENT: distinct([replica.voters]) if groups else ()}
+    return [
+        Noted(key, codec.encode(value))
+        for key, value in wanted.items()
+        if value != _noted(replica.job_state, key)
+    ]
+
+
+def _noted(state: JobState, key: str) -> Groups:
+    if noted := state.notes.get(key):
         # A malformed note from an earlier leader must not keep this peer from leading the job.
         with suppress(codec.CodecError):
             return codec.decode(noted, tuple[tuple[bytes, ...], ...])

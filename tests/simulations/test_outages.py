@@ -127,6 +127,21 @@ def test_failure_that_was_held_back_is_tried_again_with_the_majority(seed):
 
 
 @long
+@pytest.mark.parametrize("seed", [1, 2, 3])
+def test_two_survivors_of_five_finish_although_the_tasks_failed_on_one_of_them(seed):
+    async def plot(story, laptop, desk, *others):
+        await story.submit(24, **{"alone-after": 40.0})
+        story.cut_off(laptop)
+        for host in others:
+            await host.kill()
+        await trio.sleep(30)
+        story.reconnect(laptop)
+        await story.ends_everywhere("finished", laptop, desk)
+
+    play(plot, 5, seed)
+
+
+@long
 def test_failure_of_the_only_machine_that_stayed_on_does_not_end_the_detached_laptops_job():
     async def plot(story, laptop, desk):
         await story.detach()

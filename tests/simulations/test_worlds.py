@@ -32,7 +32,24 @@ SEEDS = {
     "elections": (8,),
     "pipeline": (2,),
     # The first four worlds reveal planted bugs. The others have revealed faults of the product.
-    "everything": (1, 25, 154, 1291, 132, 178, 438, 442, 486, 594, 627, 962, 1081, 1121, 1497),
+    "everything": (
+        1,
+        25,
+        154,
+        1291,
+        132,
+        178,
+        438,
+        442,
+        486,
+        594,
+        627,
+        962,
+        1081,
+        1121,
+        1497,
+        1767,
+    ),
 }
 
 

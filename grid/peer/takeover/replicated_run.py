@@ -83,7 +83,7 @@ FAILED_ALONE: Final = (
     "those, it will go on when they are back"
 )
 FAILED_IN_DOUBT: Final = (
-    "the job has failed after a time without most of its machines. They are back, so the script "
+    "the job has failed after a time without most of its machines. Some are back, so the script "
     "starts again, and its failed tasks run once more"
 )
 
@@ -311,54 +311,55 @@ class ReplicatedRun(JobRun):
     async def _weigh_failure(self, recorder: EventRecorder) -> Branch | None:
         """Return the branch if the failure is a lone one, and None if it counts everywhere.
 
-        If the failure may stem from a time without the majority, but the majority is back, the
+        If the failure may stem from a time without the majority, but machines have come back, the
         script starts again and this call is cancelled. See `grid.replication.minority`.
         """
         replica = self.replica
-        was_alone = replica.job_state.provisional is not None
+        was_alone, before = bool(minority.unmet(replica, ())), minority.present(replica)
         # The lease says only that the majority was there a moment ago. A commit shows that it has
         # outlasted the failure, and brings all failed tasks into the state.
         await recorder.drain()
         await self._commit([Noted(FAILING, YES)])
         while replica.job_state.provisional is not None:
             await replica.progress.park()
-        was_alone |= await self._await_majority()
+        await self._await_missing_voters()
         if replica.is_cancelled:
             return None
-        if minority.unmet(replica, replica.voters):
-            if replica.branch.name:
-                recorder.tell("alone", FAILED_ALONE)
-            return replica.standing_branch
-        # The leader's upkeep may have yet to note that the majority is back.
-        was_alone |= bool(minority.changed_notes(replica, replica.voters))
-        if was_alone or replica.job_state.notes.get(minority.IN_DOUBT):
+        groups = minority.unmet(replica, replica.voters)
+        has_regained = was_alone and minority.has_regained(replica, groups, before)
+        if has_regained or replica.job_state.notes.get(minority.IN_DOUBT):
             recorder.tell("in-doubt", FAILED_IN_DOUBT)
             await recorder.drain()
-            await self._commit(minority.second_attempt(replica.job_state))
+            await self._commit(minority.second_attempt(replica))
             replica.resign()
             await trio.sleep_forever()
-        return None
+        if not groups:
+            return None
+        if replica.branch.name:
+            recorder.tell("alone", FAILED_ALONE)
+        return replica.standing_branch
 
     async def _commit(self, events: Sequence[JobEvent]) -> None:
         """Wait until `events` are committed. If the leadership ends first, the run is abandoned."""
         with suppress(NotLeadingError):
             await self.replica.committed(self.replica.propose(events))
 
-    async def _await_majority(self) -> bool:
-        """Wait for a while if the missing voters are connected. Return True if any were missing.
+    async def _await_missing_voters(self) -> None:
+        """Wait for a while if a voter that this history has left behind is connected.
 
-        They may just have given up their own history for this one.
+        It may just have given up its own history for this one.
         """
-        replica, connected = self.replica, self.candidates.mesh.connected
-        were_missing = bool(minority.unmet(replica, replica.voters))
+        replica, mesh = self.replica, self.candidates.mesh
         with trio.move_on_after(REJOIN_S):
-            while minority.unmet(replica, replica.voters) and not replica.is_cancelled:
-                if minority.unmet(replica, [*replica.voters, *connected()]):
-                    break
+            while not replica.is_cancelled:
+                awaited = {
+                    peer for each in minority.unmet(replica, replica.voters) for peer in each
+                }
+                if awaited.difference(replica.voters).isdisjoint(mesh.connected()):
+                    return
                 # Nothing wakes this loop when a connection ends.
                 with trio.move_on_after(HEARTBEAT_S):
                     await replica.progress.park()
-        return were_missing
 
     # ---- waiting ----
 
