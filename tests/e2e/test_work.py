@@ -75,10 +75,15 @@ def test_every_peer_takes_part(three: list[Peer], gate: Gate) -> None:
     assert sum(done_by(shown).values()) == COUNT
     for peer in three:
         assert peer is three[1] or shown["peers"][peer.id]["stolen"] > 0
+
+    def facts(peer):
+        # Only a slow run gets advice, whose times each peer works out by its own clock.
+        return peer.show(job) | {"advice": None}
+
     # The leader describes the job from its run until it has cleaned up, so it is asked again too.
     with contextlib.suppress(AssertionError):
-        until(lambda: three[0].show(job) == three[1].show(job) == three[2].show(job), "all agree")
-    assert three[0].show(job) == three[1].show(job) == three[2].show(job)
+        until(lambda: facts(three[0]) == facts(three[1]) == facts(three[2]), "all agree")
+    assert facts(three[0]) == facts(three[1]) == facts(three[2])
     assert three[0].show(job)["peers"] == shown["peers"]
 
 
