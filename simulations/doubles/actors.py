@@ -9,6 +9,7 @@ also notice a rerun that got another answer.
 from __future__ import annotations
 
 from collections import deque
+from contextlib import aclosing
 from pathlib import Path
 from typing import Any, NoReturn
 
@@ -134,10 +135,11 @@ class Drawing:
         for position in range(2):
             stage = self._session.open(function.dump(), function.name, True, place=(-1, position))
             stage.page([segment([argument] * (CHILDREN // 2))], final=True)
-            async for _, value in stage.values():
-                if isinstance(value, TaskFailedError):
-                    raise value
-                tickets += value
+            async with aclosing(stage.values()) as values:
+                async for _, value in values:
+                    if isinstance(value, TaskFailedError):
+                        raise value
+                    tickets += value
         self._child.say(wire.Waiting(False))
         return tickets
 

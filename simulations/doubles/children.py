@@ -199,10 +199,11 @@ class _Worker:
         stage.page([segment(children)], final=True)
         child.say(wire.Waiting(True))
         total = 0
-        async for _, value in stage.values():
-            if isinstance(value, TaskFailedError):
-                raise value
-            total += value
+        async with aclosing(stage.values()) as values:
+            async for _, value in values:
+                if isinstance(value, TaskFailedError):
+                    raise value
+                total += value
         child.say(wire.Waiting(False))
         return total
 
