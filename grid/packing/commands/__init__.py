@@ -10,6 +10,7 @@
 - `shell_lines.py` reads the file of `--commands`.
 - `python_files.py` finds the files of the Python programs that a shell starts.
 - `placeholders.py` puts an item into a command's words.
+- `shells.py` finds the words of a command that a shell would run as code.
 - `gnu_parallel.py` has advice for users who type the syntax of that program or of sbatch.
 - `slurm/` applies the `#SBATCH` lines of a script.
 """

@@ -15,11 +15,12 @@ from __future__ import annotations
 import os
 import re
 from collections.abc import Iterable
+from itertools import filterfalse
 from typing import Final
 
 from grid.ipc.errors import PackError
+from grid.packing.commands import shells
 from grid.packing.commands.items import Row, as_path
-from grid.packing.commands.programs import SHELL
 
 BRACES: Final = re.compile(r"(?<!\$)\{(\{\w[^{}]*\}|[^{}]*)\}")
 """Matches what may be a placeholder. After a dollar sign, braces belong to a shell: `${HOME}`."""
@@ -29,7 +30,6 @@ NAME: Final = re.compile(r"(?!(printf?|next|nextfile|exit|getline|delete)\b)\w[\
 EXTENSION: Final = re.compile(r"(?<=[^/])\.[^/.]+\Z")
 PLAIN: Final = re.compile(r"[\w@%+:,./][\w@%+:,./-]*")
 """Matches text that means the same to a shell, inside or outside of quotes."""
-SCRIPT_OPTION: Final = re.compile(r"-[a-z]*c[a-z]*")
 SEPARATORS: Final = re.compile(r"[\s;|&<>()=`,]+")
 """Matches the characters between the paths in an argument or a shell script."""
 OVERWRITTEN: Final = re.compile(r"""((?<![>\\])>\s*"?(?:[^\s;|&<>()]*/)?)[^\s;|&<>()/"']+""")
@@ -64,7 +64,12 @@ class Template:
                 f"put it in quotes, as in '{{{split[0]}}}'",
             )
         self.words = words if any(map(self.varies, words)) else [*words, "{}"]
-        self._scripts = shell_scripts(self.words)
+        self._scripts = shells.scripts(self.words)
+        as_options = [f"--command={word}" if BRACES.match(word) else word for word in self.words]
+        self._dashed_scripts = self._scripts and self._scripts | shells.scripts(as_options)
+        """The scripts for an item that begins with a dash. In `fish -c SCRIPT {}`, such an item is
+        an option, and may bring a script of its own.
+        """
         varying = [word for word in self.words if self.varies(word)]
         parts = [part for word in varying for part in (word, *paths_in(word))]
         used = {self._meanings[text][0] for word in varying for text in self._placeholders(word)}
@@ -95,12 +100,13 @@ class Template:
 
         Raises PackError if a shell would interpret a part of the item.
         """
-        for text in (text for script in self._scripts for text in self._placeholders(script)):
-            for value in self._values(text, row, number):
-                if not PLAIN.fullmatch(value):
+        is_dashed = any(value.startswith("-") for value in row)
+        for script, example in (self._dashed_scripts if is_dashed else self._scripts).items():
+            for text in self._placeholders(script):
+                for value in filterfalse(PLAIN.fullmatch, self._values(text, row, number)):
                     raise PackError(
                         f"the shell would interpret {value!r} in place of {{{text}}} in its script",
-                        f"""pass it as an argument: sh -c 'PROGRAM "$1"' _ {{{text}}}""",
+                        f"pass it as an argument: {example} {{{text}}}",
                     )
         return [filled for word in self.words for filled in self._filled(word, row, number)]
 
@@ -150,11 +156,8 @@ def without_outputs(script: str) -> str:
 
 
 def shell_scripts(words: list[str]) -> list[str]:
-    """Return the words that a shell in the command would run as a script, as in `sh -c SCRIPT`."""
-    shells = (at for at, word in enumerate(words) if SHELL.fullmatch(os.path.basename(word)))
-    rest = words[next(shells, len(words)) :]
-    options = (at for at, word in enumerate(rest) if SCRIPT_OPTION.fullmatch(word))
-    return [word for word in rest[next(options, len(rest)) :] if not word.startswith("-")][:1]
+    """Return the words that a shell in the command may run as a script, as in `sh -c SCRIPT`."""
+    return [*shells.scripts(words)]
 
 
 def _modified(value: str, modifier: str) -> str:

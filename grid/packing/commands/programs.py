@@ -24,8 +24,10 @@ SLURM_SUFFIXES: Final = (".sbatch", ".slurm", ".job")
 SHELL_SUFFIXES: Final = (".sh", ".bash", *SLURM_SUFFIXES)
 DEFAULT_SHELL: Final = "bash"
 """The interpreter of a shell script without a `#!` line. Such scripts often use bash's syntax."""
-SHELL: Final = re.compile(r"(ba|da|k|z|a)?sh")
-"""Matches the names of shells."""
+SHELL: Final = re.compile(
+    r"(r?(ba|z|(m|l|o|lo|pd)?k)|a|da|hu|po|ya|fi|(t|bsd-)?c)?sh([-.]?\d[\d.]*)?([-.]static)?"
+)
+"""Matches the names of shells, also with a version, as in `ksh93` and `bash-5.2`."""
 RUNS_PYTHON: Final = re.compile(r".*python.*|pypy.*|uvx?|pipx|pip-run|hatch|pdm|grid")
 """Matches the names of programs that mark a file as Python if they appear in its `#!` line."""
 LINE_BYTES_MAX: Final = 4096

@@ -1,0 +1,93 @@
+"""Finds the words of a command that a shell would run as code, as in `sh -c SCRIPT`.
+
+A shell may stand anywhere in a command, as after `env`, `timeout` or `busybox`, so each word that
+names one counts. Its options end at the first word that is neither an option nor an option's value.
+
+Shells disagree on details, and `sh` may be any of several. For example, `-oc errexit` has the
+option `-c` in bash, but not in zsh. We therefore take the longest reading, and count all words up
+to its end as code. A word too many only refuses an odd name, while a word too few would run it.
+"""
+
+from __future__ import annotations
+
+import itertools
+import os
+import re
+from typing import Final
+
+from grid.packing.commands.programs import SHELL
+
+EXAMPLE: Final = """sh -c 'PROGRAM "$1"' _"""
+"""A command that safely passes one more word to PROGRAM."""
+CSH_EXAMPLE: Final = "tcsh -c 'PROGRAM $2:q' _"
+FISH_EXAMPLE: Final = "fish -c 'PROGRAM $argv[2]' _"
+"""In tcsh and fish, `_` is the first argument. It keeps the next word from being an option."""
+
+# Each match of these patterns in an option stands for one value among the following words.
+SH_VALUES: Final = re.compile(r"^-(rcfile|init-file)$|^--(rc|init|pro|emu)[^=]*$|[oO]")
+KSH_VALUES: Final = re.compile(r"[oRT]")
+CSH_VALUES: Final = re.compile(r"c")
+FISH_VALUES: Final = re.compile(r"^-[^-cCdDfop]*[cCdDfop]$|^--(c|ini|d|f|pro)[^=]*$")
+FLOCK_VALUES: Final = re.compile(r"^-[a-zF]*[wE]$|^--(t|w|con)[^=]*$")
+
+SH_SCRIPT_OPTION: Final = re.compile(r"[-+]\w*c\w*|(--)?cm\w*")
+"""Matches the options that make a shell's first operand its script. yash also has `cmdline`."""
+WRAPPERS: Final = "su", "runuser", "sg", "script"
+"""The programs that hand the value of `-c` to a shell, wherever it stands among their arguments."""
+WRAPPER_OPTION: Final = re.compile(r"(?:-[a-zA-Z]*?c|--(?:c|se)[a-z-]*)(.*)", re.DOTALL)
+"""Matches `-c`, `--command` and `--session-command`. The group is a value in the same word."""
+
+
+def scripts(words: list[str]) -> dict[str, str]:
+    """Map each word that a shell may run as code to an example of safe use for that shell."""
+    found: dict[str, str] = {}
+    for at, word in enumerate(words, 1):
+        name, rest = os.path.basename(word), words[at:]
+        if name in WRAPPERS:
+            found |= dict.fromkeys(_handed_on(rest), EXAMPLE)
+        elif name == "flock":
+            # Its `-c` follows the lock file. A later one belongs to the program that it starts.
+            end = len(_options(rest, FLOCK_VALUES)) + 3
+            found |= dict.fromkeys(_handed_on(rest[:end]), EXAMPLE)
+        elif not SHELL.fullmatch(name):
+            continue
+        elif "csh" in name:
+            found |= dict.fromkeys(_options(rest, CSH_VALUES), CSH_EXAMPLE)
+        elif "fish" in name:
+            found |= dict.fromkeys(_options(rest, FISH_VALUES), FISH_EXAMPLE)
+        else:
+            found |= dict.fromkeys(_posix_script(name, rest), EXAMPLE)
+    return found
+
+
+def _options(words: list[str], values: re.Pattern[str]) -> list[str]:
+    """Return the options at the start of `words`, with their values."""
+    expected = 0
+    for at, word in enumerate(words):
+        is_option = word.startswith(("-", "+"))
+        if not expected and (word == "--" or not is_option):
+            return words[: at + is_option]
+        expected = max(0, expected - 1)
+        # A long option is no cluster, so only a match of its whole name counts.
+        if is_option and (values.fullmatch(word) or not word.startswith("--")):
+            expected += len(values.findall(word))
+    return words
+
+
+def _posix_script(name: str, words: list[str]) -> list[str]:
+    """Return a POSIX shell's options and its first operand, if that operand is a script."""
+    options = _options(words, KSH_VALUES if "ksh" in name else SH_VALUES)
+    # Even without `-c`, ksh93 runs an operand as code if no file has that name.
+    is_code = name.startswith(("ksh", "rksh")) and words[len(options) :][:1] != ["{}"]
+    if is_code or any(map(SH_SCRIPT_OPTION.fullmatch, options)):
+        return words[: len(options) + 1]
+    return []
+
+
+def _handed_on(words: list[str]) -> list[str]:
+    """Return the values of `-c` among the arguments of a program such as `su`."""
+    return [
+        option[1] or following
+        for word, following in itertools.pairwise([*words, ""])
+        if (option := WRAPPER_OPTION.fullmatch(word))
+    ]
