@@ -209,6 +209,27 @@ def test_proxies_and_certificates_come_from_condarc(server: Server, home: Path) 
         Channels.configured()
 
 
+def test_settings_files_are_merged_as_by_conda(
+    server: Server, home: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (home / "root").mkdir()
+    monkeypatch.setenv("CONDA_ROOT", str(home / "root"))
+    (home / "root/.condarc").write_text(
+        "channels: [site, both]\ncustom_channels: {a: site, b: site}\nssl_verify: false\n"
+        "custom_multichannels: {all: [a]}\ndefault_channels: #!final\n- site\n"
+    )
+    (home / ".condarc").write_text(
+        "channels: [both, own]\ncustom_channels: {b: own}\nssl_verify: true\n"
+        "custom_multichannels: {all: [b]}\ndefault_channels: [own]\n"
+    )
+    assert Channels.configured() == Channels(
+        channels=["both", "own", "site"],
+        default_channels=["site"],
+        custom_channels={"a": "site", "b": "own"},
+        custom_multichannels={"all": ["b", "a"]},
+    )
+
+
 # ---- solving ----
 
 
@@ -310,6 +331,35 @@ def test_private_channel_needs_each_machines_own_password(lab: Lab, home: Path) 
         private.add("other", channel="lab")
         shipment = lab.pack(f"channels: ['{private.url}/lab']\ndependencies: [other]")
         assert run(lab.install(shipment, builds=True), "other") == "other 1.0\n"
+
+
+@pytest.mark.parametrize(
+    "settings",
+    [
+        "channels: ['~/lab ü+']",
+        "channels: ['$HOME/lab ü+/']",
+        "channels: ['file://@/lab ü+']",
+        "{channels: [own], custom_multichannels: {own: ['file://localhost@/lab%20ü+']}}",
+    ],
+)
+def test_folder_is_a_channel_only_where_the_settings_list_it(
+    lab: Lab, home: Path, settings: str
+) -> None:
+    folder = Server(home, "", [])
+    file = folder.add("tool", channel="lab ü+", version="1!2+a")
+    settings = settings.replace("@", str(home))
+    (home / ".condarc").write_text(settings)
+    shipment = lab.pack("dependencies: [tool]")
+    (home / ".condarc").write_text("")
+    with pytest.raises(EnvironmentFailed, match="is not one of this machine's"):
+        lab.install(shipment, builds=True)
+    (home / ".condarc").write_text(settings)
+    content = file.read_bytes()
+    file.write_text("forged")
+    with pytest.raises(EnvironmentFailed, match="doesn't have the hash in the job's lock"):
+        lab.install(shipment)
+    file.write_bytes(content)
+    assert run(lab.install(shipment), "tool") == "tool 1!2+a\n"
 
 
 def test_file_with_another_hash_is_not_kept(lab: Lab, server: Server) -> None:

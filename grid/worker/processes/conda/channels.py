@@ -8,7 +8,8 @@ credentials. A channel without a name appears in the lock in one of two forms:
   contacts it only if its own settings list it too, it trusts the submitter, or it has
   `--allow-network`.
 - Any other URL could have a secret in any part, so the lock has only its host and its hash. Only a
-  machine whose settings list that channel can use it.
+  machine whose settings list that channel can use it. A folder always has this form, so a job can't
+  make a machine read a folder that its owner has not listed.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ import os
 import re
 from pathlib import Path
 from typing import Any, Final
-from urllib.parse import urlsplit
+from urllib.parse import unquote, urlsplit
 
 import msgspec
 import yaml
@@ -35,7 +36,11 @@ FILES: Final = (
     *("~/.config/conda/condarc", "$XDG_CONFIG_HOME/conda/.condarc", "~/.conda/.condarc"),
     *("~/.conda/condarc", "~/.condarc", "~/.mambarc", "$CONDARC", "$MAMBARC"),
 )
-"""The places of the settings. A later file overrides an earlier one."""
+"""The places of the settings. A later file takes priority over an earlier one."""
+_FINAL: Final = re.compile(rb"^(\w+) *:.*#!final", re.MULTILINE)
+"""Matches a setting that is marked so that later files can't change it."""
+_PATHS: Final = "/", ".", "~"
+"""A channel that begins with one of these is a folder."""
 _NAME: Final = re.compile(r"\w[\w.-]*(/\w[\w.-]*)*", re.ASCII)
 
 
@@ -56,12 +61,19 @@ class Channels(msgspec.Struct):
     def configured(cls) -> Channels:
         """Return this machine's settings. Raises EnvironmentFailed if a file is malformed."""
         found: dict[str, Any] = {}
+        final: list[str] = []
         for name in FILES:
             path = os.path.normpath(os.path.expanduser(os.path.expandvars(name)))
             if os.path.isabs(path) and os.path.isfile(path):
                 try:
-                    table = yaml.safe_load(Path(path).read_bytes()) or {}
-                    found |= {key: value for key, value in table.items() if value is not None}
+                    text = Path(path).read_bytes()
+                    table = {
+                        key: value
+                        for key, value in (yaml.safe_load(text) or {}).items()
+                        if value is not None and key not in final
+                    }
+                    found = _merged(found, table)
+                    final += map(bytes.decode, _FINAL.findall(text))
                     msgspec.convert(found, cls)
                 # The parser's message is left out, because it may quote a password.
                 except (OSError, yaml.YAMLError, AttributeError, msgspec.ValidationError):
@@ -129,11 +141,26 @@ class Channels(msgspec.Struct):
         )
 
     def _url(self, channel: str) -> str:
-        if channel.startswith(("/", ".", "~")):
-            return Path(os.path.expanduser(channel)).resolve().as_uri()
-        if "://" not in channel:
+        channel = os.path.expandvars(channel)
+        if "://" not in channel and not channel.startswith(_PATHS):
             channel = self._places.get(channel, f"{self.channel_alias.rstrip('/')}/{channel}")
-        return os.path.expandvars(channel).rstrip("/")
+            channel = os.path.expandvars(channel)
+        if channel.startswith("file://"):
+            channel = unquote(urlsplit(channel).path)
+        # A folder gets one spelling, since locks name it by its hash. Symbolic links stay, because
+        # their targets may differ between machines.
+        if channel.startswith(_PATHS):
+            return Path(os.path.abspath(os.path.expanduser(channel))).as_uri()
+        return channel.rstrip("/")
+
+
+def _merged(earlier: Any, later: Any) -> Any:
+    """Merge two files' values as conda does: maps by key, and lists with the later file's first."""
+    if isinstance(earlier, dict) and isinstance(later, dict):
+        return earlier | {key: _merged(earlier.get(key), later[key]) for key in later}
+    if isinstance(earlier, list) and isinstance(later, list):
+        return later + [each for each in earlier if each not in later]
+    return later
 
 
 def _default_places(urls: tuple[str, ...]) -> dict[str, str]:

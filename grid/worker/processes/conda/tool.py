@@ -23,6 +23,7 @@ import textwrap
 from importlib import metadata
 from pathlib import Path
 from typing import Any, Final
+from urllib.parse import unquote, urlsplit
 
 import rattler
 from rattler import exceptions, package_streaming, shell
@@ -131,8 +132,9 @@ async def solve(
 async def download(files: dict[str, str], system: list[str], checks_tls: bool, store: str) -> None:
     """Download packages into the folder `store`, where each is named by its SHA-256 hash.
 
-    `files` maps those hashes to URLs. Raises ValueError if a file has another hash, or if this
-    machine doesn't meet the requirements in `system`, such as "__glibc >=2.28".
+    `files` maps those hashes to URLs. These may name local files, so they must come from
+    `Channels.locate`. Raises ValueError if a file has another hash, or if this machine doesn't meet
+    the requirements in `system`, such as "__glibc >=2.28".
     """
     own = _system()
     for spec in map(rattler.MatchSpec, system):
@@ -144,7 +146,10 @@ async def download(files: dict[str, str], system: list[str], checks_tls: bool, s
     client = _client(checks_tls)
     for sha256, url in files.items():
         try:
-            await package_streaming.download_to_path(client, url, "download")
+            if url.startswith("file:"):
+                shutil.copyfile(unquote(urlsplit(url).path), "download")
+            else:
+                await package_streaming.download_to_path(client, url, "download")
         except Exception as error:
             raise ValueError(f"{url} can't be downloaded: {error}") from None
         with open("download", "rb") as file:
