@@ -82,6 +82,8 @@ def archive(abi: str, python: str, machine: str, glibc: str) -> bytes:
     own, *others = _distributions().values()
     fits = (
         abi == sysconfig.get_config_var("SOABI")
+        # On macOS and the BSDs, the ABI doesn't name the processor.
+        and machine == platform.machine()
         and order(f"{glibc}.0") >= order(f"{platform.libc_ver()[1]}.0")
         # The packages of conda and of distributions link to libraries outside of site-packages.
         and all((each.read_text("INSTALLER") or "").strip() in ("uv", "pip") for each in others)
@@ -109,11 +111,20 @@ def archive(abi: str, python: str, machine: str, glibc: str) -> bytes:
 
 
 def _target(abi: str, machine: str, glibc: str) -> str:
-    """Return uv's name for a platform, with glibc rounded down to a version that uv knows."""
+    """Return uv's name for a platform, with glibc rounded down to a version that uv knows.
+
+    For a platform that uv doesn't know, the result is a name that uv refuses.
+    """
+    # `machine` is the kernel's processor, but a 64-bit kernel may run a 32-bit system.
+    triplet = re.search(r"(\w+)-linux", abi)
+    processor = triplet[1] if triplet else machine
+    processor = processor.replace("arm64", "aarch64").replace("powerpc", "ppc")
+    if "darwin" in abi:
+        return f"{processor}-apple-darwin"
+    if not glibc:
+        return f"{processor}-unknown-linux-musl" if triplet else f"{processor}-unknown"
     minor = int(glibc.partition(".")[2] or 0)
-    linux = f"manylinux_2_{min(minor, 40) if minor >= 31 else 28 if minor >= 28 else 17}"
-    system = "apple-darwin" if "darwin" in abi else linux if glibc else "unknown-linux-musl"
-    return f"{machine.replace('arm64', 'aarch64')}-{system}"
+    return f"{processor}-manylinux_2_{min(minor, 40) if minor >= 31 else 28 if minor >= 28 else 17}"
 
 
 def _download(folder: Path, python: str, target: str) -> dict[str, Path]:

@@ -38,3 +38,27 @@ def test_other_platform_gets_the_same_versions_and_peergrid_is_never_asked_for(m
     assert f"sniffio=={metadata.version('sniffio')}" in asked["pins"]
     assert not [pin for pin in asked["pins"] if pin.startswith("pytest")]
     assert not [word for word in asked["words"] if word.startswith(("peergrid", "dask"))]
+
+
+@pytest.mark.parametrize(
+    ("abi", "machine", "glibc", "target"),
+    [
+        ("darwin", "x86_64", "", "x86_64-apple-darwin"),
+        ("i386-linux-gnu", "x86_64", "2.36", "i386-manylinux_2_36"),
+        ("arm-linux-gnueabihf", "aarch64", "2.36", "arm-manylinux_2_36"),
+        ("powerpc64le-linux-gnu", "ppc64le", "2.28", "ppc64le-manylinux_2_28"),
+        ("x86_64-linux-musl", "x86_64", "", "x86_64-unknown-linux-musl"),
+        ("freebsd", "arm64", "", "aarch64-unknown"),
+    ],
+)
+def test_host_never_gets_binaries_for_another_processor(abi, machine, glibc, target, monkeypatch):
+    def download(folder, python, target):
+        raise LookupError(target)
+
+    # This machine is a Mac with an ARM processor.
+    monkeypatch.setattr(release.sysconfig, "get_config_var", lambda name: "cpython-312-darwin")
+    monkeypatch.setattr(release.platform, "machine", lambda: "arm64")
+    monkeypatch.setattr(release.platform, "libc_ver", lambda: ("", ""))
+    monkeypatch.setattr(release, "_download", download)
+    with pytest.raises(LookupError, match=f"^{target}$"):
+        release.archive(f"cpython-312-{abi}", "3.12", machine, glibc)
