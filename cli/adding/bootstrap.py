@@ -73,7 +73,9 @@ def main() -> None:
         "machine": platform.machine(),
         "glibc": platform.libc_ver()[1],
     }
-    interpreter = hashlib.sha256(repr((facts, sys.base_prefix)).encode()).hexdigest()[:8]
+    # A release's own Python may know its base by another path than the one that installed it.
+    base = os.path.realpath(sys.base_prefix)
+    interpreter = hashlib.sha256(repr((facts, base)).encode()).hexdigest()[:8]
     folder = Path.home() / ".local/share/peergrid/releases" / f"{ask('release')}-{interpreter}"
     try:
         if is_new := not folder.exists():

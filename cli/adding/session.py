@@ -50,22 +50,28 @@ PYTHONS: Final = " ".join(
     )
 )
 """The places at which a host's Python is sought, as patterns of `sh`."""
+REMEMBERED: Final = '~/.local/share/peergrid/machines/"$(uname -n)"/bin/python'
+"""The Python of the release that an earlier `grid add` has installed for the host."""
 
 
 def remote_command(python: str | None) -> str:
     """Return the command that finds a Python on the host, and runs the next line of stdin in it.
 
-    This machine's version is preferred, because its jobs need that. The host's login shell parses
-    the command first. It has no backslash, exclamation mark or newline, and so means the same to
-    sh, tcsh, fish and zsh.
+    Unless `python` names one, a host keeps the Python that it has used before, if that still works.
+    Otherwise this machine's version is preferred, because its jobs need that.
+
+    The host's login shell parses the command first. It has no backslash, exclamation mark or
+    newline, and so means the same to sh, tcsh, fish and zsh.
     """
     check = "import sys; sys.exit(sys.implementation.cache_tag[-3:] not in sys.argv[1:])"
-    wanted = f'{sysconfig.get_python_version()} "{" ".join(VERSIONS)}"'.replace(".", "")
+    own = sysconfig.get_python_version().replace(".", "")
+    supported = " ".join(VERSIONS).replace(".", "")
     return (
-        f"sh -c 'for v in {wanted}; do for p in {python or PYTHONS}; do "
-        f'"$p" -I -c "{check}" $v </dev/null >/dev/null 2>&1 '
-        f'&& echo {MARK} python && exec "$p" -I -c "exec(eval(input()))"; done; done; '
-        f"echo {MARK} no-python'"
+        f"""sh -c 'attempt() {{ "$1" -I -c "{check}" $2 </dev/null >/dev/null 2>&1 """
+        f'&& echo {MARK} python && exec "$1" -I -c "exec(eval(input()))"; }}; '
+        f'attempt {python or REMEMBERED} "{supported}"; '
+        f'for v in {own} "{supported}"; do for p in {python or PYTHONS}; do '
+        f"""attempt "$p" "$v"; done; done; echo {MARK} no-python'"""
     )
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import fcntl
 import io
 import os
+import subprocess
 import sys
 import tarfile
 from pathlib import Path
@@ -122,6 +123,27 @@ def test_agents_of_one_host_take_turns(tmp_path, monkeypatch, capfd):
     agent.main()
     os.close(other)
     assert "current" in capfd.readouterr().out
+
+
+@pytest.mark.real
+def test_host_keeps_its_python_while_that_works_and_no_other_is_named(tmp_path):
+    def chosen(python=None):
+        line = ["/bin/sh", "-c", session.remote_command(python)]
+        env = {"HOME": str(home), "PATH": f"{tmp_path}:/usr/bin:/bin"}
+        return subprocess.check_output(line, env=env, input=b"").decode().split()[-1]
+
+    def write(path, name, version):
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.write_text(f'#!/bin/sh\necho {name}; [ $# = 3 ] || echo "$*" | grep -q {version}\n')
+        path.chmod(0o755)
+
+    home, own = tmp_path / "my home", f"3{sys.version_info.minor}"
+    remembered = home / ".local/share/peergrid/machines" / os.uname().nodename / "bin/python"
+    write(tmp_path / "python3.14", "found", own)
+    write(remembered, "remembered", "312" if own == "311" else "311")
+    assert (chosen(), chosen("python3.14")) == ("remembered", "found")
+    write(remembered, "unsupported", "310")
+    assert chosen() == "found"
 
 
 def test_command_has_nothing_that_tcsh_or_fish_reads_differently():

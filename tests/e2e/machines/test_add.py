@@ -43,7 +43,7 @@ def test_host_is_added_left_alone_upgraded_and_kept_running(grid: Grid, tmp_path
     releases = host / ".local/share/peergrid/releases"
 
     def add(*words: str, through=desk) -> tuple[int, list]:
-        options = "--json", "--listen", "127.0.0.1:0", "--python", sys.executable
+        options = "--json", "--listen", "127.0.0.1:0"
         done = through("add", *options, *words, PATH=f"{programs}:{os.environ['PATH']}")
         return done.status, [json.loads(line) for line in done.out.splitlines()]
 
@@ -52,7 +52,9 @@ def test_host_is_added_left_alone_upgraded_and_kept_running(grid: Grid, tmp_path
         return subprocess.check_output(words, text=True)
 
     try:
-        status, (off, added, again) = add("off", "ws1", "ws1.lab", "--slots", "1", "--tag", "new")
+        # Only this command names the Python, which the host remembers.
+        options = "--slots", "1", "--tag", "new", "--python", sys.executable
+        status, (off, added, again) = add("off", "ws1", "ws1.lab", *options)
         assert (status, off["problem"]["code"]) == (1, "ssh")
         assert (added["outcome"], again["outcome"]) == ("added", "skipped"), added
         assert ["systemd" in note for note in added["notes"]] == [True, False]
