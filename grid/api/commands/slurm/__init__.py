@@ -1,7 +1,8 @@
 """Runs a command with the variables, output files and helper programs that Slurm would give it.
 
 `grid.packing.commands.slurm` decides all that is known at submission. This module adds what depends
-on the job's id or on the machine. The folder `bin` has the stand-ins for `srun` and `module`.
+on the job's id or on the machine. `srun` stands in for Slurm's program, and the folder `bin` has
+the stand-ins for `module`.
 
 Slurm's job ids are numbers. A command's is derived from the grid job's id and the command's
 position, so it is the same for every attempt, on every machine and after a takeover.
@@ -11,14 +12,15 @@ from __future__ import annotations
 
 import contextlib
 import os
-import re
 import shlex
 import shutil
+import sys
 import tempfile
 from pathlib import Path
 from typing import IO, Final, NamedTuple
 
 from grid.api.commands import plan, process
+from grid.api.commands.slurm.srun import formats, step
 from grid.api.session.current import current
 from grid.platform import processes
 
@@ -26,12 +28,16 @@ FIRST_ID: Final = 100_000_000
 """The lowest job id. A cluster's own ids stay below 2**26, so `scancel $SLURM_JOB_ID` can't hit a
 real job. The highest id still fits into a signed 32-bit integer, as a random seed may have to.
 """
-NO_INDEX: Final = "4294967294"
-"""Slurm writes this for `%a` in a job that is no array."""
-SYMBOL: Final = re.compile(r"%(\d*)([%AaJjNnstux])")
-"""Matches a replacement symbol in the name of a file, with its width."""
-WIDTH_MAX: Final = 10
-"""Slurm pads a number to at most this many digits."""
+SRUN: Final = (
+    "import sys; sys.path.append(sys.argv[1]); from srun.step import main; "
+    "sys.exit(main(*sys.argv[2:]))"
+)
+"""The Python code that starts srun without importing grid."""
+NOT_FOUND_HANDLER: Final = """() {{
+    if [ "$1" = srun ]; then shift; exec {srun} "$@"; fi
+    echo "$0: line $BASH_LINENO: $1: command not found" >&2; return 127
+}}"""
+"""The function that bash calls, in a new process, for a command that is not on PATH."""
 
 
 class Batch(NamedTuple):
@@ -57,14 +63,8 @@ def execute(call: plan.Call, argv: list[str], stdin: str, timeout_s: float) -> p
     with contextlib.ExitStack() as stack:
         own = stack.enter_context(tempfile.TemporaryDirectory(ignore_cleanup_errors=True))
         os.mkdir(temporary := f"{own}/tmp")
-        os.mkdir(tools := f"{own}/bin")
         env = {**variables, **os.environ, "TMPDIR": temporary, "SLURM_TMPDIR": temporary}
-        env["PATH"] = os.pathsep.join([tools, *os.get_exec_path()])
-        for tool in Path(__file__).with_name("bin").iterdir():
-            # An installed package may have lost its executable bits.
-            os.chmod(path := shutil.copyfile(tool, f"{tools}/{tool.name}"), 0o700)
-            # This exported function outlasts a login shell's profile, which replaces PATH.
-            env[f"BASH_FUNC_{tool.name}%%"] = f'() {{ {shlex.quote(path)} "$@"; }}'
+        env |= install_tools(own)
         os.makedirs(batch.directory, exist_ok=True)
         out = stack.enter_context(_open(batch, batch.output, variables))
         err = stack.enter_context(_open(batch, batch.error, variables)) if batch.error else out
@@ -73,6 +73,32 @@ def execute(call: plan.Call, argv: list[str], stdin: str, timeout_s: float) -> p
         if ended.why:
             err.write(os.fsencode(f"grid: {ended.why}\n"))
         return ended
+
+
+def install_tools(folder: str) -> dict[str, str]:
+    """Put the stand-ins for one run into `folder`, and return the variables that lead to them."""
+    here = Path(__file__).parent
+    os.mkdir(tools := f"{folder}/bin")
+    os.mkdir(f"{folder}/{step.GROUPS}")
+    scripts = {tool.name: tool.read_text() for tool in (here / "bin").iterdir()}
+    # Debian's sh would drop the functions that a script exports to its steps. With -p, bash passes
+    # them on, and reads no startup file.
+    shell = "/bin/bash -p" if os.path.exists("/bin/bash") else "/bin/sh"
+    srun = shlex.join([sys.executable, "-I", "-S", "-c", SRUN, str(here), folder])
+    scripts["srun"] = f'#!{shell}\nexec {srun} "$@"\n'
+    env = {"PATH": os.pathsep.join([tools, *os.get_exec_path()])}
+    for name, text in scripts.items():
+        Path(path := f"{tools}/{name}").write_bytes(os.fsencode(text))
+        os.chmod(path, 0o700)
+        # These exported functions outlast a login shell's profile, which replaces PATH. After a
+        # function's `srun ... &`, however, `$!` is a subshell that passes no signal on. So srun is
+        # a function only where it has to hide the real one.
+        if name != "srun" or shutil.which(name):
+            env[f"BASH_FUNC_{name}%%"] = f'() {{ {shlex.quote(path)} "$@"; }}'
+        else:
+            handler = NOT_FOUND_HANDLER.format(srun=shlex.quote(path))
+            env["BASH_FUNC_command_not_found_handle%%"] = handler
+    return env
 
 
 def report_loss(call: plan.Call, position: int, why: str) -> None:
@@ -101,20 +127,7 @@ def _variables(call: plan.Call, position: int) -> dict[str, str]:
 
 def _path(batch: Batch, pattern: str, variables: dict[str, str]) -> str:
     """Return the path that one of sbatch's filename patterns stands for."""
-    job = variables["SLURM_JOB_ID"]
-    numbers = {"j": job, "J": job, "n": "0", "t": "0"}
-    numbers["A"] = variables.get("SLURM_ARRAY_JOB_ID", job)
-    numbers["a"] = variables.get("SLURM_ARRAY_TASK_ID", NO_INDEX)
-    names = {"N": "SLURMD_NODENAME", "u": "SLURM_JOB_USER", "x": "SLURM_JOB_NAME"}
-    texts = {"%": "%", "s": "batch"} | {key: variables[name] for key, name in names.items()}
-
-    def value(match: re.Match[str]) -> str:
-        width = min(int(match[1] or 0), WIDTH_MAX)
-        return texts[match[2]] if match[2] in texts else numbers[match[2]].zfill(width)
-
-    # A backslash switches the symbols off.
-    name = re.sub(r"\\(.?)", r"\1", pattern) if "\\" in pattern else SYMBOL.sub(value, pattern)
-    return os.path.normpath(os.path.join(batch.directory, name))
+    return os.path.normpath(os.path.join(batch.directory, formats.file_name(pattern, variables)))
 
 
 def _open(batch: Batch, pattern: str, variables: dict[str, str]) -> IO[bytes]:

@@ -14,12 +14,12 @@ import shlex
 from collections.abc import Callable, Iterator
 from typing import Any, Final
 
+from grid.api.commands.slurm.srun import formats
 from grid.ipc.errors import PackError
 from grid.packing.commands import items
 
 PREFIX: Final = "#SBATCH"
 SIZE: Final = re.compile(r"([0-9]{1,12})(?:([KMGT])B?)?", re.IGNORECASE)
-TIME: Final = re.compile(r"(?:([0-9]{1,6})-)?([0-9]{1,9}(?::[0-9]{1,9}){0,2})")
 GRES: Final = re.compile(r"(?:gres[:/])?gpu(?::(?![0-9]+$)[^:]+)?(?::([0-9]{1,9}))?")
 """Matches an entry of `--gres` that asks for GPUs. A type may be a name such as 2080ti."""
 
@@ -38,17 +38,6 @@ def _count(text: str) -> int:
 def _mebibytes(text: str) -> int:
     number, unit = _match(SIZE, text, "500M or 4G").groups("M")
     return math.ceil(int(number) * 1024.0 ** ("KMGT".index(unit.upper()) - 1))
-
-
-def _seconds(text: str) -> int:
-    """Return a time limit, rounded up to whole minutes as by Slurm, or 0 if there is none."""
-    if text.lower() in ("infinite", "unlimited", "-1"):
-        return 0
-    days, clock = _match(TIME, text, "30, 2:30:00 or 1-12").groups("")
-    parts = clock.split(":")
-    units = (3600, 60, 1) if days or len(parts) == 3 else (60, 1)
-    total = int(days or 0) * 86400 + sum(int(n) * s for n, s in zip(parts, units, strict=False))
-    return math.ceil(total / 60) * 60
 
 
 def _gres(text: str) -> int | None:
@@ -77,7 +66,7 @@ def _text(text: str) -> str:
 READERS: Final[dict[str, Callable[[str], Any]]] = {
     "array": _array,
     "gres": _gres,
-    "time": _seconds,
+    "time": lambda text: formats.seconds(_match(formats.TIME, text, "30, 2:30:00 or 1-12")),
     "nodes": lambda text: _count(text.partition("-")[0]),
     "open-mode": lambda text: _match("[aAtT].*", text, "append or truncate")[0][0] in "aA",
     **dict.fromkeys(("cpus-per-task", "cpus-per-gpu", "ntasks", "ntasks-per-node"), _count),

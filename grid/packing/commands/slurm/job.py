@@ -15,7 +15,8 @@ from pathlib import Path
 from typing import Any, Final
 
 from grid.api.commands.plan import Call
-from grid.api.commands.slurm import SYMBOL, Batch
+from grid.api.commands.slurm import Batch
+from grid.api.commands.slurm.srun import formats
 from grid.ipc import script_header
 from grid.ipc.answers.machines import Machine
 from grid.packing.commands import items
@@ -74,14 +75,16 @@ def as_batch(
     with contextlib.suppress(KeyError, OSError):
         found["JOB_USER"] = getpass.getuser()
     variables = {f"SLURM_{key}": str(value) for key, value in found.items() if value is not None}
-    if exported := _exported(asked.get("export", "")):
+    if exported := formats.exported(asked.get("export", "")):
         options["env"] = exported | options.get("env", {})
 
     batch = _with_files(Batch(variables), lines, bool(array)) if has_files else Batch(variables)
     # The run reads its stdin and the files that it appends to, so these are inputs too.
     read = [batch.input, *[batch.output, batch.error] * batch.appends]
     symbols = {"%a": INDEX, "%x": variables["SLURM_JOB_NAME"]}
-    words = [SYMBOL.sub(lambda match: symbols.get(match[0], UNKNOWN), each) for each in read]
+    words = [
+        formats.SYMBOL.sub(lambda match: symbols.get(match[0], UNKNOWN), each) for each in read
+    ]
     named = inputs.find(program, words, batch.directory, options, lines.notes)
     if not program.is_python and "requirements" not in options and LOADS_MODULE.search(text):
         lines.notes.append(
@@ -121,18 +124,6 @@ def _array_variables(array: str | None) -> dict[str, int]:
         "ARRAY_TASK_MAX": max(indexes),
         "ARRAY_TASK_STEP": int(step[1]) if step else 1,
     }
-
-
-def _exported(text: str) -> dict[str, str]:
-    """Return the variables that `--export` names, with their values.
-
-    As with sbatch, `ALL,NAME=VALUE` prefers the value that NAME has in the user's environment.
-    """
-    words = [word.partition("=") for word in text.split(",")]
-    has_all = words[0][0].upper() == "ALL"
-    here = [name for name, equals, _ in words if name in os.environ and (has_all or not equals)]
-    given = {name: value for name, equals, value in words if name and equals}
-    return given | {name: os.environ[name] for name in here}
 
 
 def _with_files(batch: Batch, lines: Directives, is_array: bool) -> Batch:

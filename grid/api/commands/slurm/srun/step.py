@@ -1,0 +1,220 @@
+"""Runs the tasks of one step on this machine, and exits with the highest of their statuses.
+
+The steps of one run of a script share a folder, in which they keep three things:
+
+- The size of the file `steps` is the number of the next step.
+- A step locks one byte of the file `cpus` for each processor that it uses. The system releases the
+  locks however the step ends. Byte 0 is the turn to collect processors, without which two steps
+  could each hold a part of what the other needs.
+- The folder `groups` has a file for each running step, named after its process group.
+
+The tasks have a process group of their own, so that a signal reaches all of their processes. srun
+stays outside that group, and passes on the signals that it gets. A guard process leads the group,
+and kills it if srun is killed.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import fcntl
+import math
+import os
+import shutil
+import signal
+import subprocess
+import sys
+import time
+from collections.abc import Iterator
+from threading import Thread
+from typing import Any, Final
+
+from . import formats, options, streams
+
+GROUPS: Final = "groups"
+LOOK_S: Final = 0.02
+"""The interval at which a step looks for free processors, signals and ended tasks."""
+KILL_AFTER_S: Final = 30.0
+"""The time between SIGTERM and SIGKILL at a step's own limit. This is Slurm's default."""
+FORWARDED: Final = "SIGHUP", "SIGINT", "SIGQUIT", "SIGTERM", "SIGUSR1", "SIGUSR2", "SIGALRM"
+
+
+def main(folder: str, *words: str) -> int:
+    """Run srun with these arguments, and return its exit status."""
+    signal.signal(signal.SIGINT, signal.SIG_DFL)
+    argv = list(words)
+    values, ignored = options.read(argv)
+    try:
+        for name in ("multi-prog", "test-only"):
+            if name in values:
+                raise ValueError(
+                    f"--{name} is not supported on the grid: start each program itself"
+                )
+        if not argv:
+            raise ValueError("give a program to run")
+        if ignored and "quiet" not in values:
+            _say(f"ignored on the grid: {', '.join(ignored)}")
+        return _run(folder, values, argv)
+    except (ValueError, OSError) as error:
+        _say(str(error))
+        return 1
+
+
+def _run(folder: str, values: dict[str, str], argv: list[str]) -> int:
+    count = options.tasks(values)
+    cpus = count * options.count("cpus-per-task", values.get("cpus-per-task", "1"))
+    if not (limit := formats.TIME.fullmatch(values.get("time", "0"))):
+        raise ValueError(f"--time={values['time']} is not valid: write it as in 30 or 2:30:00")
+    # A step within a step would wait for the processors that its own parent holds.
+    if "overlap" not in values and "SLURM_STEP_ID" not in os.environ:
+        total = int(os.environ.get("SLURM_CPUS_ON_NODE", "1"))
+        _wait_for_cpus(folder, total if "whole" in values else min(cpus, total), total)
+
+    shared = _variables(folder, values, count)
+    variables = [shared | {"SLURM_PROCID": str(n), "SLURM_LOCALID": str(n)} for n in range(count)]
+    output = values.get("output", "all")
+    modes = values.get("input", "all"), output, values.get("error", output)
+    appends = values.get("open-mode", "").lower().startswith("a")
+    # All files are opened first, so that none is emptied after a task has written to it.
+    files = [
+        [streams.connect(fd, mode, each, appends=appends) for fd, mode in enumerate(modes)]
+        for each in variables
+    ]
+    os.chdir(values.get("chdir", "."))
+    shares_stdin = sum(fds[0] == 0 for fds in files) > 1
+
+    with _process_group(folder) as (group, signals):
+        tasks, labellers = [], []
+        for rank, (env, fds) in enumerate(zip(variables, files, strict=True)):
+            stdin = subprocess.PIPE if shares_stdin else fds[0]
+            out, err = (subprocess.PIPE, subprocess.PIPE) if "label" in values else fds[1:]
+            try:
+                task = _start(argv, env, stdin=stdin, stdout=out, stderr=err, process_group=group)
+            except OSError as error:
+                _say(f"{argv[0]} can't be started: {error.strerror}")
+                return 127 if error.errno == errno.ENOENT else 126
+            tasks.append(task)
+            prefix = f"{rank:{len(str(count - 1))}}: "
+            for pipe, fd in ((task.stdout, fds[1]), (task.stderr, fds[2])):
+                if pipe:
+                    labellers.append(Thread(target=streams.label, args=(pipe, fd, prefix)))
+                    labellers[-1].start()
+        if shares_stdin:
+            pipes = [task.stdin for task in tasks]
+            Thread(target=streams.broadcast, args=(pipes,), daemon=True).start()
+        kills = values.get("kill-on-bad-exit", "0") != "0"
+        _watch(tasks, labellers, group, signals, formats.seconds(limit), kills_on_failure=kills)
+    return max(128 - task.returncode if task.returncode < 0 else task.returncode for task in tasks)
+
+
+def _wait_for_cpus(folder: str, needed: int, total: int) -> None:
+    """Take `needed` of the job's `total` processors, and hold them until this process ends."""
+    fd = os.open(f"{folder}/cpus", os.O_WRONLY | os.O_CREAT, 0o600)
+    fcntl.lockf(fd, fcntl.LOCK_EX, 1)
+    held: set[int] = set()
+    while True:
+        for cpu in range(1, total + 1):
+            with contextlib.suppress(BlockingIOError, PermissionError):
+                fcntl.lockf(fd, fcntl.LOCK_EX | fcntl.LOCK_NB, 1, cpu)
+                held.add(cpu)
+            if len(held) == needed:
+                fcntl.lockf(fd, fcntl.LOCK_UN, 1)
+                return
+        time.sleep(LOOK_S)
+
+
+def _variables(folder: str, values: dict[str, str], count: int) -> dict[str, str]:
+    """Give the step its number, and return the variables that all of its tasks get."""
+    with open(f"{folder}/steps", "ab", buffering=0) as steps:
+        steps.write(b".")
+        number = steps.tell() - 1
+    export = values.get("export", "ALL")
+    kept = "" if formats.has_all(export) else ("SLURM", "TMPDIR")
+    found = {name: value for name, value in os.environ.items() if name.startswith(kept)}
+    found |= formats.exported(export)
+    found |= dict.fromkeys(("SLURM_STEP_ID", "SLURM_STEPID"), str(number))
+    found |= dict.fromkeys(("SLURM_NTASKS", "SLURM_NPROCS", "SLURM_STEP_NUM_TASKS"), str(count))
+    if "cpus-per-task" in values:
+        found["SLURM_CPUS_PER_TASK"] = values["cpus-per-task"]
+    if "chdir" in values:
+        found["PWD"] = os.path.abspath(values["chdir"])
+    return found
+
+
+@contextlib.contextmanager
+def _process_group(folder: str) -> Iterator[tuple[int, list[int]]]:
+    """Yield a new process group, and a list that collects the signals which are meant for it."""
+    reader, writer = os.pipe()
+    # The guard keeps this mask, and so survives the signals that its group gets.
+    mask = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
+    if not (guard := os.fork()):
+        try:
+            os.close(writer)
+            os.read(reader, 1)
+            os.unlink(f"{folder}/{GROUPS}/{os.getpid()}")
+        finally:
+            os.setpgid(0, 0)
+            os.killpg(0, signal.SIGKILL)
+    os.setpgid(guard, guard)
+    os.close(os.open(entry := f"{folder}/{GROUPS}/{guard}", os.O_CREAT, 0o600))
+    signals: list[int] = []
+    for name in FORWARDED:
+        signal.signal(signal.Signals[name], lambda number, _: signals.append(number))
+    signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+    try:
+        yield guard, signals
+    finally:
+        # The group is spared, because a task's child may still be saving its state after SIGTERM.
+        os.unlink(entry)
+        os.kill(guard, signal.SIGKILL)
+        os.waitpid(guard, 0)
+
+
+def _start(argv: list[str], env: dict[str, str], **more: Any) -> subprocess.Popen[bytes]:
+    """Start a program from srun's PATH, or else from the working folder. Raises OSError."""
+    path = shutil.which(argv[0]) or os.path.join(".", argv[0])
+    # The script's other descriptors stay open, for arguments such as `<(sort names)`.
+    more |= {"env": env, "close_fds": False}
+    try:
+        return subprocess.Popen(argv, executable=path, **more)
+    except OSError as error:
+        if error.errno != errno.ENOEXEC:
+            raise
+        return subprocess.Popen(["/bin/sh", path, *argv[1:]], **more)
+
+
+def _watch(
+    tasks: list[subprocess.Popen[bytes]],
+    labellers: list[Thread],
+    group: int,
+    signals: list[int],
+    limit_s: float,
+    *,
+    kills_on_failure: bool,
+) -> None:
+    """Send the group the signals that are due, until all tasks and their output have ended."""
+    due_s = time.monotonic() + (limit_s or math.inf)
+    is_late = has_term = False
+    while True:
+        statuses = [task.poll() for task in tasks]
+        if None not in statuses and not any(map(Thread.is_alive, labellers)):
+            return
+        if (kills_on_failure and any(statuses)) or time.monotonic() > due_s + KILL_AFTER_S:
+            signals.append(signal.SIGKILL)
+        elif time.monotonic() > due_s and not is_late:
+            is_late = True
+            _say(f"the step is stopped at its time limit of {limit_s} s")
+            signals.append(signal.SIGTERM)
+        while signals:
+            number = signals.pop(0)
+            # At the job's time limit, a script's trap often repeats the SIGTERM that srun has had.
+            # Many programs take a second one as the order to end without saving.
+            if number != signal.SIGTERM or not has_term:
+                with contextlib.suppress(OSError):
+                    os.killpg(group, number)
+            has_term |= number == signal.SIGTERM
+        time.sleep(LOOK_S)
+
+
+def _say(text: str) -> None:
+    sys.stderr.write(f"srun: {text}\n")
