@@ -49,6 +49,9 @@ COMMAND_OPTIONS: Final = "command-options"
 variables or files for its output. See `grid.api.commands.plan`.
 """
 
+SLURM_SIGNAL: Final = "slurm-signal"
+"""The peer reads plans in which a Slurm script gets a signal before its time limit."""
+
 DESCRIBE: Final = "describe"
 """The peer answers the message `Describe`. See `grid.peer.members.inventory`."""
 
@@ -172,6 +175,7 @@ ABILITIES: Final[dict[str, str]] = {
     COMMAND_OPTIONS: "run Slurm scripts, or limit how many commands run at once",
     LONE_FAILURES: "tell a job's failure from that of a machine that was cut off",
     KEEPING: "repair or hand over the output files of ended jobs",
+    SLURM_SIGNAL: "run Slurm scripts that have --signal",
 }
 """Each feature of this release, with a phrase that completes "this machine can't ..." in messages.
 In a takeover, another machine starts to run a job's script, for example after a crash.

@@ -13,7 +13,7 @@ import pytest
 from cli.submitting import slurm_scripts
 from cli.submitting.command_jobs import command_of
 from cli.submitting.submit_options import SubmitFlags
-from grid.api.commands import slurm
+from grid.api.commands import plan, slurm
 from grid.api.commands.plan import Call
 from grid.ipc.answers.machines import Gpu, Machine, SlotUse
 from grid.ipc.answers.status import Status
@@ -130,6 +130,8 @@ def test_lines_become_options(lines, options):
         ("-c 0", "write it as in 4"),
         ("-t 1h", "2:30:00"),
         ("-o", "not valid"),
+        ("--signal=USR3@5", "USR1@120"),
+        ("--signal=USR1", "add --time"),
         ("-J 'a b", "no closing quotation"),
         ("--nodes=2", "several nodes"),
         ("--gres=gpu:8", "add --gpus 8"),
@@ -272,6 +274,30 @@ def test_inputs_are_found_behind_computed_names_and_other_programs(line, needed)
     write("lib.py", text="open('table.csv')")
     write("lines", text="python fit.py 1")
     assert sent(submit(f"#SBATCH -a 1\n{line}"))[0] == {*needed, "job.sh"}
+
+
+@pytest.mark.parametrize(
+    ("line", "notice"),
+    [
+        ("", []),
+        ("--signal=B:SIGusr1@90", [["USR1", 90, True]]),
+        ("--signal R:10", [["10", 60, False]]),
+    ],
+)
+def test_only_a_script_with_a_signal_needs_peers_that_know_it(line, notice):
+    job = submit(f"#SBATCH -t 5 {line}")
+    (staging := Path("../staging").resolve()).mkdir()
+    needs = pack_command(job.command, job.options | {"name": "job"}, staging).needs
+    call = Call(*json.loads((staging / "plan").read_text().splitlines()[1]))
+    assert (call.slurm[6:], features.SLURM_SIGNAL in needs) == (notice, bool(notice))
+    assert slurm.Batch._fields.index("notice") == plan.NOTICE_FIELD
+
+
+def test_signal_is_dropped_if_no_peer_knows_it(peers):
+    peers[:] = [machine(GIB, known=[features.COMMAND_OPTIONS])]
+    job = submit("#SBATCH -t 5 --signal=USR1")
+    assert not job.calls[0].has_notice
+    assert "too old" in job.notes[0]
 
 
 def test_temporary_files_and_earlier_outputs_are_no_inputs():

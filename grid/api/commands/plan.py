@@ -4,7 +4,8 @@ The plan is a file with one line of JSON for the `Settings` and the `Pace`, and 
 `Call`. JSON's escapes preserve file names that are not valid UTF-8.
 
 Only machines with the feature "command-options" can read a `Pace`, or the field `slurm` of a
-`Call`. These are left out unless they are used, so that other jobs still run on all machines.
+`Call`. A Slurm script's `--signal` needs "slurm-signal" too. These are left out unless they are
+used, so that other jobs still run on all machines.
 
 The plan, the commands' stdin and the files of single commands are input files of the job. Their
 names in the job's manifest begin with "@/", which means that they have no place in the job's
@@ -25,6 +26,8 @@ PLAN: Final = "@/plan"
 STDIN: Final = "@/stdin"
 JOB_PYTHON: Final = ""
 """As the first word of a command, this stands for the job's own Python interpreter."""
+NOTICE_FIELD: Final = 6
+"""The position of `notice` among the fields of a `slurm.Batch`."""
 
 
 class Settings(NamedTuple):
@@ -60,6 +63,11 @@ class Call(NamedTuple):
     """The fields of a `slurm.Batch`, if the command is to run as it would under Slurm."""
 
     @property
+    def has_notice(self) -> bool:
+        """True if the command gets a signal before its time limit."""
+        return any(self.slurm[NOTICE_FIELD:])
+
+    @property
     def shown(self) -> list[str]:
         """The words by which users see the command.
 
@@ -83,6 +91,8 @@ def read_first_line(line: str) -> tuple[Settings, Pace]:
 
 def line_of(call: Call) -> str:
     """Return a call's line of the plan."""
+    if not call.has_notice:
+        call = call._replace(slurm=call.slurm[:NOTICE_FIELD])
     return json.dumps(call if call.slurm else call[:-1]) + "\n"
 
 

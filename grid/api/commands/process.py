@@ -4,6 +4,8 @@
 - The command stays in the worker's process group, so it is killed whenever the worker is.
 - No process that the command has started outlives it. Such a process could otherwise write into the
   folder of the worker's next task.
+- At its time limit, the command and its descendants get SIGTERM, so that they can save their state.
+  A command that has been told that its time is up has timed out, whatever its own exit status.
 """
 
 from __future__ import annotations
@@ -15,7 +17,7 @@ import os
 import signal
 import subprocess
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import IO, Any, Final, NamedTuple
 
 from grid.api.folders import changes
@@ -39,6 +41,14 @@ LINGER_S: Final = 2.0
 """The time that other processes get to close the streams after the command has exited. For example,
 the `tee` in `exec > >(tee log)` ends slightly later than its script.
 """
+KILL_AFTER_S: Final = 30.0
+"""The time between SIGTERM and SIGKILL at the time limit. This is Slurm's default, and must be less
+than `stage.TIMEOUT_GRACE_S`.
+"""
+NOTICE_DELAY_S_MAX: Final = 10.0
+"""A notice that is due at the command's start waits for this long, or for half of the time limit.
+The command could not have set its handler before.
+"""
 NOT_FOUND: Final = 127
 NOT_RUNNABLE: Final = 126
 TIMED_OUT: Final = 124
@@ -53,6 +63,52 @@ class Ended(NamedTuple):
     """The reason for `status`, if the command did not exit with that status by itself."""
     out: Any = b""
     err: Any = b""
+
+
+class Notice(NamedTuple):
+    """A signal that announces the time limit, as sbatch's `--signal` asks for."""
+
+    name: str
+    """A name such as "USR1", whose number depends on the machine, or else a number."""
+    ahead_s: float
+    is_for_script: bool
+    """True if only the command's own process gets the signal, and False if only its steps do."""
+
+
+class _Limit:
+    """Sends a command the signals that belong to its time limit."""
+
+    def __init__(
+        self, pid: int, timeout_s: float, notice: Notice | None, steps: Callable[[], list[int]]
+    ) -> None:
+        self._pid = pid
+        self._notice = notice
+        self._steps = steps
+        self._timeout_s = timeout_s or math.inf
+        self._notice_s = self._timeout_s - notice.ahead_s if notice else math.inf
+        if self._notice_s <= 0:
+            self._notice_s = min(timeout_s / 2, NOTICE_DELAY_S_MAX)
+        self.is_reached = False
+        self.why = ""
+        """The reason why the command has timed out, or "" if it has had no signal."""
+
+    def apply(self, age_s: float) -> None:
+        """Send the signals that are due to a command which has run for this long."""
+        if self._notice and age_s >= self._notice_s:
+            name, _, is_for_script = self._notice
+            self._notice = None
+            for target in [self._pid] if is_for_script else [-group for group in self._steps()]:
+                with contextlib.suppress(OSError, KeyError):
+                    os.kill(target, int(name) if name.isdecimal() else signal.Signals[f"SIG{name}"])
+                    self.why = f"ended after the signal for its time limit of {self._timeout_s:g} s"
+        if age_s >= self._timeout_s and not self.is_reached:
+            self.is_reached = True
+            self.why = f"stopped at its time limit of {self._timeout_s:g} s"
+            # Each srun passes the signal on to its step, which must not get it twice.
+            steps = self._steps()
+            for group in [group for group in _groups() if group not in steps]:
+                with contextlib.suppress(OSError):
+                    os.killpg(group, signal.SIGTERM)
 
 
 class _Capture:
@@ -99,13 +155,16 @@ def execute(
     stdin: str,
     timeout_s: float,
     logs: Sequence[IO[bytes] | None] = (None, None),
+    notice: Notice | None = None,
+    steps: Callable[[], list[int]] = list,
     **options: Any,
 ) -> Ended:
     """Run a command to its end, with the file at the path `stdin` as its input.
 
-    The command is killed after `timeout_s`, unless that is 0. The two `logs` get copies of its
-    stdout and its stderr while it runs, and may be the same file. `options` are for `Popen`. Raises
-    OSError if its output can't be stored.
+    The command is stopped after `timeout_s`, unless that is 0. The two `logs` get copies of its
+    stdout and its stderr while it runs, and may be the same file. `steps` returns the process
+    groups of its running Slurm steps. `options` are for `Popen`. Raises OSError if its output can't
+    be stored.
     """
     processes.adopt_orphans()
     # Scripts often stop their children with `kill 0`, which signals the worker too. A handler is
@@ -124,34 +183,63 @@ def execute(
             return Ended(status, f"{argv[0]} can't be started: {error.strerror}")
         stack.callback(_kill_all, process)
         out, err = _Capture(1, stack, logs[0]), _Capture(2, stack, logs[1])
-        _read(process, pipes, [out, err], timeout_s)
-        status, why = process.returncode, ""
-        if status is None:
-            status, why = TIMED_OUT, f"stopped at its time limit of {timeout_s:g} s"
+        limit = _Limit(process.pid, timeout_s, notice, steps)
+        _read(process, pipes, [out, err], timeout_s, limit)
+        status, why = process.returncode, limit.why
+        if why:
+            status = TIMED_OUT
         elif status < 0:
             status, why = 128 - status, f"killed by signal {-status} ({signal.strsignal(-status)})"
         return Ended(status, why, out.take(), err.take())
 
 
 def _read(
-    process: subprocess.Popen[bytes], pipes: Pipes, captures: list[_Capture], timeout_s: float
+    process: subprocess.Popen[bytes],
+    pipes: Pipes,
+    captures: list[_Capture],
+    timeout_s: float,
+    limit: _Limit,
 ) -> None:
-    """Read from the pipes until the command has ended or its time is up."""
+    """Read from the pipes until the command has ended, or has used up its time after SIGTERM."""
     began_s = time.monotonic()
-    due_s = began_s + (timeout_s or math.inf)
-    while (now_s := time.monotonic()) < due_s:
-        if now_s - began_s > LIVE_AFTER_S:
+    due_s = math.inf
+    while (age_s := time.monotonic() - began_s) < due_s:
+        if age_s > LIVE_AFTER_S:
             for capture in captures:
                 capture.show()
-        if not pipes.open:
-            with contextlib.suppress(subprocess.TimeoutExpired):
-                process.wait(LOOK_S if timeout_s or now_s - began_s <= LIVE_AFTER_S else None)
+        if process.poll() is None:
+            limit.apply(age_s)
+        if limit.is_reached:
+            due_s = min(due_s, age_s + KILL_AFTER_S)
+            # A shell without a trap ends at once, while its programs may still be saving.
+            while processes.reap(lambda _: None):
+                pass
+            if not (pipes.open or process.poll() is None or processes.children(os.getpid())):
                 return
+        elif process.returncode is not None:
+            if not pipes.open:
+                return
+            due_s = min(due_s, age_s + LINGER_S)
+        elif not pipes.open:
+            with contextlib.suppress(subprocess.TimeoutExpired):
+                process.wait(LOOK_S if timeout_s or age_s <= LIVE_AFTER_S else None)
             continue
         for stream, data in pipes.read(LOOK_S):
             captures[stream].add(data)
-        if process.poll() is not None:
-            due_s = min(due_s, time.monotonic() + LINGER_S)
+
+
+def _groups() -> list[int]:
+    """Return the process groups of this worker, which leads its own, and of its descendants.
+
+    Programs such as timeout(1) start groups of their own. Without /proc, those are not found.
+    """
+    groups, left = [], [os.getpid()]
+    while left:
+        pid = left.pop()
+        left += processes.children(pid)
+        with contextlib.suppress(OSError):
+            groups.append(os.getpgid(pid))
+    return [*dict.fromkeys(groups)]
 
 
 def _kill_all(process: subprocess.Popen[bytes]) -> None:

@@ -143,6 +143,7 @@ def pack_command(
         snapshot.substitutes[snapshot.name(script)] = runnable
     needs = job_path.add(snapshot, collector, found, staging)
     needs += [features.COMMAND_OPTIONS] * (any(pace) or any(call.slurm for call in calls))
+    needs += [features.SLURM_SIGNAL] * any(call.has_notice for call in calls)
     if program.is_python:
         snapshot.hide_header_urls(collector.script, staging)
     snapshot.write(staging / ARCHIVE)

@@ -85,6 +85,19 @@ def test_file_of_a_stopped_run_comes_back_with_the_reason(one: Peer, tmp_path: P
     assert (tmp_path / "2.log").read_text().endswith(" --task 0:1\n")
 
 
+def test_script_that_ends_after_its_signal_has_timed_out(one: Peer, tmp_path: Path) -> None:
+    peer = copy.copy(one)
+    peer.folder = tmp_path
+    peer.script(
+        """#SBATCH --signal=B:USR1@3599 --time=60 --output=log
+        trap 'exit 0' USR1
+        sleep 1000 & wait""",
+        "job.sbatch",
+    )
+    assert peer("submit", "job.sbatch").status == 124
+    assert "after the signal for its time limit" in (tmp_path / "log").read_text()
+
+
 @pytest.mark.full
 def test_real_slurm_gives_the_expected_files(tmp_path: Path) -> None:
     folders = [copy_of(style, tmp_path / "lab") for style in STYLES]

@@ -16,8 +16,10 @@ import shlex
 import shutil
 import sys
 import tempfile
+from collections.abc import Sequence
+from functools import partial
 from pathlib import Path
-from typing import IO, Final, NamedTuple
+from typing import IO, Any, Final, NamedTuple
 
 from grid.api.commands import plan, process
 from grid.api.commands.slurm.srun import formats, step
@@ -51,6 +53,8 @@ class Batch(NamedTuple):
     """The pattern of the file for stderr, or "" if stderr joins stdout."""
     input: str = ""
     appends: bool = False
+    notice: Sequence[Any] = ()
+    """The fields of a `process.Notice`, if the script has `--signal` and a time limit."""
 
 
 def execute(call: plan.Call, argv: list[str], stdin: str, timeout_s: float) -> process.Ended:
@@ -69,7 +73,11 @@ def execute(call: plan.Call, argv: list[str], stdin: str, timeout_s: float) -> p
         out = stack.enter_context(_open(batch, batch.output, variables))
         err = stack.enter_context(_open(batch, batch.error, variables)) if batch.error else out
         source = _path(batch, batch.input, variables) if batch.input else stdin
-        ended = process.execute(argv, source, timeout_s, (out, err), env=env, cwd=batch.directory)
+        notice = process.Notice(*batch.notice) if batch.notice else None
+        steps = partial(step.groups, own)
+        ended = process.execute(
+            argv, source, timeout_s, (out, err), notice, steps, env=env, cwd=batch.directory
+        )
         if ended.why:
             err.write(os.fsencode(f"grid: {ended.why}\n"))
         return ended

@@ -11,9 +11,11 @@ import math
 import os
 import re
 import shlex
+import signal
 from collections.abc import Callable, Iterator
 from typing import Any, Final
 
+from grid.api.commands.process import Notice
 from grid.api.commands.slurm.srun import formats
 from grid.ipc.errors import PackError
 from grid.packing.commands import items
@@ -22,6 +24,11 @@ PREFIX: Final = "#SBATCH"
 SIZE: Final = re.compile(r"([0-9]{1,12})(?:([KMGT])B?)?", re.IGNORECASE)
 GRES: Final = re.compile(r"(?:gres[:/])?gpu(?::(?![0-9]+$)[^:]+)?(?::([0-9]{1,9}))?")
 """Matches an entry of `--gres` that asks for GPUs. A type may be a name such as 2080ti."""
+SIGNAL_NAMES: Final = "|".join(name.removeprefix("SIG") for name in signal.Signals.__members__)
+SIGNAL: Final = re.compile(
+    rf"((?:[RB]{{1,2}}:){{0,2}})(?:SIG)?({SIGNAL_NAMES}|[1-9]|[1-5][0-9]|6[0-4])(?:@([0-9]{{1,5}}))?"
+)
+"""Matches the value of `--signal`. Its "R" is about reservations, which the grid doesn't have."""
 
 
 def _match(pattern: re.Pattern[str] | str, text: str, example: str) -> re.Match[str]:
@@ -59,6 +66,11 @@ def _array(text: str) -> str:
     return text
 
 
+def _notice(text: str) -> Notice:
+    flags, name, ahead_s = _match(SIGNAL, text.upper(), "USR1@120 or B:TERM").groups("60")
+    return Notice(name, int(ahead_s), "B" in flags)
+
+
 def _text(text: str) -> str:
     return _match("[^\0]+", text, "name")[0]
 
@@ -66,6 +78,7 @@ def _text(text: str) -> str:
 READERS: Final[dict[str, Callable[[str], Any]]] = {
     "array": _array,
     "gres": _gres,
+    "signal": _notice,
     "time": lambda text: formats.seconds(_match(formats.TIME, text, "30, 2:30:00 or 1-12")),
     "nodes": lambda text: _count(text.partition("-")[0]),
     "open-mode": lambda text: _match("[aAtT].*", text, "append or truncate")[0][0] in "aA",
@@ -92,7 +105,7 @@ OTHERS: Final = """
     --network --nice --no-kill --no-requeue --nodefile --nodelist --ntasks-per-core --ntasks-per-gpu
     --ntasks-per-socket --oom-kill-step --overcommit --oversubscribe --parsable --partition --power
     --prefer --priority --profile --propagate --qos --quiet --reboot --requeue --reservation
-    --segment --signal --sockets-per-node --spread-job --switches --test-only --thread-spec
+    --segment --sockets-per-node --spread-job --switches --test-only --thread-spec
     --threads-per-core --time-min --tmp --tres-bind --tres-per-task --uid --use-min-nodes --verbose
     --wait --wait-all-nodes --wckey --wrap
 """

@@ -60,6 +60,11 @@ def main(folder: str, *words: str) -> int:
         return 1
 
 
+def groups(folder: str) -> list[int]:
+    """Return the process groups of the running steps that share this folder."""
+    return [int(name) for name in os.listdir(f"{folder}/{GROUPS}")]
+
+
 def _run(folder: str, values: dict[str, str], argv: list[str]) -> int:
     count = options.tasks(values)
     cpus = count * options.count("cpus-per-task", values.get("cpus-per-task", "1"))
