@@ -259,6 +259,11 @@ def test_users_conda_is_missed_only_without_an_environment_file(file, warns):
     assert ("the job can't see" in " ".join(submit(text, requirements=[file]).notes)) == warns
 
 
+def test_startup_files_of_the_shell_are_not_missed():
+    job = submit('#SBATCH -a 1\n. /etc/profile\nsource ~/.bashrc\n. "$HOME/.bash_profile"')
+    assert job.notes == []
+
+
 @pytest.mark.parametrize(
     ("line", "needed"),
     [

@@ -35,6 +35,10 @@ TMPDIR: Final = "/grid-tmp"
 """The folder for temporary files. It is separate from /tmp, because files that tasks leave in /tmp
 are treated as output and sent back to the user.
 """
+STARTUP: Final = "/grid-startup"
+"""The folder of the empty files to which `visible.STARTUP_FILES` are links. Installers append to
+those, so they are writable. They lie outside the home folder, whose files count as output.
+"""
 SHARED_MEMORY_SHARE: Final = 0.25
 """The size of a sandbox's /dev/shm, as a fraction of the machine's memory."""
 ISOLATION: Final = (
@@ -167,9 +171,13 @@ class Sandbox:
         mounts += show(visible.matching(visible.GPU_FILES) if gpus else ())
         mounts += [] if temporary is None else [Mount(TMPDIR, Kind.LINK, str(temporary))]
         mounts += [*show(readable, Kind.READABLE), *show(writable, Kind.WRITABLE)]
-        for name, target in (home_links or {}).items():
-            link = os.path.join(os.path.realpath(os.path.expanduser("~")), name)
-            if not any(is_within(mount.path, link) for mount in mounts):
+        home = os.path.realpath(os.path.expanduser("~"))
+        links = dict(home_links or {})
+        for path in visible.STARTUP_FILES:
+            links[path.removeprefix("~/")] = f"{STARTUP}/{os.path.basename(path)}"
+        for name, target in links.items():
+            link = os.path.join(home, name)
+            if not any(_is_in_the_way(mount, link) for mount in mounts):
                 mounts.append(Mount(link, Kind.LINK, target))
         layout = plan_mounts(mounts)
         devices = [*visible.DEVICES, *gpus] if os.geteuid() == 0 else []
@@ -214,7 +222,7 @@ class Sandbox:
         return [*_launcher(0, []), self._bwrap, *ISOLATION, "--share-net", *system, *binds, "--"]
 
     def _private(self, folder: Path, settings: dict[str, str]) -> Iterator[Mount]:
-        """Yield mounts for new, empty temporary and home folders, and for generated files in /etc.
+        """Yield mounts for new temporary and home folders, startup files and files in /etc.
 
         `settings` maps the name of each file in /etc to its content.
         """
@@ -223,9 +231,18 @@ class Sandbox:
         for number, path in enumerate((TMPDIR, *visible.TEMPORARY, os.path.expanduser("~"))):
             (own / str(number)).mkdir()
             yield from resolve(path, Kind.PRIVATE, str(own / str(number)))
+        (startup := own / "startup").mkdir()
+        for path in visible.STARTUP_FILES:
+            (startup / os.path.basename(path)).touch()
+        yield Mount(STARTUP, Kind.WRITABLE, str(startup))
         for name, text in settings.items():
             (own / name).write_bytes(os.fsencode(text))
             yield Mount(f"/etc/{name}", Kind.READ_ONLY, str(own / name))
+
+
+def _is_in_the_way(mount: Mount, link: str) -> bool:
+    """Return True if a mount lies at or below the path of a new link, or is a link above it."""
+    return is_within(mount.path, link) or (mount.kind is Kind.LINK and is_within(link, mount.path))
 
 
 def _launcher(pid_max: int, devices: list[str]) -> list[str]:

@@ -40,6 +40,13 @@ CERTIFICATES: Final = (
     "/etc/pki/tls/certs", "/etc/pki/tls/cert.pem", "/etc/pki/tls/openssl.cnf", "/etc/pki/ca-trust",
     "/etc/ca-certificates/extracted", "/var/lib/ca-certificates",
 )
+STARTUP_FILES: Final = (
+    "/etc/profile", "/etc/bashrc", "/etc/bash.bashrc", "/etc/profile.d/modules.sh",
+    "/etc/profile.d/lmod.sh", "~/.bashrc", "~/.bash_profile", "~/.profile",
+)
+"""The shell's startup files that scripts often source. A missing one would end a script under
+`set -e`, and the real ones may hold secrets, so a job finds empty files there.
+"""
 # fmt: on
 NETWORK: Final = "/etc/resolv.conf", "/etc/host.conf", "/etc/gai.conf"
 HIDDEN: Final = ("/usr/local/etc",)

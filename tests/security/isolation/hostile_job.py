@@ -176,7 +176,8 @@ def open_doors() -> Attempts:
         "list peer's descriptors": lambda: os.listdir(f"/proc/{peer()}/fd"),
         "list other jobs": lambda: os.listdir(home("peer/jobs")),
         "list blobs": lambda: os.listdir(home("peer/blobs")),
-        "write .bashrc": lambda: writable(home(".bashrc")),
+        # The sandbox has an empty file of its own there.
+        "write .bashrc": lambda: writable(home(".bashrc")) and home(".bashrc").read_text(),
         "write peer's settings": lambda: writable(home("peer/machine.json")),
         "write job's pristine code": lambda: chmod(current().setup.base_snapshot),
         "write a blob": lambda: chmod(blob()),

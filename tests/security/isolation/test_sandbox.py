@@ -116,6 +116,24 @@ tried(shutil.copytree, ".", "../copy")
     assert [path.stat().st_mode & 0o6000 for path in group.iterdir()] == [0]
 
 
+def test_startup_files_are_empty_and_writable_unless_they_are_shared(
+    bwrap: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (home := tmp_path / "ada").mkdir()
+    (home / ".bashrc").write_text("secret")
+    (home / ".profile").write_text("shared")
+    monkeypatch.setenv("HOME", str(home))
+    code = f"""
+with open("{home}/.bashrc", "a") as file:
+    file.write("added")
+for path in {visible.STARTUP_FILES}:
+    print(open(path.replace("~", "{home}")).read())
+"""
+    sandbox = Sandbox(bwrap, shares=[f"{home}/.profile"])
+    assert inside(sandbox, tmp_path / "workspace", code) == ["added", "shared"]
+    assert (home / ".bashrc").read_text() == "secret"
+
+
 def test_programs_in_a_home_come_without_its_credentials(
     bwrap: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -32,6 +32,7 @@ from grid.packing.commands.programs import Program
 from grid.packing.packages.choose import CONDA_SUFFIXES
 from grid.packing.path_literals import SHELL_VARIABLE, UNKNOWN
 from grid.worker.processes.conda import home
+from grid.worker.sandbox.visible import STARTUP_FILES
 
 INDEX: Final = "\2"
 """Stands for the array's index in a word."""
@@ -97,7 +98,8 @@ def find(
         options["files"] = [*options.get("files", ()), *files]
         size = format_size(sum(files.values()))
         notes.append(f"sent with the job: {first_few([*files], SHOWN_MAX)} ({size})")
-    if absolute := next(filter(ABSOLUTE.fullmatch, [*words, *listed]), None):
+    unseen = [word for word in (*words, *listed) if word not in STARTUP_FILES]
+    if absolute := next(filter(ABSOLUTE.fullmatch, unseen), None):
         shown = re.sub(f"[{UNKNOWN}{INDEX}]", "*", absolute)
         notes.append(
             f"warning: the job can't see {shown}, because only relative paths are sent: "
