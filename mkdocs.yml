@@ -50,6 +50,8 @@ nav:
       - use/watching.md
       - use/commands.md
       - use/slurm.md
+      - use/steps.md
+      - use/in-place.md
       - use/projects.md
       - use/conda.md
       - use/notify.md
@@ -106,6 +108,7 @@ nav:
       - design/scheduling.md
       - design/scripts.md
       - design/files.md
+      - design/pipelines.md
       - design/call-path.md
       - design/dependent-calls.md
       - design/actors.md

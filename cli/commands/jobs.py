@@ -93,6 +93,8 @@ def _properties(job: Description) -> list[Line]:
         "id": job.id,
         "owner": owner_of(job),
         "state": job.state,
+        "waits for": ", ".join(job.waits_for or ()),
+        "in place": job.in_place or "",
         "paused": job.paused or "",
         "exit": "" if job.exit_code is None else str(job.exit_code),
         "submitted": format_age(job.submitted_s),

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 from cli.display.console import console
 from cli.display.text import Line, files_line, short
-from cli.display.verify import checks_of
+from cli.display.verify import checks_of, name_in
 from cli.errors import DETACHED, TIMED_OUT, Exit, Failure, status_of_outcome
 from cli.options import (
     Debug,
@@ -28,6 +28,7 @@ from cli.options import (
 )
 from cli.parameters import Option
 from cli.records import LogPiece, NamedFile, OfJob, Output
+from cli.submitting import in_place_hint
 from cli.submitting.reruns import offer
 from grid.ipc.answers.following import Ending, Logs, Piece, Result
 from grid.ipc.answers.jobs import Description
@@ -232,6 +233,8 @@ def report_end(client: Client, job: str, outcome: Ending, *, output: bool = Fals
         console.fail(ControlError(error.code, error.message, error.hint))
         return
     console.say_line(end_line(shown.name or f"job {short(job)}", outcome, shown))
+    if advice := in_place_hint.hint(client, shown):
+        console.say(advice, "yellow")
     if output:
         files = f" -o .  ({plural(shown.files, 'file')})" if shown.files else ""
         console.say(
@@ -278,6 +281,12 @@ def ending_lines(client: Client, job: str, shown: Description) -> list[Line]:
     ]
     if has_failed and not error and (stderr := _end_of_stderr(client, job)):
         lines.append([(f"its stderr ends with:\n{stderr}", "")])
+    if advice := in_place_hint.hint(client, shown):
+        lines.append([(advice, "yellow")])
+    lines += [
+        [(f"{name_in(shown, peer)} was left out: {why}", "")]
+        for peer, why in (shown.left_out or {}).items()
+    ]
     if has_failed:
         lines.append([(f"For all of its output, type: grid logs {short(job)}", "dim")])
     return lines

@@ -38,7 +38,7 @@ from cli.interrupts import termination_raises
 from cli.options import resolve_job
 from cli.parameters import options_of
 from cli.records import Submitted
-from cli.submitting import command_jobs, reruns
+from cli.submitting import command_jobs, folders, reruns, steps
 from cli.submitting import reuse as reusing
 from cli.submitting.command_jobs import CommandFollower
 from cli.submitting.notify import notifying
@@ -68,6 +68,10 @@ ON_CTRL_C = {
     True: "Ctrl-C cancels the job.",
 }
 """The explanation of Ctrl-C, keyed by whether the job runs on a throwaway grid."""
+EARLY_ITEMS = (
+    "warning: --each lists the files that exist now, and not those that the earlier jobs will add: "
+    "name the items with --array or --each-line"
+)
 HEADER_STDIN = re.compile(r"^#\s*stdin\s*=", re.MULTILINE)
 
 
@@ -117,6 +121,8 @@ class Job:
     reuse: str | None = None
     kept: Sequence[str] = ()
     """The values of `--keep-results-of`."""
+    after: list[steps.Wanted] = field(default_factory=list)
+    """The jobs for which this one waits."""
     typed: Sequence[str] = ()
     """The words of the command line, after `grid`."""
     on_accepted: Callable[[str], None] = lambda id_: None
@@ -124,7 +130,18 @@ class Job:
 
     def remember(self, home: Home, id_: str) -> None:
         """Save the command line, so that it can be offered again if the job fails."""
-        reruns.remember(home, id_, self.typed, len(self.arguments), self.command)
+        if not (self.in_place or self.after):
+            reruns.remember(home, id_, self.typed, len(self.arguments), self.command)
+
+    @property
+    def in_place(self) -> bool:
+        """True if the job works in the user's own folder."""
+        return "in-place" in self.options
+
+    @property
+    def state(self) -> str:
+        """The words that say what the job does once it is accepted."""
+        return "is queued" if self.after else "is running"
 
     @property
     def called(self) -> str:
@@ -153,13 +170,16 @@ def _job_of(flags: SubmitFlags, options: dict[str, Any], line: Sequence[str]) ->
         option_names=list(options_of(submit)),
         reuse=flags.reuse,
         kept=flags.keep_results_of or (),
+        after=[*map(steps.Wanted, flags.after or ())],
         typed=line,
     )
+    if flags.dependency is not None:
+        job.after.extend(steps.parse(flags.dependency))
     if flags.module:
         return _as_module(job, words[0], bool(flags.sources))
     found = command_jobs.command_of(words, before == "--", flags, line, job.notes)
     job.notes.extend(gnu_parallel.warnings(words, found if isinstance(found, Command) else None))
-    found = slurm_scripts.adapt(found, flags, options, job.notes)
+    found = slurm_scripts.adapt(found, flags, options, job.notes, job.after)
     if isinstance(found, Command):
         return replace(job, command=found)
     return replace(job, script=Path(found[0]), arguments=found[1:])
@@ -195,11 +215,14 @@ def _dry_run(job: Job) -> int:
 
 def _submit(job: Job, local: int | None, notify: str | None) -> int:
     home = Home.open()
+    if job.after and (local is not None or job.reuse is not None):
+        option = "--reuse" if local is None else "--local"
+        raise UsageError(f"a job that waits for another can't have {option}", f"leave out {option}")
     if local is None:
         try:
             client = Client.open(home.path)
         except NoPeer:
-            if home.joined or job.detach or job.reuse is not None:
+            if home.joined or job.detach or job.after or job.reuse is not None:
                 raise
             job.notes.append("this machine isn't on a grid: the job runs on a throwaway grid here")
             local = 1
@@ -212,7 +235,8 @@ def _submit(job: Job, local: int | None, notify: str | None) -> int:
                 return _run(replace(job, on_accepted=on_accepted), home, client, staging)
     from cli.peer_process.local import LocalGrid
 
-    with LocalGrid(local) as grid, staging_folder(grid.staging) as staging:
+    shares = [f"{os.getcwd()}:rw"] * job.in_place
+    with LocalGrid(local, shares) as grid, staging_folder(grid.staging) as staging:
         # The script is packed while the first peer is starting, to save time.
         submission = pack_job(job, staging)
         console.busy("Starting a throwaway grid")
@@ -228,7 +252,14 @@ def _submit(job: Job, local: int | None, notify: str | None) -> int:
 
 def _run(job: Job, home: Home, client: Client, staging: Path) -> int:
     earlier = job.reuse is not None and resolve_job(home, client, job.reuse, own=True)
+    if job.after:
+        after = steps.resolve(home, client, job.after, job.in_place)
+        job = replace(job, options=job.options | {"after": after})
+        if job.command and job.command.items and "--each" in job.typed:
+            job.notes.append(EARLY_ITEMS)
     submission = pack_job(job, staging, client)
+    if job.after:
+        submission["needs"].append(features.AFTER)
     if earlier:
         # A peer of an earlier release refuses a job that needs a feature which it lacks.
         needs = [*submission["needs"], features.REUSE]
@@ -281,6 +312,7 @@ def _detached(job: Job, home: Home, stream: Stream) -> int:
                 submitted = typed(Accepted, data).job
                 job.on_accepted(submitted)
                 home.remember_job(submitted)
+                folders.remember(home, submitted)
                 job.remember(home, submitted)
             elif name == "copying":
                 remaining = transfer.remaining(typed(Copying, data).missing)
@@ -297,7 +329,8 @@ def _detached(job: Job, home: Home, stream: Stream) -> int:
                 home.remember_job(accepted.job)
                 job.notes.extend(accepted.notes or ())
                 _report_detached(job, accepted, warning)
-                return 0
+                # A pipeline's script must not go on as if this step had been queued.
+                return GRID_FAILED if accepted.failure and (job.in_place or job.after) else 0
     except KeyboardInterrupt:
         if not submitted:
             raise
@@ -336,7 +369,7 @@ def _report_detached(job: Job, accepted: Accepted, warning: str) -> None:
     elif for_people or close:
         # For a running job, the peer reports either the machines that have copies or a warning. If
         # it reports neither, the job has already ended.
-        state = "is running" if close else "is done"
+        state = job.state if close else "is done"
         console.say_line(
             [
                 (f"{job.called} {state} ({short(id_)}).", "green"),
@@ -347,7 +380,7 @@ def _report_detached(job: Job, accepted: Accepted, warning: str) -> None:
     if for_people:
         console.say(
             f"  follow it    grid logs -f {short(id_)}\n"
-            f"  get results  grid result {short(id_)} -o ."
+            f"  get results  grid result {short(id_)}{'' if job.in_place else ' -o .'}"
         )
 
 
@@ -371,7 +404,7 @@ def _follow(
         if is_terminal(sys.stderr):
             console.say_line(
                 [
-                    (f"{job.called} is running ({short(id_)}).", "green"),
+                    (f"{job.called} {job.state} ({short(id_)}).", "green"),
                     (f" {ON_CTRL_C[throwaway]}", "dim"),
                 ]
             )
@@ -380,6 +413,8 @@ def _follow(
         job.print_notes()
         if home is not None:
             home.remember_job(id_)
+            folders.remember(home, id_)
+        if home is not None and not job.in_place:
             follower.staging = Staging(id_, output or Path(os.curdir))
             follower.staging.begin(follower.client)
 
@@ -451,9 +486,18 @@ def pack_job(job: Job, staging: Path, client: Client | None = None) -> Any:
     if stdin is not None:
         options["stdin"] = str(_stdin_file(stdin, staging))
     if job.command:
+        options["name"] = job.called
+    if job.in_place:
+        from grid.packing.in_place import InPlacePacker
+
+        packer = InPlacePacker(options, staging, peers_index, recipient)
+        if job.command:
+            submission = packer.command(job.command)
+        else:
+            submission = packer.script(job.script, job.arguments, job.module)
+    elif job.command:
         from grid.packing.commands.pack import pack_command
 
-        options["name"] = job.called
         submission = pack_command(
             job.command, options, staging, job.option_names, peers_index, recipient
         )

@@ -277,7 +277,7 @@ def _left(job: JobRow) -> Cell:
         known = 0 < job.done < job.total and not job.open
         return format_duration(elapsed_s / job.done * (job.total - job.done)) if known else "", ""
     if state == "pending":
-        return "starting", "cyan"
+        return "waiting" if job.waits_for else "starting", "cyan"
     text = "done" if state == "finished" else state.partition(",")[0]
     return text, ENDED_STYLES.get(state, "yellow")
 
@@ -302,6 +302,8 @@ def _place(job: JobRow, call: str) -> str:
     """
     state, files = job.state, job.files
     machines = ", ".join(job.machines or ())
+    if state in LIVE_STATES and job.waits_for:
+        return f"waits for {', '.join(map(clean, job.waits_for))}"
     if state in LIVE_STATES:
         return machines + (f" ({plural(job.failed, 'task')} failed)" if job.failed else "")
     if state == "removed":

@@ -15,6 +15,7 @@ import os
 import signal
 import subprocess
 import time
+from collections.abc import Sequence
 from pathlib import Path
 
 from cli.interrupts import handled, interrupted_later
@@ -37,7 +38,9 @@ class LocalGrid:
     all of them. Exiting stops all peers and removes their files.
     """
 
-    def __init__(self, peers: int) -> None:
+    def __init__(self, peers: int, shares: Sequence[str] = ()) -> None:
+        """`shares` are values of `--share` for each peer."""
+        self._shares = shares
         self._peers = peers
         self._slots = max(1, capacity.cpus() // peers)
         self._processes: list[subprocess.Popen[bytes]] = []
@@ -98,6 +101,7 @@ class LocalGrid:
             *("--listen", "127.0.0.1:0"),
             *("--slots", str(self._slots)),
             *("--name", f"local-{index}"),
+            *(f"--share={share}" for share in self._shares),
             *(["-"] if invite else []),
         ]
         # Ctrl-C is deferred until the process is in `_processes`, because `_stop` would otherwise

@@ -9,6 +9,7 @@ import contextlib
 import re
 from typing import Any
 
+from cli.submitting import steps
 from cli.submitting.submit_options import SubmitFlags
 from grid.ipc.answers.machines import Machine
 from grid.ipc.answers.status import Status
@@ -28,14 +29,18 @@ GRID_BY_NAME = re.compile(r"""grid://|(?:backend|scheduler|filesystem)\W+["']gri
 
 
 def adapt(
-    found: Command | list[str], flags: SubmitFlags, options: dict[str, Any], notes: list[str]
+    found: Command | list[str],
+    flags: SubmitFlags,
+    options: dict[str, Any],
+    notes: list[str],
+    after: list[steps.Wanted],
 ) -> Command | list[str]:
     """Make a script that was written for Slurm run as it would there. Return other jobs unchanged.
 
     `found` is the result of `command_of`. A script counts as Slurm's if it has `#SBATCH` lines or a
     suffix such as `.sbatch`. A command that is given `--array` and mentions Slurm's index gets the
-    variables, but no output files. The script's needs are added to `options`, and messages for the
-    user to `notes`.
+    variables, but no output files. The script's needs are added to `options`, messages for the user
+    to `notes`, and the jobs of its `--dependency` to `after`.
     """
     command = found if isinstance(found, Command) else Command(programs.program_of(found), None)
     program = command.program
@@ -71,6 +76,16 @@ def adapt(
                 f"warning: --output {flags.output} names a folder for all of the job's files: "
                 "to name the file of each run, write #SBATCH --output in the script"
             )
+        if (dependency := lines.values.get("dependency")) and flags.dependency is None:
+            known, is_complete = ([], False) if flags.local else steps.of_script(dependency)
+            after += known
+            if not is_complete:
+                unknown = ":".join(
+                    each.job for each in steps.parse(dependency) if each not in known
+                )
+                lines.ignored.append(
+                    f"--dependency on {unknown}" if known else f"--dependency={dependency}"
+                )
         found = as_batch(command, lines, array, options, machines, has_files=is_batch)
     is_array = array or (command.items is None and "array" in lines.values)
     if has_index and not is_array and INDEX_VARIABLE not in options.get("env", ()):

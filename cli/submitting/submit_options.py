@@ -66,6 +66,20 @@ class SubmitFlags(msgspec.Struct, frozen=True):
             help="Save the job's files in DIR, and not at the paths where the script wrote them.",
         ),
     ] = None
+    in_place: Annotated[
+        bool,
+        Option(
+            "--in-place",
+            help="Work in this folder itself, on the machines that share it. No file is sent.",
+        ),
+    ] = False
+    after: Annotated[
+        list[str] | None,
+        Option(
+            metavar="JOB",
+            help="Start when this job has succeeded, with its output files. Repeatable.",
+        ),
+    ] = None
     file: Annotated[
         list[str] | None,
         _need(
@@ -173,6 +187,14 @@ class SubmitFlags(msgspec.Struct, frozen=True):
         bool,
         _rare("--module", "-m", help="Run the named module in place of a file, like python -m."),
     ] = False
+    dependency: Annotated[
+        str | None,
+        _rare(
+            metavar="LIST",
+            help="Wait for other jobs, as with sbatch: afterok:JOB is --after, and afterany:JOB "
+            "also starts if that job fails.",
+        ),
+    ] = None
     stdin: Annotated[
         str | None,
         _rare(
@@ -264,6 +286,7 @@ class SubmitFlags(msgspec.Struct, frozen=True):
     def check(self) -> None:
         """Raise UsageError if the options don't go together, or the seed is out of range."""
         self._check_commands()
+        self._check_in_place()
         if self.seed is not None and not 0 <= self.seed <= SEED_MAX:
             raise UsageError(f"--seed {self.seed} is not between 0 and {SEED_MAX}")
         if self.json and not self.detach:
@@ -279,6 +302,20 @@ class SubmitFlags(msgspec.Struct, frozen=True):
         if self.notify is not None:
             notify.check(self.notify)
         check_options(self.reuse, self.keep_results_of, self.local)
+
+    def _check_in_place(self) -> None:
+        if not self.in_place:
+            return
+        if self.output is not None:
+            raise UsageError(
+                "a job with --in-place writes its files itself, so there are none for --output",
+                "leave out --output",
+            )
+        if self.reuse is not None:
+            raise UsageError(
+                "--reuse can't tell whether a result's files are still in the folder",
+                "leave out --reuse or --in-place",
+            )
 
     def _check_commands(self) -> None:
         if self.commands is None and self.script is None:
@@ -323,6 +360,7 @@ class SubmitFlags(msgspec.Struct, frozen=True):
             "seed": self.seed,
             "verify": _verify_mode(self.verify),
             "name": self.name,
+            "in-place": self.in_place or None,
         }
         return {key: value for key, value in options.items() if value is not None}
 

@@ -464,10 +464,14 @@ def _manifest(session: Session) -> list[tuple[str, int, str]]:
     """Return the name, size and blob hash of each input file in the job's manifest."""
     path = session.requests.ask(wire.ListInputs).path
     with open(path or os.devnull, "rb") as manifest:
-        return [
-            (plain_name(name), size, blob)
-            for name, size, blob, *_ in json.loads(manifest.read() or b"[]")
-        ]
+        rows = json.loads(manifest.read() or b"[]")
+    # A large `File` is read as a whole blob. A large file from an earlier job may share its blob,
+    # whose size ends the row. Such a file is found in the job's folder instead.
+    return [
+        (plain_name(name), size, blob)
+        for name, size, blob, *more in rows
+        if size < PACK_BYTES or more[3:] in ([], [size])
+    ]
 
 
 def _listed(session: Session, folder: str, pattern: str) -> Iterator[File]:

@@ -285,6 +285,10 @@ class Setup(ToChild, tag=1, frozen=True):
     """The same size for each worker. A peer of an earlier release gives neither."""
     notes_reads: bool = True
     """True if results say which files their tasks have read (see `grid.api.folders.merging`)."""
+    in_place: bool = False
+    """True if `workdir` is the user's own folder, which the job's machines share. `code` then has
+    none of the user's files.
+    """
 
 
 class Function(ToChild, tag=2, frozen=True):

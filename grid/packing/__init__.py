@@ -7,6 +7,7 @@ the command's own process. For a process that calls `grid.connect()`, such as a 
 
 - `pack.py` packs a script, and calls most of the other modules. Start there.
 - `notebook.py` packs a connected process, and `commands/` packs a job of shell commands.
+- `in_place/` packs a job that works in a folder which the machines share.
 - `submission.py` defines the result, and `checks.py` warns of what the job will not get.
 - `imports.py` finds the local modules that a script imports, and the foreign ones.
 - `own_code/` finds the user's modules that don't lie beside the script, and the module of `-m`.

@@ -38,16 +38,20 @@ class FolderSnapshot:
         files: Iterable[Path],
         empty: Iterable[Path],
         left: list[str],
+        has_steps: bool = False,
     ) -> None:
         """Describe an archive that contains `files`. All paths are absolute, except those in
         `left`.
 
         The archive's root lies above all the paths in `folders`. The first of those paths must be
         the working folder. The working folder and the folders in `empty` are created even if no
-        packed file lies in them.
+        packed file lies in them. If the job `has_steps`, the root is that of the whole disk, since
+        the files that it will inherit may lie anywhere.
         """
         folders = [*folders]
-        self.root = Path(os.path.commonpath(folders)).parent
+        self.top = Path(os.path.commonpath(folders)).parent
+        """The folder below which the job's own files lie."""
+        self.root = Path("/") if has_steps else self.top
         self.files = {*files}
         self.left = left
         """Folders that the script may read but that were too large to send, relative to the working

@@ -22,7 +22,7 @@ from grid.worker.child.import_path import DESCRIPTION
 SITE: Final = ".grid/site"
 """The folder in the archive for generated metadata and modules. It is on the job's import path."""
 RENAMED: Final = """\
-__path__ = [__import__("os").path.normpath(__file__ + {relative!r})]
+__path__ = [__import__("os").path.normpath({folder})]
 if __import__("os").path.exists(__path__[0] + "/__init__.py"):
     __file__ = __path__[0] + "/__init__.py"
     __spec__ = __import__("importlib.util").util.spec_from_file_location(__name__, __file__)
@@ -35,18 +35,26 @@ the finder of an editable install that maps a name to a folder with a different 
 
 
 def add(
-    snapshot: FolderSnapshot, collector: FileCollector, found: Imports, staging: Path
+    snapshot: FolderSnapshot,
+    collector: FileCollector,
+    found: Imports,
+    staging: Path,
+    in_place: bool = False,
 ) -> list[str]:
-    """Add the files to `snapshot`, and return the features that the job needs for them."""
+    """Add the files to `snapshot`, and return the features that the job needs for them.
+
+    If the job works `in_place`, the names of the user's folders in `snapshot` are absolute paths.
+    """
     texts = {}
-    is_needed = bool(found.places or collector.module)
+    is_needed = bool(found.places or collector.module or in_place)
     if is_needed:
         folders = [snapshot.name(folder) for folder in found.path]
         texts[DESCRIPTION] = json.dumps({"path": [SITE, *folders], "module": collector.module})
     for name, place in found.places:
         if name != place.name:
             relative = os.path.relpath(f"/{snapshot.name(place)}", f"/{SITE}/{name}/__init__.py")
-            texts[f"{SITE}/{name}/__init__.py"] = RENAMED.format(relative=f"/{relative}")
+            folder = repr(str(place)) if in_place else f"__file__ + {'/' + relative!r}"
+            texts[f"{SITE}/{name}/__init__.py"] = RENAMED.format(folder=folder)
     site = SITE if is_needed else snapshot.name(collector.script.parent)
     texts |= {os.path.join(site, name): text for name, text in found.metadata.items()}
     for number, (name, text) in enumerate(texts.items()):

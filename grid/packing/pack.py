@@ -71,7 +71,7 @@ def pack(
     """
     path = Path(script)
     is_installed = module is not None and module.package is None
-    text, tree = ("", ast.parse("")) if is_installed else _read(path)
+    text, tree = read_script(path, module)
     header = script_header.read(path, text)
     merged = merge_options(header.options, options)
     real = path.resolve() if module is None else module.file
@@ -99,7 +99,7 @@ def pack(
         merged["stdin"] = str(path.absolute().parent / merged["stdin"])
     _check_script(text, collector, merged, placed, notes)
 
-    snapshot, large, oversized = _snapshot(collector, code, placed, notes)
+    snapshot, large, oversized = _snapshot(collector, code, placed, notes, "after" in merged)
     copies = databases.Copies([*map(str, snapshot.files), *large, *input_files.values()], staging)
     large |= copies.into_archive(snapshot)
     apart = [*large, *copies.superseded]
@@ -173,7 +173,11 @@ def _check_script(
 
 
 def _snapshot(
-    collector: FileCollector, modules: Iterable[Path], placed: Mapping[str, int], notes: list[str]
+    collector: FileCollector,
+    modules: Iterable[Path],
+    placed: Mapping[str, int],
+    notes: list[str],
+    has_steps: bool,
 ) -> tuple[archive.FolderSnapshot, dict[str, int], set[str]]:
     """Choose the files for the archive, and add notes about the choice.
 
@@ -234,7 +238,9 @@ def _snapshot(
     left = sorted({Path(group.path) for group in omitted if os.path.isdir(group.path)})
     left_names = [os.path.relpath(path, collector.cwd) for path in left]
     oversized = {*map(str, left), *(path for group in omitted for path in group.files or ())}
-    snapshot = archive.FolderSnapshot(folders, files, [*collector.folders, *left], left_names)
+    snapshot = archive.FolderSnapshot(
+        folders, files, [*collector.folders, *left], left_names, has_steps
+    )
     return snapshot, large, oversized
 
 
@@ -282,8 +288,10 @@ def _must_lay_out(collector: FileCollector, large: Mapping[str, int]) -> bool:
     )
 
 
-def _read(path: Path) -> tuple[str, ast.Module]:
-    """Return the script's text and syntax tree."""
+def read_script(path: Path, module: Runnable | None) -> tuple[str, ast.Module]:
+    """Return the script's text and syntax tree, which are empty for an installed module."""
+    if module is not None and module.package is None:
+        return "", ast.parse("")
     if not path.exists():
         raise PackError(
             f"no such script: {path}",

@@ -11,6 +11,7 @@ from grid.ipc.script_header import Header
 from grid.packing.imports import Imports
 from grid.packing.packages.choose import Wanted
 from grid.packing.packages.shipment import Shipment
+from grid.protocol.job import InPlace
 
 ARCHIVE = "code.tar"
 """The name of the job's archive in the staging folder."""
@@ -70,6 +71,8 @@ class Submission:
     """
     platforms: list[str] = dataclasses.field(default_factory=list)
     """The kinds of machine that can load the job's compiled code. Empty means any machine."""
+    in_place: InPlace | None = None
+    """The folder of a job with `--in-place`."""
 
 
 def merge_options(header: dict[str, Any], line: Mapping[str, Any]) -> dict[str, Any]:

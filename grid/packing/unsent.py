@@ -66,7 +66,7 @@ def write(
     """
     sent = {*map(str, snapshot.files), *files}
     scan = _Scan(bases, sent, [*map(str, snapshot.folders), *folders], oversized)
-    scan.run(str(snapshot.root))
+    scan.run(str(snapshot.top))
     snapshot.folders.update(map(Path, scan.empty))
     created = _with_parents(scan.empty)
     names = [

@@ -141,6 +141,12 @@ KEEPING: Final = "keeping"
 `grid.peer.kept`.
 """
 
+IN_PLACE: Final = "in-place"
+"""The peer runs jobs in a folder that the machines share. See `grid.worker.in_place`."""
+
+AFTER: Final = "after"
+"""The peer lets a job wait for earlier jobs, and gives it their files. See `grid.peer.steps`."""
+
 ABILITIES: Final[dict[str, str]] = {
     PREPARE: "prepare a job's packages ahead of a takeover",
     FORGET: "remove a job when its owner types `grid forget`",
@@ -176,6 +182,8 @@ ABILITIES: Final[dict[str, str]] = {
     LONE_FAILURES: "tell a job's failure from that of a machine that was cut off",
     KEEPING: "repair or hand over the output files of ended jobs",
     SLURM_SIGNAL: "run Slurm scripts that have --signal",
+    IN_PLACE: "take part in jobs that were submitted with --in-place",
+    AFTER: "take part in jobs that wait for other jobs",
 }
 """Each feature of this release, with a phrase that completes "this machine can't ..." in messages.
 In a takeover, another machine starts to run a job's script, for example after a crash.

@@ -158,6 +158,13 @@ class GrantTable:
             for stage in list(filter(is_over, table)):
                 del table[stage]
 
+    def withdraw(self, works: Iterable[tuple[int, int, int]]) -> None:
+        """Remove these tasks from all entries, so that only a later grant covers them."""
+        for stage, lo, hi in works:
+            for table in self._granted.values():
+                if stage in table:
+                    table[stage].remove(lo, hi)
+
     def trim(self, stage: int, settled: RangeSet) -> None:
         """Remove a stage's finished tasks, `settled`, from entries that have too many ranges."""
         for table in self._granted.values():

@@ -13,7 +13,7 @@ from __future__ import annotations
 import re
 import stat
 from collections.abc import Callable
-from typing import Annotated, Any, Final, NewType
+from typing import Annotated, Any, Final, NewType, TypeAlias
 
 import msgspec
 from blake3 import blake3
@@ -40,6 +40,9 @@ WHEELS_MAX: Final = 512
 """The maximum number of wheels that travel with a job. Large projects have about 300 packages."""
 WHEEL_NAME: Final = re.compile(r"(?=.{,255}\Z)\w[\w.]*-[\w.+!]+(-[\w.]+){3,4}\.whl", re.ASCII)
 """The form of a wheel's file name: package, version, an optional build, Python, ABI, platform."""
+
+STEPS_MAX: Final = 256
+"""The maximum number of earlier jobs that one job waits for or takes files from."""
 
 PENDING: Final = "pending"
 RUNNING: Final = "running"
@@ -76,6 +79,31 @@ class Stored(msgspec.Struct, array_like=True, frozen=True):
     peers: tuple[bytes, ...] = ()
     is_file: bool = False
     """True if the blob is a file that a task has written into the job's folder."""
+
+
+class InPlace(msgspec.Struct, array_like=True, frozen=True):
+    """The folder of a job with `--in-place`: its real path, and its inode number."""
+
+    path: str
+    inode: int
+
+
+class Step(msgspec.Struct, array_like=True, frozen=True):
+    """An earlier job that must have ended before a job starts. See `grid.peer.steps`."""
+
+    job: Annotated[bytes, msgspec.Meta(min_length=32, max_length=32)]
+    name: str
+    must_succeed: bool
+    folder: str
+    """The working folder of that job, relative to the working folder of the job that waits."""
+
+    @property
+    def label(self) -> str:
+        """The text by which messages name the earlier job."""
+        return f"{self.name[:60]} ({self.job.hex()[:8]})"
+
+
+Steps: TypeAlias = Annotated[tuple[Step, ...], msgspec.Meta(max_length=STEPS_MAX)]
 
 
 class JobOptions(msgspec.Struct, array_like=True, frozen=True):
@@ -126,7 +154,7 @@ class JobSpec(msgspec.Struct, array_like=True, frozen=True):
     """The id of the user who owns the submitting machine, as its certificate gives it."""
     name: str
     script: str
-    """The script's path inside the archive `code`."""
+    """The script's path inside the archive `code`, or its absolute path if it runs in place."""
     argv: tuple[str, ...]
     code: BlobRef
     """An archive with the script, its modules, and the files that they mention."""
@@ -178,6 +206,10 @@ class JobSpec(msgspec.Struct, array_like=True, frozen=True):
     """
     reuse: BlobRef | None = None
     """The book that describes the earlier job of `--reuse`. See `grid.ipc.reuse.book`."""
+    in_place: InPlace | None = None
+    """The folder in which the job works on every machine. See `grid.worker.in_place`."""
+    after: Steps = ()
+    """The jobs for which this one waits. Each comes after those for which it has waited itself."""
 
     @classmethod
     def from_earlier_layout(cls, payload: bytes) -> JobSpec | None:

@@ -35,7 +35,7 @@ from grid import msgpack
 from grid.protocol import codec, features
 from grid.protocol.branches import Branch, Endorsement, LeaderProof
 from grid.protocol.grant_chain import LEADERS_MAX, Leadership
-from grid.protocol.job import WHEELS_MAX, SignedSpec, WheelRef
+from grid.protocol.job import WHEELS_MAX, BlobRef, SignedSpec, WheelRef
 from grid.protocol.lineage import Lineage
 from grid.protocol.occupancy import Occupancy
 from grid.protocol.policy import Policy
@@ -1030,6 +1030,24 @@ class Notices(Message, tag=164, frozen=True):
     notices: Annotated[tuple[Notice, ...], msgspec.Meta(max_length=NOTICES_MAX)]
 
 
+# ---- jobs that wait for earlier jobs ----
+
+
+class InheritedWanted(Message, tag=165, frozen=True):
+    """A helper asks the leader for the files of a job with steps. The reply is `Inherited`."""
+
+    job: bytes
+
+
+class Inherited(Message, tag=166, frozen=True):
+    """The reply to `InheritedWanted`. See `grid.peer.steps`."""
+
+    inputs: BlobRef
+    """The manifest that replaces `JobSpec.inputs`. Its files replace those in the job's archive."""
+    folders: BlobRef
+    """A JSON list of the folders to create, by their names in the archive."""
+
+
 AnyMessage: TypeAlias = (
     Announcement
     | LoneFailure
@@ -1100,6 +1118,8 @@ AnyMessage: TypeAlias = (
     | Adopt
     | NoticesWanted
     | Notices
+    | InheritedWanted
+    | Inherited
 )
 
 _decoder: msgpack.Decoder[AnyMessage] = msgpack.Decoder(AnyMessage)

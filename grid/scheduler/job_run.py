@@ -74,7 +74,7 @@ from grid.storage.job_output import JobOutput
 from grid.worker.workspace import Caller, Services, Workspace, open_workspace
 
 if TYPE_CHECKING:
-    from grid.protocol.messages import Message
+    from grid.protocol.messages import Inherited, Message
     from grid.replication.replica import Replica
     from grid.scheduler.helpers.helpers import Helpers
     from grid.storage.copies import CopyManager
@@ -206,6 +206,10 @@ class JobRun:
         """The messages that arrived before the workspace was ready."""
         self.caller: Caller | None = None
         """The user's own process if it acts as the driver, as with `grid.connect`."""
+        self.began_s = spec.created_s
+        """The time from which `--timeout` counts. For a job with steps, it is when they ended."""
+        self.inherited: Inherited | None = None
+        """The files of a job with steps, once those have ended."""
         self._services = services
         self.folder.mkdir(parents=True, exist_ok=True)
         self.output = output or JobOutput(self.folder, clear=True)
@@ -502,6 +506,7 @@ class JobRun:
                     self.caller,
                     leads=True,
                     key=self.key,
+                    inherited=self.inherited,
                 ) as place:
                     self._start(scheduler, place, recorded, nursery)
                     self.output.state = RUNNING
@@ -686,7 +691,7 @@ class JobRun:
         """Start the script, serve it until it exits, store its files, and return its outcome."""
         spec = self.spec
         if spec.options.timeout_s:
-            gone_s = max(0.0, time.time() - spec.created_s) if self.epoch > 1 else 0.0
+            gone_s = max(0.0, time.time() - self.began_s) if self.epoch > 1 else 0.0
             nursery.start_soon(self._time_out, spec.options.timeout_s, gone_s)
         for _ in range(min(2, self._services.slots.free)):
             place.runner.start_worker()

@@ -18,12 +18,12 @@ from msgspec.structs import replace
 
 from dht.core.identity import PeerId
 from grid.ipc.answers.following import Ending, Problem
-from grid.ipc.answers.jobs import Description, JobRow, Stage, Tally, Verification
+from grid.ipc.answers.jobs import Description, EarlierJob, JobRow, Stage, Tally, Verification
 from grid.ipc.answers.values import NAME_CHARS_MAX
 from grid.ipc.wire import CommandCounts
 from grid.protocol import answers, codec, listing
 from grid.protocol.codec import CodecError
-from grid.protocol.job import JobId, JobSpec, Outcome
+from grid.protocol.job import JobId, JobSpec, Outcome, Step
 from grid.scheduler.tasks.dispatcher import COMMANDS_NOTE, Dispatcher
 
 if TYPE_CHECKING:
@@ -74,10 +74,18 @@ def describe(
         verify=replace(known.verify or Verification(), mode=mode) if mode else UNSET,
         priority=spec.priority or UNSET,
         gpus=spec.gpus or UNSET,
+        in_place=spec.in_place.path if spec.in_place else UNSET,
+        left_out=known.left_out or UNSET,
+        after=[_earlier(step) for step in spec.after] or UNSET,
+        waits_for=UNSET if outcome else known.waits_for or UNSET,
         branch=known.branch or UNSET,
         uncopied_bytes=UNSET if outcome else known.uncopied_bytes or UNSET,
         paused=UNSET if outcome else known.paused,
     )
+
+
+def _earlier(step: Step) -> EarlierJob:
+    return EarlierJob(step.job.hex(), step.name[:NAME_CHARS_MAX], step.must_succeed, step.folder)
 
 
 def machines_in(shown: Description) -> list[PeerId]:
@@ -85,7 +93,7 @@ def machines_in(shown: Description) -> list[PeerId]:
     verify = shown.verify or Verification()
     found = {shown.leader, *shown.replicas, *shown.peers, *(verify.quarantined or ())}
     found.update(each.peer for each in verify.failing or ())
-    found.update(shown.kept_on or ())
+    found.update(shown.kept_on or (), shown.left_out or ())
     return [PeerId(bytes.fromhex(peer)) for peer in sorted(found) if peer]
 
 
@@ -230,6 +238,7 @@ def summary(shown: Description) -> JobRow:
         verify=shown.verify,
         priority=shown.priority,
         gpus=shown.gpus,
+        waits_for=shown.waits_for,
     )
 
 

@@ -45,6 +45,7 @@ from grid.protocol.errors import NotLeadingError
 from grid.protocol.messages import TaskCheckpoint, TaskResume, TaskSaved
 from grid.protocol.signed import segment_name
 from grid.replication.state.events import DIGEST_BYTES
+from grid.replication.state.job_state import TASK_CHECKPOINT_NOTE as NOTE
 from grid.scheduler.extension import Extension
 from grid.scheduler.replay import items
 from grid.storage import payload as payloads
@@ -55,7 +56,6 @@ if TYPE_CHECKING:
     from grid.storage.copies import CopyManager
     from grid.storage.job_blobs import JobData
 
-NOTE: Final = "task-checkpoint:"
 TASKS_MAX: Final = 8_192
 """The number of tasks that can have a checkpoint at once. A job's log has room for 10,000 notes."""
 COPY_S: Final = 30.0

@@ -110,19 +110,25 @@ def explain(
         return [Reason("starting", f"the job is being set up on {here}")]
     held = why_held(lead, names)
     reasons = [Reason("held", held)] if held else []
+    helpers, runner = lead.helpers, lead.place.runner
+    unable = [
+        Reason("peer", f"{names([peer])} can't run the job: {why}")
+        for peer, why in (list(helpers.reasons.items())[:PEERS_MAX] if helpers is not None else ())
+    ]
+    if fenced := lead.scheduler.claims.fenced:
+        text = f"waiting until the job is sure to have stopped on {some(fenced, names)}"
+        reasons.append(Reason("fence", text))
     if lead.scheduler.is_idle:
         text = f"the script itself is running on {here}; no task is waiting"
-        return [*reasons, Reason("driver", text)]
-    helpers, runner = lead.helpers, lead.place.runner
+        reasons += [] if fenced else [Reason("driver", text)]
+        return reasons + (unable if lead.spec.in_place else [])
     if helpers is not None and pauses.is_paused(helpers):
         reasons.append(Reason("no-room", pauses.PAUSED, lead.scheduler.unsettled))
     if helpers is not None and helpers.installing:
         reasons.append(_installing(some(list(helpers.installing), names)))
     reasons += _under_way(lead.scheduler, runner, helpers, here, names)
     reasons += _queued(runner, here, machines)
-    for peer, why in list(helpers.reasons.items())[:PEERS_MAX] if helpers is not None else ():
-        reasons.append(Reason("peer", f"{names([peer])} can't run the job: {why}"))
-    return reasons
+    return reasons + unable
 
 
 def _installing(where: str) -> Reason:

@@ -11,6 +11,8 @@ import io
 import os
 import shutil
 import tarfile
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
 
@@ -41,25 +43,38 @@ def unpack(archive: Path, folder: Path) -> None:
     """
     shutil.rmtree(folder, ignore_errors=True)
     folder.mkdir(parents=True)
+    with _damage_refused():
+        for source, member in members(archive):
+            _extract(source, member, below(folder, member.name))
+
+
+@contextmanager
+def _damage_refused() -> Iterator[None]:
     try:
-        with (
-            _BoundedReader(io.FileIO(archive)) as source,
-            tarfile.open(fileobj=source, mode="r:") as tar,
-        ):
-            for member in tar:
-                # Sparse files, global pax headers and false sizes could each expand a small archive
-                # into a large amount of data.
-                if (
-                    member.issparse()
-                    or tar.pax_headers
-                    or not 0 <= member.size <= tar.offset - member.offset_data
-                ):
-                    raise RefusedError(
-                        f"the job's archive has a sparse or malformed entry: {member.name!r}"
-                    )
-                _extract(source, member, below(folder, member.name))
+        yield
     except (tarfile.TarError, ValueError, OverflowError, IndexError, RecursionError) as error:
         raise RefusedError(f"the job's archive is damaged: {error!s:.200}") from None
+
+
+def members(archive: Path) -> Iterator[tuple[_BoundedReader, tarfile.TarInfo]]:
+    """Yield each entry of the archive, after the open archive. Raises as `unpack` does."""
+    with (
+        _damage_refused(),
+        _BoundedReader(io.FileIO(archive)) as source,
+        tarfile.open(fileobj=source, mode="r:") as tar,
+    ):
+        for member in tar:
+            # Sparse files, global pax headers and false sizes could each expand a small archive
+            # into a large amount of data.
+            if (
+                member.issparse()
+                or tar.pax_headers
+                or not 0 <= member.size <= tar.offset - member.offset_data
+            ):
+                raise RefusedError(
+                    f"the job's archive has a sparse or malformed entry: {member.name!r}"
+                )
+            yield source, member
 
 
 def below(folder: Path, name: str) -> Path:

@@ -82,6 +82,8 @@ class TaskRunner:
         self.separates_gpu_tasks = False
         """True if only the tasks that ask for a GPU may see one, so that they need own workers."""
         self.closed = False
+        self.is_exclusive = False
+        """True if a task must never run on two machines at once, as in a job with `--in-place`."""
         self.runs_commands = False
         """True in a job of shell commands. A task's attempt then counts only its failures, because
         a command compares that number with its retries.

@@ -7,6 +7,7 @@ its sandboxed processes, and a `TaskRunner` that feeds them tasks.
 - Each workspace gets a new folder, because a previous workspace of the same job may still be
   closing. The job's log and records are stored elsewhere, because they have a different lifetime.
 - Paths from the job are untrusted, and none of them may lead outside that folder.
+- A job with `--in-place` works in the user's folder instead, and only while it has a ticket.
 - The job's code never runs in the peer's own process.
 - Closing the workspace kills all of the job's processes on this machine.
 """
@@ -14,6 +15,7 @@ its sandboxed processes, and a `TaskRunner` that feeds them tasks.
 from __future__ import annotations
 
 import itertools
+import json
 import logging
 import math
 import os
@@ -25,6 +27,7 @@ from functools import cached_property, partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+import msgspec
 import trio
 
 from dht.core.identity import PeerId
@@ -50,6 +53,8 @@ from grid.storage.job_blobs import JobData, Quota
 from grid.storage.loans import Loans
 from grid.worker import gpu_devices, model_cache
 from grid.worker.archive import below, unpack
+from grid.worker.in_place.marker import Marker
+from grid.worker.in_place.ticket import Ticket
 from grid.worker.processes.fork_server import WorkerStartError
 from grid.worker.processes.sandbox_spec import SandboxSpec
 from grid.worker.processes.watch import Limits
@@ -64,6 +69,7 @@ from grid.worker.sharing.turns import Party
 from grid.worker.slots import Slots
 
 if TYPE_CHECKING:
+    from grid.protocol.messages import Inherited
     from grid.storage.blobs.fetch import Fetcher
     from grid.storage.blobs.store import BlobStore
     from grid.worker.processes.environment import Environment
@@ -128,6 +134,8 @@ class Services:
     installing: dict[JobId, str] = field(default_factory=dict)
     """The names of the jobs whose packages are being installed here."""
     sandbox: Sandbox | None = None
+    shares: tuple[str, ...] = ()
+    """The values of `--share`. A job with `--in-place` needs one even if there is no sandbox."""
     limits: Limits = field(default=Limits(""))
     allows_network: bool = False
     is_throwaway: bool = False
@@ -153,6 +161,10 @@ class Services:
             if self.lanes[each] not in in_use:
                 del self.lanes[each]
         return lane
+
+    def marker(self, job: JobId, spec: JobSpec) -> Marker | None:
+        """Return the marker of a job with `--in-place`, or None for any other job."""
+        return Marker(job, spec.in_place, self.shares) if spec.in_place else None
 
     def new_folder(self) -> Path:
         """Return an unused path for a workspace's folder, without creating the folder."""
@@ -213,6 +225,8 @@ class Workspace:
     setup: wire.Setup
     placeholders: Table | None = None
     """The job's placeholders, if this machine can fetch files when they are opened."""
+    ticket: Ticket | None = None
+    """This machine's ticket, if the job works in place."""
 
 
 @dataclass(frozen=True)
@@ -240,22 +254,29 @@ async def open_workspace(
     *,
     leads: bool = False,
     key: bytes = b"",
+    inherited: Inherited | None = None,
 ) -> AsyncIterator[Workspace]:
     """Set up a job on this machine. On exit, kill its processes and delete its folder.
 
     The job may open any file in its folder, so all its inputs are downloaded first, unless they can
     be fetched on demand. `leads` is True if the job's script runs here too. `key` decrypts the
-    job's secret variables.
+    job's secret variables. `inherited` names the files of a job with steps. An `epoch` of 0 means
+    that the workspace is only a trial, in which neither the script nor a task will run.
 
     Raises:
 
     - RefusedError if this peer refuses the job, or can't load its compiled code.
     - EnvironmentFailed if the job's packages can't be installed.
     - WorkerStartError if the job's processes can't start, or its commands' program is missing.
+    - FolderError if this machine can't work in the folder of a job with `--in-place`.
     - PeerError if a file can't be downloaded.
     - OSError if the disk fails.
     """
     _check_accepted(spec, services, caller)
+    if marker := services.marker(job, spec):
+        await marker.holders()
+    if inherited is not None:
+        spec = msgspec.structs.replace(spec, inputs=inherited.inputs, lay_out=True)
     sealed = unseal(spec, key)
     sandbox_spec, spare = await _choose_sandbox(spec, services, caller)
     builder = _Builder(job, spec, services, data, sandbox_spec, spare)
@@ -271,14 +292,17 @@ async def open_workspace(
         # job's code archive, as they do on other machines.
         if sandbox_spec is not None and any(map(visible.is_personal, environment.path)):
             caller = None
-        await builder.place_files(leads)
+        await builder.place_files(leads, inherited)
         variables = await builder.variables(environment, sealed)
         setup = await builder.setup(epoch, caller, variables, sealed)
         processes = await builder.start_processes(setup, environment)
+        if marker and epoch:
+            builder.ticket = Ticket(marker, services.me, leads)
+            await builder.ticket.take()
+            nursery.start_soon(builder.ticket.keep, processes.expire_after)
         runner = builder.start_runner(processes, scheduler, nursery)
-        yield Workspace(
-            job, builder.folder, builder.spool, data, processes, runner, setup, builder.placeholders
-        )
+        parts = builder.folder, builder.spool, data, processes, runner, setup
+        yield Workspace(job, *parts, builder.placeholders, builder.ticket)
     finally:
         await builder.aclose()
 
@@ -301,6 +325,7 @@ class _Builder:
         self._processes: JobProcesses | None = None
         self._runner: TaskRunner | None = None
         self._loans: Loans | None = None
+        self.ticket: Ticket | None = None
         folder = self.folder = (
             services.new_folder() if sandbox_spec is None else sandbox_spec.folder
         )
@@ -316,7 +341,7 @@ class _Builder:
         data.lane = services.lane(job)
         data.exposure |= _exposure(spec, sandbox_spec)
 
-    async def place_files(self, leads: bool) -> None:
+    async def place_files(self, leads: bool, inherited: Inherited | None) -> None:
         """Unpack the job's code, and place its input files where the script expects them."""
         spec, services, data = self._spec, self._services, self._data
         # Models are lent even without a sandbox. ONNX Runtime requires the real files of a model to
@@ -325,6 +350,9 @@ class _Builder:
             self._loans = data.loans = Loans(self.folder / "lent", services.relinked)
         archive = await data.path(spec.code.id, spec.code.size)
         await trio.to_thread.run_sync(unpack, archive, self._code)
+        if inherited is not None:
+            folders = await data.read(inherited.folders)
+            await trio.to_thread.run_sync(_create_folders, self._code, folders)
         if spec.inputs is None:
             return
         from grid.storage.blobs.inputs import InputTree
@@ -345,7 +373,8 @@ class _Builder:
         # The tasks of `grid sql` ask for each of their files, and never look into the folder.
         is_query = features.TABLES in spec.needs and not spec.lay_out
         if leads or inputs.is_deferred or not is_query:
-            await inputs.lay_out(partial(_place, self._code, os.path.dirname(spec.script)))
+            place = partial(_place, self._code, os.path.dirname(spec.script).lstrip("/"))
+            await inputs.lay_out(place, replaces=inherited is not None)
 
     async def variables(self, environment: Environment, sealed: dict[str, str]) -> dict[str, str]:
         """Return the environment variables of the job's processes, and fill the model cache."""
@@ -368,15 +397,21 @@ class _Builder:
         """Return the first message to each of the job's processes."""
         spec, services, data = self._spec, self._services, self._data
         copy_bytes = self._copy_bytes()
+        if caller is not None:
+            script = caller.script
+        elif spec.in_place and os.path.isabs(spec.script):
+            script = spec.script
+        else:
+            script = str(below(self._code, spec.script))
         return wire.Setup(
             role="worker",
             job=self._job.hex(),
             job_name=spec.name,
             peer=services.me.hex(),
             seed=spec.seed,
-            script=caller.script if caller is not None else str(below(self._code, spec.script)),
+            script=script,
             argv=spec.argv,
-            workdir=str(below(self._code, spec.cwd)),
+            workdir=spec.in_place.path if spec.in_place else str(below(self._code, spec.cwd)),
             spool=str(self.spool.exchange.folder),
             inputs=str(data.inputs.folder) if data.inputs else "",
             unsent_folders=spec.left,
@@ -405,6 +440,7 @@ class _Builder:
             script_copy_bytes=copy_bytes,
             worker_copy_bytes=copy_bytes // max(self._services.slots.total, 1),
             defers_inputs=data.inputs is not None and data.inputs.is_deferred,
+            in_place=spec.in_place is not None,
         )
 
     def _copy_bytes(self) -> int:
@@ -452,6 +488,7 @@ class _Builder:
             Party.of(self._job, spec),
         )
         runner.tracer.open(data.lane)
+        runner.is_exclusive = spec.in_place is not None
         runner.runs_commands = features.COMMANDS in spec.needs
         # The leader must compare verified results, and can't restart a connected process in order
         # to compute a lost one again.
@@ -476,7 +513,7 @@ class _Builder:
     def placeholders(self) -> Table | None:
         """The table of the job's placeholders, or None if this machine can't fetch on demand."""
         can_pause = self._sandbox_spec is not None and open_filter.is_supported()
-        if not can_pause or not can_exist_in(self.folder):
+        if self._spec.in_place or not can_pause or not can_exist_in(self.folder):
             return None
         folder = self.folder / "placeholders"
         folder.mkdir(exist_ok=True)
@@ -501,6 +538,8 @@ class _Builder:
                 await self._processes.aclose()
             elif self._spare is not None:
                 self._spare.close()
+            if self.ticket is not None:
+                await self.ticket.give_back()
             if runner is not None:
                 slots.gpus.release(runner.supervisor.leases)
             if self._loans is not None:
@@ -646,3 +685,9 @@ def _place(code: Path, script_folder: str, name: str) -> Path | None:
         if plain.startswith(("/", patterns.STDLIB)) or place.startswith("../")
         else below(code, place)
     )
+
+
+def _create_folders(code: Path, names: bytes) -> None:
+    """Create the folders in a JSON list below `code`. Raises ValueError, RefusedError, OSError."""
+    for name in json.loads(names):
+        below(code, name).mkdir(parents=True, exist_ok=True)

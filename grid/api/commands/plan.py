@@ -20,10 +20,12 @@ import re
 from collections.abc import Iterable, Sequence
 from typing import Any, Final, NamedTuple
 
-from grid.ipc.patterns import manifest_name
+from grid.ipc.patterns import OWN_FILES, manifest_name
 
 PLAN: Final = "@/plan"
 STDIN: Final = "@/stdin"
+SCRIPTS: Final = "@/script/"
+"""A command's word that begins like this names the copy of a Slurm script that works in place."""
 JOB_PYTHON: Final = ""
 """As the first word of a command, this stands for the job's own Python interpreter."""
 NOTICE_FIELD: Final = 6
@@ -104,4 +106,4 @@ def runs(argv: Iterable[str], program: str) -> bool:
 
 def input_name(path: str) -> str:
     """Return the name in the job's manifest for one of a call's `files`."""
-    return f"@/files/{manifest_name(path)}"
+    return OWN_FILES + manifest_name(path)

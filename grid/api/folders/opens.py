@@ -102,6 +102,8 @@ def watch(setup: wire.Setup) -> int:
         raise OSError("the peer runs an earlier release than is installed: restart the peer")
     if setup.base_snapshot:
         _root = setup.code
+    # A job that works in place has no files in its copy, so its programs are never paused.
+    if setup.base_snapshot and not setup.in_place:
         watched = open_filter.Watched(
             pid=os.getpid(),
             root=os.path.realpath(setup.code),

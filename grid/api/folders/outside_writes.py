@@ -81,6 +81,8 @@ class Outside:
         """Record that a task has opened the file at this absolute path for writing."""
         if self._setup is None or not path:
             return
+        if self._setup.in_place and path.startswith(f"{self._setup.workdir}/"):
+            return
         if (
             path.startswith(
                 (f"{self._setup.code}/", f"{self._setup.spool}/", f"{sys.prefix}/", *_SYSTEM)

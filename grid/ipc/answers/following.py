@@ -103,7 +103,7 @@ class Ending(Struct):
     """The signal that ended the script."""
     error: Problem | None
     """The error with which the grid failed the job. Its `code` is `timeout`, `killed`, `disk`,
-    `verify`, `leader-stopped` or `failed`.
+    `verify`, `leader-stopped`, `dependency` or `failed`.
     """
     recovered: bool | Later = UNSET
     """True if the job continued on a branch, after most of its replicas were lost."""

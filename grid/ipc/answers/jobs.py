@@ -91,6 +91,19 @@ class Conflict(Struct):
     """The id of the branch's leader."""
 
 
+class EarlierJob(Struct):
+    """A job that another one waits for, or takes files from."""
+
+    id: Hash
+    """That job's id."""
+    name: Name
+    """That job's name."""
+    must_succeed: bool
+    """True if the later job fails unless that job succeeds."""
+    folder: str
+    """That job's working folder, relative to the later job's."""
+
+
 class Description(Struct):
     """The answer to "show", and the final description that an ended job stores.
 
@@ -145,6 +158,14 @@ class Description(Struct):
     """The job's `--priority`, unless it is 0."""
     gpus: float | UnsetType = UNSET
     """The job's `--gpus`, unless it is 0."""
+    in_place: str | UnsetType = UNSET
+    """The folder in which the job works, if it was submitted with `--in-place`."""
+    left_out: dict[Hex, str] | UnsetType = UNSET
+    """The reason for each machine that takes no part in a job with `--in-place`, by its id."""
+    after: list[EarlierJob] | UnsetType = UNSET
+    """The jobs of `--after`, and the earlier jobs whose files they have passed on."""
+    waits_for: list[Name] | UnsetType = UNSET
+    """The name and the short id of up to eight of those jobs that have yet to end."""
     branch: Hex | UnsetType = UNSET
     """The id of the branch on which a recovered job continued."""
     uncopied_bytes: Count | UnsetType = UNSET
@@ -228,6 +249,8 @@ class JobRow(Struct, kw_only=True):
     """The job's `--priority`, unless it is 0."""
     gpus: float | UnsetType = UNSET
     """The job's `--gpus`, unless it is 0."""
+    waits_for: list[Name] | UnsetType = UNSET
+    """The name and the short id of up to eight jobs that must end before this one starts."""
     kept_until_s: Time | UnsetType = UNSET
     """The time until which an ended job is kept, if there is room."""
     removed_s: Time | UnsetType = UNSET

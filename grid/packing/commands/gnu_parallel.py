@@ -37,7 +37,6 @@ OPTIONS: Final = {
     "--job-name -J": "write: --name NAME",
     "--export": "write: --env NAME=VALUE",
     "--partition -p --constraint": "all machines take part, unless you write: --tag T",
-    "--dependency": "run grid wait JOB first",
     "--mail-type --mail-user": "write: --notify COMMAND",
     "--wrap": "write: -- sh -c COMMAND",
     "-o -e --error": "name the files for a script's output in its #SBATCH lines",

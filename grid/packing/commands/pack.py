@@ -94,7 +94,7 @@ def pack_command(
     script = Path(program.file) if program.file else cwd / SCRIPT.replace("/", "-")
     collector = FileCollector(cwd, script)
     specs = inputs.specs_of(options, cwd)
-    merged, wanted, found = _python_needs(program, options, collector, specs)
+    merged, wanted, found = python_needs(program, options, collector, specs)
     code = [script, *found.files] if program.file else []
     shipment = pack_packages(wanted, staging, peers_index=peers_index)
     notes = [*shipment.notes, *found.notes]
@@ -116,53 +116,84 @@ def pack_command(
     linked += [path for path in archived if path in bulky]
     archived = [path for path in archived if path not in bulky]
     own = _OwnFiles({*archived, *linked}, notes)
-    stdin = merged.pop("stdin", None)
-    if stdin and (size := os.path.getsize(stdin)):
-        notes.append(f"sent with the job: stdin ({format_size(size)})")
-    retries, timeout_s = merged.get("retries") or 0, merged.get("task-timeout") or 0.0
-    settings = plan.Settings(has_items, bool(stdin), retries, timeout_s)
     calls = [*calls_of(command, lambda call, words: own.call(call, [*words, *copied]))]
     copies = databases.Copies([*archived, *linked, *map(os.path.abspath, own.files)], staging)
     if copies.superseded:
         for call in calls:
             for path in [each for each in call.files if os.path.abspath(each) in copies.superseded]:
                 del call.files[path]
-    pace = plan.Pace(command.limit, command.fails_fast) if has_items else plan.Pace()
-    lines = [plan.first_line(settings, pace), *map(plan.line_of, calls)]
-    borders.write_aligned(staging / "plan", lines, lines)
+    generated, needs = write_plan(command, calls, merged, staging, notes)
     own.report([*collector.hidden], program.words[1:])
 
-    snapshot = _snapshot(collector, found, own, archived)
+    snapshot = _snapshot(collector, found, own, archived, "after" in merged)
     linked += copies.into_archive(snapshot)
     apart = [*linked, *map(os.path.abspath, own.files), *copies.superseded]
     own_folders = map(os.path.abspath, own.folders)
     unsent_list = unsent.write(snapshot, staging, [cwd], apart, folders=own_folders)
-    (staging / "script").write_text(SOURCE)
-    snapshot.substitutes[SCRIPT] = staging / "script"
-    if program.file in archived and (runnable := _runnable_copy(program, staging, notes)):
+    add_script(snapshot, staging)
+    if program.file in archived and (runnable := runnable_copy(program, staging, notes)):
         snapshot.substitutes[snapshot.name(script)] = runnable
-    needs = job_path.add(snapshot, collector, found, staging)
-    needs += [features.COMMAND_OPTIONS] * (any(pace) or any(call.slurm for call in calls))
-    needs += [features.SLURM_SIGNAL] * any(call.has_notice for call in calls)
+    needs += job_path.add(snapshot, collector, found, staging)
     if program.is_python:
         snapshot.hide_header_urls(collector.script, staging)
     snapshot.write(staging / ARCHIVE)
 
     names = {plan.input_name(path): os.path.abspath(path) for path in own.files}
-    names |= {plan.PLAN: str(staging / "plan")} | ({plan.STDIN: str(stdin)} if stdin else {})
+    names |= generated
     names |= {patterns.manifest_name(f"../{snapshot.name(Path(path))}"): path for path in linked}
-    argv = [name for name in program.required if not varies(name)]
     submission = dataclasses.replace(
-        assemble(str(merged["name"]), SCRIPT, argv, merged, shipment, staging),
+        assemble(str(merged["name"]), SCRIPT, required_by(command), merged, shipment, staging),
         notes=notes,
         cwd=snapshot.name(cwd),
         models=inputs.models(specs),
         lay_out=True,
         unsent=unsent_list,
-        needs=[features.COMMANDS, *needs, *shipment.needs],
+        needs=[*needs, *shipment.needs],
     )
     add_inputs(submission, copies.among_inputs(names), staging, recipient)
     return submission
+
+
+def write_plan(
+    command: Command,
+    calls: list[plan.Call],
+    options: dict[str, Any],
+    staging: Path,
+    notes: list[str],
+) -> tuple[dict[str, str], list[str]]:
+    """Write the plan, and take the commands' stdin out of `options`.
+
+    Return those files by their names in the manifest, and the features that the plan needs.
+    """
+    has_items, files = command.items is not None, {plan.PLAN: str(staging / "plan")}
+    if stdin := options.pop("stdin", None):
+        files[plan.STDIN] = str(stdin)
+        if size := os.path.getsize(stdin):
+            notes.append(f"sent with the job: stdin ({format_size(size)})")
+    retries, timeout_s = options.get("retries") or 0, options.get("task-timeout") or 0.0
+    settings = plan.Settings(has_items, bool(stdin), retries, timeout_s)
+    pace = plan.Pace(command.limit, command.fails_fast) if has_items else plan.Pace()
+    lines = [plan.first_line(settings, pace), *map(plan.line_of, calls)]
+    borders.write_aligned(staging / "plan", lines, lines)
+    needs = [features.COMMANDS]
+    needs += [features.COMMAND_OPTIONS] * (any(pace) or any(call.slurm for call in calls))
+    needs += [features.SLURM_SIGNAL] * any(call.has_notice for call in calls)
+    return files, needs
+
+
+def add_script(snapshot: archive.FolderSnapshot, staging: Path) -> None:
+    """Add the script that runs the plan to the archive."""
+    (staging / "commands.py").write_text(SOURCE)
+    snapshot.substitutes[SCRIPT] = staging / "commands.py"
+
+
+def required_by(command: Command) -> list[str]:
+    """Return the programs that a machine must have, without those that differ among the items."""
+    program = command.program
+    if command.items is None:
+        return [*program.required]
+    template = Template(program.words, command.headings)
+    return [name for name in program.required if not template.varies(name)]
 
 
 def calls_of(
@@ -188,18 +219,26 @@ def calls_of(
 
 
 def _snapshot(
-    collector: FileCollector, found: imports.Imports, own: _OwnFiles, archived: list[str]
+    collector: FileCollector,
+    found: imports.Imports,
+    own: _OwnFiles,
+    archived: list[str],
+    has_steps: bool,
 ) -> archive.FolderSnapshot:
     """Return the archive's contents, under a root that is above every file of any command."""
     empty = _folders(collector)
     above = [path for path in (*own.files, *own.folders) if path.startswith("..")]
     parents = {os.path.dirname(os.path.abspath(path)) for path in (*own.shared, *above)}
     return archive.FolderSnapshot(
-        [collector.cwd, *empty, *found.path, *map(Path, parents)], map(Path, archived), empty, []
+        [collector.cwd, *empty, *found.path, *map(Path, parents)],
+        map(Path, archived),
+        empty,
+        [],
+        has_steps,
     )
 
 
-def _python_needs(
+def python_needs(
     program: Program,
     options: Mapping[str, Any],
     collector: FileCollector,
@@ -243,7 +282,7 @@ def _collect(
     for path in command.named:
         if not varies(path):
             collector.take(path, collector.cwd)
-    if _is_shell_script(program) and os.path.getsize(program.file) <= auto_files.TEXT_BYTES_MAX:
+    if is_shell_script(program) and os.path.getsize(program.file) <= auto_files.TEXT_BYTES_MAX:
         scripts.append(Path(program.file).read_text("utf-8", "replace").replace("\0", ""))
     for script in scripts:
         text = EXPANSION.sub(UNKNOWN, script)
@@ -340,17 +379,17 @@ def _is_empty(folder: Path) -> bool:
         return False
 
 
-def _is_shell_script(program: Program) -> bool:
+def is_shell_script(program: Program) -> bool:
     return any(programs.SHELL.fullmatch(os.path.basename(word)) for word in program.interpreter)
 
 
-def _runnable_copy(program: Program, staging: Path, notes: list[str]) -> Path | None:
+def runnable_copy(program: Program, staging: Path, notes: list[str]) -> Path | None:
     """Return a copy of the program that will run, or None if the program runs as it is."""
     copy = staging / "program"
     if not program.interpreter and not os.stat(program.file).st_mode & stat.S_IXUSR:
         shutil.copy2(program.file, copy)
         copy.chmod(copy.stat().st_mode | stat.S_IXUSR)
-    elif _is_shell_script(program) and programs.first_line(program.file).endswith(b"\r\n"):
+    elif is_shell_script(program) and programs.first_line(program.file).endswith(b"\r\n"):
         text = Path(program.file).read_bytes().removeprefix(b"\xef\xbb\xbf")
         copy.write_bytes(text.replace(b"\r\n", b"\n"))
         shutil.copystat(program.file, copy)

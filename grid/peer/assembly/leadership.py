@@ -28,7 +28,9 @@ from grid.peer.kept.repair import Repair
 from grid.peer.policy.quarantine import Quarantine
 from grid.peer.rest.manners import Manners
 from grid.peer.reuse.requests import ReuseRequests
+from grid.peer.steps.waiting import Steps
 from grid.peer.takeover.readiness import Readiness
+from grid.peer.takeover.replicated_run import ReplicatedRun
 from grid.peer.takeover.successors import Candidates
 from grid.protocol.job import JobSpec, open_spec
 from grid.replication.replicas import Admission, Environment, ReplicaManager
@@ -83,7 +85,7 @@ class Leadership:
             net.access,
             self.readiness,
             Candidates(jobs, mesh, self._may_keep, lambda: self.submissions.connect_widely()),
-            self.manners.scripts.elected,
+            self._elected,
         )
         self.queries = JobQueries(self._answers(), mesh, membership.grid)
         self.cancellations: Cancellations = Cancellations(
@@ -96,6 +98,7 @@ class Leadership:
         )
         self.replicas: ReplicaManager = self.hosted.replicas
         self.holdings = Holdings(jobs, local.profile, mesh, net.node, net.fetcher)
+        self.steps = Steps(self.queries, self.holdings)
         self.adoption = Adoption(self.hosted, self.holdings, net.access)
         self.repair = Repair(jobs, self.holdings, self.adoption, net.access)
         self.removals = Removals(self.hosted, self.holdings, membership)
@@ -113,6 +116,10 @@ class Leadership:
             verification.check_owners,
             self.reuse.prepare,
         )
+
+    async def _elected(self, run: ReplicatedRun) -> None:
+        await self.steps.wait(run)
+        await self.manners.scripts.elected(run)
 
     def _answers(self) -> JobAnswers:
         net = self._net

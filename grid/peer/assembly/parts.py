@@ -123,6 +123,7 @@ class Parts:
             lead.led,
             lead.hosted,
             lead.holdings,
+            lead.steps,
             lead.adoption,
             lead.repair,
             lead.removals,

@@ -9,7 +9,7 @@ from grid.peer.assembly.connections import Connections
 from grid.peer.assembly.local import Local
 from grid.peer.commands.file_commands import KnownMembers, open_files
 from grid.peer.offered import worker_bytes_of
-from grid.peer.policy.shares import sandbox_of
+from grid.peer.policy.shares import sandbox_of, shares_of
 from grid.peer.wheels.exchange import WheelExchange
 from grid.peer.wiring import Wiring
 from grid.storage import trees
@@ -49,6 +49,7 @@ class Work:
             net.inventory.count_slots,
             self.files.answer,
             sandbox=sandbox_of(local.machine.probe(), home, options),
+            shares=shares_of(options),
             limits=limits,
             allows_network=bool(options.allow_network),
             is_throwaway=options.throwaway,

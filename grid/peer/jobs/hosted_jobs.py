@@ -44,7 +44,7 @@ from grid.peer.archive import keeping
 from grid.peer.archive.archive import REMOVED, pins_of
 from grid.peer.jobs.held_files import HeldFiles
 from grid.peer.jobs.queries import HOLDERS_ASKED
-from grid.peer.takeover import input_copies
+from grid.peer.takeover import in_place, input_copies
 from grid.platform.memory import release_freed_memory
 from grid.protocol import codec, features, limits
 from grid.protocol.branches import outlives
@@ -59,6 +59,7 @@ from grid.protocol.job import (
     Outcome,
     SignedSpec,
     Stored,
+    first_leader,
     job_id,
 )
 from grid.protocol.limits import FREE_BYTES_MIN
@@ -82,6 +83,7 @@ from grid.scheduler.summary import unpack_outcome, unpack_shown
 from grid.storage.blobs.blob import BlobId
 from grid.storage.copies import KEEP_BLOBS_MAX, owner_of
 from grid.storage.needed import Needed
+from grid.worker.in_place.marker import Marker
 
 if TYPE_CHECKING:
     from grid.peer.job_registry import HostedJob, JobRegistry
@@ -171,7 +173,10 @@ class HostedJobs:
         """
         job = job_id(signed.payload)
         candidates = [PeerId(peer) for peer in spec.replicas]
+        marker = self._marker(job, spec)
         try:
+            if marker is not None:
+                await marker.create()
             for ref in blobs:
                 self.store.pin(owner_of(job), ref.id)  # type: ignore[arg-type]
             held = self.jobs.host(job, signed, spec)
@@ -181,6 +186,8 @@ class HostedJobs:
         except BaseException:
             self.jobs.release(job)
             self.store.unpin(owner_of(job))
+            if marker is not None:
+                self.nursery.start_soon(marker.remove)
             raise
         finally:
             self.store.unpin(pins)
@@ -189,6 +196,15 @@ class HostedJobs:
             with trio.move_on_after(limits.HEARTBEAT_S):
                 await self.run_changed.park()
         return job
+
+    def _marker(self, job: JobId, spec: JobSpec) -> Marker | None:
+        """Return the marker of a job with `--in-place`.
+
+        The submitter needs no share for that, unless no other machine could run the job.
+        """
+        if spec.in_place and first_leader(spec) == self.jobs.me and len(spec.replicas) > 1:
+            return Marker(job, spec.in_place, [f"{spec.in_place.path}:rw"])
+        return self.led.services.marker(job, spec)
 
     def copies(self, job: JobId) -> list[PeerId]:
         """Return the other peers that store a replica of a running job's log."""
@@ -419,6 +435,8 @@ class HostedJobs:
         output.finish(outcome)
         if outcome.alone_in is None:
             self.jobs.board.close(replica.job)
+            if marker := self._marker(replica.job, replica.spec):
+                self.nursery.start_soon(marker.remove)
         self.helper.over(replica.job)
         if run := self.jobs.led.get(replica.job):
             run.ended.set()
@@ -700,7 +718,8 @@ class HostedJobs:
         # new run, so that the work is not lost.
         offers = await self.helper.hand_over(job)
         run = self.jobs.led[job] = self.led.new_run(replica, term, held.output)
-        run.early.extend((self.jobs.me, message) for message in offers)
+        if not in_place.always_starts_afresh(replica.spec):
+            run.early.extend((self.jobs.me, message) for message in offers)
         announced = self.jobs.board.get(job)
         if RUNNING in (held.state, announced and announced.announcement.state):
             # The job was started by an earlier leader.

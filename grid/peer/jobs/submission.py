@@ -43,9 +43,11 @@ from grid.protocol.job import (
     WHEEL_NAME,
     WHEELS_MAX,
     BlobRef,
+    InPlace,
     JobOptions,
     JobSpec,
     SignedSpec,
+    Steps,
     WheelRef,
     sign_spec,
 )
@@ -349,6 +351,8 @@ class Submissions:
             gpus=gpus,
             wheels=tuple(wheels),
             platforms=msgspec.convert(submission.get("platforms") or (), features.Names),
+            in_place=msgspec.convert(submission.get("in_place"), InPlace | None),
+            after=msgspec.convert(options.get("after") or (), Steps),
         )
         return spec, blobs
 

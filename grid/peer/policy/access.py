@@ -104,6 +104,7 @@ RULES: Final[dict[type[messages.Message], Who]] = {
     messages.Printed: Who.WORKER,
     messages.Have: Who.WORKER,
     messages.FindBlob: Who.WORKER,
+    messages.InheritedWanted: Who.WORKER,
     messages.Relay: Who.WORKER,
     messages.RelayClosed: Who.WORKER,
     messages.TaskResume: Who.WORKER,

@@ -57,6 +57,11 @@ def shares_in_environment() -> list[str]:
     ]
 
 
+def shares_of(options: JoinOptions) -> tuple[str, ...]:
+    """Return the shares in the settings and in the environment. Raises ConfigError."""
+    return *(options.shares or ()), *parse_shares(shares_in_environment())
+
+
 def sandbox_of(probe: Probe, home: Home, options: JoinOptions) -> Sandbox | None:
     """Return this peer's sandbox configuration, or None if bubblewrap can't be used here.
 
@@ -64,7 +69,7 @@ def sandbox_of(probe: Probe, home: Home, options: JoinOptions) -> Sandbox | None
     """
     if not probe.bwrap:
         return None
-    shares = [*(options.shares or ()), *parse_shares(shares_in_environment())]
+    shares = shares_of(options)
     for path in (share.removesuffix(":rw") for share in shares):
         if is_within(os.path.realpath(path), os.path.realpath(home.path)):
             raise ConfigError(

@@ -140,6 +140,10 @@ class ReuseRequests:
         name = job.hex()[:8]
         if shown.owner != spec.owner.hex():
             raise _foreign(job)
+        if shown.in_place or shown.after:
+            option = "--in-place" if shown.in_place else "--after"
+            text = f"job {name} can't be reused, because it was submitted with {option}"
+            raise ControlError("not-reusable", text, WITHOUT)
         if shown.state not in FINAL:
             raise ControlError(
                 "running",

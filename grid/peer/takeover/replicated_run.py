@@ -30,7 +30,7 @@ from __future__ import annotations
 
 import errno
 import time
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
 from typing import TYPE_CHECKING, Final
@@ -39,20 +39,22 @@ import trio
 
 from dht.core.identity import PeerId
 from grid.ipc.answers.jobs import Description, Reason
+from grid.peer.takeover import in_place
 from grid.peer.takeover.detach_wait import DURABLE_S
 from grid.peer.takeover.readiness import PREPARING, READY, REASON_CHARS_MAX, Readiness, unable
 from grid.peer.takeover.successors import Candidates, Search
 from grid.protocol.errors import NotLeadingError, PeerError, cause_of
-from grid.protocol.job import CANCELLED, FAILED, RUNNING, Outcome
+from grid.protocol.job import CANCELLED, FAILED, RUNNING, Outcome, Step
 from grid.protocol.limits import HEARTBEAT_S
 from grid.protocol.messages import Claims, Completed, Message, Prepared
 from grid.replication import minority
 from grid.replication.state.events import JobEvent, Noted, Told
 from grid.scheduler.job_run import Execution, JobRun, reason_for
 from grid.scheduler.summary import logged_progress
-from grid.scheduler.waiting import leaderless
+from grid.scheduler.waiting import PEERS_MAX, leaderless
 from grid.storage.blobs.blob import StoreFull
 from grid.storage.disk_health import DiskError, blame_disk, has_room
+from grid.worker.in_place import marker
 from grid.worker.processes.fork_server import WorkerStartError
 
 if TYPE_CHECKING:
@@ -78,6 +80,8 @@ REJOIN_S: Final = 20.0
 """The time that connected voters get to join a failing history. A peer that has refused to join is
 asked again after ten seconds.
 """
+STEPS_SHOWN_MAX: Final = 8
+"""A description names at most this many of the jobs for which a job still waits."""
 FAILED_ALONE: Final = (
     "the job has failed here without most of the machines that keep it. If it is still running on "
     "those, it will go on when they are back"
@@ -118,6 +122,8 @@ class ReplicatedRun(JobRun):
     replica: Replica
     search: Search | None = None
     """The search for a successor while the job waits, and None otherwise."""
+    held_up = ""
+    """The reason why the job's steps, their files or its folder are out of reach, if they are."""
     _own: Prepared | None = None
     """This machine's readiness while the job waits, or None if its policy refuses the job."""
     _was_running = False
@@ -142,9 +148,11 @@ class ReplicatedRun(JobRun):
         candidates: Candidates,
         on_elected: Callable[[ReplicatedRun], Awaitable[None]],
     ) -> None:
-        """`on_elected` may pass the job on before it starts here (see `grid.peer.rest.scripts`)."""
+        """`on_elected` waits for the job's steps, and may pass the job on before it starts here."""
         super().__init__(replica.job, replica.spec, services, connect, term, replica, output)
         self.readiness, self.candidates, self._on_elected = readiness, candidates, on_elected
+        self.waits_for: list[Step] = []
+        """The job's steps that have yet to end, the latest first (see `grid.peer.steps`)."""
 
     async def _run(self) -> Outcome:
         self._was_running = self.output.state == RUNNING
@@ -173,7 +181,7 @@ class ReplicatedRun(JobRun):
         """
         if (timeout_s := self.spec.options.timeout_s) and not self._has_timer:
             self._has_timer = True
-            nursery.start_soon(self._time_out, timeout_s, time.time() - self.spec.created_s)
+            nursery.start_soon(self._time_out, timeout_s, time.time() - self.began_s)
 
     @property
     def _is_startable(self) -> bool:
@@ -206,6 +214,7 @@ class ReplicatedRun(JobRun):
         """Run the job and return its outcome, or return None if this machine failed to run it."""
         was_startable = self._is_startable
         try:
+            await self._await_folder()
             return await super()._run()
         except Exception as error:
             if (
@@ -229,6 +238,16 @@ class ReplicatedRun(JobRun):
         self._execution = Execution()
         return None
 
+    async def _await_folder(self) -> None:
+        """Leave the folder of a job with `--in-place` to its leader, if this history is cut off."""
+        found = self._services.marker(self.job, self.spec)
+        if found is not None and minority.unmet(self.replica, self.replica.voters):
+            self.held_up = in_place.OTHER_LEADER
+            try:
+                await in_place.await_other_leaders(found)
+            finally:
+                self.held_up = ""
+
     def _is_machines_fault(self, error: Exception) -> bool:
         cause = cause_of(error)
         if self._execution.driver is None or isinstance(cause, WorkerStartError):
@@ -240,15 +259,21 @@ class ReplicatedRun(JobRun):
 
     def _tell_stopped(self, reason: str) -> None:
         """Say on the job's stderr why the script has stopped, once for each machine."""
-        state, key = self.replica.job_state, f"stopped:{self._services.me.hex()}"
-        line = (
-            f"grid: the script was stopped on {self._services.name}: {reason}. "
-            "It starts again on a machine that can run it (see: grid explain)\n"
+        text = (
+            f"the script was stopped on {self._services.name}: {reason}. "
+            "It starts again on a machine that can run it (see: grid explain)"
         )
-        if key not in state.told:
-            with suppress(NotLeadingError):
-                told = Told(key, state.output_length[2], line.encode(errors="backslashreplace"))
-                self.replica.propose([told])
+        with suppress(NotLeadingError):
+            self.replica.propose(self.notice(f"stopped:{self._services.me.hex()}", [text]))
+
+    def notice(self, key: str, lines: Iterable[str]) -> list[JobEvent]:
+        """Return the event that adds lines to the job's stderr while no script runs.
+
+        There is none if the log already has a notice with this `key`.
+        """
+        state = self.replica.job_state
+        data = "".join(f"grid: {line}\n" for line in lines).encode(errors="backslashreplace")
+        return [Told(key, state.output_length[2], data)] if data and key not in state.told else []
 
     async def _undo_start(self, was_startable: bool) -> None:
         """Undo an attempt that failed after opening the workspace and beginning the log."""
@@ -259,7 +284,7 @@ class ReplicatedRun(JobRun):
         # Once this note is committed, all earlier events are committed too. We must wait for that,
         # because the job's outcome records the length of the script's output. That length is read
         # from the committed part of the log.
-        await self._commit([Noted(STARTABLE, YES if was_startable else NO)])
+        await self.commit([Noted(STARTABLE, YES if was_startable else NO)])
 
     async def _drive(
         self, place: Workspace, scheduler: Scheduler, nursery: trio.Nursery
@@ -269,6 +294,8 @@ class ReplicatedRun(JobRun):
         if self._may_start is not None:
             with trio.move_on_after(DELAY_S):
                 await self._may_start.wait()
+        if place.ticket is not None:
+            await in_place.take_folder(self.replica, scheduler, place.ticket, nursery)
         if not self._can_move:
             return await super()._drive(place, scheduler, nursery)
         place.runner.supervisor.blame_machine = partial(blame_disk, place.folder)
@@ -319,7 +346,7 @@ class ReplicatedRun(JobRun):
         # The lease says only that the majority was there a moment ago. A commit shows that it has
         # outlasted the failure, and brings all failed tasks into the state.
         await recorder.drain()
-        await self._commit([Noted(FAILING, YES)])
+        await self.commit([Noted(FAILING, YES)])
         while replica.job_state.provisional is not None:
             await replica.progress.park()
         await self._await_missing_voters()
@@ -330,7 +357,7 @@ class ReplicatedRun(JobRun):
         if has_regained or replica.job_state.notes.get(minority.IN_DOUBT):
             recorder.tell("in-doubt", FAILED_IN_DOUBT)
             await recorder.drain()
-            await self._commit(minority.second_attempt(replica))
+            await self.commit(minority.second_attempt(replica))
             replica.resign()
             await trio.sleep_forever()
         if not groups:
@@ -339,7 +366,7 @@ class ReplicatedRun(JobRun):
             recorder.tell("alone", FAILED_ALONE)
         return replica.standing_branch
 
-    async def _commit(self, events: Sequence[JobEvent]) -> None:
+    async def commit(self, events: Sequence[JobEvent]) -> None:
         """Wait until `events` are committed. If the leadership ends first, the run is abandoned."""
         with suppress(NotLeadingError):
             await self.replica.committed(self.replica.propose(events))
@@ -404,6 +431,9 @@ class ReplicatedRun(JobRun):
     def _is_hopeless(self) -> bool:
         """True if the job should fail rather than wait, given that no machine can start it now."""
         me, mesh = self._services.me, self.candidates.mesh
+        answers = [self._own, *(self.search.answers.values() if self.search else ())]
+        if any(answer and answer.reason.endswith(marker.REMOVED) for answer in answers):
+            return True
         if not self._is_startable:
             # The machines that are missing may be the only ones with the job's files.
             return not minority.unmet(self.replica, self.replica.voters)
@@ -483,8 +513,11 @@ class ReplicatedRun(JobRun):
         if self.replica.stuck:
             why = f"the disk of {self._services.name} is full or failing: free some space on it"
             return leaderless(why, self.replica.job_state)
-        if self.search is None or self.is_ending:
+        if self.is_ending:
             return []
+        if self.search is None:
+            texts = [f"the job waits for {step.label} to end" for step in self.waits_for]
+            return [Reason("dependency", text) for text in (self.held_up, *texts) if text]
         return leaderless(
             "the job waits for a machine that can run it", self.replica.job_state
         ) + self.search.explain(self._own)
@@ -495,4 +528,9 @@ class ReplicatedRun(JobRun):
         if self.search is not None or self.scheduler is None:
             logged = logged_progress(self.replica.job_state)
             shown.stages, shown.peers = logged.stages, logged.peers
+        if self.spec.in_place and self.helpers is not None and self.helpers.reasons:
+            unfit = list(self.helpers.reasons.items())[:PEERS_MAX]
+            shown.left_out = {peer.hex(): why[:REASON_CHARS_MAX] for peer, why in unfit}
+        if self.waits_for and not self.is_ending:
+            shown.waits_for = [step.label for step in self.waits_for[:STEPS_SHOWN_MAX]]
         return shown

@@ -51,8 +51,8 @@ async def until_standby(candidates: Candidates, job: JobId) -> tuple[str, list[s
                 note_startable(replica)
                 return _warning_if_all_borrowed(candidates, replica), []
             # Even if no candidate is left, wait until the job has started on this machine. If the
-            # start fails, the user then sees the error.
-            if search.is_exhausted and held.state == RUNNING:
+            # start fails, the user then sees the error. A job with steps may not start for days.
+            if search.is_exhausted and (held.state == RUNNING or held.spec.after):
                 break
             await search.pause()
     if held.output.outcome is not None:

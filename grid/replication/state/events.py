@@ -243,6 +243,13 @@ class FilesAnswered(Event, tag=26, frozen=True):
     """The answer, compressed with zlib."""
 
 
+class Restarted(Event, tag=45, frozen=True):
+    """All calls and checkpoints so far are void, so the script's next run is no replay.
+
+    The job's output stays. Only the log of a job with `--in-place` may contain this event.
+    """
+
+
 class Noted(Event, tag=30, frozen=True):
     """The leader stored `data` under `key` for later leaders, replacing any earlier value."""
 
@@ -423,6 +430,7 @@ JobEvent: TypeAlias = (
     | Needed
     | Sealed
     | Unsealed
+    | Restarted
     | ActorEvent
 )
 

@@ -43,6 +43,8 @@ starts from a snapshot fetches any further output from another machine.
 """
 TOLD_MAX: Final = 10_000
 """The limit on the keys in `JobState.told` and in `JobState.notes`. No real job comes close."""
+TASK_CHECKPOINT_NOTE: Final = "task-checkpoint:"
+"""The start of the keys of the notes that name the checkpoints of tasks."""
 GROUPS_MAX: Final = 16
 """The number of different groups of voters whose return a history keeps track of."""
 Groups: TypeAlias = tuple[tuple[bytes, ...], ...]
@@ -154,6 +156,7 @@ class JobState:
             events.Needed: self._needed,
             events.Sealed: self._sealed,
             events.Unsealed: self._unsealed,
+            events.Restarted: self._restarted,
             **dict.fromkeys(get_args(events.ActorEvent), self._actor),
         }
 
@@ -532,6 +535,17 @@ class JobState:
         self.tallies = dict(Counter(self.tallies) - gone)
         self.dropped.tallies = tuple(sorted((dropped - gone).items()))
         self.dropped.failed -= max(0, min(self.dropped.failed, event.failed))
+
+    def _restarted(self, event: events.Restarted) -> None:
+        # The stages get the same numbers again, and so their tasks get the same seeds.
+        self.next_stage = 0
+        for key in [key for key in self.notes if key.startswith(TASK_CHECKPOINT_NOTE)]:
+            del self.notes[key]
+        self.stages, self.tallies, self.checkpoints = {}, {}, {}
+        self.names, self.dropped = Names(), Dropped()
+        self.actors, self.history = ActorTable(), History()
+        self.answers.clear()
+        self.inline_bytes = 0
 
     def _actor(self, event: events.ActorEvent) -> None:
         self.actors.apply(event, self._next_turn)

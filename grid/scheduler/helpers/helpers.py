@@ -488,7 +488,8 @@ class Helpers:
 
     def _speculate(self, now_s: float) -> None:
         """Find late tasks, and offer duplicates of them to this machine and the waiting peers."""
-        if self._speculator.sweep(now_s, self._completions.sweep()):
+        arrivals = self._completions.sweep()
+        if not self.scheduler.runner.is_exclusive and self._speculator.sweep(now_s, arrivals):
             self._copy_here()
             self.poke()
 
@@ -536,9 +537,11 @@ class Helpers:
     def lost(self, peer: PeerId) -> None:
         """Forget a peer whose connection has ended.
 
-        The peer's tasks run again, unless it reconnects and claims them.
+        The peer's tasks run again, unless it reconnects and claims them. Tasks that must not run
+        twice at once stay claimed until the peer is sure to have stopped.
         """
-        self.scheduler.claims.lose(peer)
+        if not self.scheduler.runner.is_exclusive:
+            self.scheduler.claims.lose(peer)
         self.granter.lost(peer)
         self._referrals.heard(peer)
         self._idle.remove(peer)

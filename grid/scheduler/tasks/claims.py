@@ -36,6 +36,8 @@ class ClaimTable:
     def __init__(self) -> None:
         self.interval_s = limits.HEARTBEAT_S
         """The interval between heartbeats that the leader currently asks of each peer."""
+        self.fenced: list[PeerId] = []
+        """The peers whose processes must stop before their tasks run again (see `fence.py`)."""
         self._held: dict[PeerId, dict[int, RangeSet]] = {}
         self._heard_s: dict[PeerId, float] = {}
         self._suspects: dict[int, list[RangeSet]] = {}
@@ -50,6 +52,11 @@ class ClaimTable:
         while self.interval_s * limits.CLAIMANTS_MAX < len(self._heard_s) * limits.HEARTBEAT_S:
             self.interval_s *= 2
         return self.interval_s
+
+    @property
+    def lease_s(self) -> float:
+        """The silence after which a peer loses its claims."""
+        return self.interval_s * limits.LEASE_HEARTBEATS
 
     @property
     def is_crowded(self) -> bool:
@@ -124,7 +131,7 @@ class ClaimTable:
         lists the tasks that the leader itself holds. Both are keyed by stage.
         """
         for peer, heard_s in list(self._heard_s.items()):
-            if now_s - heard_s > self.interval_s * limits.LEASE_HEARTBEATS:
+            if now_s - heard_s > self.lease_s:
                 self.lose(peer)
         requeue: list[tuple[int, int, int]] = []
         suspects: dict[int, list[RangeSet]] = {}

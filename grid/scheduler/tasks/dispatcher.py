@@ -557,10 +557,17 @@ class Dispatcher:
     # ---- housekeeping ----
 
     def sweep(self, now_s: float) -> list[TaskRange]:
-        """Queue and return the unsettled tasks that no peer holds. Call this once per heartbeat."""
+        """Do the periodic housekeeping, and return the lost tasks that were queued again.
+
+        Call this once per heartbeat. If tasks must not run twice at once, `fence.py` queues them.
+        """
+        self.reruns.sweep()
+        return [] if self.runner.is_exclusive else self.requeue_lost(now_s)
+
+    def requeue_lost(self, now_s: float) -> list[TaskRange]:
+        """Queue and return the unsettled tasks that no peer holds."""
         missing = {stage.index: self.ledger.missing(stage.index) for stage in self.ledger.live}
         own = by_stage(self.in_transit(), self.runner.held())
-        self.reruns.sweep()
         requeued = [TaskRange(*lost) for lost in self.claims.sweep(missing, own, now_s)]
         if requeued:
             self.reruns.lost(requeued)

@@ -69,6 +69,10 @@ class Granted(GrantTable):
         """
         return peer == self._me or self.covers(peer, stage, lo, hi)
 
+    def doubts(self, peer: PeerId) -> bool:
+        """Return True if the peer's last heartbeat claimed tasks without a known grant."""
+        return peer in self._unproven
+
     def sift(self, peer: PeerId, held: Held) -> tuple[Held, Held]:
         """Split a heartbeat's claims into two groups: granted tasks, and tasks to drop.
 

@@ -111,13 +111,13 @@ class InputTree:
         await self._ensure_extracted(self.manifest.packs[file.pack], file, not keeps_inode)
         return self.folder / name
 
-    async def lay_out(self, place: Callable[[str], Path | None]) -> None:
+    async def lay_out(self, place: Callable[[str], Path | None], replaces: bool = False) -> None:
         """Put the input files into the base snapshot, from which the job's processes copy them.
 
-        `place` maps the name of an input file to its path there, or to None if it has none. A path
-        that already exists is left unchanged. After `defer`, each file is a placeholder. Otherwise
-        the files are extracted before this method returns, and each is a symbolic link to the
-        extracted file. The job itself never sees these links.
+        `place` maps the name of an input file to its path there, or to None if it has none. A file
+        that is there already stays, unless `replaces` is True. After `defer`, each file is a
+        placeholder. Otherwise the files are extracted before this method returns, and each is a
+        symbolic link to the extracted file. The job itself never sees these links.
 
         Raises StoreFull, OSError, and any error from fetching a pack.
         """
@@ -125,6 +125,8 @@ class InputTree:
         def put() -> None:
             for file in self.manifest.files.values():
                 path = place(file.name)
+                if path is not None and replaces:
+                    path.unlink(missing_ok=True)
                 if path is None or os.path.lexists(path):
                     continue
                 path.parent.mkdir(parents=True, exist_ok=True)

@@ -1,13 +1,13 @@
 """Parses and validates the manifest, which is the list of a job's input files.
 
 The contents of input files are stored in packs. A pack is a blob that holds one or more input
-files, one after the other. Nothing follows the last file. The manifest is a JSON list with one row
-for each input file:
+files, one after the other. The manifest is a JSON list with one row for each input file:
 
-    [name, size, pack's hash in hex, offset in the pack, [mode, modification time], digest]
+    [name, size, pack's hash in hex, offset in the pack, [mode, modification time], digest, whole]
 
-The last two fields are optional. The digest is a short hash of a file that shares its pack. It
-shows whether that file has changed when its neighbours have.
+The last three fields are optional. The digest is a short hash of a file that shares its pack. It
+shows whether that file has changed when its neighbours have. `whole` is the size of the pack. It is
+given for the files that a job inherits (see `grid.peer.steps`), whose packs may hold others too.
 
 A job may have millions of input files, so the list is parsed piece by piece, and each file is kept
 as one string of bytes.
@@ -65,6 +65,7 @@ class _Row(msgspec.Struct, array_like=True, frozen=True, gc=False):
     # If present, this is the pair [mode, modification time in seconds].
     state: Any = None
     digest: Any = None
+    whole: Any = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,6 +80,8 @@ class InputFile:
     changed_s: float = 0.0
     digest: bytes = b""
     """Two files of the same size have the same content if their digests are equal."""
+    pack_bytes: int = 0
+    """The size of the pack if the file's row gives it. A `Manifest` keeps it only in its `Pack`."""
 
 
 class Pack:
@@ -138,7 +141,7 @@ class Manifest:
             fields = pack.number, file.size, file.offset, file.mode, file.changed_s, file.digest
             records.append(file.name.encode("utf-8", "surrogatepass") + _FIELDS.pack(*fields))
             pack.records.append(records[-1])
-            pack.size = max(pack.size, file.offset + file.size)
+            pack.size = max(pack.size, file.offset + file.size, file.pack_bytes)
         records.sort()
         self.files: Mapping[str, InputFile] = _Files(records, [*self.packs.values()])
         for previous, name in pairwise(chain([""], self.files)):
@@ -226,4 +229,5 @@ def _checked(row: _Row) -> InputFile:
         # For a file that is alone in its pack, this equals the digest that it would have had.
         digest = blob_id(pack, b"%d" % row.offset) if row.offset else pack
     fields = mode & 0o777, changed_s, digest[:DIGEST_BYTES]
-    return InputFile(row.name, row.size, pack, row.offset, *fields)
+    is_size = isinstance(row.whole, int) and 0 <= row.whole <= BLOB_BYTES_MAX
+    return InputFile(row.name, row.size, pack, row.offset, *fields, row.whole if is_size else 0)

@@ -2,8 +2,9 @@
 
 The job's archive may have a file that describes the path. It is a JSON object with two keys:
 
-- "path" lists folders in the archive. They are treated as entries of PYTHONPATH, so that they
-  precede the job's packages, count as the user's own code, and reach child processes.
+- "path" lists folders in the archive, and absolute ones for a job that works in place. They are
+  treated as entries of PYTHONPATH, so that they precede the job's packages, count as the user's own
+  code, and reach child processes.
 - "module" is the name that was given to `grid submit -m`, or "".
 
 `grid.packing.job_path` writes that file.
@@ -29,7 +30,8 @@ def enter(setup: wire.Setup) -> None:
     global module
     # A script that the user has started has passed on its whole path. Such a script either has no
     # peer (whose id is then all zeros), or has called `grid.connect` and lies outside the archive.
-    if not setup.peer.strip("0") or not setup.script.startswith(setup.code + os.sep):
+    is_submitted = setup.in_place or setup.script.startswith(setup.code + os.sep)
+    if not setup.peer.strip("0") or not is_submitted:
         return
     described: dict[str, Any] = {"path": [], "module": ""}
     if setup.code and os.path.exists(path := os.path.join(setup.code, DESCRIPTION)):

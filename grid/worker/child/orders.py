@@ -56,6 +56,12 @@ class Filled(wire.Message, tag=4, frozen=True):
     number: int
 
 
+class Expire(wire.Message, tag=5, frozen=True):
+    """An order to kill all children and exit at this time of `BOOT_CLOCK`. The latest counts."""
+
+    time_s: float
+
+
 class Hello(wire.Message, tag=20, frozen=True):
     """A report that the zygote is ready for orders."""
 
@@ -89,7 +95,7 @@ class Fill(wire.Message, tag=24, frozen=True):
     keeps_inode: bool
 
 
-Order: TypeAlias = Fork | Kill | Find | Filled
+Order: TypeAlias = Fork | Kill | Find | Filled | Expire
 Report: TypeAlias = Hello | Forked | Exited | Found | Fill
 order_decoder: msgpack.Decoder[Order] = msgpack.Decoder(Order)
 report_decoder: msgpack.Decoder[Report] = msgpack.Decoder(Report)

@@ -14,6 +14,7 @@ in the time of a fork and shares the zygote's memory. The daemon's side is
 - When the daemon closes the control socket, all children are killed. On Linux, that includes
   orphans that have left their group. If the zygote itself is killed, the kernel or the daemon kills
   the children.
+- The daemon may set a time at which all children are killed, even if it is frozen by then.
 - The zygote also watches which files its children open (see `grid.platform.open_monitor`). A child
   is paused until the zygote has answered, so the zygote must never block for long.
 """
@@ -23,23 +24,28 @@ from __future__ import annotations
 import contextlib
 import gc
 import importlib
+import math
 import os
 import resource
 import select
 import signal
 import socket
+import time
 from collections.abc import Callable
 from typing import NoReturn
 
 from grid.ipc import frames
 from grid.ipc.wire import RESERVED_BYTES
 from grid.platform import files, open_filter, processes
+from grid.platform.host import BOOT_CLOCK
 from grid.platform.open_monitor import OpenMonitor
 from grid.worker.child import orders as control
 from grid.worker.child import stacks
 
 API_MODULES = ("calls", "context", "errors", "files", "refs")
 """The modules of `grid.api` that scripts and tasks are likely to import."""
+EXPIRY_LOOK_MS = 100
+"""The interval at which the time of `Expire` is checked. A timeout would stand still in suspend."""
 
 
 def preload() -> None:
@@ -95,13 +101,14 @@ class Zygote:
         """The pids of the running children that were forked with `holds_gpus`."""
         self._unreported: dict[int, control.Exited] = {}
         """The exits of such children, by pid, while their descendants are being killed."""
+        self._expires_s = math.inf
         self._poll = select.poll()
         self._opens = OpenMonitor(
             self._poll, self._children, lambda *fill: self._report(control.Fill(*fill))
         )
 
     def run(self) -> Callable[[], int] | None:
-        """Execute orders until the daemon disconnects, and then return None.
+        """Execute orders until the daemon disconnects or the time is up, and then return None.
 
         In a forked child, return the child's main function instead.
         """
@@ -114,8 +121,8 @@ class Zygote:
         poll.register(self._control, select.POLLIN)
         poll.register(wake_read, select.POLLIN)
         self._report(control.Hello())
-        while True:
-            for fd, events in poll.poll():
+        while time.clock_gettime(BOOT_CLOCK) < self._expires_s:
+            for fd, events in poll.poll(EXPIRY_LOOK_MS if self._expires_s < math.inf else None):
                 if self._opens.handle(fd, events):
                     continue
                 if fd == wake_read.fileno():
@@ -135,6 +142,7 @@ class Zygote:
                         for own in (self._control, wake_read, wake_write, self._opens.socket):
                             own.detach()
                         return child_main
+        return None
 
     def end(self, status: int) -> NoReturn:
         """Kill every descendant, then exit."""
@@ -166,6 +174,9 @@ class Zygote:
             return None
         if isinstance(order, control.Filled):
             self._opens.filled(order.number)
+            return None
+        if isinstance(order, control.Expire):
+            self._expires_s = order.time_s
             return None
         if isinstance(order, control.Kill):
             pid = self._pids.get(order.child)

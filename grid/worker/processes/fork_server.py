@@ -271,7 +271,7 @@ class ForkServer:
             self._waiting.cancel()
         self.send(orders.Kill(number))
 
-    def send(self, order: orders.Kill | orders.Filled) -> None:
+    def send(self, order: orders.Kill | orders.Filled | orders.Expire) -> None:
         """Send an order that has no answer."""
         try:
             orders.send_order(self._socket, order, [])

@@ -19,6 +19,7 @@ import shlex
 import shutil
 import signal
 import socket
+import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from dataclasses import replace
 from pathlib import Path
@@ -30,6 +31,7 @@ import trio
 from dht.supervision import Overseer, contained
 from grid.ipc import wire
 from grid.platform import capacity, executables, nvidia, resources
+from grid.platform.host import BOOT_CLOCK
 from grid.storage import trees
 from grid.worker.child import orders
 from grid.worker.processes import bytecode
@@ -265,6 +267,7 @@ class JobProcesses:
         self.fill: Callable[[Path, bool], Awaitable[None]] | None = None
         """A callback that fills a placeholder, or closes the workspace (see `Filler.fill`)."""
         self._fills = 0
+        self._expiry: orders.Expire | None = None
         self._exceeded = ""
         self._watch = (
             Watch(sandbox_spec.limits, self, sandbox_spec.folder, lambda size: self.free_idle(size))
@@ -349,6 +352,12 @@ class JobProcesses:
         for child in self.children:
             child.raise_default_memory(worker_bytes_max)
 
+    def expire_after(self, seconds: float) -> None:
+        """Have the fork servers kill the job's processes then, unless this is called again."""
+        self._expiry = orders.Expire(time.clock_gettime(BOOT_CLOCK) + seconds)
+        for server in self._servers.values():
+            server.send(self._expiry)
+
     async def require(self, programs: tuple[str, ...]) -> None:
         """Raise WorkerStartError unless the job's processes can run each of these programs."""
         if programs and programs[0].startswith(executables.PLATFORM_MARK):
@@ -416,6 +425,8 @@ class JobProcesses:
         """Wait until the server is ready, and apply the kernel's resource limits to it."""
         await server.wait_ready()
         server.on_fill = functools.partial(self._on_fill, server)
+        if self._expiry is not None:
+            server.send(self._expiry)
         if self._watch is not None:
             await self._watch.confine()
         return server

@@ -22,7 +22,8 @@ the peer holds. The leader queues a task again if no peer claims it.
 **The invariant.** During a transfer, at least one peer always claims the tasks. The giver claims
 them until the acknowledgement arrives, and the thief claims them from the moment it accepts. If the
 thief declines, disconnects, or does not answer within `STEAL_TIMEOUT_S`, the giver queues the tasks
-again. A task may thus run twice, but it is never lost.
+again. A task may thus run twice, but it is never lost. In a job whose tasks must not run twice at
+once, the giver instead stops claiming them, and the leader finds out whether the thief has them.
 
 **An example.** Peer B has tasks [0, 100) queued, and peer C asks for work. B grants [50, 100) and
 continues to claim [0, 100). If C's acknowledgement arrives, B claims only [0, 50) from then on. If
@@ -169,8 +170,9 @@ class Granter:
 
     def lost(self, thief: PeerId) -> None:
         """Take back all unacknowledged grants to a peer whose connection has ended."""
-        for number in list(self._given):
-            self.declined(thief, number)
+        for number, given in list(self._given.items()):
+            if given.to == thief:
+                self._give_up(number)
 
     def forget(self, works: Sequence[TaskRange]) -> None:
         """Remove tasks from the unacknowledged grants, so that they are never taken back.
@@ -190,7 +192,14 @@ class Granter:
         """Take back the grants that have not been acknowledged within `STEAL_TIMEOUT_S`."""
         for number, given in list(self._given.items()):
             if now_s - given.since_s > limits.STEAL_TIMEOUT_S:
-                self._return(number)
+                self._give_up(number)
+
+    def _give_up(self, number: int) -> None:
+        """Stop waiting for the answer to a grant, whose tasks the thief may be running."""
+        if self._runner.is_exclusive:
+            del self._given[number]
+        else:
+            self._return(number)
 
     def _return(self, number: int) -> list[TaskRange]:
         if (given := self._given.pop(number, None)) is None:

@@ -30,6 +30,7 @@ Further rules:
 - A job may be unable to run here, for example because its packages can't be installed. The cause
   may be temporary, so the job is retried with exponential backoff. Each leader receives the reason
   once for each attempt.
+- A machine that lacks the folder of a job with `--in-place` says so as soon as it hears of the job.
 - A machine that rests returns its waiting tasks to their leaders. A borrowed machine does the same
   with tasks that it would not finish before it leaves.
 - If this peer becomes the leader of a job that it is helping with, it closes the workspace and
@@ -63,6 +64,8 @@ from grid.protocol.messages import (
     Give,
     GrantTaken,
     Holders,
+    Inherited,
+    InheritedWanted,
     JobsWanted,
     Message,
     Needs,
@@ -76,6 +79,8 @@ from grid.storage.blobs.blob import StoreFull
 from grid.storage.disk_health import blame_disk, require_room
 from grid.storage.job_blobs import JobData, Task
 from grid.transport.errors import TransportError
+from grid.worker.in_place.marker import FolderError, Marker
+from grid.worker.in_place.ticket import TicketLost
 from grid.worker.processes.watch import LimitError
 from grid.worker.sharing.bids import Bid
 from grid.worker.sharing.turns import Party
@@ -230,7 +235,16 @@ class Helper:
         if job not in self._bids:
             bid = Bid(Party.of(job, entry.spec), lambda: self._would_ask(job))
             self._bids[job] = slots.bids[bid.party] = bid
+            if slots.total and (marker := self._services.marker(job, entry.spec)):
+                self._nursery.start_soon(self._look_for_folder, job, entry, marker)
         self._wake.unpark_all()
+
+    async def _look_for_folder(self, job: JobId, entry: Entry, marker: Marker) -> None:
+        try:
+            await marker.holders()
+        except FolderError as error:
+            if job in self._bids and job not in self.jobs:
+                self._set_unfit(job, entry, error)
 
     def needed(self, peer: PeerId, message: Needs) -> None:
         """Record the features that a job requires, and stop helping if this release lacks any of
@@ -538,6 +552,9 @@ class Helper:
         # An error in one job must not stop the peer. It is reported to the job's leader instead.
         except Exception as error:
             reason = in_one_line(error)
+            if isinstance(cause_of(error), TicketLost):
+                log.info("job %s: %s", job.hex()[:8], reason)
+                return
             log.warning(
                 "job %s can't run here: %s",
                 job.hex()[:8],
@@ -547,19 +564,23 @@ class Helper:
             if _is_transient(error):
                 self._refuse(job, entry, reason)
             else:
-                before = self.unfit.pop(job, None)
-                first_s = RETRY_LIMIT_S if isinstance(cause_of(error), LimitError) else RETRY_S_MIN
-                backoff = before.backoff if before is not None else Backoff(first_s, RETRY_S_MAX)
-                # Every failure is reported, because the leader may have heard meanwhile that this
-                # peer is installing the job's packages, and would keep waiting for it.
-                self.unfit[job] = Unfit(reason, backoff, trio.current_time() + backoff.take())
-                self._stop_asking(job)
-                self._report_unfit(job, entry)
+                self._set_unfit(job, entry, error)
         finally:
             helped.ready.set()
             helped.closed.set()
             self.jobs.pop(job, None)
             self._services.slots.fill()
+
+    def _set_unfit(self, job: JobId, entry: Entry, error: Exception) -> None:
+        """Leave a job alone for a while, and tell its leader why."""
+        before = self.unfit.pop(job, None)
+        first_s = RETRY_LIMIT_S if isinstance(cause_of(error), LimitError) else RETRY_S_MIN
+        backoff = before.backoff if before is not None else Backoff(first_s, RETRY_S_MAX)
+        # Every failure is reported, because the leader may have heard meanwhile that this
+        # peer is installing the job's packages, and would keep waiting for it.
+        self.unfit[job] = Unfit(in_one_line(error), backoff, trio.current_time() + backoff.take())
+        self._stop_asking(job)
+        self._report_unfit(job, entry)
 
     def _report_unfit(self, job: JobId, entry: Entry) -> None:
         """Tell the job's leader why the job can't run here, unless this leader knows already."""
@@ -617,10 +638,19 @@ class Helper:
             job, epoch, leader, data, self._identity, services.me, self._outgoing, branch, verified
         )
         remote.lacks = self._lacks
+        inherited = await self._inherited(job, entry, leader)
         async with (
             trio.open_nursery() as nursery,
             open_workspace(
-                job, entry.spec, services, remote, data, epoch, nursery, key=helped.key
+                job,
+                entry.spec,
+                services,
+                remote,
+                data,
+                epoch,
+                nursery,
+                key=helped.key,
+                inherited=inherited,
             ) as workspace,
         ):
             self.unfit.pop(job, None)
@@ -631,14 +661,30 @@ class Helper:
             remote.follow(helped.leader, helped.branch, helped.epoch)
             helped.remote = remote
             helped.ready.set()
-            async with trio.open_nursery() as sending:
-                sending.start_soon(remote.run)
-                await self._watch(job, helped, remote)
-                sending.cancel_scope.cancel()
+            try:
+                async with trio.open_nursery() as sending:
+                    sending.start_soon(remote.run)
+                    await self._watch(job, helped, remote)
+                    sending.cancel_scope.cancel()
+            except BaseException:
+                # The tasks of a lost ticket may be running elsewhere, so nothing more is sent.
+                if workspace.ticket is not None:
+                    helped.remote = None
+                raise
             if helped.leaving.is_set():
                 workspace.runner.closed = True
                 helped.collected = [*remote.stored(), *await self._collect(remote)]
             nursery.cancel_scope.cancel()
+
+    async def _inherited(self, job: JobId, entry: Entry, leader: PeerId) -> Inherited | None:
+        """Ask the leader for the files that the job has from earlier jobs, if it has any."""
+        if not entry.spec.after or entry.spec.in_place:
+            return None
+        question = encode(InheritedWanted(job))
+        answer = decode(await self._mesh.request(leader, question, limits.STEAL_TIMEOUT_S))
+        if not isinstance(answer, Inherited):
+            raise RefusedError(f"the job's leader has answered with {type(answer).__name__}")
+        return answer
 
     def _lacks(self, peer: PeerId, feature: str) -> bool:
         """Return True if the peer is connected, and its release is too old for the feature."""

@@ -266,3 +266,13 @@ def test_both_releases_install_a_jobs_conda_packages_and_it_survives_the_upgrade
     see_each_other(pair)
     gate.open()
     runs(leader("result", job), "".join(f"set {index}\n" for index in range(1, 7)))
+
+
+@pytest.mark.parametrize("option", ["--in-place", "--after"])
+def test_earlier_release_takes_no_part_in_a_job_in_place_or_with_steps(grid, old, option):
+    new, earlier = start(grid, None, old, same_owner=True)
+    assert new("submit", "--name", "first", "--", "true").status == 0
+    options = [option, "first"] if option == "--after" else [option]
+    runs(new("submit", *options, "--array", "1-20", "--", "true"), "")
+    shown = new.show(last_job(new))
+    assert earlier.id not in {*shown["replicas"], *shown["peers"]}

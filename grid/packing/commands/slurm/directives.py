@@ -86,20 +86,21 @@ READERS: Final[dict[str, Callable[[str], Any]]] = {
     **dict.fromkeys(("mem", "mem-per-cpu", "mem-per-gpu"), _mebibytes),
     **dict.fromkeys(("gpus", "gpus-per-node", "gpus-per-task", "gpus-per-socket"), _typed_counts),
     **dict.fromkeys(("job-name", "output", "error", "input", "chdir", "export"), _text),
+    "dependency": _text,
 }
 """The options that have a meaning on the grid. Each function raises PackError for a bad value."""
 ALIASES: Final = {
-    "-a": "array", "-c": "cpus-per-task", "-D": "chdir", "-e": "error", "-G": "gpus", "-i": "input",
-    "-J": "job-name", "-N": "nodes", "-n": "ntasks", "-o": "output", "-t": "time",
-    "--tasks-per-node": "ntasks-per-node", "--workdir": "chdir",
+    "-a": "array", "-c": "cpus-per-task", "-D": "chdir", "-d": "dependency", "-e": "error",
+    "-G": "gpus", "-i": "input", "-J": "job-name", "-N": "nodes", "-n": "ntasks", "-o": "output",
+    "-t": "time", "--tasks-per-node": "ntasks-per-node", "--workdir": "chdir",
 }  # fmt: skip
 SHORT_FLAGS: Final = "HOQsvW"
 """The short options that take no value, so that another option may follow in the same word."""
 OTHERS: Final = """
-    -A -B -b -C -d -F -H -k -L -M -m -O -p -Q -q -S -s -v -W -w -x --account --acctg-freq --batch
+    -A -B -b -C -F -H -k -L -M -m -O -p -Q -q -S -s -v -W -w -x --account --acctg-freq --batch
     --bb --bbf --begin --cluster --cluster-constraint --clusters --comment --constraint --container
     --container-id --contiguous --core-spec --cores-per-socket --cpu-freq --deadline --delay-boot
-    --dependency --distribution --exclude --exclusive --export-file --extra --extra-node-info
+    --distribution --exclude --exclusive --export-file --extra --extra-node-info
     --get-user-env --gid --gpu-bind --gpu-freq --gres-flags --hint --hold --ignore-pbs
     --kill-on-invalid-dep --licenses --mail-type --mail-user --mcs-label --mem-bind --mincpus
     --network --nice --no-kill --no-requeue --nodefile --nodelist --ntasks-per-core --ntasks-per-gpu

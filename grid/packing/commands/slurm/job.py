@@ -79,7 +79,9 @@ def as_batch(
     if exported := formats.exported(asked.get("export", "")):
         options["env"] = exported | options.get("env", {})
 
-    batch = _with_files(Batch(variables), lines, bool(array)) if has_files else Batch(variables)
+    batch, in_place = Batch(variables), "in-place" in options
+    if has_files:
+        batch = _with_files(batch, lines, bool(array), in_place)
     if "signal" in asked:
         # The peers of a throwaway grid are of this release, and list no features.
         offers = [each.features for each in machines if each.features]
@@ -95,7 +97,7 @@ def as_batch(
     words = [
         formats.SYMBOL.sub(lambda match: symbols.get(match[0], UNKNOWN), each) for each in read
     ]
-    named = inputs.find(program, words, batch.directory, options, lines.notes)
+    named = [] if in_place else inputs.find(program, words, batch.directory, options, lines.notes)
     if not program.is_python and "requirements" not in options and LOADS_MODULE.search(text):
         lines.notes.append(
             "`module load` does nothing on the grid: each machine needs the programs on its PATH. "
@@ -136,10 +138,15 @@ def _array_variables(array: str | None) -> dict[str, int]:
     }
 
 
-def _with_files(batch: Batch, lines: Directives, is_array: bool) -> Batch:
-    """Return `batch` with the script's folder and files, as paths below the working folder."""
+def _with_files(batch: Batch, lines: Directives, is_array: bool, in_place: bool) -> Batch:
+    """Return `batch` with the script's folder and files.
+
+    Unless the job works `in_place`, they must lie below the working folder.
+    """
     directory = os.path.relpath(os.path.realpath(lines.values.get("chdir", ".")))
-    if not inputs.is_inside(directory):
+    if in_place and directory.startswith(".."):
+        directory = os.path.abspath(directory)
+    elif not inputs.is_inside(directory):
         lines.warn(
             "chdir", "is ignored, because it leads out of this folder: submit the script from there"
         )
@@ -152,6 +159,8 @@ def _with_files(batch: Batch, lines: Directives, is_array: bool) -> Batch:
             paths[name] = os.devnull
         elif pattern.endswith("/") or os.path.isdir(path):
             lines.warn(name, "is ignored, because it names a folder: add a file's name")
+        elif in_place:
+            paths[name] = pattern
         elif name == "input" and "%" not in pattern and not os.path.exists(path):
             lines.warn(name, "is ignored, because there is no such file: correct its name")
         elif inputs.is_inside(path):

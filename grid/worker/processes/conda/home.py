@@ -1,14 +1,13 @@
 """Lists the links that stand in for a user's own conda in the home folder of a job's sandbox.
 
 A script that was written for a cluster loads its user's conda with a line such as
-`source ~/miniconda3/etc/profile.d/conda.sh` or `source ~/.bashrc`. A sandbox's home folder is
-empty, so under `set -e` that line would end the script. With these links, it finds the stand-ins
-that `tool.py` has put among the job's packages.
+`source ~/miniconda3/etc/profile.d/conda.sh`. A sandbox's home folder lacks that file, so under
+`set -e` the line would end the script. With these links, it finds the stand-ins that `tool.py` has
+put among the job's packages.
 """
 
 from __future__ import annotations
 
-import os
 import re
 from typing import Final
 
@@ -22,4 +21,4 @@ PROVIDED: Final = re.compile(
 
 def links(prefix: str) -> dict[str, str]:
     """Map names in the home folder to their targets. `prefix` holds the job's conda packages."""
-    return dict.fromkeys(FOLDERS, prefix) | {".bashrc": os.devnull}
+    return dict.fromkeys(FOLDERS, prefix)

@@ -1,0 +1,37 @@
+"""Remembers the folder from which each job was submitted, since most jobs' specs don't say."""
+
+from __future__ import annotations
+
+import json
+import os
+from contextlib import suppress
+from typing import TYPE_CHECKING, Final
+
+from grid.storage.disk import write_file
+
+if TYPE_CHECKING:
+    from grid.peer.home import Home
+
+FOLDERS: Final = "folders.json"
+"""The file in the home that maps the ids of jobs to their folders."""
+FOLDERS_MAX: Final = 1_000
+"""Only this many jobs are kept, because the file is rewritten for each new one."""
+
+
+def remember(home: Home, job: str) -> None:
+    """Save the working folder as that of `job`. Errors of the disk are ignored."""
+    with suppress(OSError):
+        folders = dict(list(_folders(home).items())[1 - FOLDERS_MAX :]) | {job: os.getcwd()}
+        write_file(home.path / FOLDERS, json.dumps(folders).encode())
+
+
+def of_job(home: Home, job: str) -> str:
+    """Return a job's folder, or "" if the job was submitted elsewhere or long ago."""
+    return str(_folders(home).get(job, ""))
+
+
+def _folders(home: Home) -> dict[str, str]:
+    try:
+        return dict(json.loads((home.path / FOLDERS).read_bytes()))
+    except (OSError, ValueError, TypeError):
+        return {}

@@ -1,0 +1,48 @@
+"""Points to `--in-place` when a job has failed on a path that the option would have provided."""
+
+from __future__ import annotations
+
+import os
+import re
+from contextlib import suppress
+from typing import Final
+
+from cli.submitting import folders
+from grid.ipc.answers.jobs import Description
+from grid.ipc.control_client import Client, ControlError
+from grid.peer.home import Home, JoinOptions
+
+SEARCHED_BYTES_MAX: Final = 1 << 20
+"""Only this much of the job's stderr is searched."""
+HINT: Final = (
+    "the job's errors name {}, but the job worked on a copy of its folder. To let it work in the "
+    "folder itself, on the machines that share it, submit it with --in-place"
+)
+FILE_ERROR: Final = r"(?i)no such|not ?found|not exist|read-only|can'?n?o?t|unable|fail|hides"
+"""Matches the words with which programs report a path that they can't use."""
+
+
+def hint(client: Client, shown: Description) -> str:
+    """Return the advice for a failed job whose stderr names its own or a shared folder, or ""."""
+    if shown.state != "failed" or shown.in_place:
+        return ""
+    home = Home.open()
+    if not (folder := folders.of_job(home, shown.id)):
+        return ""
+    shares = home.settle(JoinOptions(), save=False).shares or ()
+    shared = [share.removesuffix(":rw") for share in shares]
+    known = "|".join(re.escape(path) for path in (folder, *shared) if path != "/")
+    path = re.compile(rf"(?<![\w./-])(?:{known})(?![\w.-])")
+    for line in _stderr(client, shown.id).splitlines():
+        if known and (found := path.search(line)) and re.search(FILE_ERROR, line):
+            return HINT.format(found[0])
+    return ""
+
+
+def _stderr(client: Client, job: str) -> str:
+    data = bytearray()
+    with suppress(ControlError):
+        for event, _, body in client.stream("follow", job=job, from_stdout=-1, prints=False):
+            if event == "stderr" and len(data) < SEARCHED_BYTES_MAX:
+                data += body
+    return os.fsdecode(bytes(data))

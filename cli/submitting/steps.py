@@ -1,0 +1,123 @@
+"""Turns `--after` and sbatch's `--dependency` into the list of the jobs that a job waits for."""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Iterator, Sequence
+from typing import Final, NamedTuple
+
+from cli.display.text import short
+from cli.errors import UsageError
+from cli.options import resolve_job
+from cli.submitting import folders
+from grid.ipc.answers.jobs import Description
+from grid.ipc.control_client import Client, ControlError, NoPeer
+from grid.peer.home import Home
+from grid.protocol.job import FINAL, STEPS_MAX, Step
+
+MUST_SUCCEED: Final = {"afterok": True, "aftercorr": True, "afterany": False, "after": False}
+"""The types of sbatch that the grid follows. It waits for the end of the whole job also where Slurm
+waits only for one run of an array (`aftercorr`), or for the start (`after`).
+"""
+TYPES: Final = (*MUST_SUCCEED, "afternotok", "afterburstbuffer", "singleton")
+SLURM_ID: Final = re.compile(r"[0-9]{1,7}")
+"""Matches a cluster's job id, which might by chance be the start of an id of this grid."""
+
+
+class Wanted(NamedTuple):
+    """A job to wait for, as the user has named it."""
+
+    job: str
+    kind: str = "afterok"
+    is_alternative: bool = False
+    """True in a list whose parts are joined by "?", of which only one has to be met."""
+
+
+def parse(text: str) -> Iterator[Wanted]:
+    """Yield the jobs in a value of `--dependency`, such as "afterok:A:B,afterany:C"."""
+    for part in re.split("[,?]", text):
+        kind, *jobs = part.split(":")
+        if kind not in TYPES and not jobs:
+            kind, jobs = "afterany", [kind]
+        # An id may be followed by the index of one run, or by a delay.
+        for job in jobs or [""]:
+            yield Wanted(re.sub(r"(?<=[0-9a-f]{7})[_+][0-9*]+$", "", job), kind, "?" in text)
+
+
+def of_script(text: str) -> tuple[list[Wanted], bool]:
+    """Return the jobs of this grid in a `#SBATCH --dependency`, and whether it names no other."""
+    named, home = list(parse(text)), Home.open()
+    try:
+        with Client.open(home.path) as client:
+            found = [each for each in named if _exists(home, client, each.job)]
+    except NoPeer:
+        return [], False
+    return found, found == named
+
+
+def _exists(home: Home, client: Client, job: str) -> bool:
+    if not job or SLURM_ID.fullmatch(job):
+        return False
+    try:
+        resolve_job(home, client, job, own=True)
+    except ControlError as error:
+        if error.code != "unknown-job":
+            raise
+        return False
+    return True
+
+
+def resolve(home: Home, client: Client, wanted: Sequence[Wanted], in_place: bool) -> list[Step]:
+    """Return the steps of a job, each after those for which it has waited itself.
+
+    Raises UsageError, or ControlError if a job is unknown.
+    """
+    steps: dict[str, Step] = {}
+    for each in wanted:
+        _check_supported(each)
+        shown = client.ask(Description, "show", job=resolve_job(home, client, each.job, own=True))
+        _check_files(shown, in_place)
+        folder = os.path.relpath(folders.of_job(home, shown.id) or os.curdir)
+        # A job that works in place finds the files of all earlier jobs in its folder.
+        for earlier in () if in_place or shown.in_place else shown.after or ():
+            below = os.path.relpath(os.path.join(folder, earlier.folder))
+            step = Step(bytes.fromhex(earlier.id), earlier.name, False, below)
+            steps.setdefault(earlier.id, step)
+        must_succeed = MUST_SUCCEED[each.kind] or (
+            shown.id in steps and steps[shown.id].must_succeed
+        )
+        steps[shown.id] = Step(bytes.fromhex(shown.id), shown.name, must_succeed, folder)
+    if len(steps) > STEPS_MAX:
+        raise UsageError(
+            f"the job would depend on {len(steps)} earlier jobs, but the limit is {STEPS_MAX}",
+            "combine some of them into one job with --array or --commands",
+        )
+    return [*steps.values()]
+
+
+def _check_supported(wanted: Wanted) -> None:
+    if wanted.kind not in MUST_SUCCEED or wanted.is_alternative:
+        what = "a dependency with ?" if wanted.is_alternative else f"the dependency {wanted.kind}"
+        raise UsageError(f"the grid can't follow {what}", "write afterok:JOB or afterany:JOB")
+    if not wanted.job or SLURM_ID.fullmatch(wanted.job):
+        raise UsageError(
+            f"{wanted.job!r} names no job to wait for",
+            "give a job's name, or at least 8 characters of its id, as grid jobs lists them",
+        )
+
+
+def _check_files(earlier: Description, in_place: bool) -> None:
+    """Raise UsageError if the new job would miss the files of an earlier one."""
+    id_ = short(earlier.id)
+    name, has_ended = f"{earlier.name} ({id_})", earlier.state in FINAL
+    if earlier.in_place and not in_place and not has_ended:
+        raise UsageError(
+            f"{name} works in place, so this job would be sent its files before they are written",
+            "add --in-place",
+        )
+    if in_place and not earlier.in_place and (earlier.files or not has_ended):
+        raise UsageError(
+            f"{name} doesn't work in place, so its files won't be in this folder",
+            f"leave out --in-place, or --after once you have typed: grid result {id_} -o .",
+        )

@@ -1,0 +1,135 @@
+"""Packs a job that works in the user's own folder, which the machines share (`--in-place`).
+
+None of the user's files is searched for or sent. The job carries only its packages, its models, its
+stdin and, for a job of commands, the plan. Its archive has only the files that the grid generates.
+
+A Slurm script is the exception. sbatch runs the text that was submitted, and users count on that
+when they rewrite one file for each job, so such a script travels with the job.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import os
+from collections.abc import Callable, Mapping
+from pathlib import Path
+from typing import Any
+
+from grid.api.commands import plan
+from grid.ipc import script_header
+from grid.ipc.errors import PackError
+from grid.ipc.phrases import first_few
+from grid.packing import implied, imports, inputs, job_path
+from grid.packing.archive import FolderSnapshot
+from grid.packing.auto_files import FileCollector
+from grid.packing.commands import pack as commands
+from grid.packing.commands.command import Command
+from grid.packing.own_code.runnable import Runnable
+from grid.packing.pack import add_inputs, read_script
+from grid.packing.packages.choose import declared_by
+from grid.packing.packages.shipment import pack_packages
+from grid.packing.staging import Recipient
+from grid.packing.submission import ARCHIVE, Submission, assemble, merge_options, wanted_by
+from grid.protocol import features
+from grid.protocol.job import InPlace
+
+
+class _Folders(FolderSnapshot):
+    """An archive that has none of the user's files, and names them by their own paths."""
+
+    def __init__(self) -> None:
+        super().__init__([Path("/")], (), (), [])
+
+    def name(self, path: Path) -> str:
+        return str(path)
+
+
+@dataclasses.dataclass
+class InPlacePacker:
+    """Packs one job. The fields are the arguments of `grid.packing.pack.pack`."""
+
+    options: Mapping[str, Any]
+    staging: Path
+    peers_index: Callable[[], str] | None
+    recipient: Recipient
+
+    def script(self, path: Path, args: list[str], module: Runnable | None) -> Submission:
+        """Return the submission of a Python job. Raises PackError."""
+        options = self.options
+        text, tree = read_script(path, module)
+        header = script_header.read(path, text)
+        merged = merge_options(header.options, options)
+        real = path.resolve() if module is None else module.file
+        collector = FileCollector(Path.cwd(), real, module.name if module else "")
+        found = imports.walk(tree, collector, declared_by(header, options), module)
+        code = [*found.files] if module and module.package is None else [real, *found.files]
+        wanted = wanted_by(path, header, options, found, implied.requirements(code))
+        wanted.typed, wanted.runs_script = collector.typed if module else "", True
+        shipment = pack_packages(wanted, self.staging, peers_index=self.peers_index)
+        if merged.get("stdin") and "stdin" not in options:
+            merged["stdin"] = str(path.absolute().parent / merged["stdin"])
+        name = str(merged.get("name") or collector.module or path.name)
+        submission = assemble(name, str(real), args, merged, shipment, self.staging)
+        submission.notes = [*shipment.notes, *found.notes, *_outside(code)]
+        submission.needs = [features.GPUS] * ("gpus" in merged) + shipment.needs
+        specs = inputs.specs_of(options, Path.cwd()) + inputs.specs_of(header.options, real.parent)
+        return self._finish(submission, _Folders(), collector, found, specs, {})
+
+    def command(self, command: Command) -> Submission:
+        """Return the submission of a job of commands. Raises PackError."""
+        program, cwd, staging = command.program, Path.cwd(), self.staging
+        collector = FileCollector(cwd, Path(program.file) if program.file else cwd / "-")
+        specs = inputs.specs_of(self.options, cwd)
+        merged, wanted, found = commands.python_needs(program, self.options, collector, specs)
+        shipment = pack_packages(wanted, staging, peers_index=self.peers_index)
+        notes = [*shipment.notes, *found.notes]
+        calls, files = [*commands.calls_of(command)], {}
+        if command.adjust and commands.is_shell_script(program):
+            runnable = commands.runnable_copy(program, staging, notes)
+            name = plan.SCRIPTS + os.path.basename(program.file)
+            files[name] = str(runnable or program.file)
+            for call in calls:
+                call.argv[len(program.interpreter)] = name
+        elif program.file:
+            notes += _outside([Path(program.file), *found.files])
+        generated, needs = commands.write_plan(command, calls, merged, staging, notes)
+        snapshot = _Folders()
+        commands.add_script(snapshot, staging)
+        argv = commands.required_by(command)
+        submission = assemble(str(merged["name"]), commands.SCRIPT, argv, merged, shipment, staging)
+        submission.notes, submission.needs = notes, [*needs, *shipment.needs]
+        return self._finish(submission, snapshot, collector, found, specs, files | generated)
+
+    def _finish(
+        self,
+        submission: Submission,
+        snapshot: _Folders,
+        collector: FileCollector,
+        found: imports.Imports,
+        specs: list[tuple[str, Path]],
+        files: dict[str, str],
+    ) -> Submission:
+        """Write the archive, stage `files` and the models in `specs`, and name the folder."""
+        if submission.options.get("verify", "none") != "none":
+            raise PackError(
+                "--verify runs tasks twice, and in place both runs would write the same files",
+                "leave out --verify or --in-place",
+            )
+        submission.needs += job_path.add(snapshot, collector, found, self.staging, in_place=True)
+        submission.needs.append(features.IN_PLACE)
+        snapshot.write(self.staging / ARCHIVE)
+        submission.in_place = InPlace(os.getcwd(), os.stat(os.curdir).st_ino)
+        submission.models = inputs.models(specs)
+        if len(specs) > len(submission.models):
+            submission.notes.append("the files of --file are not sent: the job works in place")
+        if files or submission.models:
+            add_inputs(submission, files, self.staging, self.recipient)
+        return submission
+
+
+def _outside(code: list[Path]) -> list[str]:
+    """Return a note if some of the job's code lies outside its folder."""
+    paths = [str(path) for path in code if not path.is_relative_to(Path.cwd())]
+    if not paths:
+        return []
+    return [f"not sent, so each machine must share it (grid set --share): {first_few(paths, 3)}"]

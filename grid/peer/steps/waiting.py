@@ -1,0 +1,264 @@
+"""Holds a job on its leader until its steps have ended, and then gets their files ready.
+
+- The job fails as soon as a step that must succeed has failed or was cancelled, or if a step has
+  been removed. It never fails because a machine can't be reached. It then waits, and says for what.
+- A lone failure may still be withdrawn (see `grid.replication.minority`). It counts only against a
+  job that lacks its majority too, so that the job's own failure is withdrawn with it.
+- The result of the wait is noted in the job's log, and the inherited blobs get copies like the
+  job's own inputs. From then on, the job doesn't depend on its steps being kept.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import stat
+import time
+from collections.abc import Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+import trio
+
+from dht.core.identity import PeerId
+from grid.ipc.answers.following import File
+from grid.ipc.answers.jobs import Description
+from grid.ipc.control_client import ControlError
+from grid.peer.archive.archive import REMOVED
+from grid.peer.jobs.queries import recently_live
+from grid.peer.steps.inheritance import Ended, Inheritance
+from grid.protocol import codec, limits, listing
+from grid.protocol.errors import PeerError, RefusedError, cause_of
+from grid.protocol.job import FAILED, FINAL, FINISHED, BlobRef, JobId, Outcome, Step, Stored
+from grid.protocol.messages import Inherited, InheritedWanted
+from grid.replication import minority
+from grid.replication.state.events import Noted
+from grid.storage import payload as payloads
+from grid.storage.blobs.blob import BlobId, StoreFull
+from grid.storage.blobs.manifest import Manifest
+from grid.storage.copies import owner_of
+
+if TYPE_CHECKING:
+    from grid.peer.jobs.queries import JobQueries
+    from grid.peer.kept.holdings import Holdings
+    from grid.peer.takeover.replicated_run import ReplicatedRun
+    from grid.peer.wiring import Wiring
+
+NOTE: Final = "after"
+"""The key of the note in the job's log that holds its `_Start`."""
+AGAIN_S: Final = 2.0
+"""The pause before other machines are asked again for a step's outcome or its files."""
+LOST_FILES: Final = "the job waits for a machine that has the earlier jobs' files: switch those on"
+
+
+class StepFailed(PeerError):
+    """The job can't start, because of one of its steps."""
+
+    code = "dependency"
+
+
+class _Start(NamedTuple):
+    """The end of a job's wait."""
+
+    time_s: float
+    inherited: Inherited | None
+
+
+@dataclass
+class Steps:
+    """Serves the jobs with steps that this peer leads."""
+
+    queries: JobQueries
+    holdings: Holdings
+
+    def declare(self, wiring: Wiring) -> None:
+        """Tell helpers which files a job has inherited."""
+        wiring.request(InheritedWanted, self._answer)
+
+    def _answer(self, peer: PeerId, request: InheritedWanted) -> Inherited:
+        run = self.holdings.jobs.led.get(JobId(request.job))
+        if run is None or run.inherited is None:
+            raise RefusedError("this peer doesn't know yet which files the job inherits")
+        return run.inherited
+
+    async def wait(self, run: ReplicatedRun) -> None:
+        """Return when the job may start. If it never may, end it, which cancels this call."""
+        if not run.spec.after:
+            return
+        try:
+            await _Wait(run, self.queries, self.holdings).run()
+        except StepFailed as error:
+            run.end(FAILED, None, f"the job did not start, because {error}", error.code)
+            await trio.sleep_forever()
+        except (OSError, StoreFull) as error:
+            # Another machine may have room for the lists of files.
+            run.held_up = f"the earlier jobs' files can't be listed on this machine: {error}"
+            await trio.sleep(limits.JOB_FORGET_S)
+            run.replica.resign()
+            await trio.sleep_forever()
+        run.waits_for, run.held_up = [], ""
+
+
+class _Wait:
+    """One leader's wait for the steps of one job."""
+
+    def __init__(self, run: ReplicatedRun, queries: JobQueries, holdings: Holdings) -> None:
+        assert run.copies is not None, "a job with steps has no CopyManager"
+        self._run, self._copies = run, run.copies
+        self._queries, self._holdings = queries, holdings
+
+    async def run(self) -> None:
+        """Raises StepFailed, or OSError or StoreFull if this machine's disk fails."""
+        run = self._run
+        start = await self._noted_start()
+        is_first = start is None
+        if start is None:
+            ended = await self._outcomes()
+            inherited = None if run.spec.in_place else await self._inherit(ended)
+            start = _Start(time.time(), inherited)
+        if start.inherited is not None:
+            await self._keep(start.inherited, is_first)
+        if is_first:
+            await run.commit([Noted(NOTE, codec.encode(start))])
+        run.began_s, run.inherited = start
+
+    async def _noted_start(self) -> _Start | None:
+        """Return what an earlier leader has noted, unless the lists that it names are lost."""
+        try:
+            start = codec.decode(self._run.replica.job_state.notes[NOTE], _Start)
+        except (KeyError, codec.CodecError):
+            return None
+        for ref in (start.inherited.inputs, start.inherited.folders) if start.inherited else ():
+            if await self._copies.fetch(Stored(ref.id, ref.size, 0, 1)) is None:
+                return None
+        return start
+
+    # ---- the steps' outcomes ----
+
+    async def _outcomes(self) -> list[tuple[Step, Description, Outcome]]:
+        """Wait until all steps have ended, and return them in order. Raises StepFailed."""
+        run, found = self._run, dict[Step, tuple[Description, Outcome]]()
+        run.waits_for = list(reversed(run.spec.after))
+
+        async def watch(step: Step) -> None:
+            found[step] = await self._outcome(step)
+            run.waits_for.remove(step)
+
+        try:
+            async with trio.open_nursery() as nursery:
+                for step in run.spec.after:
+                    nursery.start_soon(watch, step)
+        except ExceptionGroup as failures:
+            raise cause_of(failures) from None
+        return [(step, *found[step]) for step in run.spec.after]
+
+    async def _outcome(self, step: Step) -> tuple[Description, Outcome]:
+        run, job = self._run, JobId(step.job)
+        while True:
+            while recently_live(self._holdings.jobs.board.get(job)):
+                with trio.move_on_after(AGAIN_S):
+                    await self._queries.announced.park()
+            try:
+                if found := await self._final_outcome(step):
+                    return found
+            except (ControlError, codec.CodecError) as error:
+                if isinstance(error, ControlError) and error.code == REMOVED:
+                    raise StepFailed(f"{step.label} has been removed: submit both again") from None
+                run.held_up = f"nothing can be learned about {step.label}: {error}"
+            await trio.sleep(AGAIN_S)
+
+    async def _final_outcome(self, step: Step) -> tuple[Description, Outcome] | None:
+        """Return a step's outcome if the job can go on from it. Raises as `_outcome` expects."""
+        run, job = self._run, JobId(step.job)
+        is_over = (await self._queries.show(job)).state in FINAL
+        run.held_up = ""
+        if not is_over:
+            return None
+        shown, data = await self._queries.ask(job, "outcome", {})
+        outcome = codec.decode(data, Outcome)
+        is_final = outcome.alone_in is None
+        if step.must_succeed and outcome.state != FINISHED:
+            if is_final or minority.unmet(run.replica, run.replica.voters):
+                how = "has failed" if outcome.state == FAILED else "was cancelled"
+                raise StepFailed(f"{step.label} {how}. See: grid status {job.hex()[:8]}")
+        elif is_final:
+            return shown, outcome
+        run.held_up = (
+            f"{step.label} has failed without most of its machines, and may still be running on "
+            "those: switch them on"
+        )
+        return None
+
+    # ---- the steps' files ----
+
+    async def _inherit(self, steps: Sequence[tuple[Step, Description, Outcome]]) -> Inherited:
+        """Store the lists of the job's files and folders. Raises as `run` does."""
+        spec, in_thread = self._run.spec, trio.to_thread.run_sync
+        own_inputs = await self._path(spec.inputs) if spec.inputs else None
+        try:
+            merged = await in_thread(Inheritance, spec, await self._path(spec.code), own_inputs)
+            for step, shown, outcome in steps:
+                files = await self._files_of(outcome)
+                links = (file for file in files if stat.S_ISLNK(file.mode or 0))
+                targets = {file.name: await self._target_of(file) for file in links}
+                await in_thread(merged.add, Ended(step, shown, files, targets))
+            inputs = await self._store(await in_thread(merged.manifest))
+            await in_thread(Manifest.read, await self._path(inputs))
+        except (ValueError, RefusedError) as error:
+            raise StepFailed(f"the earlier jobs' files can't be merged: {error}") from None
+        if notice := self._run.notice(NOTE, merged.warnings()):
+            await self._run.commit(notice)
+        return Inherited(inputs, await self._store(json.dumps([*merged.folders]).encode()))
+
+    async def _files_of(self, outcome: Outcome) -> list[File]:
+        files = []
+        for file in outcome.files:
+            if file.name != listing.STAND_IN:
+                files.append(listing.entry_of(file))
+            elif file.start:
+                page = await self._read(Stored(file.blob.id, file.blob.size, 0, file.blob.size))
+                files += await trio.to_thread.run_sync(listing.unpack_page, page)
+        return files
+
+    async def _target_of(self, link: File) -> str:
+        place = Stored(bytes.fromhex(link.blob), link.whole, link.start, link.size)
+        return os.fsdecode(await self._read(place))
+
+    async def _read(self, stored: Stored) -> bytes:
+        """Return a range of a blob, and wait for a machine that has it if necessary."""
+        while (body := await self._copies.fetch(stored)) is None:
+            self._run.held_up = LOST_FILES
+            await self._holdings.connect(())
+            await trio.sleep(AGAIN_S)
+        return payloads.read(body)
+
+    async def _path(self, ref: BlobRef) -> Path:
+        while True:
+            await self._read(Stored(ref.id, ref.size, 0, 1))
+            if path := await self._copies.store.path(BlobId(ref.id)):
+                return path
+
+    async def _store(self, data: bytes) -> BlobRef:
+        blob = await self._copies.store.put(data, owner=owner_of(self._run.job), durable=True)
+        return BlobRef(bytes(blob), len(data))
+
+    async def _keep(self, inherited: Inherited, is_first: bool) -> None:
+        """Have the inherited blobs copied. The first leader also waits until all can be reached."""
+        copies, job = self._copies, self._run.job
+        for ref in (inherited.inputs, inherited.folders):
+            copies.add(ref.id, ref.size, vital=True)
+        manifest = await trio.to_thread.run_sync(Manifest.read, await self._path(inherited.inputs))
+        missing = {blob: pack.size for blob, pack in manifest.packs.items() if blob not in copies}
+        while missing:
+            parts = [(job, blob) for blob in missing]
+            census = await self._holdings.census(parts, lambda each: all(each.states.values()), ())
+            holders = {blob: [*peers] for (_, blob), peers in census.states.items() if peers}
+            unseen = [blob for blob in missing if blob not in holders]
+            for blob, peer in (await self._holdings.on_earlier_peers(unseen)).items():
+                holders[blob] = [peer]
+            for blob in [*(holders if is_first else missing)]:
+                copies.spread(blob, missing.pop(BlobId(blob)), holders.get(blob, ()))
+            if missing:
+                self._run.held_up = LOST_FILES
+                await trio.sleep(AGAIN_S)

@@ -1,0 +1,95 @@
+"""Takes over the folder of a job with `--in-place`, before a new leader starts the job's script.
+
+The log says which tasks are done, but their files are not in the log. A recorded result may
+therefore be used only if the task's files are sure to be still in the folder:
+
+- A Python script runs again from its first line, and may begin by clearing its output folder. It
+  never gets recorded results. All machines stop, the record is dropped, and all tasks run again.
+- The script of a job of commands touches no file, so finished commands stay finished, and running
+  ones go on. The exception is a folder in which another branch of the job has worked since. That
+  branch may have begun a command again that is finished in this one. Each run therefore writes a
+  random name both to the folder and to its log, and the record is dropped if the two differ.
+
+After a network split, two leaders may both reach the folder. One that lacks the job's majority
+leaves the folder to any leader that is at work there, and one that has the majority takes it.
+"""
+
+from __future__ import annotations
+
+import secrets
+from contextlib import suppress
+from typing import TYPE_CHECKING, Final
+
+import trio
+
+from grid.protocol import features, limits
+from grid.protocol.errors import NotLeadingError
+from grid.replication.state.events import Restarted
+from grid.scheduler.tasks.fence import Fence
+from grid.worker.in_place.marker import LAST_RUN, Marker
+
+if TYPE_CHECKING:
+    from grid.protocol.job import JobSpec
+    from grid.replication.replica import Replica
+    from grid.scheduler.scheduler import Scheduler
+    from grid.worker.in_place.ticket import Ticket
+
+NAME_BYTES: Final = 16
+"""The length of the random name of a run."""
+QUIET_S: Final = 5.0
+"""A leader's ticket counts as abandoned if its time has not changed for this long. Some file
+systems keep times in steps of two seconds.
+"""
+OTHER_LEADER: Final = "the job waits while a machine that can't be reached leads it in its folder"
+RESTARTED: Final = (
+    "the job's leader has changed. The job works in place, where its files may have changed too, "
+    "so it starts from the beginning and all its tasks run again"
+)
+
+
+def always_starts_afresh(spec: JobSpec) -> bool:
+    """Return True for a job in which no result may outlast a change of leader."""
+    return spec.in_place is not None and features.COMMANDS not in spec.needs
+
+
+async def await_other_leaders(marker: Marker) -> None:
+    """Wait for as long as another leader renews its ticket. Raises FolderError."""
+    times: dict[str, int] = {}
+    changed_s = trio.current_time()
+    while leaders := [each.name for each in await marker.holders() if each.leads]:
+        latest = {name: (await marker.read(name))[1] for name in leaders}
+        if latest != times:
+            times, changed_s = latest, trio.current_time()
+        elif trio.current_time() > changed_s + QUIET_S:
+            return
+        await trio.sleep(limits.HEARTBEAT_S)
+
+
+async def take_folder(
+    replica: Replica, scheduler: Scheduler, ticket: Ticket, nursery: trio.Nursery
+) -> None:
+    """Return once the script may start, and guard its tasks from then on. Raises FolderError.
+
+    If the record has to be dropped, this peer begins a new term without it, which cancels the call.
+    """
+    fence, recorder = Fence(scheduler, ticket), scheduler.recorder
+    starts_afresh = always_starts_afresh(replica.spec)
+    await fence.roll_call(starts_afresh)
+    last_run, _ = await ticket.marker.read(LAST_RUN, NAME_BYTES)
+    if last_run != replica.job_state.notes.get(LAST_RUN, b""):
+        starts_afresh = True
+        await fence.roll_call(starts_afresh)
+    name = secrets.token_bytes(NAME_BYTES)
+    await ticket.marker.write(LAST_RUN, name)
+    must_drop = starts_afresh and scheduler.replayer is not None
+    if must_drop:
+        recorder.tell(f"restarted {replica.term}", RESTARTED)
+        recorder.again(Restarted())
+    # The note comes last, so that no log has it together with the record that was to be dropped.
+    recorder.note(LAST_RUN, name, is_urgent=True)
+    if must_drop:
+        with suppress(NotLeadingError):
+            await recorder.flushed()
+        replica.resign([scheduler.me])
+        await trio.sleep_forever()
+    nursery.start_soon(fence.run)

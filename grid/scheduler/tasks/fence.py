@@ -1,0 +1,78 @@
+"""Keeps a job with `--in-place` from running a task, or its script, on two machines at once.
+
+`grid.worker.in_place` describes the tickets on which this rests. The leader holds *roll calls*. A
+roll call ends when each ticket but its own belongs to a helper that has sent a heartbeat since the
+roll call began. The ticket of a helper that stays silent is revoked, and so is that of any other
+leader. The roll call then lasts until the holder has removed the ticket, or the ticket has expired.
+
+After a roll call, every task that is running somewhere has therefore been claimed. Tasks are queued
+again only if they are unclaimed after two roll calls in a row, because a task may be moving between
+two helpers during one of them (see `claims.py`).
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Final
+
+import trio
+
+from grid.protocol import limits
+from grid.worker.in_place import ticket as tickets
+from grid.worker.in_place.marker import REVOKED, Holder
+
+if TYPE_CHECKING:
+    from grid.scheduler.tasks.dispatcher import Dispatcher
+
+SILENT_S: Final = 10.0
+"""A helper's ticket is revoked after this much silence, or after the lease of its claims if that is
+longer. It is generous, because a revocation destroys the work of the helper's running tasks.
+"""
+
+
+class Fence:
+    """Holds the roll calls of the leader that has `ticket`. The methods raise FolderError."""
+
+    def __init__(self, scheduler: Dispatcher, ticket: tickets.Ticket) -> None:
+        self._scheduler = scheduler
+        self._ticket = ticket
+
+    async def run(self) -> None:
+        """Queue the tasks of lost machines again, until cancelled."""
+        while True:
+            await trio.sleep(limits.HEARTBEAT_S)
+            await self.roll_call()
+            lost = self._scheduler.requeue_lost(trio.current_time())
+            # A late result of the lost run would end the new run in the middle of its files.
+            self._scheduler.granted.withdraw(lost)
+
+    async def roll_call(self, stops_all: bool = False) -> None:
+        """Hold one roll call. With `stops_all`, revoke every ticket but this leader's own."""
+        marker, claims = self._ticket.marker, self._scheduler.claims
+        began_s = trio.current_time()
+        missed_s: dict[str, float] = {}
+        revoked_s: dict[str, float] = {}
+        while True:
+            others = [each for each in await marker.holders() if each.name != self._ticket.name]
+            missing = [each for each in others if stops_all or not self._is_heard(each, began_s)]
+            claims.fenced = [each.peer for each in missing if each.is_revoked]
+            if not missing:
+                return
+            now_s = trio.current_time()
+            missed_s = {each.name: missed_s.get(each.name, now_s) for each in missing}
+            for name, _, leads, is_revoked in missing:
+                is_overdue = now_s > missed_s[name] + max(SILENT_S, claims.lease_s)
+                if name in revoked_s:
+                    if now_s > revoked_s[name] + tickets.LEASE_S + tickets.KILL_S:
+                        await marker.discard(name)
+                elif is_revoked:
+                    revoked_s[name] = now_s
+                elif stops_all or leads or is_overdue:
+                    await marker.write(name + REVOKED)
+            await trio.sleep(limits.HEARTBEAT_S)
+
+    def _is_heard(self, holder: Holder, since_s: float) -> bool:
+        """Return True for a helper whose claims are recent, and cover all that it runs."""
+        claims, now_s = self._scheduler.claims, trio.current_time()
+        if holder.leads or holder.is_revoked or self._scheduler.granted.doubts(holder.peer):
+            return False
+        return claims.silent_s(holder.peer, now_s) <= min(now_s - since_s, claims.lease_s)

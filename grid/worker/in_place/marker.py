@@ -1,0 +1,217 @@
+"""Finds the folder of a job with `--in-place` on this machine, and works on the job's marker in it.
+
+A folder is the submitter's only if it has both the marker and the submitter's inode number. A
+folder that merely has the same path lacks the marker. A copy may have the marker, as when a program
+synchronizes two folders, but it has another inode number. NFS shows the same number everywhere.
+
+- An NFS client caches attributes, names and missing names for up to a minute, but it asks the
+  server again whenever a file or folder is opened. Every operation therefore opens the folder and
+  the marker anew, and no operation relies on `stat` of a path.
+- The job can write to the marker, while this code runs outside the sandbox. It follows no links.
+- A file server may stop answering, so each operation runs in a thread that can be abandoned.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import shlex
+import stat
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
+from pathlib import Path
+from typing import Final, NamedTuple, TypeVar
+
+import trio
+
+from dht.core.identity import PeerId
+from grid.protocol.job import InPlace, JobId
+from grid.storage import trees
+from grid.worker.processes.fork_server import WorkerStartError
+from grid.worker.sandbox.mounts import is_within
+
+T = TypeVar("T")
+ANSWER_S: Final = 30.0
+"""The time that the file server gets for one operation."""
+THREADS_MAX: Final = 2
+"""The limit on the threads that wait for the file server on behalf of one `Marker`."""
+TICKET: Final = re.compile(r"(leader|helper)\.([0-9a-f]{40})\.[0-9a-f]+")
+"""Matches a ticket's name, which has the machine's role, its id and a random number."""
+REVOKED: Final = ".revoked"
+"""The suffix of the file that revokes the ticket of the same name."""
+LAST_RUN: Final = "last-run"
+"""The file that identifies the latest run of the job that has worked in the folder."""
+REMOVED: Final = "was removed before the job had ended: leave such folders alone, and submit again"
+"""The end of the message about a missing marker."""
+
+
+class FolderError(WorkerStartError):
+    """This machine can't work in the job's folder."""
+
+
+class Holder(NamedTuple):
+    """A ticket in the marker."""
+
+    name: str
+    peer: PeerId
+    leads: bool
+    is_revoked: bool
+
+
+class Marker:
+    """One job's marker. The methods raise FolderError if this machine can't use it."""
+
+    def __init__(self, job: JobId, folder: InPlace, shares: Sequence[str]) -> None:
+        """`shares` are the values of this machine's `--share`."""
+        self._name = f".grid-{job.hex()[:16]}"
+        self._folder = folder
+        self._shares = shares
+        self._threads = trio.CapacityLimiter(THREADS_MAX)
+
+    async def create(self) -> None:
+        """Create the marker. Whoever may write to the job's folder may also write to it."""
+
+        def create(folder: int) -> None:
+            os.mkdir(self._name, dir_fd=folder)
+            with trees.opened(folder, self._name, 0) as marker:
+                # Some file systems, such as SMB's, have no permissions to change.
+                with suppress(PermissionError):
+                    os.fchmod(marker, stat.S_IMODE(os.fstat(folder).st_mode) & ~stat.S_ISVTX)
+                _write(marker, ".gitignore", b"*\n")
+
+        await self._in_folder(create)
+
+    async def remove(self) -> None:
+        """Remove the marker if this machine can, which ends all tickets. This raises nothing."""
+
+        def remove(folder: int) -> None:
+            with trees.opened(folder, self._name, 0) as marker:
+                # Other machines may be removing the same files.
+                for name in os.listdir(marker):
+                    _unlink(marker, name)
+            os.rmdir(self._name, dir_fd=folder)
+
+        with suppress(FolderError):
+            await self._in_folder(remove)
+
+    async def holders(self) -> list[Holder]:
+        """Return all tickets."""
+        names = set(await self._in_marker(os.listdir))
+        return [
+            Holder(name, PeerId(bytes.fromhex(m[2])), m[1] == "leader", name + REVOKED in names)
+            for name in sorted(names)
+            if (m := TICKET.fullmatch(name))
+        ]
+
+    async def write(self, name: str, data: bytes = b"") -> None:
+        """Create or replace a file in the marker."""
+        await self._in_marker(lambda marker: _write(marker, name, data))
+
+    async def read(self, name: str, size: int = 0) -> tuple[bytes, int]:
+        """Return a file's first `size` bytes and its time in ns, or (b"", 0) if it is missing."""
+
+        def read(marker: int) -> tuple[bytes, int]:
+            with suppress(FileNotFoundError), trees.open_file(marker, name) as file:
+                return file.read(size), os.fstat(file.fileno()).st_mtime_ns
+            return b"", 0
+
+        return await self._in_marker(read)
+
+    async def renew(self, ticket: str) -> bool:
+        """Touch a ticket. Return False if it has been revoked or removed."""
+
+        def renew(marker: int) -> bool:
+            names = os.listdir(marker)
+            if ticket not in names or ticket + REVOKED in names:
+                return False
+            os.utime(ticket, dir_fd=marker, follow_symlinks=False)
+            return True
+
+        return await self._in_marker(renew)
+
+    async def discard(self, ticket: str) -> None:
+        """Remove a ticket whose machine runs none of the job's processes any more."""
+
+        def discard(marker: int) -> None:
+            _unlink(marker, ticket)
+            _unlink(marker, ticket + REVOKED)
+
+        await self._in_marker(discard)
+
+    async def _in_marker(self, function: Callable[[int], T]) -> T:
+        """Call `function` with a descriptor of the marker."""
+
+        def call(folder: int) -> T:
+            with ExitStack() as stack:
+                try:
+                    marker = stack.enter_context(trees.opened(folder, self._name, 0))
+                except FileNotFoundError:
+                    path = os.path.join(self._folder.path, self._name)
+                    raise FolderError(f"the job's marker {path} {REMOVED}") from None
+                return function(marker)
+
+        return await self._in_folder(call)
+
+    async def _in_folder(self, function: Callable[[int], T]) -> T:
+        """Call `function` with a descriptor of the job's folder."""
+
+        def call() -> T:
+            with self._opened() as folder:
+                return function(folder)
+
+        path = self._folder.path
+        try:
+            with trio.move_on_after(ANSWER_S):
+                return await trio.to_thread.run_sync(
+                    call, abandon_on_cancel=True, limiter=self._threads
+                )
+        except OSError as error:
+            raise FolderError(f"the folder {path} can't be used: {error.strerror}") from None
+        raise FolderError(f"the file server of {path} has not answered for {ANSWER_S:g} s")
+
+    @contextmanager
+    def _opened(self) -> Iterator[int]:
+        """Open the job's folder through the share by which the sandbox shows it."""
+        path = self._folder.path
+        is_writable: dict[str, bool] = {}
+        for share in self._shares:
+            typed = share.removesuffix(":rw")
+            for root in (typed, os.path.realpath(typed)):
+                if is_within(path, root):
+                    is_writable[root] = is_writable.get(root) or share != typed
+        root = max(is_writable, key=len, default="")
+        if not is_writable.get(root) or os.path.normpath(path) != path:
+            raise FolderError(self._how_to_share())
+        with trees.opened(Path(root), path.removeprefix(root), 0) as folder:
+            if os.fstat(folder).st_ino != self._folder.inode:
+                raise FolderError(
+                    f"its {path} is not the submitter's folder, but another one with that path: "
+                    "mount the submitter's folder there, for example with NFS"
+                )
+            yield folder
+
+    def _how_to_share(self) -> str:
+        path = self._folder.path
+        # `grid set --share` replaces the whole list.
+        shares = [*(share for share in self._shares if share != path), f"{path}:rw"]
+        options = " ".join(f"--share {shlex.quote(share)}" for share in shares)
+        return (
+            f"the folder {path} is not shared for writing. Once it is, every member's jobs can "
+            f"change it. To share it, type on each machine that has it: grid set {options}"
+        )
+
+
+def _write(marker: int, name: str, data: bytes) -> None:
+    # The old file may belong to another user, or be a link that the job has made.
+    _unlink(marker, name)
+    descriptor = os.open(name, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o644, dir_fd=marker)
+    with open(descriptor, "wb") as file:
+        file.write(data)
+        # The peers of other users must be able to read the file, whatever this one's umask is.
+        with suppress(PermissionError):
+            os.fchmod(descriptor, 0o644)
+
+
+def _unlink(marker: int, name: str) -> None:
+    with suppress(FileNotFoundError):
+        os.unlink(name, dir_fd=marker)

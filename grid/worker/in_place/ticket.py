@@ -1,0 +1,81 @@
+"""Holds the ticket by which this machine may run the processes of a job with `--in-place`."""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Final
+
+import trio
+
+from dht.core.identity import PeerId
+from grid.worker.in_place.marker import FolderError, Marker
+
+RENEW_S: Final = 1.0
+"""The interval between renewals. A revoked ticket is noticed within this time."""
+LEASE_S: Final = 20.0
+"""A ticket expires this long after its last successful renewal began. A busy file server may stall
+for several seconds, but the tasks of a lost machine have to wait for this time.
+"""
+KILL_S: Final = 3.0
+"""The time that a machine gets to kill its processes after its ticket has expired."""
+RETURN_S: Final = 3.0
+"""The time limit for removing this machine's own ticket. After that, it is left to the leader."""
+
+
+class TicketLost(FolderError):
+    """This machine's ticket was revoked or has expired."""
+
+
+class Ticket:
+    """This machine's ticket for one workspace."""
+
+    def __init__(self, marker: Marker, me: PeerId, leads: bool) -> None:
+        self.marker = marker
+        self.name = f"{'leader' if leads else 'helper'}.{me.hex()}.{secrets.token_hex(4)}"
+        self._me = me
+        self._expires_s = 0.0
+        self._renewing = trio.CancelScope()
+
+    async def take(self) -> None:
+        """Create the ticket. Raises FolderError."""
+        for holder in await self.marker.holders():
+            # This peer has crashed since it took that ticket, and its processes died with it.
+            if holder.peer == self._me:
+                await self.marker.discard(holder.name)
+        self._expires_s = trio.current_time() + LEASE_S
+        await self.marker.write(self.name)
+
+    async def keep(self, allow: Callable[[float], None]) -> None:
+        """Renew the ticket until `give_back` is called. Raises TicketLost.
+
+        `allow` gets the seconds for which the job's processes may run. They must then end even if
+        this peer is frozen.
+        """
+        with self._renewing:
+            why = f"the file server has not answered for {LEASE_S:g} s, or this machine was asleep"
+            with trio.CancelScope(deadline=self._expires_s) as lease:
+                while True:
+                    allow(lease.deadline - trio.current_time() + RENEW_S)
+                    await trio.sleep(RENEW_S)
+                    began_s = trio.current_time()
+                    if why_not := await self._renew():
+                        why = why_not
+                        break
+                    lease.deadline = began_s + LEASE_S
+            raise TicketLost(f"the job's processes were stopped: {why}")
+
+    async def _renew(self) -> str:
+        """Renew the ticket once. Return why that has failed, or ""."""
+        try:
+            is_valid = await self.marker.renew(self.name)
+        except FolderError as error:
+            return str(error)
+        return "" if is_valid else "another machine has taken over the work in the job's folder"
+
+    async def give_back(self) -> None:
+        """Remove the ticket. Call this when all of the job's processes here are dead."""
+        self._renewing.cancel()
+        with trio.move_on_after(RETURN_S), suppress(FolderError):
+            await self.marker.discard(self.name)
