@@ -3,6 +3,7 @@
 The machines are real tickets on a folder in memory, and the clock is simulated.
 """
 
+import math
 import random
 from types import SimpleNamespace
 
@@ -24,7 +25,7 @@ class Mount:
         self.files, self.is_down = files, False
 
     async def _reach(self):
-        await (trio.sleep_forever() if self.is_down else trio.sleep(0.01))
+        await trio.sleep(math.inf if self.is_down else 0.01)
 
     async def holders(self):
         await self._reach()
