@@ -17,8 +17,6 @@ from collections.abc import Callable, Container, Iterator, Sequence
 from fnmatch import fnmatchcase
 from typing import TypeAlias
 
-OWN_FILES = "@/files/"
-"""The start of the manifest's names for the files that only single commands get."""
 PACK_BYTES = 1 << 20
 """Small input files are combined into stored files of at most this size. A stored file is the unit
 of download. A worker that reads a small input therefore downloads at most this many bytes of other

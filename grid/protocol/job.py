@@ -348,3 +348,7 @@ class Outcome(msgspec.Struct, array_like=True, frozen=True):
     """The history in which the job failed, if that history lacked the majority. Such a *lone
     failure* is withdrawn if the job proves to have gone on elsewhere.
     """
+    removed: bytes = b""
+    """The submitted files and folders that the job has removed, for the jobs that come after it.
+    See `listing.pack_removed`.
+    """

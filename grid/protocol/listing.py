@@ -42,10 +42,14 @@ bytes, and a page may slightly exceed `PAGE_BYTES`, so the factor is five.
 ROW_BYTES: Final = 70
 """The largest size of one file's row in a page, not counting the file's name."""
 
+TOO_MANY_REMOVED: Final = b"?"
+"""The value of `Outcome.removed` if the names don't fit into the outcome."""
+
 _Count = Annotated[int, msgspec.Meta(ge=0)]
 _page: Final[msgpack.Decoder[list[tuple[str, tuple[bytes, int], int, int, int, int]]]] = (
     msgpack.Decoder(list[tuple[str, tuple[bytes, _Count], _Count, _Count, _Count, _Count]])
 )
+_names: Final[msgpack.Decoder[list[str]]] = msgpack.Decoder(list[str])
 
 
 def count(files: Sequence[OutputFile]) -> int:
@@ -75,6 +79,19 @@ def unpack_page(data: bytes) -> list[File]:
         ]
     except zlib.error as error:
         raise ValueError(f"a page of {len(data)} bytes can't be unpacked: {error}") from None
+
+
+def pack_removed(names: Sequence[str]) -> bytes:
+    """Return the value of `Outcome.removed`. The names are as in `OutputFile`."""
+    return zlib.compress(msgpack.Encoder().encode(names)) if names else b""
+
+
+def unpack_removed(data: bytes) -> list[str] | None:
+    """Return the names that `pack_removed` got, or None if they are unknown."""
+    try:
+        return _names.decode(zlib.decompressobj().decompress(data, PAGE_BYTES_MAX)) if data else []
+    except (zlib.error, ValueError):
+        return None
 
 
 def _entry(

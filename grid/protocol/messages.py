@@ -1044,8 +1044,8 @@ class Inherited(Message, tag=166, frozen=True):
 
     inputs: BlobRef
     """The manifest that replaces `JobSpec.inputs`. Its files replace those in the job's archive."""
-    folders: BlobRef
-    """A JSON list of the folders to create, by their names in the archive."""
+    layout: BlobRef
+    """Two JSON lists in a list: the names in the archive to remove, and the folders to create."""
 
 
 AnyMessage: TypeAlias = (

@@ -335,7 +335,7 @@ class JobRun:
             with trio.CancelScope(
                 deadline=trio.current_time() + LEFT_S, shield=True
             ) as self._final_scope:
-                files, lost, _ = await self._keep_files(place)
+                files, lost, *_ = await self._keep_files(place)
             if lost and self._recorder is not None:
                 self._recorder.tell("output-lost", lost)
             outcome = Outcome(FAILED, None, files=files)
@@ -464,6 +464,7 @@ class JobRun:
             ended_s=time.time(),
             stdout_bytes=length[1],
             stderr_bytes=length[2],
+            removed=(self._execution.kept or KeptOutput()).removed,
             recovered=self.replica is not None and bool(self.replica.branch.name),
             code=outcome.code or ("failed" if outcome.error else ""),
         )
@@ -721,7 +722,7 @@ class JobRun:
         objections = [why for extension in self.extensions if (why := extension.conclude())]
         status = driver.status if driver.status is not None else 1
         exit_code = status if status >= 0 else 128 - status
-        files, error, _ = await self._keep_files(place)
+        files, error, *_ = await self._keep_files(place)
         error = await self._find_files() or error
         if broken:
             return Outcome(FAILED, exit_code, broken, files=files)

@@ -351,8 +351,8 @@ class _Builder:
         archive = await data.path(spec.code.id, spec.code.size)
         await trio.to_thread.run_sync(unpack, archive, self._code)
         if inherited is not None:
-            folders = await data.read(inherited.folders)
-            await trio.to_thread.run_sync(_create_folders, self._code, folders)
+            layout = await data.read(inherited.layout)
+            await trio.to_thread.run_sync(_rearrange, self._code, layout)
         if spec.inputs is None:
             return
         from grid.storage.blobs.inputs import InputTree
@@ -687,7 +687,10 @@ def _place(code: Path, script_folder: str, name: str) -> Path | None:
     )
 
 
-def _create_folders(code: Path, names: bytes) -> None:
-    """Create the folders in a JSON list below `code`. Raises ValueError, RefusedError, OSError."""
-    for name in json.loads(names):
+def _rearrange(code: Path, layout: bytes) -> None:
+    """Apply an `Inherited.layout` to `code`. Raises ValueError, RefusedError or OSError."""
+    removed, folders = json.loads(layout)
+    for name in removed:
+        trees.remove(below(code, name))
+    for name in folders:
         below(code, name).mkdir(parents=True, exist_ok=True)

@@ -96,11 +96,12 @@ class World:
         epoch: int,
         nursery: trio.Nursery,
         key: bytes,
+        inherited: None = None,
     ) -> AsyncIterator[Any]:
         place = Place(
             nursery, self.folder / f"place{len(self.places)}", scheduler, slots=self.slots
         )
-        place.folder = self.folder
+        place.folder, place.ticket = self.folder, None
         self.places.append(place)
         try:
             yield place
@@ -180,9 +181,9 @@ async def test_helper_that_still_fetches_the_jobs_files_gives_its_tasks_back(
     fetched = trio.Event()
 
     @asynccontextmanager
-    async def open_slowly(*arguments: Any, key: bytes) -> AsyncIterator[Any]:
+    async def open_slowly(*arguments: Any, **options: Any) -> AsyncIterator[Any]:
         await fetched.wait()
-        async with world.open_workspace(*arguments, key=key) as place:
+        async with world.open_workspace(*arguments, **options) as place:
             yield place
 
     monkeypatch.setattr(helping_module, "open_workspace", open_slowly)
@@ -257,7 +258,7 @@ async def test_handing_over_while_the_place_is_being_opened(
     autojump_clock: Clock, world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     @asynccontextmanager
-    async def slow(*arguments: Any, key: bytes) -> AsyncIterator[Any]:
+    async def slow(*arguments: Any, **options: Any) -> AsyncIterator[Any]:
         await trio.sleep(5.0)
         yield None
 
@@ -272,11 +273,11 @@ async def test_leader_knows_who_installs_its_packages(
     autojump_clock: Clock, world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     @asynccontextmanager
-    async def installing(*arguments: Any, key: bytes) -> AsyncIterator[Any]:
+    async def installing(*arguments: Any, **options: Any) -> AsyncIterator[Any]:
         world.helper._services.installing[JOB] = "job"
         await trio.sleep(60.0)
         del world.helper._services.installing[JOB]
-        async with world.open_workspace(*arguments, key=key) as place:
+        async with world.open_workspace(*arguments, **options) as place:
             yield place
 
     def reasons() -> dict[str, str]:
@@ -379,11 +380,11 @@ async def test_job_that_could_not_run_here_is_tried_again(
     tries: list[float] = []
 
     @asynccontextmanager
-    async def failing(*arguments: Any, key: bytes) -> AsyncIterator[Any]:
+    async def failing(*arguments: Any, **options: Any) -> AsyncIterator[Any]:
         tries.append(trio.current_time())
         if len(tries) < 3:
             raise OSError(errno.ENOSPC, "No space left on device")
-        async with world.open_workspace(*arguments, key=key) as place:
+        async with world.open_workspace(*arguments, **options) as place:
             yield place
 
     monkeypatch.setattr(helping_module, "open_workspace", failing)

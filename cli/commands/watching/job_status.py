@@ -35,7 +35,7 @@ def job_status(home: Home, client: Client, job: str, width: int) -> tuple[list[A
     answer = client.call("show", job=job, reach=True)
     shown = typed(Description, answer)
     if shown.state in LIVE_STATES:
-        lines = [*_live_lines(shown, typed(Explanation, explained)), *_warnings(tasks)]
+        lines = [*_live_lines(shown, typed(Explanation, explained)), *_warnings(tasks, shown)]
     else:
         lines = ending_lines(client, job, shown)
     # The warnings already name a slow task that is still running.
@@ -82,11 +82,13 @@ def _live_lines(shown: Description, explanation: Explanation) -> Iterator[Line]:
         yield [(f"and {plural(len(more), 'more reason')}: grid explain {short(shown.id)}", "dim")]
 
 
-def _warnings(found: NotableTasks) -> Iterator[Line]:
+def _warnings(found: NotableTasks, shown: Description) -> Iterator[Line]:
     """Yield a sentence about the slow tasks, and one about the tasks that have a second copy."""
+    # In place, a task with two runs was stopped before it began again.
+    copied = [] if shown.in_place else found.copied_tasks
     for keys, what in (
         (found.slow_tasks, "run far longer than any finished task, and may be hanging"),
-        (found.copied_tasks, "a second copy on another machine; the first result counts"),
+        (copied, "a second copy on another machine; the first result counts"),
     ):
         if names := [f"{stage}:{index}" for stage, index in keys]:
             who = f"tasks {listed(names)} have" if names[1:] else f"task {names[0]} has"

@@ -48,15 +48,13 @@ def run(settings: plan.Settings, line: str) -> Result:
     GridError or OSError if an input can't be fetched or copied.
     """
     call = plan.Call(*json.loads(line))
-    # A file that is here already comes from an earlier job, and replaces the one that was sent.
-    files = {path: mode for path, mode in call.files.items() if not os.path.lexists(path)}
     created: list[str] = []
     copies: dict[str, tuple[int, ...] | None] = {}
     removed = 0
     try:
-        for folder in (*call.folders, *map(os.path.dirname, files)):
+        for folder in (*call.folders, *map(os.path.dirname, call.files)):
             _create(folder, created)
-        for path, mode in files.items():
+        for path, mode in call.files.items():
             source = fetch(plan.input_name(path))
             shutil.copyfile(source, path)
             os.chmod(path, mode)
@@ -70,7 +68,7 @@ def run(settings: plan.Settings, line: str) -> Result:
         words = [fetch(word) if word.startswith(plan.SCRIPTS) else word for word in call.argv[1:]]
         ended = execute([program, *words], stdin, settings.timeout_s)
     finally:
-        for path in files:
+        for path in call.files:
             state = _state(path)
             removed += state is None
             # A file that is missing from `copies` was copied only in part.

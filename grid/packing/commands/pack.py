@@ -117,6 +117,11 @@ def pack_command(
     archived = [path for path in archived if path not in bulky]
     own = _OwnFiles({*archived, *linked}, notes)
     calls = [*calls_of(command, lambda call, words: own.call(call, [*words, *copied]))]
+    if "after" in merged:
+        # The earlier jobs may replace or remove any file, so all files lie in the job's folder.
+        linked += map(os.path.abspath, own.files)
+        own.files.clear()
+        calls = [call._replace(files={}) for call in calls]
     copies = databases.Copies([*archived, *linked, *map(os.path.abspath, own.files)], staging)
     if copies.superseded:
         for call in calls:

@@ -5,6 +5,7 @@ The job should see what it would see if all steps had run in the user's folders,
 - A step's file replaces the sent file of that path, which is probably left from an earlier run. The
   exception is a file that the user has changed since the step ended.
 - A later step's file replaces an earlier one's. If neither waited for the other, the user is told.
+- What a step has removed is gone, with the same exception.
 - A symbolic link becomes a copy of its target, as it does when a file is sent.
 
 Paths are names in the job's archive, whose root stands for "/" on the user's machine. Every file
@@ -23,7 +24,7 @@ from typing import Final, NamedTuple
 
 from grid.ipc.answers.following import File
 from grid.ipc.answers.jobs import Description
-from grid.ipc.patterns import OWN_FILES, STDLIB, manifest_name, plain_name
+from grid.ipc.patterns import STDLIB, manifest_name, plain_name
 from grid.ipc.phrases import first_few
 from grid.protocol.job import JobSpec, Step
 from grid.storage.blobs.blob import BlobId, blob_id_from_hex
@@ -33,6 +34,7 @@ from grid.worker.sandbox.mounts import LINKS_MAX
 
 SHOWN_MAX: Final = 5
 """A warning names at most this many files."""
+# Each of these warnings has a place for the names of the files that it is about.
 EDITED: Final = "the job uses your version of {}, because it is newer than the earlier job's"
 CONTESTED: Final = (
     "two earlier jobs wrote {}, and neither waited for the other. The job gets the version of the "
@@ -41,6 +43,13 @@ CONTESTED: Final = (
 DANGLING: Final = (
     "the job lacks {}, which an earlier job left as a link to something that this job doesn't get: "
     "send its target with --file, or use the target's own path"
+)
+UNKNOWN_REMOVALS: Final = (
+    "an earlier job in {} has removed too many files to list, so this job may still see them"
+)
+LEFT_OVER: Final = (
+    "the job gets {} from your folder, beside the files that an earlier job has written there: "
+    "if that is left from an earlier run, remove it and submit the job again"
 )
 
 
@@ -52,6 +61,8 @@ class Ended(NamedTuple):
     files: Sequence[File]
     targets: Mapping[str, str]
     """The target of each symbolic link among `files`, by the link's name."""
+    removed: Sequence[str] | None
+    """The names of the files and folders that it has removed, or None if they are unknown."""
 
 
 class Inheritance:
@@ -59,85 +70,136 @@ class Inheritance:
 
     def __init__(self, spec: JobSpec, archive: Path, manifest: Path | None) -> None:
         """`archive` and `manifest` hold the job's own code and its own list of inputs."""
-        self.folders: dict[str, None] = {}
-        """The empty folders that the steps have left."""
         self._spec = spec
         self._script_folder = posixpath.dirname(spec.script)
-        self._own = {file.name: file for file in _files_in(manifest)}
-        self._sent = dict(self._sent_files(archive))
-        self._inherited: dict[str, InputFile] = {}
+        self._files = dict(_archived(spec, archive))
+        """The job's files so far, by path. Those in the job's archive have no name."""
+        self._unplaced: list[InputFile] = []
+        """The inputs that have no path in the job's folder, such as the plan of its commands."""
+        for file in _files_in(manifest):
+            if file.name.startswith(("@/", STDLIB)):
+                self._unplaced.append(file)
+            else:
+                self._files[_joined(self._script_folder, plain_name(file.name))] = file
         self._links: dict[str, str] = {}
+        self._folders: dict[str, None] = {}
+        self._removed: set[str] = set()
         self._writers: dict[str, str] = {}
-        self._remarks: dict[str, list[str]] = {EDITED: [], CONTESTED: [], DANGLING: []}
-
-    def _sent_files(self, archive: Path) -> Iterator[tuple[str, InputFile]]:
-        """Yield each file that was sent with the job, after its path."""
-        blob, whole = BlobId(self._spec.code.id), self._spec.code.size
-        for _, each in members(archive):
-            if each.isreg():
-                fields = each.size, blob, each.offset_data, each.mode & 0o777, each.mtime
-                yield each.name, InputFile("", *fields, pack_bytes=whole)
-        for name, file in self._own.items():
-            if name.startswith(OWN_FILES):
-                yield _joined(self._spec.cwd, plain_name(name.removeprefix(OWN_FILES))), file
-            elif not name.startswith(("@/", STDLIB)):
-                yield _joined(self._script_folder, plain_name(name)), file
+        """The id of the step that has last written each path. Any other file was sent."""
+        self._remarks: dict[str, list[str]] = {}
 
     def add(self, ended: Ended) -> None:
-        """Apply the files of the next step."""
+        """Apply the removals and the files of the next step."""
+        folder = _joined(self._spec.cwd, ended.step.folder)
+        if ended.removed is None:
+            self._remark(UNKNOWN_REMOVALS, folder)
+        elif ended.removed:
+            self._remove({_joined(folder, name) for name in ended.removed}, ended)
         before = {step.id for step in ended.shown.after or ()}
-        ended_s = ended.shown.ended_s or self._spec.created_s
         for file in ended.files:
-            path = _joined(self._spec.cwd, ended.step.folder, file.name)
-            mode, changed_s = file.mode or 0o644, (file.time_ns or 0) / 1e9
-            sent = self._sent.get(path)
+            path, mode = _joined(folder, file.name), file.mode or 0o644
             if stat.S_ISDIR(mode):
-                self.folders[path] = None
-                continue
-            if sent is not None and ended_s < sent.changed_s < self._spec.created_s:
-                self._remarks[EDITED].append(path)
-                continue
-            if path in self._writers and self._writers[path] not in before:
-                self._remarks[CONTESTED].append(path)
-            self._writers[path] = ended.shown.id
-            self._links.pop(path, None)
-            if stat.S_ISLNK(mode):
-                self._links[path] = ended.targets[file.name]
-            else:
-                fields = file.size, blob_id_from_hex(file.blob), file.start, mode & 0o777
-                self._inherited[path] = InputFile("", *fields, changed_s, pack_bytes=file.whole)
+                self._folders[path] = None
+            elif not self._is_edited(path, ended):
+                if path in self._writers and self._writers[path] not in before:
+                    self._remark(CONTESTED, path)
+                self._writers[path] = ended.shown.id
+                self._links.pop(path, None)
+                if stat.S_ISLNK(mode):
+                    self._links[path] = ended.targets[file.name]
+                else:
+                    place = file.size, blob_id_from_hex(file.blob), file.start
+                    state = mode & 0o777, (file.time_ns or 0) / 1e9
+                    self._files[path] = InputFile(path, *place, *state, pack_bytes=file.whole)
+
+    def _remove(self, paths: set[str], ended: Ended) -> None:
+        """Drop everything at or below `paths`."""
+        self._removed |= paths
+        for path in [*self._files, *self._links, *self._folders]:
+            if not paths.isdisjoint(_with_parents(path)) and not self._is_edited(path, ended):
+                for table in (self._files, self._links, self._folders, self._writers):
+                    table.pop(path, None)
+
+    def _is_edited(self, path: str, ended: Ended) -> bool:
+        """Return True, and tell the user, if the sent file at `path` is newer than a step."""
+        if path in self._writers or path not in self._files or ended.shown.ended_s is None:
+            return False
+        if is_edited := ended.shown.ended_s < self._files[path].changed_s < self._spec.created_s:
+            self._remark(EDITED, path)
+            # The file must be listed, because the folder around it may be removed.
+            self._files[path] = replace(self._files[path], name=path)
+        return is_edited
 
     def manifest(self) -> bytes:
         """Return the list of all the job's inputs, in the format of `Manifest`."""
-        known = self._sent | self._inherited
+        self._find_leftovers()
+        copies: dict[str, InputFile] = {}
         for link in self._links:
-            copies = dict(self._behind(link, known))
-            self._inherited |= copies
-            if not copies:
-                self._remarks[DANGLING].append(link)
-        files = dict(self._own)
-        for path, file in self._inherited.items():
-            files[manifest_name(posixpath.relpath(f"/{path}", f"/{self._script_folder}"))] = file
-        return json.dumps([_row(name, files[name]) for name in sorted(files)]).encode()
+            behind = dict(self._behind(link))
+            copies |= behind
+            if not behind:
+                self._remark(DANGLING, link)
+        rows = [_row(file.name, file) for file in self._unplaced]
+        for path, file in (self._files | copies).items():
+            if file.name or path in copies:
+                name = manifest_name(posixpath.relpath(f"/{path}", f"/{self._script_folder}"))
+                rows.append(_row(name, file))
+        return json.dumps(rows).encode()
 
-    def _behind(self, link: str, known: Mapping[str, InputFile]) -> Iterator[tuple[str, InputFile]]:
+    def layout(self) -> bytes:
+        """Return the content of `Inherited.layout`."""
+        return json.dumps([sorted(self._removed), [*self._folders]]).encode()
+
+    def _behind(self, link: str) -> Iterator[tuple[str, InputFile]]:
         """Yield the file or the files to which a link leads, each after its path through it."""
         target = link
         for _ in range(LINKS_MAX):
             if target in self._links:
                 target = _joined(posixpath.dirname(target), self._links[target])
-        if target in known:
-            yield link, known[target]
+        if target in self._files:
+            yield link, self._files[target]
             return
-        for path, file in known.items():
+        for path, file in self._files.items():
             if path.startswith(f"{target}/"):
                 yield link + path.removeprefix(target), file
 
-    def warnings(self) -> Iterator[str]:
-        """Yield what the user should know about the merge. Call this after `manifest`."""
-        for text, paths in self._remarks.items():
-            if names := [posixpath.relpath(f"/{path}", f"/{self._spec.cwd}") for path in paths]:
-                yield text.format(first_few(names, SHOWN_MAX))
+    def _find_leftovers(self) -> None:
+        """Note the sent files that look like output of an earlier run of the steps.
+
+        A step can't remove a file that it was not sent, although `rm -rf parts` would at home.
+        """
+        kinds = {_kind(path) for path in self._writers}
+        for path in self._files:
+            is_in_subfolder = posixpath.dirname(path) != self._spec.cwd
+            if is_in_subfolder and path not in self._writers and _kind(path) in kinds:
+                self._remark(LEFT_OVER, path)
+
+    def _remark(self, text: str, path: str) -> None:
+        name = posixpath.relpath(f"/{path}", f"/{self._spec.cwd}")
+        self._remarks.setdefault(text, []).append(name)
+
+    def warnings(self) -> list[str]:
+        """Return what the user should know about the merge. Call this after `manifest`."""
+        return [text.format(first_few(names, SHOWN_MAX)) for text, names in self._remarks.items()]
+
+
+def _archived(spec: JobSpec, archive: Path) -> Iterator[tuple[str, InputFile]]:
+    """Yield each file in the job's archive, after its path. The archive serves as their pack."""
+    for _, each in members(archive):
+        if each.isreg():
+            place = each.size, BlobId(spec.code.id), each.offset_data
+            state = each.mode & 0o777, each.mtime
+            yield each.name, InputFile("", *place, *state, pack_bytes=spec.code.size)
+
+
+def _kind(path: str) -> tuple[str, str]:
+    return posixpath.dirname(path), posixpath.splitext(path)[1]
+
+
+def _with_parents(path: str) -> Iterator[str]:
+    while path:
+        yield path
+        path = posixpath.dirname(path)
 
 
 def _files_in(manifest: Path | None) -> Iterator[InputFile]:

@@ -10,7 +10,6 @@
 
 from __future__ import annotations
 
-import json
 import os
 import stat
 import time
@@ -129,7 +128,7 @@ class _Wait:
             start = codec.decode(self._run.replica.job_state.notes[NOTE], _Start)
         except (KeyError, codec.CodecError):
             return None
-        for ref in (start.inherited.inputs, start.inherited.folders) if start.inherited else ():
+        for ref in (start.inherited.inputs, start.inherited.layout) if start.inherited else ():
             if await self._copies.fetch(Stored(ref.id, ref.size, 0, 1)) is None:
                 return None
         return start
@@ -202,14 +201,15 @@ class _Wait:
                 files = await self._files_of(outcome)
                 links = (file for file in files if stat.S_ISLNK(file.mode or 0))
                 targets = {file.name: await self._target_of(file) for file in links}
-                await in_thread(merged.add, Ended(step, shown, files, targets))
+                removed = listing.unpack_removed(outcome.removed)
+                await in_thread(merged.add, Ended(step, shown, files, targets, removed))
             inputs = await self._store(await in_thread(merged.manifest))
             await in_thread(Manifest.read, await self._path(inputs))
         except (ValueError, RefusedError) as error:
             raise StepFailed(f"the earlier jobs' files can't be merged: {error}") from None
         if notice := self._run.notice(NOTE, merged.warnings()):
             await self._run.commit(notice)
-        return Inherited(inputs, await self._store(json.dumps([*merged.folders]).encode()))
+        return Inherited(inputs, await self._store(merged.layout()))
 
     async def _files_of(self, outcome: Outcome) -> list[File]:
         files = []
@@ -246,7 +246,7 @@ class _Wait:
     async def _keep(self, inherited: Inherited, is_first: bool) -> None:
         """Have the inherited blobs copied. The first leader also waits until all can be reached."""
         copies, job = self._copies, self._run.job
-        for ref in (inherited.inputs, inherited.folders):
+        for ref in (inherited.inputs, inherited.layout):
             copies.add(ref.id, ref.size, vital=True)
         manifest = await trio.to_thread.run_sync(Manifest.read, await self._path(inherited.inputs))
         missing = {blob: pack.size for blob, pack in manifest.packs.items() if blob not in copies}

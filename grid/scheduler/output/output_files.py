@@ -20,7 +20,7 @@ from __future__ import annotations
 import os
 import posixpath
 import stat
-from collections.abc import Callable, Container, Iterator
+from collections.abc import Callable, Container, Iterator, Sequence
 from itertools import groupby, islice
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, NamedTuple
@@ -39,6 +39,7 @@ from grid.scheduler.output.output_search import (
     Tally,
     left_in,
     link_target,
+    removed_from,
     submitted,
     umask_of,
     within_limits,
@@ -74,6 +75,8 @@ class KeptOutput(NamedTuple):
     """A message that is empty if all files were stored."""
     contents: tuple[BlobRef, ...] = ()
     """The blobs with the files' contents, which may be too many for `files` to name."""
+    removed: bytes = b""
+    """The value for `Outcome.removed`."""
 
 
 async def keep_output(
@@ -111,8 +114,11 @@ async def _keep(
     origins = await trio.to_thread.run_sync(Origins, place, root)
     before = await trio.to_thread.run_sync(submitted, place)
     edited = await origins.edited(top, before)
-    found = await trio.to_thread.run_sync(
-        left_in, top, root, before, umask_of(place), tally, edited
+    found, gone = await trio.to_thread.run_sync(
+        lambda: (
+            left_in(top, root, before, umask_of(place), tally, edited),
+            removed_from(top, before),
+        )
     )
     if passed := tally.passed():
         why = f"a job can return at most {passed}. Write fewer files, or write to grid://"
@@ -143,7 +149,17 @@ async def _keep(
     files = kept.entries()
     missing = tally.files - listing.count(files)
     lost = f"{missing:,} of {tally.files:,} files that the script left on {services.name} are lost"
-    return KeptOutput(files, why and f"{lost}: {why}", tuple(kept.contents))
+    removed = _removed([posixpath.relpath(f"/{name}", f"/{home}") for name in gone], files)
+    return KeptOutput(files, why and f"{lost}: {why}", tuple(kept.contents), removed)
+
+
+def _removed(names: list[str], files: Sequence[OutputFile]) -> bytes:
+    """Return the value of `Outcome.removed` for an outcome that lists `files`."""
+    data = listing.pack_removed(names)
+    # The outcome is also sent uncompressed, in one message.
+    if data and len(data) + len(codec.encode(files)) > ENTRY_BYTES_MAX - REST_OF_OUTCOME_BYTES:
+        return listing.TOO_MANY_REMOVED
+    return data
 
 
 def blobs_by_name(place: Workspace, root: Path) -> dict[str, bytes]:

@@ -171,6 +171,19 @@ def touched_in(top: int, before: Submitted, since_ns: int) -> list[str]:
     return found
 
 
+def removed_from(top: int, before: Submitted) -> list[str]:
+    """Return the submitted names that the open folder `top` lacks, without those below them."""
+    by_folder: dict[str, list[str]] = {}
+    for name in before:
+        by_folder.setdefault(os.path.dirname(name), []).append(name)
+    removed = []
+    for parent, names in by_folder.items():
+        with suppress(OSError), trees.opened(top, parent) as folder:
+            present = set(os.listdir(folder))
+            removed += [name for name in names if os.path.basename(name) not in present]
+    return sorted(removed)
+
+
 def submitted(place: Workspace) -> Submitted:
     """Return the states of the files in the base snapshot.
 

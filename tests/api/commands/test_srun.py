@@ -108,6 +108,10 @@ def test_step_waits_for_cores_until_another_is_killed(run: Run):
     assert run(script) == ("overlapping\nthird\nnested\n", "")
 
 
+def test_steps_in_a_pipeline_do_not_wait_for_each_other(run: Run):
+    assert run("srun -n1 -c9 seq 100000 | srun -n1 -c9 tail -1") == ("100000\n", "")
+
+
 def test_status_is_the_highest_and_a_bad_exit_can_kill_the_rest(run: Run):
     script = """srun -n3 sh -c 'exit $((5 - SLURM_PROCID))'; echo $?
         srun -lK sh -c '[ $SLURM_PROCID = 0 ] || exit 3; sleep 1000; :'; echo $?"""

@@ -87,6 +87,22 @@ def test_edit_since_the_step_wins_and_doubtful_files_are_named(peer: Peer) -> No
     assert "the job lacks a.link" in done.err
 
 
+def test_what_a_step_has_removed_is_gone_for_the_later_ones(peer: Peer) -> None:
+    for name in ("parts/1", "parts/2", "parts/3", "unseen/2"):
+        (peer.folder / name).parent.mkdir(exist_ok=True)
+        peer.script("old\n", name)
+    split = (
+        "rm -r parts/; mkdir parts; for name in parts/1 parts/2 A.vcf B.vcf; do echo new > $name"
+    )
+    first = queue(peer, "--", "sh", "-c", f"{split}; done; mkdir -p un''seen; cd un*; echo new > 1")
+    second = queue(peer, "--after", first, "--", "rm", "B.vcf")
+    runs(peer("submit", "--after", second, "--", "sh", "-c", "ls *.vcf"), "A.vcf\n")
+    done = peer("submit", "--after", second, "--array", "1-3", "--", "cat", "parts/{}")
+    assert (done.status, done.out) == (1, "new\nnew\n")
+    done = peer("submit", "--after", second, "--", "sh", "-c", "cat unseen/*")
+    assert "the job gets unseen/2 from your folder" in done.err
+
+
 def test_dependencies_that_can_not_be_followed(peer: Peer, tmp_path: Path) -> None:
     def sbatch(dependency: str):
         return peer("submit", peer.script(f"#SBATCH -d {dependency}\necho ran\n", "job.sh"))

@@ -103,7 +103,8 @@ def find(
         shown = re.sub(f"[{UNKNOWN}{INDEX}]", "*", absolute)
         notes.append(
             f"warning: the job can't see {shown}, because only relative paths are sent: "
-            "make it relative, or share its folder on each machine with: grid set --share"
+            "make it relative, or share its folder on each machine with grid set --share. "
+            "To work in a shared folder, add --in-place"
         )
     checks.check_variables(collector, {"env": {}} | options, notes)
     return [*paths, *(path for path in entries if path not in files)]

@@ -12,6 +12,7 @@ from typing import Final
 FOLLOWED: Final = (
     "ntasks", "ntasks-per-node", "tasks-per-node", "cpus-per-task", "output", "error", "input",
     "open-mode", "chdir", "export", "time", "label", "kill-on-bad-exit", "overlap", "whole",
+    "exclusive", "exact",
     "quiet",
 )  # fmt: skip
 FLAGS: Final = """

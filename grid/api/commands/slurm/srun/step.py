@@ -22,6 +22,7 @@ import math
 import os
 import shutil
 import signal
+import stat
 import subprocess
 import sys
 import time
@@ -34,6 +35,8 @@ from . import formats, options, streams
 GROUPS: Final = "groups"
 LOOK_S: Final = 0.02
 """The interval at which a step looks for free processors, signals and ended tasks."""
+NOTE_AFTER_S: Final = 30.0
+"""A step says that it waits once it has been the next in line for this long."""
 KILL_AFTER_S: Final = 30.0
 """The time between SIGTERM and SIGKILL at a step's own limit. This is Slurm's default."""
 FORWARDED: Final = "SIGHUP", "SIGINT", "SIGQUIT", "SIGTERM", "SIGUSR1", "SIGUSR2", "SIGALRM"
@@ -70,8 +73,10 @@ def _run(folder: str, values: dict[str, str], argv: list[str]) -> int:
     cpus = count * options.count("cpus-per-task", values.get("cpus-per-task", "1"))
     if not (limit := formats.TIME.fullmatch(values.get("time", "0"))):
         raise ValueError(f"--time={values['time']} is not valid: write it as in 30 or 2:30:00")
-    # A step within a step would wait for the processors that its own parent holds.
-    if "overlap" not in values and "SLURM_STEP_ID" not in os.environ:
+    # A step within a step would wait for the processors that its own parent holds, and the second
+    # step in `srun A | srun B` for those of a step that can't end without it.
+    is_piped = stat.S_ISFIFO(os.fstat(0).st_mode) and not {"exclusive", "exact"} & values.keys()
+    if "overlap" not in values and "SLURM_STEP_ID" not in os.environ and not is_piped:
         total = int(os.environ.get("SLURM_CPUS_ON_NODE", "1"))
         _wait_for_cpus(folder, total if "whole" in values else min(cpus, total), total)
 
@@ -117,6 +122,7 @@ def _wait_for_cpus(folder: str, needed: int, total: int) -> None:
     fd = os.open(f"{folder}/cpus", os.O_WRONLY | os.O_CREAT, 0o600)
     fcntl.lockf(fd, fcntl.LOCK_EX, 1)
     held: set[int] = set()
+    note_s = time.monotonic() + NOTE_AFTER_S
     while True:
         for cpu in range(1, total + 1):
             with contextlib.suppress(BlockingIOError, PermissionError):
@@ -125,6 +131,9 @@ def _wait_for_cpus(folder: str, needed: int, total: int) -> None:
             if len(held) == needed:
                 fcntl.lockf(fd, fcntl.LOCK_UN, 1)
                 return
+        if time.monotonic() > note_s:
+            _say("this step waits until others free their cores: to start it now, add --overlap")
+            note_s = math.inf
         time.sleep(LOOK_S)
 
 
