@@ -25,9 +25,9 @@ Event = tuple[str, dict[str, Any], bytes]
 
 
 @pytest.fixture
-def home() -> Any:
+def home(tmp_path: Path) -> Any:
     remembered: list[str] = []
-    return SimpleNamespace(remember_job=remembered.append, remembered=remembered)
+    return SimpleNamespace(path=tmp_path, remember_job=remembered.append, remembered=remembered)
 
 
 @pytest.fixture

@@ -80,7 +80,7 @@ def test_slurm_script_that_starts_in_another_folder(
     fill(desk, "run/in.dat", "top.dat")
     write(desk, "job.sh", "#!/bin/sh\n#SBATCH --chdir=run\ncat in.dat\n")
     options: dict[str, Any] = {}
-    command = slurm_scripts.adapt(read("job.sh"), SubmitFlags(dry_run=True), options, [])
+    command = slurm_scripts.adapt(read("job.sh"), SubmitFlags(dry_run=True), options, [], [])
     submission = of_command(command, **options)
     assert names(submission) == {"run/old.dat", "top.dat"}
 

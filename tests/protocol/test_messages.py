@@ -13,6 +13,7 @@ from dht.core.statements import Claim
 from grid.protocol import messages
 from grid.protocol.branches import Branch, Endorsement, LeaderProof
 from grid.protocol.codec import CodecError
+from grid.protocol.job import BlobRef
 from grid.protocol.messages import (
     Accepted,
     Answer,
@@ -153,6 +154,8 @@ EXAMPLES: list[Message] = [
     messages.Adopt(J, signed_spec(), (), 9.0, False, ((b"b" * 32, 9),), (b"p" * 20,)),
     messages.NoticesWanted((J,), ()),
     messages.Notices((messages.Notice(J, end=announcement()),)),
+    messages.InheritedWanted(J),
+    messages.Inherited(BlobRef(b"m" * 32, 9), BlobRef(b"l" * 32, 7)),
 ]
 
 

@@ -40,7 +40,7 @@ async def keep(
     """
     store: Any = BlobStore(tmp_path / "blobs", 1 << 30)
     services: Any = SimpleNamespace(store=store, name="this peer")
-    entries, error, _ = await keep_output(
+    entries, error, *_ = await keep_output(
         workspace(tmp_path, **env), tmp_path / "work/driver", services, "outcome"
     )
     files = [listing.entry_of(entry) for entry in entries if entry.name != listing.STAND_IN]

@@ -61,7 +61,7 @@ REPLIES = {
     "RosterPage",
 }
 REPLIES |= {"Prepared", "Described", "Usage", "Wheels", "TracePart", "MachineStacks"}
-REPLIES |= {"Parts", "Notices"}
+REPLIES |= {"Parts", "Notices", "Inherited"}
 FOR_ALL = {
     "Bundle",
     "Numbered",

@@ -93,7 +93,7 @@ async def test_output_that_becomes_a_link_after_it_was_listed(
     place: Any = SimpleNamespace(folder=tmp_path, spool=spool, setup=setup, placeholders=None)
     place.data = SimpleNamespace(inputs=None)
     services: Any = SimpleNamespace(store=BlobStore(tmp_path / "blobs", 1 << 30), name="here")
-    kept, error, _ = await output_files.keep_output(place, root, services, "outcome")
+    kept, error, *_ = await output_files.keep_output(place, root, services, "outcome")
     assert (kept, len(services.store), error[:12]) == ((), 0, "1 of 1 files")
 
 
