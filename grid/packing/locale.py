@@ -19,12 +19,13 @@ def variables() -> dict[str, str]:
 
     LANG, LANGUAGE and LC_* are included if they are set. If TZ is not set, the system's time zone
     is used, provided that it can be determined. The umask has no standard variable, so it is stored
-    in the variable that `umask.VARIABLE` names.
+    in the variable that `umask.VARIABLE` names. GRID_CHECK_CHANGES goes along too, so that it works
+    as it does for `python job.py`.
     """
     found = {
         name: value
         for name, value in sorted(os.environ.items())
-        if name in ("LANG", "LANGUAGE") or name.startswith("LC_")
+        if name in ("LANG", "LANGUAGE", "GRID_CHECK_CHANGES") or name.startswith("LC_")
     }
     zone = os.environ.get("TZ") or _system_zone()
     return found | {umask.VARIABLE: f"{umask.current():03o}"} | ({"TZ": zone} if zone else {})

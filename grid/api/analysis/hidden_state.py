@@ -27,6 +27,7 @@ from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from grid.api.analysis.kinds import ITEMS_MAX, is_from_library, parts_of
+from grid.api.analysis.ways import CALLED, LENGTH, METHOD, SENT, STORED
 
 if TYPE_CHECKING:
     from grid.api.analysis.liveness import Later
@@ -43,6 +44,11 @@ class Kind(NamedTuple):
     state: Callable[[Any], Any]
     warning: str
     """The text that follows the function's name. The variable's name is put in place of `{}`."""
+
+    def watch(self, thing: Any) -> Callable[[], bool]:
+        """Return a function that tells whether the state of `thing` has changed since now."""
+        before = self.state(thing)
+        return lambda: self.state(thing) != before
 
 
 def _position(generator: Any) -> int | None:
@@ -177,8 +183,6 @@ def _in_several_items(passed: list[Any], given: tuple[Any, ...]) -> set[int]:
 
 def _observed_generators(named: set[str], later: Later) -> set[int]:
     """Return the ids of the generators that the script may draw from or send again."""
-    from grid.api.analysis.liveness import CALLED, LENGTH, METHOD, SENT
-
     called = {name for name, ways in later.names.items() if CALLED in ways}
     found: set[int] = set()
     for value, ways in later.values:
@@ -195,9 +199,7 @@ def _observed_generators(named: set[str], later: Later) -> set[int]:
 
 def _observed_gradients(found: list[tuple[Kind, Any]], later: Later) -> set[int]:
     """Return the ids of the tensors whose gradients the script uses without supplying them."""
-    from grid.api.analysis.liveness import METHOD
-
-    if "=grad" in later.names or "backward" in later.names:
+    if STORED in later.names.get(".grad", ()) or "backward" in later.names:
         return set()
     if "grad" not in later.names:
         # A model is callable and uses only the weights. Any other holder is taken for an optimiser.
@@ -209,13 +211,3 @@ def _observed_gradients(found: list[tuple[Kind, Any]], later: Later) -> set[int]
         ]
         found = holders_in(holders)
     return {id(part) for kind, part in found if kind is GRADIENT}
-
-
-class Hidden:
-    """Remembers an object's hidden state, in order to compare the object with it later."""
-
-    def __init__(self, kind: Kind, thing: Any) -> None:
-        self.kind, self.thing, self._before = kind, thing, kind.state(thing)
-
-    def changed(self) -> bool:
-        return bool(self.kind.state(self.thing) != self._before)

@@ -15,11 +15,12 @@ import io
 import itertools
 import re
 from collections import deque
-from collections.abc import Iterable, Mapping
-from types import SimpleNamespace
+from collections.abc import Iterable, Iterator, Mapping
+from types import MethodWrapperType, SimpleNamespace
 from typing import Any, Final
 
 from grid.api.analysis.uses import is_own
+from grid.api.errors import type_name
 from grid.api.pickling.definitions import SCALARS
 
 ITEMS_MAX: Final = 20
@@ -146,3 +147,23 @@ def is_cache_name(name: str) -> bool:
 def is_cache(name: str, value: object) -> bool:
     """Return True for a mapping that is named as a cache. A counter of its hits is no cache."""
     return is_cache_name(name) and isinstance(value, Mapping)
+
+
+def is_iterator(value: Any) -> bool:
+    """Return True for a built-in iterator, or a method of one such as `count().__next__`."""
+    kind = type(value.__self__ if isinstance(value, MethodWrapperType) else value)
+    return kind.__module__ in ("builtins", "itertools") and hasattr(kind, "__next__")
+
+
+def flattened(value: Any) -> Iterator[Any]:
+    """Yield a value and, if it is a tuple, all of its items recursively."""
+    yield value
+    if isinstance(value, tuple):
+        for part in value:
+            yield from flattened(part)
+
+
+def sort_of(value: Any) -> str:
+    """Return the name by which a worker tells an argument from the task's other arguments."""
+    holds_records = type(value) is list and value and is_own(type(value[0]))
+    return "records" if holds_records else type_name(type(value))

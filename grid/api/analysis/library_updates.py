@@ -5,54 +5,52 @@ This extends `lost_updates.py` to objects such as a study, a model or a graph. I
 1. In the script's process, `plan` finds the library objects that tasks can reach and that the
    script may read later. It records how they are read, and which attributes and methods the rest of
    the script names.
-2. In a worker, `Watcher` turns that into a view of each object, and `visible_changes.py` compares
-   the object in that view.
+2. In a worker, `view_of` turns that into a view of each object, in which `visible_changes.py`
+   compares it.
 
 This check can be mistaken, so it only warns, and weak evidence gives a narrow view. For example,
-tasks often fit a shared model to their own data, and the script then fits it again. `_view` has the
-rules. The watcher also compares the objects that are marked by `hidden_state.py`.
+tasks often fit a shared model to their own data, and the script then fits it again. `view_of` has
+the rules.
 """
 
 from __future__ import annotations
 
-import functools
-import time
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from grid.api.analysis import hidden_state
-from grid.api.analysis.bytecode import mentioned
 from grid.api.analysis.kinds import is_from_library, parts_of
-from grid.api.analysis.uses import ARGUMENT, Uses, plain
+from grid.api.analysis.ways import (
+    APPLIED,
+    ATTRIBUTE,
+    CALLED,
+    COMMAND,
+    ITEMS,
+    LENGTH,
+    MEMBER,
+    METHOD,
+    SENT,
+    TEXT,
+    VALUE,
+    WHOLE,
+    WITH_ARGUMENTS,
+)
 from grid.api.errors import type_name
 
 if TYPE_CHECKING:
     from grid.api.analysis.liveness import Later
-    from grid.api.analysis.visible_changes import Original, View
+    from grid.api.analysis.visible_changes import View
 
 NAME: Final = "library objects"
 """The key of the `Plan` in the process state. Earlier releases ignore it."""
-CHANGED: Final = (
-    "changes {}, which the script may read later. The function runs in a separate process, so the "
-    "script would not see the change: return the new value from the function, or share the object "
-    "with grid.actor"
-)
-"""The warning about a change that may be lost. It has the same form as `Kind.warning`."""
-PAUSE_FACTOR: Final = 20
-"""The pause after a check, as a multiple of the time that the check took."""
-EAGER_CHECKS_MAX: Final = 5
-"""A loop may send the same code again and again, with other data. Only this many of its versions
-have their first task checked whatever that costs.
-"""
 _OVERWRITING: Final = ("clear", "fit", "load", "reset", "set")
 """By convention, a method whose name starts with one of these replaces its object's state."""
 
 
 class Plan(NamedTuple):
-    """The instructions for a `Watcher`. It is sent as a plain tuple, which any release can load."""
+    """The instructions for a `Guard`. It is sent as a plain tuple, which any release can load."""
 
     variables: dict[str, list[str]]
-    """The ways (see `liveness.py`) in which the script reads each key of `Uses.values`."""
+    """The ways (see `ways.py`) in which the script reads each key of `Uses.values`."""
     arguments: dict[str, list[str]]
     """The ways in which the script reads the tasks' arguments, by the name of their class."""
     members: dict[str, list[str]]
@@ -77,9 +75,7 @@ def plan(
     passed = [part for part in parts if is_from_library(type(part))]  # type: ignore[arg-type]
     if not held and not passed:
         return {}
-    from grid.api.analysis.liveness import ATTRIBUTE, CALLED, LENGTH, MEMBER, METHOD, SENT
-
-    read, later_values = read_later()
+    read = read_later().names
 
     def of_objects(value: Any, ways: set[str]) -> set[str]:
         """Convert the ways in which `value` is read to those of the library objects in it."""
@@ -89,7 +85,7 @@ def plan(
         return {MEMBER, METHOD} if ways - {SENT, LENGTH} else set()
 
     by_object: dict[int, set[str]] = {}
-    for value, ways in later_values:
+    for value, ways in read_later().values:
         for thing in objects_in(value, False):
             by_object.setdefault(id(thing), set()).update(of_objects(value, ways))
     variables, arguments = {}, dict[str, list[str]]()
@@ -110,20 +106,19 @@ def plan(
     return {NAME: (variables, arguments, members)} if variables or arguments else {}
 
 
-def _view(thing: Any, ways: list[str], members: dict[str, list[str]], named: set[str]) -> View:
+def view_of(thing: Any, ways: list[str], members: dict[str, list[str]], named: set[str]) -> View:
     """Return the view that the script has of a library's object.
 
     `ways` and `members` come from the `Plan`, and `named` holds the names in the task's code.
     """
-    from grid.api.analysis import liveness
     from grid.api.analysis.visible_changes import View
 
     def used(way: str) -> set[str]:
-        needed = liveness.MEMBER if way == liveness.ATTRIBUTE else liveness.METHOD
+        needed = MEMBER if way == ATTRIBUTE else METHOD
         return {name for name in members if way in members[name] and needed in ways}
 
-    called = used(liveness.CALLED).intersection(object.__dir__(thing))
-    commands = called & used(liveness.COMMAND)
+    called = used(CALLED).intersection(object.__dir__(thing))
+    commands = called & used(COMMAND)
     by_task = {name for name in named if callable(getattr(type(thing), name, None))}
     if any(name.startswith(_OVERWRITING) for name in called):
         return View()
@@ -131,108 +126,11 @@ def _view(thing: Any, ways: list[str], members: dict[str, list[str]], named: set
     # not the items that tasks have added.
     if by_task & commands or (by_task and by_task <= called):
         return View(lengths=True)
-    is_whole = not {liveness.WHOLE, liveness.APPLIED}.isdisjoint(ways)
+    is_whole = not {WHOLE, APPLIED}.isdisjoint(ways)
     return View(
-        attributes=frozenset(used(liveness.ATTRIBUTE)),
-        text=liveness.TEXT in ways,
-        lengths=not {liveness.VALUE, liveness.LENGTH, liveness.ITEMS}.isdisjoint(ways),
+        attributes=frozenset(used(ATTRIBUTE)),
+        text=TEXT in ways,
+        lengths=not {VALUE, LENGTH, ITEMS}.isdisjoint(ways),
         values=is_whole or bool(called),
-        additions=is_whole or bool(called & used(liveness.WITH_ARGUMENTS)),
+        additions=is_whole or bool(called & used(WITH_ARGUMENTS)),
     )
-
-
-class _Budget:
-    """The state of the checks that all versions of one function share in a worker."""
-
-    versions = 0
-    due = 0.0
-    """The time of the next check, on the clock of `time.perf_counter`."""
-
-
-@functools.lru_cache(256)
-def _budget_of(*key: Any) -> _Budget:
-    return _Budget()
-
-
-class Watcher:
-    """Runs in a worker, and checks the library objects of one function's tasks.
-
-    The first task is checked, and later ones whenever the time budget allows. `warn` takes the name
-    of a changed variable and the form of the warning.
-    """
-
-    def __init__(
-        self, uses: Uses, name: str, sent: Plan, marks: list[Any], warn: Callable[[str, str], None]
-    ) -> None:
-        self._uses, self._plan, self._marks, self._warn = uses, sent, marks, warn
-        self._named = {name} | mentioned(uses.codes)
-        self._originals: list[tuple[str, Original | hidden_state.Hidden]] | None = None
-        self._budget = _budget_of(name, repr(sent), bool(marks), *uses.codes)
-        self._budget.versions += 1
-        if self._budget.versions <= EAGER_CHECKS_MAX:
-            self._budget.due = 0.0
-
-    def around(self, call: Callable[[Any], Any]) -> Callable[[Any], Any]:
-        """Wrap `call` so that it warns if a task has changed a watched object."""
-        clock, budget = time.perf_counter, self._budget
-
-        def watching(item: Any) -> Any:
-            start = clock()
-            if start < budget.due:
-                return call(item)
-            originals = self._remember(item)
-            called = clock()
-            value = call(item)
-            returned = clock()
-            self._report(originals, value)
-            budget.due = start + PAUSE_FACTOR * (called - start + clock() - returned)
-            return value
-
-        return watching
-
-    def _remember(self, item: Any) -> list[tuple[str, Original | hidden_state.Hidden]]:
-        """Return the originals of the watched variables and of `item`, a task's arguments."""
-        from grid.api.analysis.visible_changes import Original
-
-        def remember(name: str, thing: Any, ways: list[str]) -> list[tuple[str, Original]]:
-            view = _view(thing, ways, self._plan.members, self._named)
-            return [(name, Original(thing, view))] if any(view) else []
-
-        def hidden(name: str, value: Any) -> list[tuple[str, Any]]:
-            holders = hidden_state.holders_in(value) if self._marks else ()
-            return [
-                (name, hidden_state.Hidden(kind, part))
-                for kind, part in holders
-                if kind.mark(part) in self._marks
-            ]
-
-        if self._originals is None:
-            self._originals = []
-            for name, read in self._uses.values.items():
-                self._originals += hidden(plain(name), read())
-            for name, ways in self._plan.variables.items():
-                get = self._uses.values.get(name)
-                for thing in objects_in(get(), False) if get else ():
-                    self._originals += remember(plain(name), thing, ways)
-        originals = self._originals + hidden(ARGUMENT, item)
-        for thing in objects_in(item) if self._plan.arguments else ():
-            originals += remember(
-                ARGUMENT, thing, self._plan.arguments.get(type_name(type(thing)), [])
-            )
-        return originals
-
-    def _report(
-        self, originals: list[tuple[str, Original | hidden_state.Hidden]], result: Any
-    ) -> None:
-        """Warn of each changed object. A visible change of an object in `result` is not lost."""
-        returned = set(map(id, objects_in(result)))
-        for name, original in originals:
-            if isinstance(original, hidden_state.Hidden):
-                if original.changed():
-                    self._warn(name, original.kind.warning)
-            elif id(original.thing) not in returned and original.changed():
-                self._warn(name, CHANGED)
-                # Each further comparison would fork a process, only to give the same warning.
-                self._originals = [
-                    each for each in self._originals or () if each[1] is not original
-                ]

@@ -14,16 +14,19 @@ too. In this example, `seen` is read later but `cache` is not:
     print(seen)
 
 A read doesn't count if the name is bound to another object on every path from the call to that
-read, as in a loop that makes a new list in each round. A read is *doubtful* if it needs another
-round of a loop or a branch that may not be taken, or if the script may overwrite the data first.
-All other reads are *certain*.
+read, as in a loop that makes a new list in each round. Nor does the read of an attribute or a key
+that the script assigns first.
+
+Almost all reads are only *possible*. A read is *sure* if the calling function goes straight on to
+it: it is the next mention of its name, and no branch and none of the user's functions lies between.
 
 The analysis compares names. A read of a function's local variable `x` is listed as `x@`, so it
 doesn't count as a read of a global `x`. Each frame's locals are judged by that frame's own
 position, so the levels of a recursion are kept apart.
 
-The analysis also records how each name is read, because that limits which changes the script could
-notice. For example, `len(rows)` does not reveal a change inside one row.
+Each read has an access path (see `access_paths.py`), because that limits which changes the script
+could notice. For example, `len(rows)` does not reveal a change inside one row. The reads of an
+attribute are also listed under `.name`, for whichever object has one.
 """
 
 from __future__ import annotations
@@ -35,130 +38,94 @@ import linecache
 import sys
 import threading
 import types
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterator
 from typing import Any, Final, NamedTuple, TypeAlias
 
+from grid.api.analysis.access_paths import AccessPaths
+from grid.api.analysis.ways import (
+    ANY,
+    ATTRIBUTE,
+    CALLED,
+    CALLS,
+    SENT,
+    STORED,
+    TEXT,
+    Path,
+    summary,
+)
 from grid.api.pickling.module_origin import is_user_code
 
 OPTIMIZED: Final = 1
 """The value of `inspect.CO_OPTIMIZED`, the flag that marks the code of a function."""
-POSITIONS_MAX: Final = 1000
-"""The number of positions of calls that are remembered."""
 _SCOPES: Final = (ast.FunctionDef, ast.AsyncFunctionDef, ast.Lambda)
 _COMPREHENSIONS: Final = ("<listcomp>", "<setcomp>", "<dictcomp>", "<genexpr>")
 _EVERY_NAME: Final = "*"
-_LOOPS: Final = (
-    ast.For,
-    ast.AsyncFor,
-    ast.While,
-    ast.ListComp,
-    ast.SetComp,
-    ast.DictComp,
-    ast.GeneratorExp,
-)
-
-VALUE: Final = "value"
-"""An ordinary read of a variable. Each constant from `VALUE` to `STORED` stands for one way in
-which a name can be read.
-"""
-ATTRIBUTE: Final = "attribute"
-"""The name is read as an attribute, as in `x.name`."""
-CALLED: Final = "called"
-"""The name is called as a method, as in `x.name()`."""
-LENGTH: Final = "length"
-"""The code reads only the variable's length."""
-ITEMS: Final = "items"
-"""The variable is iterated over or searched with `in`. For a dictionary, this reads only the
-keys.
-"""
-WHOLE: Final = "whole"
-"""The variable is read with all of its attributes, as in `vars(x)`."""
-TEXT: Final = "text"
-"""The variable is converted to text, as in `print(x)`."""
-MEMBER: Final = "member"
-"""One of the variable's attributes or methods is used, as in `x.name`."""
-APPLIED: Final = "applied"
-"""The variable is called or indexed, as in `x(1)` and `x[1]`."""
-SENT: Final = "sent"
-"""The variable is passed to further tasks, as in `grid.submit(work, x)`."""
-PICKED: Final = "picked"
-"""An item with a computed index is passed to a task, as in `grid.submit(work, x[i])`. The next
-round of a loop is taken to pick another item. Otherwise this way is listed as `SENT`.
-"""
-METHOD: Final = "method"
-"""One of the variable's methods is called. This way is listed in addition to `MEMBER`."""
-STORED: Final = "stored"
-"""An item of the variable is assigned. This way is listed in addition to `APPLIED`. Under `=name`,
-it means that an attribute is assigned.
-"""
-COMMAND: Final = "command"
-"""A method is called as a statement, and so for its effect. This way and the next are listed under
-`.name`, as are the ways in which the value of an attribute is read.
-"""
-WITH_ARGUMENTS: Final = "with arguments"
-"""A method is called with arguments."""
-KEY: Final = "key"
-"""The name is a string in a subscript, as in `x["name"]`. This way is listed under `[name`."""
-_READS_BY_FUNCTION: Final = {
-    "len": LENGTH,
-    **dict.fromkeys(("enumerate", "list", "set", "sorted", "tuple", "zip"), ITEMS),
-    **dict.fromkeys(("asdict", "astuple", "dump", "dumps", "vars"), WHOLE),
-    **dict.fromkeys(("format", "pprint", "print", "repr", "str"), TEXT),
-}
-"""The way in which each well-known function reads its arguments, by the function's name."""
+_NOWHERE: Final = (0, 0), (0, 0)
 
 Position: TypeAlias = tuple[int, int]
 """A line and a column in a source file."""
 Span: TypeAlias = tuple[Position, Position]
-Reads: TypeAlias = dict[str, set[str]]
+Reads: TypeAlias = dict[str, set[Path]]
 _Key: TypeAlias = tuple[str, int, str]
 """The file, the first line and the name of a scope."""
 _Frame: TypeAlias = tuple[_Key, Position, types.FrameType, dict[str, Any]]
 
 
-class Later(NamedTuple):
-    """The reads that may happen after the current call."""
-
-    names: dict[str, set[str]]
-    """The ways in which each variable or attribute may be read, by name."""
-    values: list[tuple[Any, set[str]]]
-    """The current values of those variables and attributes, each with the ways in which it may be
-    read.
-    """
-
-
-def read_later(tasks: set[tuple[str, int, str]]) -> Callable[[bool], Later]:
-    """Return a function that lists the reads that may follow the current call, or only the certain
-    ones if its argument is true. This covers the user's active functions, and any functions that
-    they may call.
+class Later:
+    """The reads that may follow the current call, in the user's active functions and in any
+    functions that they may call.
 
     `tasks` identifies the functions that run in workers, each by its file, first line and name.
     Their reads are ignored.
     """
-    frames = list(_user_frames())
-    # The script may call other functions from the files that define the tasks, so those files are
-    # parsed even if none of their code is on the stack.
-    files = dict.fromkeys([*(key[0] for key, *_ in frames), *(file for file, *_ in tasks)])
-    parsed = tuple((file, _scopes(file, "".join(linecache.getlines(file)))) for file in files)
-    active = tuple(dict.fromkeys((key, place) for key, place, *_ in frames))
-    return lambda certain: _later(frames, *_names_read(parsed, active, frozenset(tasks), certain))
 
+    def __init__(self, tasks: set[_Key]) -> None:
+        frames = list(_user_frames())
+        # The script may call other functions from the files that define the tasks, so those files
+        # are parsed even if none of their code is on the stack.
+        files = dict.fromkeys([*(key[0] for key, *_ in frames), *(file for file, *_ in tasks)])
+        parsed = tuple((file, _scopes(file, "".join(linecache.getlines(file)))) for file in files)
+        active = tuple(dict.fromkeys((key, place) for key, place, *_ in frames))
+        read, by_frame, sure, ways = _names_read(parsed, active, frozenset(tasks))
+        self.paths = read
+        """The paths of each variable and attribute, by name."""
+        self.names = ways
+        """The summaries of those paths. An attribute is also listed without its dot, as
+        `ATTRIBUTE` or `CALLED`.
+        """
+        self.roots: list[tuple[Any, set[Path]]] = []
+        """The current values of those variables and attributes, each with its paths."""
+        self.sure: list[tuple[str, Any, set[Path]]] = []
+        """The name, the current value and the paths of each variable that is sure to be read."""
+        for names in {id(frame.f_globals): frame.f_globals for _, _, frame, _ in frames}.values():
+            self._add(dict(names), read)
+        for key, place, frame, names in frames:
+            own = by_frame.get((key, place), {})
+            shared = (*frame.f_code.co_cellvars, *frame.f_code.co_freevars)
+            paths = {
+                name: own.get(f"{name}@", set()).union(
+                    (read if name in shared else own).get(name, ())
+                )
+                for name in names
+            }
+            self._add(names, paths)
+            if (key, place) == next(iter(by_frame), None) and not self.sure:
+                values = frame.f_globals | names
+                self.sure = [(name, values.get(name), each) for name, each in sure.items()]
 
-def _later(
-    frames: list[_Frame], read: Reads, by_frame: dict[tuple[_Key, Position], Reads]
-) -> Later:
-    values: list[tuple[Any, set[str]]] = []
-    for names in {id(frame.f_globals): frame.f_globals for _, _, frame, _ in frames}.values():
-        values += _values(read, dict(names), read.get)
-    for key, place, frame, names in frames:
-        own, shared = by_frame[key, place], (*frame.f_code.co_cellvars, *frame.f_code.co_freevars)
-        ways = {
-            name: own.get(f"{name}@", set()).union((read if name in shared else own).get(name, ()))
-            for name in names
-            if name in read or f"{name}@" in own
-        }
-        values += _values(read, names, ways.get)
-    return Later(read, values)
+    @functools.cached_property
+    def values(self) -> list[tuple[Any, set[str]]]:
+        """The entries of `roots`, with the summaries of their paths."""
+        return [(value, set().union(*map(summary, paths))) for value, paths in self.roots]
+
+    def _add(self, variables: dict[str, Any], reads: Reads) -> None:
+        for name, value in variables.items():
+            if paths := reads.get(name):
+                self.roots.append((value, paths))
+            if type(value).__module__ != "builtins" and is_user_code(type(value).__module__):
+                for attribute, part in list(getattr(value, "__dict__", {}).items()):
+                    if ATTRIBUTE in self.names.get(attribute, ()):
+                        self.roots.append((part, self.paths[f".{attribute}"]))
 
 
 def _user_frames() -> Iterator[_Frame]:
@@ -180,7 +147,7 @@ def _user_frames() -> Iterator[_Frame]:
         while frame is not None:
             code = frame.f_code
             if is_user_code(frame.f_globals.get("__name__")):
-                first, last, _, column = _position_of(frame)
+                first, last, _, column = position_of(code, frame.f_lasti)
                 place = last or frame.f_lineno, column or 0
                 names = locals_of(frame) if code.co_flags & OPTIMIZED else {}
                 if inner and inner[0] == code.co_filename and (first or 0, 0) < inner[1] <= place:
@@ -192,19 +159,20 @@ def _user_frames() -> Iterator[_Frame]:
             frame = frame.f_back
 
 
-def _position_of(frame: types.FrameType) -> tuple[Any, ...]:
-    """Return the lines and columns of a frame's instruction. Finding them takes linear time."""
-    code = frame.f_code
-    key = code.co_linetable, code.co_firstlineno, frame.f_lasti
-    if (found := _positions.get(key)) is None:
-        if len(_positions) >= POSITIONS_MAX:
-            _positions.clear()
-        rest = itertools.islice(code.co_positions(), frame.f_lasti // 2, None)
-        found = _positions[key] = next(rest, (None,) * 4)
-    return found
+@functools.lru_cache(1024)
+def position_of(code: types.CodeType, offset: int) -> tuple[Any, ...]:
+    """Return the lines and columns of the instruction at `offset`. That takes linear time."""
+    return next(itertools.islice(code.co_positions(), offset // 2, None), (None,) * 4)
 
 
-_positions: dict[tuple[bytes, int, int], tuple[Any, ...]] = {}
+class _Found(NamedTuple):
+    """The part of `Later` that depends only on the source and on the positions in it."""
+
+    paths: Reads
+    by_frame: dict[tuple[_Key, Position], Reads]
+    """The reads in the rest of each active function, from the innermost one outwards."""
+    sure: Reads
+    names: dict[str, set[str]]
 
 
 @functools.lru_cache(64)
@@ -212,51 +180,37 @@ def _names_read(
     files: tuple[tuple[str, tuple[_Scope, ...]], ...],
     active: tuple[tuple[_Key, Position], ...],
     tasks: frozenset[_Key],
-    certain: bool,
-) -> tuple[Reads, dict[tuple[_Key, Position], Reads]]:
-    """Return `Later.names`, and the reads in the rest of each active frame.
-
-    A loop asks the same question for each of its maps, so the result is shared and must not be
-    changed.
+) -> _Found:
+    """Find the reads. A loop asks the same question for each of its maps, so the result is shared
+    and must not be changed.
     """
-    read: Reads = {}
-    by_frame: dict[tuple[_Key, Position], Reads] = {each: {} for each in active}
-    bodies: dict[str, list[_Scope]] = {}
-    pending: list[tuple[str, str]] = []
-    overwritten: set[str] = set()
-    for file, scopes in files:
-        for scope in scopes:
-            if (key := (file, scope.line, scope.name)) in tasks:
-                continue
-            places = [place for other, place in active if other == key]
-            for place in places:
-                for name, way in scope.read_after(place, certain):
-                    pending.append((name, way))
-                    by_frame[key, place].setdefault(name, set()).add(way)
-                overwritten.update(name for name, at in scope.writes if certain and at > place)
-            if not places:
-                bodies.setdefault(scope.name, []).append(scope)
-    replaced: set[str] = set()
+    scopes = [((file, each.line, each.name), each) for file, found in files for each in found]
+    bodies: dict[str, list[_Scope]] = {scope.name: [] for _, scope in scopes}
+    for key, scope in scopes:
+        if key not in tasks and key not in dict(active):
+            bodies[scope.name].append(scope)
+    found, pending, overwritten = _Found({}, {}, {}, {}), [], set()
+    for key, place in active:
+        for scope in (scope for other, scope in scopes if other == key and key not in tasks):
+            if not found.by_frame:
+                found.sure.update(scope.sure_after(place, set(bodies)))
+                overwritten = scope.overwritten_after(place)
+            own = found.by_frame.setdefault((key, place), {})
+            for name, path in scope.read_after(place):
+                if overwritten.isdisjoint((name, *path[:-1])) or path[-1] == STORED:
+                    pending.append((name, path))
+                    own.setdefault(name, set()).add(path)
     while pending:
-        name, way = pending.pop()
-        read.setdefault(name, set()).add(way)
-        for called in (name, "__repr__", "__str__") if way == TEXT else (name,):
+        name, path = pending.pop()
+        found.paths.setdefault(name, set()).add(path)
+        is_call = name[0] == "." and path[0] in CALLS
+        found.names.setdefault(name, set()).update(path if is_call else summary(path))
+        if name[0] == "." and path != (STORED,):
+            found.names.setdefault(name[1:], set()).add(CALLED if is_call else ATTRIBUTE)
+        for called in (name.strip("."), *(("__repr__", "__str__") if TEXT in path else ())):
             for scope in bodies.pop(called, ()):
-                pending += [(name, way) for name, way, _ in scope.reads if name not in overwritten]
-                replaced |= scope.outer & scope.assigned if certain else set()
-    return {name: ways for name, ways in read.items() if name not in replaced}, by_frame
-
-
-def _values(
-    read: Reads, names: dict[str, Any], ways_of: Callable[[str], set[str] | None]
-) -> Iterator[tuple[Any, set[str]]]:
-    for name, value in names.items():
-        if (ways := ways_of(name)) and (ways := ways - {ATTRIBUTE, CALLED}):
-            yield value, ways
-        if type(value).__module__ != "builtins" and is_user_code(type(value).__module__):
-            for attribute, part in list(getattr(value, "__dict__", {}).items()):
-                if ATTRIBUTE in read.get(attribute, ()):
-                    yield part, read.get(f".{attribute}", set())
+                pending += [read[:2] for read in scope.reads if read[0] not in overwritten]
+    return found
 
 
 def locals_of(frame: types.FrameType) -> dict[str, Any]:
@@ -278,202 +232,117 @@ def locals_of(frame: types.FrameType) -> dict[str, Any]:
 class _Scope:
     """The reads, assignments and loops of a module or function, without nested functions."""
 
-    def __init__(self, node: ast.AST) -> None:
-        self.name = (
-            "<module>" if isinstance(node, ast.Module) else getattr(node, "name", "<lambda>")
-        )
-        self.line = min(
-            [
-                getattr(node, "lineno", 1),
-                *(part.lineno for part in getattr(node, "decorator_list", ())),
-            ]
-        )
-        self.reads: list[tuple[str, str, Position]] = []
-        """The name, the way of reading and the position of each read."""
-        self._ways: dict[ast.AST, str] = {}
-        """The way in which each expression is read. Ordinary `VALUE` reads are left out."""
+    def __init__(self, node: Any, paths: AccessPaths) -> None:
+        is_function = isinstance(node, _SCOPES)
+        self.name = getattr(node, "name", "<lambda>") if is_function else "<module>"
+        decorators = getattr(node, "decorator_list", ())
+        self.line = getattr([*decorators, node][0], "lineno", 1)
         self.loops: list[tuple[Span, Span]] = []
         """The start and end of each loop, and the start and end of its iterable. The iterable is
         evaluated only once, so its reads do not repeat.
         """
-        self._bindings: list[tuple[str, Position, Span]] = []
-        """Each name that is bound for certain, with the position at which that happens and the
-        block that it happens in. Leaving the function counts as binding `_EVERY_NAME`.
+        self._bindings: list[tuple[str, Position, Position]] = []
+        """Each assigned variable, with the position at which that takes effect and the position of
+        its name. A `return` counts as binding `_EVERY_NAME`.
         """
-        self.writes: list[tuple[str, Position]] = []
-        """The names whose data a statement may overwrite, each with the position of that write."""
         self._jumps: list[Position] = []
         self._branches: list[tuple[Span, Span]] = []
         """Each block that may not run, with the alternative that excludes it."""
-        self.assigned: set[str] = set()
-        self.outer: set[str] = set()
-        """The variables that are declared `global` or `nonlocal`."""
         self.inner: list[ast.AST] = []
-        self._note_flow(node)
+        reads, local, outer = [], set(), set()
         pending = list(ast.iter_child_nodes(node))
-        while pending:
-            part = pending.pop()
+        for part in pending:
             if isinstance(part, _SCOPES):
                 self.inner.append(part)
-                pending += getattr(part, "decorator_list", ())
                 continue
-            pending += self._note(part)
-        self._mark_locals(node)
-
-    def _mark_locals(self, node: ast.AST) -> None:
-        """Rename the reads of a function's local variables to `name@`, to separate them from outer
-        variables.
-        """
-        if not isinstance(node, _SCOPES):
-            return
-        own = {
-            part.arg for part in ast.walk(node.args) if isinstance(part, ast.arg)
-        } | self.assigned
-        own -= self.outer
+            pending += ast.iter_child_nodes(part)
+            self._note_flow(part)
+            match part:
+                case ast.Global(names) | ast.Nonlocal(names):
+                    outer.update(names)
+                case ast.Name(name, ast.Store()) | ast.arg(name) if is_function:
+                    local.add(name)
+            if name := _name_of(part):
+                at, found = _takes_effect(part, paths), paths.of(part)
+                if isinstance(part, ast.Name) and found == {(STORED,)}:
+                    self._bindings.append((name, at, end_of(part)))
+                else:
+                    reads += [(name, path, at) for path in found]
+        for each in pending:
+            if isinstance(each, ast.If):
+                in_both = self._bound(each.body) & self._bound(each.orelse)
+                self._bindings += [(name, end_of(each), _inside(each)) for name in in_both]
+        local -= outer
         self.reads = [
-            (f"{name}@" if name in own and way not in (ATTRIBUTE, CALLED) else name, way, at)
-            for name, way, at in self.reads
+            (f"{name}@" if name in local else name, path, at)
+            for name, path, at in sorted(reads, key=lambda read: read[2])
         ]
+        """The name, the access path and the position of each read, in the order of the source."""
 
-    def _note_ways(self, part: ast.AST) -> None:
-        """Record the ways in which a syntax node reads the expressions inside it."""
-        match part:
-            case ast.Call(func=ast.Name(name) | ast.Attribute(_, name), args=args) if (
-                name in _READS_BY_FUNCTION
-            ):
-                self._ways.update(dict.fromkeys(args, _READS_BY_FUNCTION[name]))
-            case ast.Call(func=ast.Attribute(_, "map" | "map_unordered" | "submit"), args=args):
-                for argument in (*args, *part.keywords):
-                    self._ways.update(dict.fromkeys(ast.walk(argument), SENT))
-                    for each in ast.walk(argument):
-                        if isinstance(each, ast.Subscript) and _names_in(each.slice):
-                            self._ways[each.value] = PICKED
-            case ast.FormattedValue(value):
-                self._ways[value] = TEXT
-            case (
-                ast.For(iter=over)
-                | ast.comprehension(iter=over)
-                | ast.Call(func=ast.Attribute(over, "keys"))
-            ):
-                self._ways[over] = ITEMS
-            case ast.Compare(ops=[ast.In() | ast.NotIn()], comparators=[over]):
-                self._ways[over] = ITEMS
-            case ast.Expr(ast.Call() as call):
-                self._ways[call] = COMMAND
-        match part:
-            case ast.Attribute(value) | ast.Call(func=ast.Attribute(value)):
-                if self._ways.get(value) in (None, SENT, PICKED):
-                    self._ways[value] = MEMBER
-            case ast.Call(func=value) | ast.Subscript(value):
-                self._ways.setdefault(value, APPLIED)
+    def _bound(self, block: list[ast.stmt]) -> set[str]:
+        span = _span(block)
+        return {name for name, at, _ in self._bindings if _within(at, span)}
 
     def _note_flow(self, part: ast.AST) -> None:
-        """Record the bindings, writes and branches that a syntax node contains directly."""
-        for field in ("body", "orelse", "finalbody"):
-            block = getattr(part, field, None)
-            for statement in block if isinstance(block, list) else ():
-                bound = _bound_by(statement)
-                self._bindings += [(name, end_of(statement), _span(block)) for name in bound]
+        """Record a syntax node if it is a branch, a jump or a loop."""
         match part:
-            case ast.For(target, body=body) | ast.AsyncFor(target, body=body):
-                self._bind(target, start_of(body[0]), _span(body))
-            case ast.With(items, body) | ast.AsyncWith(items, body):
-                for target in filter(None, (item.optional_vars for item in items)):
-                    self._bind(target, start_of(body[0]), _span(body))
             case ast.If(_, body, orelse) | ast.IfExp(_, body, orelse):
                 self._branches += [(_span(body), _span(orelse)), (_span(orelse), _span(body))]
-            case ast.ExceptHandler(body=body) | ast.match_case(body=body):
-                self._branches.append((_span(body), _span([])))
-            case ast.Assign(targets) | ast.Delete(targets):
-                # In `x[i] = value`, the read of `x` itself reveals nothing.
-                for target in targets:
-                    self.writes += [(name, end_of(part)) for name in _bound_in(target)]
-                    if isinstance(target, ast.Subscript | ast.Attribute):
-                        owner = target.value if isinstance(target, ast.Subscript) else target
-                        self.writes.append((_last_name(owner), start_of(part)))
+            case (
+                ast.ExceptHandler(body=body) | ast.match_case(body=body) | ast.BoolOp(_, [_, *body])
+            ):
+                self._branches.append((_span(body), _NOWHERE))
             case ast.Break() | ast.Continue():
                 self._jumps.append(start_of(part))
-            case ast.NamedExpr(ast.Name(name)):
-                self.writes.append((name, end_of(part)))
-            case ast.Call(ast.Attribute(owner, "clear" | "fill")):
-                self.writes.append((_last_name(owner), start_of(part)))
-        for generator in getattr(part, "generators", ()):
-            self._bind(generator.target, start_of(part), _span(part))
+            case ast.Return():
+                self._bindings.append((_EVERY_NAME, end_of(part), _inside(part)))
+            case ast.While():
+                self.loops.append((_span(part), _NOWHERE))
+            case ast.For(_, once) | ast.AsyncFor(_, once):
+                self.loops.append((_span(part), _span(once)))
+            case _ if generators := getattr(part, "generators", None):
+                self.loops.append((_span(part), _span(generators[0].iter)))
 
-    def _bind(self, target: ast.AST, at: Position, block: Span) -> None:
-        self._bindings += [(name, at, block) for name in _bound_in(target)]
-
-    def _note(self, part: ast.AST) -> Iterable[ast.AST]:
-        """Record one syntax node, and return the child nodes to visit next."""
-        self._note_ways(part)
-        self._note_flow(part)
-        match part:
-            case ast.Call(func=ast.Attribute(value, name)):
-                self.reads.append((name, CALLED, end_of(part)))
-                if self._ways.get(part) == COMMAND:
-                    self.reads.append((f".{name}", COMMAND, end_of(part)))
-                if part.args or part.keywords:
-                    self.reads.append((f".{name}", WITH_ARGUMENTS, end_of(part)))
-                if isinstance(value, ast.Name) and self._ways.get(value) == MEMBER:
-                    self.reads.append((value.id, METHOD, end_of(value)))
-                elif isinstance(value, ast.Attribute):
-                    self.reads.append((f".{value.attr}", METHOD, end_of(value)))
-                return [value, *part.args, *part.keywords]
-            case ast.Subscript(ast.Name(name) as value, _, ast.Store()):
-                self.reads.append((name, STORED, end_of(value)))
-            case ast.Subscript(_, index):
-                keys = (getattr(each, "value", None) for each in ast.walk(index))
-                self.reads += [(f"[{key}", KEY, end_of(part)) for key in keys if type(key) is str]
-            case ast.Name(name, ast.Store()):
-                self.assigned.add(name)
-            case ast.Global(names) | ast.Nonlocal(names):
-                self.outer.update(names)
-            case ast.Name(name, ast.Load()):
-                self.reads.append((name, self._ways.get(part, VALUE), end_of(part)))
-            case ast.Attribute(_, name, ast.Load()):
-                self.reads.append((name, ATTRIBUTE, end_of(part)))
-                way = self._ways.get(part)
-                way = way if way in (MEMBER, APPLIED, SENT, PICKED) else VALUE
-                self.reads.append((f".{name}", way, end_of(part)))
-            case ast.AugAssign(ast.Name(name)):
-                self.reads.append((name, VALUE, start_of(part)))
-            case ast.Attribute(_, name, ast.Store()):
-                self.reads.append((f"={name}", STORED, end_of(part)))
-        if isinstance(part, _LOOPS):
-            once = getattr(part, "iter", None) or (
-                part.generators[0].iter if hasattr(part, "generators") else None
-            )
-            self.loops.append((_span(part), _span(once or [])))
-        return ast.iter_child_nodes(part)
-
-    def read_after(self, place: Position, certain: bool) -> Iterator[tuple[str, str]]:
-        """Yield each read that may follow the call that ends at `place`, or only the certain ones.
-
-        A read is a pair of the name and the way in which it is read, such as `VALUE` or `LENGTH`.
-        """
+    def read_after(self, place: Position) -> Iterator[tuple[str, Path]]:
+        """Yield the name and the path of each read that may follow the call ending at `place`."""
         loops = sorted((loop for loop in self.loops if _within(place, loop[0])), reverse=True)
-        avoidable = [pair for pair in self._branches if not _within(place, pair[0])]
-        for name, way, at in self.reads:
-            branches = [other for block, other in avoidable if _within(at, block)]
-            variable = name.strip(".@")
-            # An attribute is not affected by the binding of a variable with the same name.
-            bound = "" if name[0] == "." or way in (ATTRIBUTE, CALLED) else variable
+        excluded = [block for block, other in self._branches if _within(place, other)]
+        for name, path, at in self.reads:
+            bound = name.strip("@")
             if (
                 at > place
-                and not any(_within(place, other) for other in branches)
+                and not any(_within(at, block) for block in excluded)
                 and not self._is_rebound(bound, place, at, place, at)
             ):
-                if not certain or not (
-                    branches
-                    or any(each == variable and place <= to <= at for each, to in self.writes)
-                ):
-                    yield name, SENT if way == PICKED else way
-            elif not certain and way != PICKED:
+                yield name, path
+            # The next round of a loop is taken to send another item to its task.
+            elif path != (ANY, SENT):
                 for (start, end), once in loops:
                     repeats = start <= at <= end and not _within(at, once)
                     if repeats and not self._is_rebound(bound, place, end, start, at):
-                        yield name, way
+                        yield name, path
                         break
+
+    def sure_after(self, place: Position, functions: set[str]) -> Reads:
+        """Return the sure reads after `place`. `functions` names the user's functions."""
+        ends = [start for (start, _), _ in self._branches] + self._jumps
+        ends += [at for name, _, at in self.reads if name.strip(".@") in functions]
+        ends += [at for name, at, _ in self._bindings if name == _EVERY_NAME]
+        first = {name: at for name, at, _ in sorted(self._bindings, reverse=True) if at >= place}
+        end = min((at for at in ends if at > place), default=(sys.maxsize, 0))
+        found: Reads = {}
+        for name, path, at in self.reads:
+            bound = name.strip("@")
+            if place < at < end and at <= first.get(bound, at):
+                first[bound] = at
+                if self._is_unavoidable(at, place):
+                    found.setdefault(bound, set()).add(path)
+        return found
+
+    def overwritten_after(self, place: Position) -> set[str]:
+        """Return the attributes and keys whose first mention after `place` assigns them."""
+        first = {name: path for name, path, at in reversed(self.reads) if at > place}
+        return {name for name, path in first.items() if name[0] in ".[" and path == (STORED,)}
 
     def _is_rebound(
         self, name: str, place: Position, end: Position, start: Position, read: Position
@@ -487,49 +356,60 @@ class _Scope:
         """
         end = min([end, *(jump for jump in self._jumps if jump > place)])
         return any(
-            (place <= at <= end and _within(place, block))
-            or (start <= at <= read and _within(read, block))
-            for bound, at, block in self._bindings
+            (place <= at <= end and self._is_unavoidable(target, place))
+            or (start <= at <= read and self._is_unavoidable(target, read))
+            for bound, at, target in self._bindings
             # The reads in a `return` statement end no later than the statement, but precede it.
             if bound in (name, _EVERY_NAME) and at != read
         )
 
-
-def _bound_by(statement: ast.AST) -> set[str]:
-    """Return the names that a statement binds or deletes on all of its paths."""
-    match statement:
-        case ast.Assign(targets) | ast.Delete(targets):
-            return set().union(*map(_bound_in, targets))
-        case ast.AnnAssign(target, value=ast.expr()):
-            return _bound_in(target)
-        case ast.If(_, body, orelse):
-            return set().union(*map(_bound_by, body)) & set().union(*map(_bound_by, orelse))
-        case ast.With(_, body):
-            return set().union(*map(_bound_by, body))
-    return {_EVERY_NAME} if isinstance(statement, ast.Return) else set()
+    def _is_unavoidable(self, at: Position, other: Position) -> bool:
+        """Return True if each branch and loop that contains `at` also contains `other`."""
+        return all(
+            _within(other, block)
+            for block, exempt in self._branches + self.loops
+            if _within(at, block) and not _within(at, exempt)
+        )
 
 
-def _bound_in(target: ast.AST) -> set[str]:
-    return {each.id for each in _names_in(target) if not isinstance(each.ctx, ast.Load)}
+def _takes_effect(node: Any, paths: AccessPaths) -> Position:
+    """Return the position at which a name, an attribute or a key is read or assigned."""
+    parent = paths.parents[node]
+    while isinstance(parent, ast.Tuple | ast.List | ast.Starred):
+        parent = paths.parents[parent]
+    match node.ctx, parent:
+        case ast.Store(), ast.Assign() | ast.AnnAssign() | ast.NamedExpr():
+            return end_of(parent)
+        case ast.Store(), ast.comprehension():
+            return _inside(paths.parents[parent])
+    return end_of(node)
 
 
-def _names_in(node: ast.AST) -> list[ast.Name]:
-    return [each for each in ast.walk(node) if isinstance(each, ast.Name)]
-
-
-def _last_name(node: ast.AST) -> str:
-    """Return `b` for the expressions `b` and `a.b`, and "" for all others."""
-    return node.id if isinstance(node, ast.Name) else getattr(node, "attr", "")
+def _name_of(node: ast.AST) -> str:
+    """Return `a` for the expression `a`, `.b` for `a.b` and `[c` for `a["c"]`, or else ""."""
+    match node:
+        case ast.Name(name):
+            return name
+        case ast.Attribute(_, name):
+            return f".{name}"
+        case ast.Subscript(_, ast.Constant(str(key))):
+            return f"[{key}"
+    return ""
 
 
 def _span(block: Any) -> Span:
     """Return the start and the end of a node or a list of nodes, which may be empty."""
     nodes = block if isinstance(block, list) else [block]
-    return (start_of(nodes[0]), end_of(nodes[-1])) if nodes else ((0, 0), (0, 0))
+    return (start_of(nodes[0]), end_of(nodes[-1])) if nodes else _NOWHERE
 
 
 def _within(place: Position, span: Span) -> bool:
     return span[0] < place <= span[1]
+
+
+def _inside(node: Any) -> Position:
+    """Return the first position that is within the span of `node`."""
+    return node.lineno, node.col_offset + 1
 
 
 def start_of(node: Any) -> Position:
@@ -544,10 +424,12 @@ def end_of(node: Any) -> Position:
 def _scopes(file: str, source: str) -> tuple[_Scope, ...]:
     """Return all scopes in a source file, or an empty tuple if the source can't be parsed."""
     try:
-        found = [_Scope(ast.parse(source))]
+        tree = ast.parse(source)
+        paths = AccessPaths(tree)
+        found = [_Scope(tree, paths)]
     except (SyntaxError, ValueError, RecursionError):
         # A notebook cell may contain commands that are not Python.
         return ()
     for scope in found:
-        found += map(_Scope, scope.inner)
+        found += [_Scope(node, paths) for node in scope.inner]
     return tuple(found)

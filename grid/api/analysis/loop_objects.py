@@ -2,7 +2,7 @@
 
 A variable may lead to objects that a restart restores, or that don't matter, such as a logger.
 `Walker` therefore splits its value into parts. `Watch` gives the remaining parts to the detectors
-that also check tasks: `lost_updates.snapshot` for plain data and the script's own objects, and
+that also check tasks: `snapshots.snapshot` for plain data and the script's own objects, and
 `visible_changes.Original` for the objects of libraries.
 
 A loop often reads a data set that is far larger than its state. Each checkpoint compares only a
@@ -13,16 +13,13 @@ do so within a time budget.
 from __future__ import annotations
 
 import contextlib
-import copyreg
 import functools
 import gc
 import io
 import itertools
 import math
-import os
 import pickle
 import sys
-import time
 import types
 from collections import deque
 from collections.abc import Callable, Iterable
@@ -31,7 +28,8 @@ from typing import Any, Final
 from cloudpickle import cloudpickle
 
 from grid.api.analysis import kinds
-from grid.api.analysis.lost_updates import PAUSE_FACTOR, snapshot
+from grid.api.analysis.budget import Budget
+from grid.api.analysis.snapshots import attributes_of, snapshot
 from grid.api.analysis.uses import is_own
 from grid.api.analysis.visible_changes import Original, View
 from grid.api.pickling.definitions import SCALARS
@@ -47,10 +45,6 @@ LIBRARY_OBJECTS_MAX: Final = 20
 """The number of library objects in one variable of which a copy is kept for comparisons."""
 CHUNK_ITEMS: Final = 1 << 20
 """The number of an array's items that are compared at a time, because that copies them."""
-CHEAP_S: Final = 0.001
-"""A comparison that takes less processor time than this is made at every checkpoint."""
-ALLOWANCE_S: Final = 0.1
-"""The processor time that a costlier comparison may use in all before its budget applies."""
 CONTAINERS: Final = (dict, list, tuple, set, frozenset, deque)
 _CONSTANTS: Final = (type, types.ModuleType, types.CodeType, types.FrameType, str, bytes)
 
@@ -83,16 +77,6 @@ def _is_generator(kind: type) -> bool:
 def is_own_function(part: Any) -> bool:
     # A library's decorator copies `__module__` to its wrapper, so we ask the globals instead.
     return type(part) is types.FunctionType and is_user_code(part.__globals__.get("__name__"))
-
-
-def attributes_of(part: Any) -> dict[str, Any]:
-    """Return an object's stored attributes, without running any of its code."""
-    found: dict[str, Any] = {}
-    for name in ("__dict__", *copyreg._slotnames(type(part))):  # type: ignore[attr-defined]
-        with contextlib.suppress(AttributeError, TypeError):
-            value = object.__getattribute__(part, name)
-            found.update(value if name == "__dict__" else {name: value})
-    return found
 
 
 class Walker:
@@ -273,21 +257,13 @@ class _Budgeted:
     def __init__(self, compare: Callable[[Any], bool]) -> None:
         self._compare = compare
         self._answer = False
-        self._due_s = time.monotonic() - PAUSE_FACTOR * ALLOWANCE_S
+        self._budget = Budget()
 
     def differs(self, value: Any) -> bool:
-        if time.monotonic() >= self._due_s:
-            began_s = _processor_s()
-            self._answer = self._compare(value)
-            if (cost_s := _processor_s() - began_s) > CHEAP_S:
-                self._due_s += PAUSE_FACTOR * cost_s
+        if self._budget.is_due():
+            with self._budget.charged():
+                self._answer = self._compare(value)
         return self._answer
-
-
-def _processor_s() -> float:
-    # `Original` compares in a child process.
-    times = os.times()
-    return time.thread_time() + times.children_user + times.children_system
 
 
 def _holds_numbers(part: Any) -> bool:

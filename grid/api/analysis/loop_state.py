@@ -35,7 +35,6 @@ stream saves checkpoints automatically, and gets the same check.
 from __future__ import annotations
 
 import ast
-import itertools
 import sys
 import traceback
 import types
@@ -48,12 +47,11 @@ from cloudpickle import cloudpickle
 from grid.api.analysis import loop_source
 from grid.api.analysis.bytecode import mentioned
 from grid.api.analysis.kinds import is_cache, is_service
-from grid.api.analysis.liveness import OPTIMIZED, locals_of
+from grid.api.analysis.liveness import OPTIMIZED, locals_of, position_of
 from grid.api.analysis.loop_objects import (
     CONTAINERS,
     Walker,
     Watch,
-    attributes_of,
     is_among,
     is_array,
     is_own_function,
@@ -63,6 +61,7 @@ from grid.api.analysis.loop_objects import (
     shares,
 )
 from grid.api.analysis.loop_source import LoopSource, Path, Use, named, uses, words
+from grid.api.analysis.snapshots import attributes_of
 from grid.api.analysis.uses import is_own
 from grid.api.pickling.definitions import SCALARS
 from grid.api.pickling.module_origin import is_user_code
@@ -118,7 +117,7 @@ class LoopState:
         # The loop may be in a caller of the function that resumes.
         for caller, line in traceback.walk_stack(frame):
             code = caller.f_code
-            at = next(itertools.islice(code.co_positions(), caller.f_lasti // 2, None))
+            at = position_of(code, caller.f_lasti)
             place = at[0] or line, at[2] or 0
             if source := loop_source.find_loop(code.co_filename, place, is_stream):
                 self._stale = _Scope(caller, source, is_stream).referring_to(initial)

@@ -49,7 +49,7 @@ def is_closed(function: Any, parts: Sequence[Any]) -> bool:
     `parts` lists the functions and classes whose code is included in the function's pickle. All of
     them must be closed functions.
     """
-    return any(function is part for part in parts) and all(
+    return _is_known(function, parts) and all(
         isinstance(part, types.FunctionType) and _is_closed(part, parts) for part in parts
     )
 

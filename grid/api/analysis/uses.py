@@ -50,8 +50,6 @@ class Uses(NamedTuple):
     """
     bound: set[str]
     """The names of the globals, closure variables and attributes that `codes` assign to."""
-    owners: list[Any]
-    """The user's objects, classes and functions that own the attributes in `variables`."""
     values: Variables
     """The entries of `variables`, and getters for the other objects that a call gets: the user's
     own instances, the object of a bound method, defaults, and the arguments of a partial.
@@ -67,7 +65,6 @@ def uses_of(function: Any) -> Uses:
         search.codes,
         search.variables,
         search.bound,
-        search.owners,
         search.others | search.variables,
     )
 
@@ -82,6 +79,7 @@ class _Search:
         """The entries of `Uses.values` that are not variables."""
         self.bound: set[str] = set()
         self.owners: list[Any] = []
+        """The user's objects, classes and functions that own the attributes in `variables`."""
         self.pending = [function]
         """The values that may be the user's functions, and have yet to be visited."""
         self._modules: list[types.ModuleType] = []
@@ -91,7 +89,11 @@ class _Search:
         """Return the function behind a partial or a method, and record what is bound to it."""
         while isinstance(function, partial):
             _add_unique(self.others, ARGUMENT, (function.args, function.keywords))
+            self.pending += function.args
             function = function.func
+        # An executor with an initializer wraps the user's function.
+        if type(function).__module__ == "grid.api.executor":
+            return self.unwrapped(function.func)
         if isinstance(function, types.MethodType):
             _add_unique(self.others, OBJECT, function.__self__)
             self._add((), partial(getattr, function, "__self__"))

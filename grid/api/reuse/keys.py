@@ -16,7 +16,7 @@ import time
 from collections.abc import Callable
 from typing import Final, NamedTuple, TypeVar
 
-from grid.api.analysis.lost_updates import DOUBTFUL
+from grid.api.analysis.lost_updates import DOUBTFUL, PATHS
 from grid.api.folders import folder
 from grid.api.pickling.functions import States, unwrap
 from grid.api.pickling.main_module import Rest
@@ -137,7 +137,11 @@ def _describe(data: bytes, states: States) -> Described:
     settings = [_outline(part) for each in packed for part in _parts(each, steps)]
     plain = (
         [(step.module, step.variables, step.may_fail) for step in steps],
-        {name: state for name, state in states.items() if name not in (*_OUTLINED, DOUBTFUL)},
+        {
+            name: state
+            for name, state in states.items()
+            if name not in (*_OUTLINED, DOUBTFUL, PATHS)
+        },
     )
     digests = b"".join([each.digest for each in (*outlines, *settings)])
     function_key = digest(_RELEASE, pickle.dumps(plain, 5), digests)

@@ -13,7 +13,9 @@ only the blob's hash and size. The worker calls `fetched` to get the real bytes.
 
 from __future__ import annotations
 
+import functools
 import itertools
+import sys
 import threading
 from collections.abc import Callable
 from typing import Any, NamedTuple
@@ -37,6 +39,7 @@ remembers. A remembered function need not be sent again. Each takes up to
 `wire.INLINE_BYTES_MAX` here and in the peer.
 """
 NAME_CHARS_MAX = 1_000
+_CALLING_MODULES = ("grid.api.calls", "grid.api.session.", "grid.api.stages.")
 STORED = b"stored "
 """The prefix of a message body that names a blob instead of holding the pickled function."""
 
@@ -100,7 +103,10 @@ class Functions:
 
         Raises TypeError if the function can't be pickled, and GridError if the peer is gone.
         """
-        states = {**process_state.capture(), **lost_updates.watched(function, given)}
+        states = {
+            **process_state.capture(),
+            **lost_updates.watched(function, given, _is_direct_call(), type(function) is Fixed),
+        }
         data = dump_function(function, states)
         pickled = data
         refs: tuple[str, ...] = ()
@@ -128,6 +134,29 @@ class Functions:
         blobs = ((bytes.fromhex(refs[0]), len(pickled)),) if refs else ()
         described = self.describe(pickled, states) if self.describe else None
         return Defined(lease, refs, states[DEFINITIONS.name], blobs, described)
+
+
+class Fixed(functools.partial[Any]):
+    """A function of `grid.Pool`, whose caller expects tasks to work on copies.
+
+    Its captured data is not compared at each call, and its tasks may change their arguments. It is
+    sent as a plain partial.
+    """
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return functools.partial, *super().__reduce__()[1:]
+
+
+def _is_direct_call() -> bool:
+    """Return True if the user's own code has called `grid.map` or `grid.submit`.
+
+    All other callers stand for process pools, whose users expect tasks to work on copies:
+    `grid.Executor`, `grid.Pool` and the backends of libraries.
+    """
+    frame: Any = sys._getframe()
+    while (module := str(frame.f_globals.get("__name__"))).startswith(_CALLING_MODULES):
+        frame = frame.f_back
+    return not module.startswith("grid.")
 
 
 def fetched(data: wire.Buffer) -> wire.Buffer:

@@ -17,6 +17,7 @@ from typing import Any, Final
 
 from grid.api import refs
 from grid.api.analysis import lost_updates
+from grid.api.analysis.guard import Guard
 from grid.api.pickling import serialize
 from grid.api.pickling.functions import States, load_function, load_states, unwrap
 from grid.api.session import function_table, process_state
@@ -38,7 +39,7 @@ class LoadedFunction:
     def __init__(self, function: Callable[..., Any], states: States) -> None:
         self.function = function
         self.states = states
-        self.guard = lost_updates.Guard(function, states) if lost_updates.NAME in states else None
+        self.guard = Guard(function, states) if lost_updates.NAME in states else None
 
 
 class Loader:

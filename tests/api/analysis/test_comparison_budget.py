@@ -1,41 +1,39 @@
-"""Tests which lost updates a worker still finds when comparisons seem to take long."""
+"""Tests which lost updates a worker still finds when comparisons take long."""
 
 from __future__ import annotations
 
 import itertools
-from types import SimpleNamespace
 
 import pytest
 
-from grid.api.analysis import lost_updates
+from grid.api.analysis import budget, guard, lost_updates
+from grid.api.analysis.ways import LENGTH, TEXT
 from grid.api.errors import GridError
 
 
-def run_bundle(results):
+def run_bundle(monkeypatch, cost_s, path=(LENGTH,)):
     """Run three tasks, of which only the last changes the script's list `results`."""
+    results = []
 
     def rare(x):
         if x == 3:
             results.append(x)
 
-    call = lost_updates.Guard(rare, {lost_updates.NAME: (("results",), ())}).around(rare, 3)
+    monkeypatch.setattr(budget, "_processor_s", itertools.count(step=cost_s).__next__)
+    guard._budget_of.cache_clear()
+    paths = {"results": [path]}
+    states = {lost_updates.NAME: (("results",), ()), lost_updates.PATHS: (paths, paths, {}, ())}
+    call = guard.Guard(rare, states).around(rare, 3)
     for x in (1, 2, 3):
         call(x)
+    return results
 
 
-@pytest.fixture(autouse=True)
-def busy_machine(monkeypatch):
-    """Let a millisecond pass between any two readings of the clock."""
-    clock = SimpleNamespace(perf_counter_ns=itertools.count(step=1_000_000).__next__)
-    monkeypatch.setattr(lost_updates, "time", clock)
+@pytest.mark.parametrize("path", [(LENGTH,), (TEXT,)])
+def test_a_cheap_comparison_is_made_after_the_last_task(monkeypatch, path):
+    with pytest.raises(GridError, match=r"rare changes 'results'.*GRID_CHECK_CHANGES=0"):
+        run_bundle(monkeypatch, budget.CHEAP_S / 2, path)
 
 
-def test_small_variable_is_compared_after_the_last_task():
-    with pytest.raises(GridError, match="rare changes 'results'"):
-        run_bundle([])
-
-
-def test_large_variable_keeps_to_its_budget():
-    results = list(range(10_000))
-    run_bundle(results)
-    assert results[-1] == 3
+def test_a_costly_comparison_keeps_to_its_budget(monkeypatch):
+    assert run_bundle(monkeypatch, 3600) == [3]

@@ -21,7 +21,7 @@ from typing import Any
 import pytest
 
 from grid.api import checkpoints
-from grid.api.analysis import loop_objects, loop_source
+from grid.api.analysis import budget, loop_objects, loop_source
 from grid.api.analysis.loop_state import LoopState
 
 PRELUDE = """
@@ -619,7 +619,7 @@ def test_large_data_is_read_in_full_only_within_its_budget(
     real = loop_objects.snapshot
     monkeypatch.setattr(loop_objects, "snapshot", snapshot)
     # On this clock, reading a megabyte takes an hour.
-    monkeypatch.setattr(loop_objects, "_processor_s", lambda: sum(read_bytes) // 10**6 * 3600)
+    monkeypatch.setattr(budget, "_processor_s", lambda: sum(read_bytes) // 10**6 * 3600)
     script = loop("x = np.ones(10**6)", "x[i]").replace("first, 3", "first, 20")
     assert reports(tmp_path, script) == [""] * 20
     assert sum(read_bytes) // (8 * 10**6) == 2

@@ -14,7 +14,7 @@ from concurrent.futures import Future
 import cloudpickle
 import pytest
 
-from grid.api.analysis import liveness, lost_updates
+from grid.api.analysis import guard, liveness, lost_updates
 from grid.api.errors import GridError
 from grid.api.folders import outside_writes
 
@@ -71,7 +71,7 @@ def run_tasks(function, given, items):
 
     items = list(items)
     if states:
-        call = lost_updates.Guard(copy, states).around(call, len(items))
+        call = guard.Guard(copy, states).around(call, len(items))
     return [call(copied(item)) for item in items]
 
 
@@ -97,7 +97,7 @@ def report(tmp_path, monkeypatch):
     # The frames of the stand-in and of pytest are not part of the script.
     monkeypatch.setattr(liveness, "is_user_code", lambda name: name == "__main__")
     monkeypatch.chdir(tmp_path)
-    lost_updates.library_updates._budget_of.cache_clear()
+    guard._budget_of.cache_clear()
 
     def run(script):
         path = tmp_path / "job.py"
@@ -112,6 +112,34 @@ def report(tmp_path, monkeypatch):
 
 
 CORRECT = {
+    "other attribute of a namespace": """
+        import argparse
+        args = argparse.Namespace(seed=0, out="a.txt")
+        grid.map(lambda seed: setattr(args, "seed", seed), range(1, 3))
+        print(args.out)""",
+    "other key of a dictionary": """
+        config = {"dt": 0.5}
+        grid.map(lambda k: config.update(k=k), range(2))
+        print(config["dt"])""",
+    "other attribute of each argument": """
+        class Decay:
+            def __init__(self, rate):
+                self.rate, self.x = rate, 1
+            def run(self):
+                self.x *= self.rate
+        models = [Decay(2), Decay(3)]
+        grid.map(Decay.run, models)
+        for model in models:
+            print(model.rate)""",
+    "length of a sorted list": """
+        rows = [[2, 1], [4, 3]]
+        grid.map(lambda row: row.sort(), rows)
+        print(len(rows), len(rows[0]))""",
+    "list that is replaced before it is printed": """
+        seen = []
+        grid.map(lambda x: seen.append(x), range(2))
+        seen = [x for x in range(2)]
+        print(seen)""",
     "new list in each round": """
         for size in (3, 5):
             data = list(range(size))
@@ -209,23 +237,27 @@ CORRECT = {
 }
 
 CERTAIN = {
-    "read after the loop": """
-        for size in (3, 5):
-            data = list(range(size))
-            grid.submit(last, data)
-        print(data)""",
-    "read in the assignment": """
-        data = [1]
-        grid.submit(last, data)
-        data = data + [2]""",
-    "read by the caller": """
-        def pick(xs):
-            return grid.submit(last, xs).result()
+    "appended list": """
+        seen = []
+        grid.map(lambda x: seen.append(x), range(2))
+        print(seen)""",
+    "list that is counted": """
+        seen = []
+        grid.map(lambda x: seen.append(x), range(2))
+        count = len(seen)""",
+    "list that is summed in a function": """
         def main():
-            data = [1]
-            return pick(data), data
+            seen = []
+            grid.map(lambda x: seen.append(x), range(2))
+            return sum(seen)
         main()""",
-    "read in the comprehension": "[(grid.submit(last, row), row) for row in [[1], [2]]]",
+    "counter": """
+        done = 0
+        def work(_):
+            global done
+            done += 1
+        grid.map(work, range(2))
+        print(f"{done} are done")""",
     "item of a defaultdict": """
         import collections
         edges = collections.defaultdict(list)
@@ -241,6 +273,52 @@ CERTAIN = {
 CHANGES = "changes its argument, which the script may read"
 DRAWS = "draws from a copy of the random generator"
 DOUBTFUL = {
+    "argument that is read after the loop": (
+        CHANGES,
+        """
+        for size in (3, 5):
+            data = list(range(size))
+            grid.submit(last, data)
+        print(data)""",
+    ),
+    "argument that is read in the assignment": (
+        CHANGES,
+        """
+        data = [1]
+        grid.submit(last, data)
+        data = data + [2]""",
+    ),
+    "argument that the caller reads": (
+        CHANGES,
+        """
+        def pick(xs):
+            return grid.submit(last, xs).result()
+        def main():
+            data = [1]
+            return pick(data), data
+        main()""",
+    ),
+    "argument that the comprehension reads": (
+        CHANGES,
+        "[(grid.submit(last, row), row) for row in [[1], [2]]]",
+    ),
+    "list that is printed on request": (
+        "changes 'seen'",
+        """
+        seen, verbose = [], False
+        grid.map(lambda x: seen.append(x), range(2))
+        verbose and print(seen)""",
+    ),
+    "list that a function may clear": (
+        "changes 'seen'",
+        """
+        seen = []
+        def reset():
+            seen.clear()
+        grid.map(lambda x: seen.append(x), range(2))
+        reset()
+        print(seen)""",
+    ),
     "missing key of a defaultdict": (
         "changes 'edges', which the script may read",
         """
@@ -390,3 +468,19 @@ def test_a_certain_loss_is_an_error(report, name):
 def test_any_other_loss_is_a_warning(report, name):
     words, script = DOUBTFUL[name]
     assert words in report(script)
+
+
+@pytest.mark.parametrize("script", [CERTAIN["counter"], DOUBTFUL["mapped array"][1]])
+def test_one_setting_turns_all_checks_off(report, monkeypatch, script):
+    monkeypatch.setenv("GRID_CHECK_CHANGES", "0")
+    assert report(script) == ""
+
+
+def test_a_function_gets_one_warning_which_names_the_setting(report):
+    text = report("""
+        a, b = [], []
+        grid.map(lambda x: (a.append(x), b.append(x)), range(3))
+        if a is not b:
+            print(a, b)""")
+    assert text.count("changes") == 1
+    assert "GRID_CHECK_CHANGES=0" in text

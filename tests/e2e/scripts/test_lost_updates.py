@@ -1,9 +1,12 @@
 """Tests tasks that modify their copy of the script's data, so that the change is lost.
 
-That must be an error if the script reads the data later, and no error otherwise.
+That must be reported if the script may read the data later, and not otherwise. These scripts read
+it in indirect ways, so the reports are warnings.
 """
 
 from __future__ import annotations
+
+import re
 
 import pytest
 
@@ -13,7 +16,7 @@ from tests.e2e.grids import Done, Peer, Run
 pytestmark = pytest.mark.real
 
 LOST = """
-import collections
+import collections, io
 import grid
 
 results, table, groups, done = [], [[0] * 3], collections.defaultdict(list), 0
@@ -37,6 +40,10 @@ survey = Survey()
 
 def append(x):
     results.append(x)
+def submitted(x):
+    results.append(x)
+def relabel(person):
+    person["name"] = "x"
 def fill(x):
     table[0][x - 1] = x
 def group(x):
@@ -66,39 +73,33 @@ def report():
     return table, groups
 
 def attempt(call, *args):
-    try:
-        print("lost:", call(*args))
-    except grid.GridError as error:
-        print(*str(error).split()[:3])
+    print(call(*args), file=io.StringIO())
 
 attempt(inside)
 for work in survey.note, survey.add, survey.of_all:
     attempt(survey.run, work)
 for work in append, fill, group, rare, count, through_an_object:
     attempt(lambda: list(grid.map(work, [1, 2, 3])))
-attempt(lambda: [grid.submit(append, x) for x in (1, 2)][1].result())
+attempt(lambda: [grid.submit(submitted, x) for x in (1, 2)][1].result())
 attempt(lambda: list(grid.map(rename, people)))
-attempt(lambda: grid.submit(rename, people[0]).result())
+attempt(lambda: grid.submit(relabel, people[0]).result())
 print([person["name"] for person in people])
 print(results, report(), done, survey.seen)
 """
 
-TOLD = """work changes 'found',
-note changes 'seen',
-add changes 'count',
-of_all changes 'answers',
-append changes 'results',
-fill changes 'table',
-group changes 'groups',
-rare changes 'results',
-count changes 'done',
-through_an_object changes 'seen',
-append changes 'results',
-rename changes its
-rename changes its
-['a', 'b', 'c']
-[] ([[0, 0, 0]], defaultdict(<class 'list'>, {})) 0 []
-"""
+TOLD = """work 'found'
+note 'seen'
+add 'count'
+of_all 'answers'
+append 'results'
+fill 'table'
+group 'groups'
+rare 'results'
+count 'done'
+through_an_object 'seen'
+submitted 'results'
+rename its argument
+relabel its argument"""
 
 ELSEWHERE = """
 import array, itertools, pickle
@@ -156,9 +157,11 @@ def rare(x):
     if lookup[x] == "1500":
         errors.append(x)
 def mark(row):
-    if row["id"] == 1501:
+    if row["id"] % 2:
         row["bad"] = True
-def rename(job):
+def numbered(job):
+    job[1]["name"] = "x"
+def zipped(job):
     job[1]["name"] = "x"
 def upper(person):
     person["name"] = "X"
@@ -170,49 +173,40 @@ def put(x, into):
     into[x] = x
 
 def attempt(function, *items):
-    try:
-        print("lost:", list(grid.map(function, *items)))
-    except grid.GridError as error:
-        print(*str(error).split()[:5])
+    list(grid.map(function, *items))
 
 for function in hit, hit_second, index.add, fit, make, name, appended.append, number, counted, add:
     attempt(function, "abc")
 attempt(rare, range(2000))
 attempt(mark, rows)
-attempt(rename, enumerate(people))
-attempt(rename, zip("abc", people))
+attempt(numbered, enumerate(people))
+attempt(zipped, zip("abc", people))
 attempt(upper, (person for person in people))
 attempt(sort, table["2024"]["rows"])
 attempt(fill, np.array_split(array, 4))
-try:
-    print("lost:", grid.submit(put, 1, into=into).result())
-except grid.GridError as error:
-    print(*str(error).split()[:5])
+grid.submit(put, 1, into=into).result()
 print(stats, second, sums[0], model, Job.made, Job.names, counted.calls, len(appended), errors, len(lookup), table, array, into)
 print(any("bad" in row for row in rows), [person["name"] for person in people], len(pickle.dumps(index)) > 0)
 """
 
-TOLD_ELSEWHERE = """hit changes 'hits', which the
-hit_second changes 'hits', which the
-add changes 'words', which the
-fit changes 'weights', which the
-make changes 'made', which the
-name changes 'names', which the
-append changes its object, which
-number takes items from 'ids',
-counted changes 'calls', which the
-add changes 'sums', which the
-rare changes 'errors', which the
-mark changes its argument, which
-rename changes its argument, which
-rename changes its argument, which
-upper changes its argument, which
-sort changes its argument, which
-fill changes its argument, which
-put changes its argument, which
-Stats(hits=0) Stats(hits=0) 0.0 Model({}) 0 [] 0 0 [] 50000 {'2024': {'rows': [[3, 1], [2, 1]]}} [0. 0. 0. 0. 0. 0. 0. 0.] {}
-False ['a', 'b', 'c'] True
-"""
+TOLD_ELSEWHERE = """hit 'stats'
+hit_second 'second'
+add its object
+fit 'model'
+make 'made'
+name 'names'
+append its object
+number 'ids'
+counted 'calls'
+add 'sums'
+rare 'errors'
+mark its argument
+numbered its argument
+zipped its argument
+upper its argument
+sort its argument
+fill its argument
+put its argument"""
 
 HARMLESS = """
 import grid
@@ -298,9 +292,15 @@ for _ in range(2):
 """
 
 
+def told(done: Done) -> str:
+    """Return the function and the variable that each warning names."""
+    found = re.findall(r"grid: (\w+) (?:changes|takes items from) ([^,]+),", done.err)
+    return "\n".join(map(" ".join, found))
+
+
 @case(LOST)
-def test_a_change_that_the_script_would_miss_is_an_error(done: Done) -> None:
-    assert done.out == TOLD, done.err
+def test_a_change_that_the_script_would_miss_is_reported(done: Done) -> None:
+    assert (done.status, told(done)) == (0, TOLD), done.err
 
 
 @case(HARMLESS)
@@ -316,8 +316,8 @@ def test_changes_that_nobody_looks_at_are_none(done: Done) -> None:
 
 @pytest.mark.long
 @case(ELSEWHERE, ways=["python"])
-def test_changes_by_less_direct_ways_are_errors_too(done: Done) -> None:
-    assert done.out == TOLD_ELSEWHERE, done.err
+def test_changes_by_less_direct_ways_are_reported_too(done: Done) -> None:
+    assert (done.status, told(done)) == (0, TOLD_ELSEWHERE), done.err
 
 
 @pytest.mark.long

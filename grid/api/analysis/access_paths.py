@@ -1,0 +1,156 @@
+"""Describes which part of a variable's value an expression reads.
+
+An access path is a tuple of steps into the value, followed by the way in which the part that they
+lead to is used. The variable of a loop stands for the items of its collection, and a function's
+parameter or an assigned variable for the value that it gets.
+
+| Source                                | Path of `x`             |
+| ------------------------------------- | ----------------------- |
+| `len(x)`                              | `(LENGTH,)`             |
+| `print(x.rate)`                       | `(".rate", TEXT)`       |
+| `x["dt"] * 2`                         | `("[dt", VALUE)`        |
+| `x[i].run()`                          | `(ANY, ".run", CALLED)` |
+| `for row in x: total += row[0]`       | `(ITEMS, 0, VALUE)`     |
+
+Paths are sent to workers, so they consist of strings and integers only.
+"""
+
+from __future__ import annotations
+
+import ast
+from typing import Any, Final
+
+from grid.api.analysis.ways import (
+    ANY,
+    CALLED,
+    COMMAND,
+    ITEMS,
+    LENGTH,
+    SENT,
+    STORED,
+    TEXT,
+    VALUE,
+    WHOLE,
+    WITH_ARGUMENTS,
+    Path,
+)
+
+STEPS_MAX: Final = 6
+"""A longer path is cut off, and then reads all of the part that it has reached."""
+_BY_FUNCTION: Final[dict[str, Path]] = {
+    "len": (LENGTH,),
+    **dict.fromkeys(("enumerate", "list", "set", "sorted", "sum", "tuple", "zip"), (ITEMS, VALUE)),
+    **dict.fromkeys(("asdict", "astuple", "dump", "dumps", "vars"), (WHOLE,)),
+    **dict.fromkeys(("format", "pprint", "print", "repr", "str"), (TEXT,)),
+}
+"""The path with which each well-known function reads its arguments, by the function's name."""
+_SENDING: Final = ("apply", "imap", "map", "starmap", "submit")
+"""The methods that pass their arguments to tasks have names that begin with one of these."""
+
+
+class AccessPaths:
+    """Finds the access paths of the expressions in one syntax tree."""
+
+    def __init__(self, tree: ast.AST) -> None:
+        self.parents: dict[ast.AST, Any] = {
+            child: node for node in ast.walk(tree) for child in ast.iter_child_nodes(node)
+        }
+        self._functions = {
+            each.name: each for each in self.parents if type(each) is ast.FunctionDef
+        }
+
+    def of(self, node: ast.AST, room: int = STEPS_MAX) -> set[Path]:
+        """Return the paths with which the code around `node` reads the value of `node`."""
+
+        def after(step: str | int, part: ast.AST) -> set[Path]:
+            return {(step, *path) for path in self.of(part, room - 1)}
+
+        parent = self.parents[node]
+        if isinstance(getattr(node, "ctx", None), ast.Store | ast.Del):
+            return {(VALUE if isinstance(parent, ast.AugAssign) else STORED,)}
+        if not room:
+            return {(VALUE,)}
+        if found := self._loop_over(node):
+            return {(ITEMS, *path) for path in self._of_target(*found, room - 1)}
+        outer = self.parents.get(parent)
+        match parent, outer:
+            case ast.Attribute(_, "get"), ast.Call(_, [ast.Constant(str(key)), *_]):
+                return after(f"[{key}", outer)
+            case ast.Attribute(_, "items" | "keys" | "values" as name), ast.Call(called, []) if (
+                called is parent
+            ):
+                return after(f".{name}", outer) | after(f".{name}", parent)
+            case ast.Attribute(_, name), _:
+                return after(f".{name}", parent)
+            case ast.Subscript(value, index), _ if value is node:
+                return after(_step_of(index), parent)
+            case ast.Call(called, args, keywords), _ if called is node:
+                ways = {CALLED: True, COMMAND: type(outer) is ast.Expr}
+                ways[WITH_ARGUMENTS] = bool(args or keywords)
+                return {(way,) for way, applies in ways.items() if applies}
+            case ast.Assign([ast.Name() as target], ast.Subscript()), _:
+                return self._of_target(target, outer, room - 1)
+            case ast.Call(ast.Name(name), args), _ if function := self._functions.get(name):
+                for argument, parameter in zip(args, function.args.args, strict=False):
+                    if argument is node:
+                        return self._of_target(parameter, function, room - 1)
+            case ast.FormattedValue(), _:
+                return {(TEXT,)}
+            case ast.Compare(_, [ast.In() | ast.NotIn()], [over]), _ if over is node:
+                return {(ITEMS, VALUE)}
+        name = _called_name(parent)
+        if name != "len" and self._is_sent(parent):
+            return {(SENT,)}
+        return {_BY_FUNCTION.get(name, (VALUE,))}
+
+    def _is_sent(self, node: Any) -> bool:
+        """Return True if `node` is a call that starts tasks, or is inside its arguments."""
+        while not isinstance(node, ast.stmt):
+            if _called_name(node).startswith(_SENDING) and type(node.func) is ast.Attribute:
+                return True
+            node = self.parents[node]
+        return False
+
+    def _loop_over(self, node: ast.AST) -> tuple[ast.AST, ast.AST] | None:
+        """Return the target that a loop binds to each item of `node`, and the loop, if any."""
+        parent = self.parents[node]
+        if getattr(parent, "iter", None) is node:
+            return parent.target, parent if hasattr(parent, "body") else self.parents[parent]
+        name = _called_name(parent)
+        if name in ("enumerate", "zip") and node in parent.args:
+            index = parent.args.index(node) + (name == "enumerate")
+            match self._loop_over(parent):
+                case ast.Tuple(targets), loop if index < len(targets):
+                    return targets[index], loop
+        return None
+
+    def _of_target(self, target: ast.AST, scope: Any, room: int) -> set[Path]:
+        """Return the paths with which the code in `scope` reads the value that `target` gets."""
+        match target:
+            case ast.Name(name) | ast.arg(name):
+                uses = [node for node in ast.walk(scope) if getattr(node, "id", "") == name]
+                return {path for node in uses for path in self.of(node, room)}
+            case ast.Tuple(parts) if ast.Starred not in map(type, parts):
+                return {
+                    (index, *path)
+                    for index, part in enumerate(parts)
+                    for path in self._of_target(part, scope, room)
+                }
+        return {(VALUE,)}
+
+
+def _step_of(index: ast.AST) -> str | int:
+    match index:
+        case ast.Constant(str(key)):
+            return f"[{key}"
+        case ast.Constant(int(position)):
+            return position
+    return ANY
+
+
+def _called_name(node: ast.AST) -> str:
+    """Return `f` for the calls `f(x)` and `a.f(x)`, and "" for any other node."""
+    match node:
+        case ast.Call(ast.Name(name) | ast.Attribute(_, name)):
+            return name
+    return ""

@@ -1,0 +1,208 @@
+"""Runs in a worker, and reports the tasks that change what `lost_updates.watched` has named.
+
+`Guard` remembers the watched variables when it gets a function, and compares them after the first
+and the last task of each bundle. It compares a task's arguments before and after that task. The
+arguments and each variable have a `Budget` of their own, so that a large value can't crowd out the
+checks of a small one.
+"""
+
+from __future__ import annotations
+
+import functools
+import hashlib
+import itertools
+import pickle
+from collections.abc import Callable, Iterator, Mapping
+from typing import Any, Final, NamedTuple
+
+from grid.api.analysis import hidden_state, library_updates, lost_updates
+from grid.api.analysis.budget import Budget
+from grid.api.analysis.bytecode import mentioned
+from grid.api.analysis.kinds import flattened, is_iterator, parts_of, sort_of
+from grid.api.analysis.snapshots import View
+from grid.api.analysis.uses import ARGUMENT, OBJECT, plain, uses_of
+from grid.api.analysis.ways import WHOLE
+from grid.api.errors import GridError, type_name
+from grid.api.folders import outside_writes
+from grid.api.pickling.unsendable import SHARING_ADVICE
+
+_LOST: Final = (
+    "changes {}, which the script reads later. The function runs in a separate process, so the "
+    "script would not see the change: return the new value from the function, and store it in the "
+    f"script. {SHARING_ADVICE}"
+)
+_MAY_BE_LOST: Final = (
+    "changes {}, which the script may read later. The function runs in a separate process, so the "
+    "script would not see the change: return the new value from the function, or share the object "
+    "with grid.actor"
+)
+_ADVANCED: Final = (
+    "takes items from {}, but each process has its own copy of it, so several tasks get the same "
+    "items: pass the items to the tasks, or create a new iterator in each task"
+)
+_TURN_OFF: Final = f"To turn this check off, set {lost_updates.SETTING}=0"
+
+
+class _Check(NamedTuple):
+    """The comparison of one object with its earlier state."""
+
+    changed: Callable[[], bool]
+    finding: str = _MAY_BE_LOST
+    """The text that follows the function's name. The variable's name is put in place of `{}`."""
+    thing: Any = ...
+    """If the task returns this object, the script receives the change, which is then not lost."""
+
+
+@functools.lru_cache(1024)
+def _budget_of(name: str | None, *codes: Any) -> Budget:
+    """Return the budget of a variable, or for None that of the arguments.
+
+    A loop may send the same code again and again with other data, and all versions share it.
+    """
+    return Budget() if name else Budget(cheap_s=0)
+
+
+class Guard:
+    """Checks the tasks of one function. `states` holds the entries from `lost_updates.watched`."""
+
+    def __init__(self, function: Any, states: Mapping[str, Any]) -> None:
+        names, generators = states[lost_updates.NAME]
+        doubtful, self._marks = states.get(lost_updates.DOUBTFUL, ((), []))
+        # A script of an earlier release sends no paths.
+        whole = {name: [(WHOLE,)] for name in (*names, *doubtful)}
+        possible, sure, arguments, named = states.get(lost_updates.PATHS, (whole, {}, {}, ()))
+        self._plan = library_updates.Plan(*states.get(library_updates.NAME, ({}, {}, {})))
+        self._name = getattr(function, "__name__", type(function).__name__)
+        uses = uses_of(function)
+        self._codes = uses.codes
+        self._named = {self._name} | mentioned(uses.codes)
+        self._has_warned = False
+        self._arguments = {name: View(paths, named) for name, paths in arguments.items()}
+        self._generators = [
+            (uses.variables[name], _state_hash(uses.variables[name]()))
+            for name in generators
+            if name in uses.variables
+        ]
+        self._variables: dict[str, list[_Check]] = {}
+        for name, get in uses.values.items():
+            checks = list(self._hidden(get()))
+            if name in sure:
+                checks.append(_Check(View(sure[name], ()).watch(get, is_plain=True), _LOST))
+            if name in possible:
+                checks.append(_of_variable(get, View(possible[name], named)))
+            if ways := self._plan.variables.get(name):
+                for thing in library_updates.objects_in(get(), attributes=False):
+                    checks += self._visible(thing, ways)
+            if checks:
+                self._variables[name] = checks
+
+    def seeding(
+        self, call: Callable[[Any], Any], seed_of: Callable[[int], int]
+    ) -> Callable[[Any], Any]:
+        """Wrap `call` so that the script's random number generators are reseeded before each task.
+
+        `seed_of` takes the hash of a generator's original state and returns the seed for the
+        current task.
+        """
+
+        def seeded(item: Any) -> Any:
+            for get, number in self._generators:
+                _reseed(get(), seed_of(number))
+            return call(item)
+
+        return seeded if self._generators else call
+
+    def around(self, call: Callable[[Any], Any], count: int) -> Callable[[Any], Any]:
+        """Wrap `call` for a bundle of `count` tasks. The wrapper raises GridError or warns if it
+        finds that a task has changed a watched value.
+        """
+        if self._arguments or self._plan.arguments or self._marks:
+            call = functools.partial(self._watching, call, _budget_of(None, *self._codes))
+        positions = itertools.count()
+
+        def guarded(item: Any) -> Any:
+            is_checked = next(positions) in (0, count - 1)
+            value = call(item)
+            if is_checked:
+                for name, checks in self._variables.items():
+                    if (budget := _budget_of(name, *self._codes)).is_due():
+                        self._compare(name, checks, value, budget)
+            return value
+
+        return guarded if self._variables else call
+
+    def _watching(self, call: Callable[[Any], Any], budget: Budget, item: Any) -> Any:
+        """Run one task, and report a change of its arguments."""
+        if not budget.is_due():
+            return call(item)
+        with budget.charged():
+            checks = list(self._of_arguments(item))
+        value = call(item)
+        self._compare(ARGUMENT, checks, value, budget)
+        return value
+
+    def _of_arguments(self, item: Any) -> Iterator[_Check]:
+        yield from self._hidden(item)
+        # A submitted call's item ends with a dictionary of its keyword arguments.
+        match item:
+            case tuple([*_, dict(keywords)]):
+                item = *item, *keywords.values()
+        for part in flattened(item):
+            if view := self._arguments.get(sort_of(part)):
+                yield _Check(view.watch(lambda part=part: part), thing=part)  # type: ignore[misc]
+        for thing in library_updates.objects_in(item):
+            yield from self._visible(thing, self._plan.arguments.get(type_name(type(thing)), []))
+
+    def _hidden(self, value: Any) -> Iterator[_Check]:
+        for kind, part in hidden_state.holders_in(value) if self._marks else ():
+            if kind.mark(part) in self._marks:
+                yield _Check(kind.watch(part), kind.warning)
+
+    def _visible(self, thing: Any, ways: list[str]) -> Iterator[_Check]:
+        from grid.api.analysis.visible_changes import Original
+
+        view = library_updates.view_of(thing, ways, self._plan.members, self._named)
+        if any(view):
+            yield _Check(Original(thing, view).changed, thing=thing)
+
+    def _compare(self, name: str, checks: list[_Check], result: Any, budget: Budget) -> None:
+        """Make the checks of a variable after a task has returned `result`, and report each change.
+
+        Of the changes that may be lost, only the function's first is named.
+        """
+        with budget.charged():
+            returned = set(map(id, parts_of(result)))
+            findings = [
+                check.finding
+                for check in checks
+                if not (self._has_warned and check.finding is _MAY_BE_LOST)
+                if id(check.thing) not in returned and check.changed()
+            ]
+        shown = plain(name) if plain(name) in (ARGUMENT, OBJECT) else repr(plain(name))
+        for finding in findings:
+            text = f"{self._name} {finding.format(shown)}. {_TURN_OFF}"
+            if finding is _LOST:
+                raise GridError(text)
+            outside_writes.current.warn(text)
+            self._has_warned |= finding is _MAY_BE_LOST
+
+
+def _of_variable(get: Callable[[], Any], view: View) -> _Check:
+    changed, first = view.watch(get), get()
+    if is_iterator(first):
+        # A task is allowed to replace the script's iterator with a new one of its own.
+        return _Check(lambda: get() is first and changed(), _ADVANCED)
+    return _Check(changed)
+
+
+def _state_hash(generator: Any) -> int:
+    return int.from_bytes(hashlib.blake2b(pickle.dumps(generator, 5), digest_size=8).digest())
+
+
+def _reseed(generator: Any, number: int) -> None:
+    """Reseed a random number generator from `random` or numpy with `number`."""
+    if hasattr(generator, "bit_generator"):
+        generator.bit_generator.state = type(generator.bit_generator)(number).state
+    else:
+        # numpy's RandomState takes only 32 bits.
+        generator.seed(number if hasattr(generator, "getstate") else number & 0xFFFFFFFF)

@@ -1,0 +1,190 @@
+"""Records the contents of plain data, so that a later change can be detected.
+
+`snapshot` covers a whole value. A `View` covers only the parts of a value that some access paths
+(see `access_paths.py`) read, so that a change of any other part goes unmentioned.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import copyreg
+import functools
+import io
+import pickle
+import sys
+import types
+import zlib
+from collections import defaultdict, deque
+from collections.abc import Callable, Collection, Iterable, Sized
+from typing import Any, Final, NamedTuple
+
+from grid.api.analysis.kinds import is_compared_by_content, is_from_pandas
+from grid.api.analysis.uses import is_own
+from grid.api.analysis.ways import ANY, CALLS, ITEMS, LENGTH, SENT, TEXT, VALUE, WHOLE, Path
+from grid.api.pickling.fingerprint import Policy, by_address, dump
+
+DEFINED: Final = (type, types.ModuleType, types.FunctionType, types.MethodType)
+
+
+class Snapshot(NamedTuple):
+    """The contents of a value, which can be compared with a later snapshot of the same value."""
+
+    plain: tuple[Any, ...] | int
+    """The pickle of everything but the frames, and the checksums of its arrays. For a value that
+    can't be pickled this is its address, so we can only detect that it was replaced.
+    """
+    frames: tuple[Any, ...] | int | None
+    """The same for the pandas objects in the value. Tasks commonly tidy their copy of a frame in
+    place, without affecting the script's results, so a change here is never a certain loss.
+    The same goes for the empty entries that a `defaultdict` gets when a missing key is looked up.
+    """
+
+
+def snapshot(
+    value: Any, opaque: Iterable[Any] = (), visible: Callable[[Any], Any] | None = None
+) -> Snapshot:
+    """Return a snapshot of a value. Of functions, classes, most library objects and the objects in
+    `opaque`, it holds only the address. `visible` selects the attributes of records.
+    """
+    tables: list[Any] = []
+    opaque = list(opaque)
+
+    def reduce(obj: Any) -> Any:
+        kind: Any = type(obj)
+        if kind is defaultdict and (empty := obj.default_factory) in (dict, float, int, list, set):
+            tables.append(len(obj))
+            items = (item for item in obj.items() if type(item[1]) is not empty or item[1])
+            return dict, (), None, None, items
+        if visible and is_record(kind):
+            return dict, (), None, None, iter(visible(obj).items())
+        if not isinstance(obj, DEFINED) and is_compared_by_content(kind):
+            return NotImplemented
+        if is_from_pandas(kind) and hasattr(obj, "to_numpy"):
+            columns = obj.items() if obj.ndim == 2 else [("", obj)]
+            tables.append([(name, _values(column)) for name, column in columns])
+            return tuple, ()
+        return by_address(obj)
+
+    def contents(part: Any) -> tuple[Any, ...] | int:
+        buffers: list[pickle.PickleBuffer] = []
+        out = io.BytesIO()
+        try:
+            dump(part, Policy(reduce), out.write, buffers.append, opaque)
+            return out.getvalue(), *(zlib.crc32(buffer.raw()) for buffer in buffers)
+        except Exception:
+            return id(value)
+
+    return Snapshot(contents(value), contents(tables) if tables else None)
+
+
+def _values(column: Any) -> Any:
+    """Return a column's values. New objects won't do, because their addresses would differ."""
+    if type(column.dtype).__module__.startswith("numpy"):
+        return column.to_numpy()
+    if getattr(column.dtype, "storage", "") == "pyarrow":
+        chunks = column.array.__arrow_array__().chunks
+        return [pickle.PickleBuffer(data) for chunk in chunks for data in chunk.buffers() if data]
+    return sys.modules["pandas"].util.hash_array(column.array)
+
+
+@functools.lru_cache(1024)
+def is_record(kind: Any) -> bool:
+    """Return True for a class whose instances consist of their attributes: a namespace, or a class
+    of the user's that is no collection.
+    """
+    is_collection = issubclass(kind, (dict, list, set, tuple, deque, type))
+    return kind.__name__.endswith("Namespace") or (is_own(kind) and not is_collection)
+
+
+def attributes_of(part: Any) -> dict[str, Any]:
+    """Return an object's stored attributes, without running any of its code."""
+    found: dict[str, Any] = {}
+    for name in ("__dict__", *copyreg._slotnames(type(part))):  # type: ignore[attr-defined]
+        with contextlib.suppress(AttributeError, TypeError):
+            value = object.__getattribute__(part, name)
+            found.update(value if name == "__dict__" else {name: value})
+    return found
+
+
+def parts_at(value: Any, step: Any) -> Collection[Any] | None:
+    """Return the parts of `value` that one step of a path leads to, or None if that is unknown."""
+    kind: Any = type(value)
+    sort, name = (step[0], step[1:]) if type(step) is str else ("", step)
+    is_layout = hasattr(kind, "ndim") and name in ("dtype", "ndim", "shape", "size")
+    if sort == "." and (is_layout or name in getattr(kind, "_fields", ())):
+        return [getattr(value, name)]
+    is_keyed = issubclass(kind, dict) or is_from_pandas(kind)
+    if is_keyed and (sort == "[" or (sort == "." and name in getattr(value, "columns", ()))):
+        return [value[name]] if name in value else []
+    if issubclass(kind, dict):
+        if step in (".items", ".keys", ".values"):
+            return [list(getattr(dict, name)(value))]
+        return list(value) if step == ITEMS else value.values() if sort != "." else None
+    if issubclass(kind, list | tuple | deque) and sort != ".":
+        return value if step in (ITEMS, ANY) else [*value][step:][:1] if not sort else None
+    if sort == "." and is_record(kind) and name in (attributes := attributes_of(value)):
+        return [attributes[name]]
+    return None
+
+
+class View:
+    """The parts of a value that the script reads through `paths`.
+
+    If a path ends at a record, such as the argument of `report(model)`, we don't know which of its
+    attributes are read. Those in `named`, which the script reads of any object, then count.
+    """
+
+    def __init__(self, paths: Iterable[Path], named: Collection[str]) -> None:
+        self._paths = list(paths)
+        self._named = named
+
+    def watch(self, get: Callable[[], Any], is_plain: bool = False) -> Callable[[], bool]:
+        """Return a function that tells whether the view of `get()` has changed since now.
+
+        If `is_plain` is true, only `Snapshot.plain` counts.
+        """
+
+        def taken() -> list[Any]:
+            found = [
+                snapshot(parts, visible=functools.partial(self._visible, way))
+                for way, parts in self._parts(get()).items()
+                if parts
+            ]
+            return [each.plain for each in found] if is_plain else found
+
+        before = taken()
+        return lambda: taken() != before
+
+    def _parts(self, value: Any) -> dict[str, list[Any]]:
+        """Return the parts that the paths read, by the way in which they do."""
+        found: dict[str, list[Any]] = {VALUE: [], TEXT: [], WHOLE: []}
+        for *steps, way in self._paths:
+            parts: list[Any] = [value]
+            for step in steps:
+                outer, parts = parts, []
+                for part in outer:
+                    inner = parts_at(part, step)
+                    if inner is None:
+                        found[VALUE].append(part)
+                    else:
+                        parts += inner
+            if way == LENGTH:
+                parts = [len(part) for part in parts if isinstance(part, Sized)]
+            elif way == SENT:
+                # Tasks commonly add an entry or a column for their own use to their copy.
+                parts = [part for part in parts if not hasattr(type(part), "keys")]
+            if way not in CALLS:
+                found.get(way, found[VALUE]).extend(parts)
+        return found
+
+    def _visible(self, way: str, record: Any) -> dict[str, Any]:
+        """Return the attributes that the script sees if it reads a record in this way."""
+        kind = type(record)
+        prints_all = hasattr(kind, "__dataclass_fields__") or not is_own(kind)
+        sees_all = way == WHOLE or (way == TEXT and prints_all)
+        return {
+            name: value
+            for name, value in attributes_of(record).items()
+            if sees_all or name in self._named
+            if not isinstance(getattr(kind, name, None), functools.cached_property)
+        }
