@@ -258,6 +258,8 @@ def end_line(name: str, outcome: Ending, shown: Description) -> Line:
     did = (
         f": {plural(tasks, 'task')} on {plural(machines, 'machine')}" if tasks and machines else ""
     )
+    if failed := sum(stage.failed for stage in shown.stages):
+        did += f"{';' if did else ':'} {plural(failed, 'task')} failed"
     did += f"; {checks_of(shown)}" * bool(shown.verify)
     return [(f"{name} finished", "green"), (f" in {took}" * bool(took) + did, "")]
 

@@ -81,10 +81,10 @@ def connect(
 ) -> Connection:
     """Connect this process to the grid, so that its calls run on all machines.
 
-    Use this in a notebook or the REPL, before the first `map` or `submit`. This machine must have
-    joined a grid. The calls form one job, which ends when the process exits or the returned
-    `Connection` is closed. Calling `connect` again, as when a cell is rerun, returns the same
-    connection.
+    Use this in a notebook or the REPL. This machine must have joined a grid. The later calls form
+    one job, which ends when the process exits or the returned `Connection` is closed. Calling
+    `connect` again, as when a cell is rerun, returns the same connection. Earlier calls go on
+    running on this machine alone, and their Refs and actors can't be used in the job.
 
         grid.connect(name="exploration")
         squares = list(grid.map(lambda x: x * x, range(100)))
@@ -101,7 +101,7 @@ def connect(
     global _connection
     with current.starting:
         session = current.attached()
-        if session is not None and session.error is None:
+        if session is not None and session.error is None and not current.is_embedded():
             return _connected(session, home, name, network)
         if current.wants_in_process():
             _connection = Connection(current.start(), home, network)
@@ -129,6 +129,8 @@ def connect(
             channel.close()
             hint = release.advice(client.peer_version()) or "to find out why, run grid doctor"
             raise GridError(f"this machine's peer did not accept the connection: {hint}")
+        if current.is_embedded():
+            current.retire()
         process.PROCESS.begin_elsewhere()
         session = current.attach(channel, setup)
         session.callers = Callers()
@@ -163,11 +165,6 @@ def _connected(
     session: Session, home: str | os.PathLike[str] | None, name: str, network: bool
 ) -> Connection:
     """Return the existing connection if it matches the arguments. Raises GridError otherwise."""
-    if current.is_embedded():
-        raise GridError(
-            "this process runs its tasks locally on an embedded grid already: "
-            "call grid.connect() before the first map or submit"
-        )
     if _connection is None or _connection._session is not session:
         raise GridError(
             "this process already belongs to a job on a grid: don't call grid.connect() in a job"

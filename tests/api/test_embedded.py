@@ -391,9 +391,13 @@ def test_warning_names_the_line_of_the_script(done: Done) -> None:
     )
 
 
-@embedded("import grid\nprint(*grid.map(abs, [-1]))\ngrid.connect()\n")
-def test_connect_after_the_first_map_says_what_to_do(done: Done) -> None:
-    assert done.out == "1\n"
-    assert done.err.rstrip().endswith(
-        "on an embedded grid already: call grid.connect() before the first map or submit"
-    )
+@embedded("""
+import grid
+print(*grid.map(abs, [-1]))
+try:
+    grid.connect()
+except grid.GridError as error:
+    print("grid join" in str(error), *grid.map(abs, [-2]))
+""")
+def test_connect_without_a_peer_leaves_the_local_grid_working(done: Done) -> None:
+    assert done.out == "1\nTrue 2\n", done.err

@@ -42,7 +42,7 @@ def test_nested_map_and_submit(worker: FakePeer) -> None:
 
 def test_next_task_has_no_stages_at_first(worker: FakePeer) -> None:
     list(grid.map(square, [1]))
-    current().finish_task(False)
+    current().finish_task(None)
     assert not current().nested
     current().task = (4, 18, 0)
     list(grid.map(square, [1]))
@@ -130,7 +130,7 @@ def test_task_that_returns_waits_for_what_it_left(worker: FakePeer) -> None:
     threading.Thread(
         target=lambda: (worker.wait_for(lambda: worker.of(wire.Waiting)), worker.release.set())
     ).start()
-    current().finish_task(False)
+    current().finish_task(None)
     assert future.done()
     assert current().stages.all() == []
 
@@ -139,7 +139,7 @@ def test_task_that_fails_cancels_what_it_left(worker: FakePeer) -> None:
     worker.release.clear()
     future = grid.submit(square, 3)
     grid.map(square, range(10))
-    current().finish_task(True)
+    current().finish_task(ValueError())
     assert future.cancelled()
     worker.wait_for(lambda: len(worker.of(wire.Cancel)) == 2)
 

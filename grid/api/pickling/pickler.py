@@ -19,6 +19,7 @@ from __future__ import annotations
 import copyreg
 import io
 import linecache
+import operator
 import os
 import pathlib
 import sys
@@ -35,6 +36,7 @@ from grid.api.pickling import (
     classes,
     exceptions,
     foreign,
+    libraries,
     main_module,
     own_variables,
     paths,
@@ -169,6 +171,9 @@ class CloudPickler(cloudpickle.Pickler):  # type: ignore[misc]
         *cloudpickle.Pickler.dispatch_table.maps,
     )
 
+    copies_generics = False
+    """True if classes such as `Box[int]` are copied, and not requested from their library again."""
+
     def __init__(self, file: Any, buffer_callback: Any = None, table: Any = None) -> None:
         super().__init__(file, 5, buffer_callback)
         self._table = table
@@ -208,9 +213,13 @@ class CloudPickler(cloudpickle.Pickler):  # type: ignore[misc]
                 obj in _HOOKS or cloudpickle._should_pickle_by_reference(obj)
             ):
                 return NotImplemented
-            return self._reduce_named(obj)
+            return libraries.reduce_tensor(obj) or self._reduce_named(obj)
         if obj in foreign.NAMELESS_TYPES:
             return type, (foreign.NAMELESS_TYPES[obj],)
+        # A class whose origin refers back to it can't be made before that origin is complete.
+        parts = None if self.copies_generics else libraries.generic_parts(obj)
+        if parts and obj not in _classes_in(parts, copies_generics=True):
+            return operator.getitem, parts
         if obj in _BUILTIN or cloudpickle._should_pickle_by_reference(obj):
             return super().reducer_override(obj)
         return foreign.reduce_type(obj) or self._reduce_class(obj)
@@ -351,9 +360,10 @@ class CloudPickler(cloudpickle.Pickler):  # type: ignore[misc]
         )
 
 
-def _classes_in(value: Any) -> list[type]:
+def _classes_in(value: Any, copies_generics: bool = False) -> list[type]:
     """Return the classes whose code a pickle of `value` would include."""
     pickler = CloudPickler(io.BytesIO())
+    pickler.copies_generics = copies_generics
     pickler.dump(value)
     return [part for part in pickler.by_value if isinstance(part, type)]
 

@@ -26,6 +26,7 @@ from typing import Any
 from grid.api.pickling.class_table import ClassTable
 from grid.api.pickling.definitions import SCALARS
 from grid.api.pickling.exceptions import limit
+from grid.api.pickling.libraries import reduce_tensor
 from grid.api.pickling.paths import needs_rewriting, reduce_path, relocatable
 from grid.api.pickling.pickler import CloudPickler
 from grid.api.pickling.reducers import reduce_constant
@@ -164,7 +165,7 @@ class _PlainPickler(pickle.Pickler):
         self.saw_instances = True
         if isinstance(obj, BaseException) or type(obj) is object:
             raise pickle.PicklingError(f"a {type(obj).__name__} needs CloudPickler")
-        return reduce_path(obj) or reduce_constant(obj) or NotImplemented
+        return reduce_path(obj) or reduce_tensor(obj) or reduce_constant(obj) or NotImplemented
 
 
 def pickle_value(value: Any, table: ClassTable, large: bool = False) -> bytes | Pickled:

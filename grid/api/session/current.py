@@ -12,6 +12,7 @@ so the child's calls raise GridError.
 
 from __future__ import annotations
 
+import atexit
 import os
 import sys
 import threading
@@ -23,7 +24,7 @@ from grid.api.errors import GridError, tell
 from grid.api.folders import outside_writes
 from grid.api.pickling import exceptions, paths
 from grid.api.pickling.classes import set_namespace
-from grid.api.session import task_output
+from grid.api.session import refusals, task_output
 from grid.api.session.session import Session
 from grid.api.settings.sources import on_cell_end
 from grid.ipc import wire
@@ -75,6 +76,7 @@ def _end_cell(cell: Any) -> None:
 
     Those calls are not cancelled, since the user may only have stopped waiting for their futures.
     """
+    refusals.report(getattr(cell, "error_in_exec", None))
     if _session is not None and _session.callers and outside_writes.current.left():
         outside_writes.current.leftovers().preview(os.getcwd())
     if _session is not None and isinstance(getattr(cell, "error_in_exec", None), KeyboardInterrupt):
@@ -151,6 +153,27 @@ def is_embedded() -> bool:
 def is_forked() -> bool:
     """Return whether this process has inherited its session from its parent through a fork."""
     return _forked
+
+
+def retire() -> None:
+    """Make no further calls on the embedded grid, so that another session can take its place.
+
+    The script may still hold its futures and iterators, so that grid runs until the script ends.
+    """
+    global _embedded
+    session, embedded, _embedded = _session, _embedded, None
+    assert session is not None
+    assert embedded is not None
+    detach()
+
+    @atexit.register
+    def end() -> None:
+        if not _forked:
+            try:
+                session.finish()
+            finally:
+                session.close()
+                embedded.stop()
 
 
 def leave(session: Session) -> None:

@@ -29,7 +29,7 @@ from grid.api.channel.requests import Requests
 from grid.api.channel.task_slot import TaskSlot
 from grid.api.errors import GridError
 from grid.api.pickling.definitions import DEFINITIONS
-from grid.api.session import task_output
+from grid.api.session import refusals, task_output
 from grid.api.session.call_counts import Caller
 from grid.api.session.function_table import Functions
 from grid.api.session.setups import SETUPS
@@ -225,6 +225,7 @@ class Session:
             if kind is wire.Result:
                 stage.on_result(message.lo, message.hi, body, message.path, message.skip)
             elif kind is wire.Failure:
+                refusals.note_failure(getattr(stage, "name", ""), message)
                 stage.on_failure(message, body)
             elif kind is wire.Cancelled:
                 stage.on_cancelled(message.lo, message.hi)
@@ -356,18 +357,20 @@ class Session:
                 raise self.error
         finally:
             task_output.show_all()
+            refusals.report()
 
     def cancel_all(self, reason: str) -> None:
         """Cancel all stages, for example because the script has failed."""
         self.stages.cancel(reason)
 
-    def finish_task(self, failed: bool) -> None:
+    def finish_task(self, error: BaseException | None) -> None:
         """Wait for any calls that a finished task has left running.
 
-        If `failed` is true, the task has failed, and its calls are cancelled instead. This method
-        resets `nested` for the next task.
+        If the task has raised `error`, its calls are cancelled instead. This method resets
+        `nested` for the next task.
         """
-        if failed:
+        if error is not None:
+            refusals.shown(error)
             self.cancel_all("the task that made the call failed")
         self.finish()
         self.nested = False

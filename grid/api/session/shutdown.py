@@ -22,7 +22,7 @@ from typing import Any
 from grid.api.errors import GridError
 from grid.api.folders import outside_writes
 from grid.api.pickling import module_origin
-from grid.api.session import current, task_output
+from grid.api.session import current, refusals, task_output
 
 
 def finish() -> None:
@@ -36,6 +36,7 @@ def finish() -> None:
         if getattr(sys, "last_value", None) is not None and not hasattr(sys, "ps1"):
             session.cancel_all("the script failed")
             task_output.show_all()
+            refusals.report(sys.last_value)
         else:
             session.finish()
     except KeyboardInterrupt:

@@ -31,7 +31,7 @@ from grid.api.errors import GridError, report_unread
 from grid.api.folders import changes
 from grid.api.folders.merging import siblings
 from grid.api.pickling import exceptions, serialize, unsendable
-from grid.api.session import task_output
+from grid.api.session import refusals, task_output
 from grid.api.session.session import Session
 from grid.api.stages.outcomes import Failure, Outcome, open_results
 from grid.api.stages.previews import Preview
@@ -548,6 +548,7 @@ class MapStage(Stage):
             first = (
                 self.input_error if self._first_failure is None else self._first_failure.load(0)[1]
             )
+            refusals.shown(first)
             report_unread(self._failed, self.name, first)
             # `finish` may be called again, and must not report the errors twice.
             self._failed, self.input_error = 0, None

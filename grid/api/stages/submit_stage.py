@@ -35,7 +35,7 @@ from grid.api.folders import folder
 from grid.api.folders.merging import siblings
 from grid.api.pickling import placeholders, serialize
 from grid.api.pickling.values import Pickled, pickle_call
-from grid.api.session import task_output
+from grid.api.session import refusals, task_output
 from grid.api.session.session import Session
 from grid.api.stages.dependents import Dependents
 from grid.api.stages.futures import OrderedFuture, next_settled
@@ -268,6 +268,7 @@ class SubmitStage(Stage):
                     task_output.arrive(found, (future.call, 0))
                     future.has_files = any(map(is_file, found))
         except GridError as error:
+            refusals.note(self.name, str(error))
             return Outcome(error=error)
         return None
 

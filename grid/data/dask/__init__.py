@@ -4,6 +4,7 @@
 - `nodes.py` rewrites a node so that it is the same in every run of the script.
 - `results.py` holds intermediate results and frees their disk space.
 - `settings.py` finds the values in `dask.config` that tasks need.
+- `stores.py` finds the nodes that write into an object of the script.
 - `shuffle.py` replaces Dask's disk shuffle, which only works on one machine.
 """
 

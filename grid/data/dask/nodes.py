@@ -22,6 +22,9 @@ from dask._task_spec import Alias, DataNode, Task, TaskRef
 from grid.data.dask import shuffle
 from grid.data.sharing import is_placeholder, load
 
+FUSED = "dask._task_spec._execute_subgraph"
+"""The function of a node in which Dask has fused several tasks."""
+
 
 class KeyNumbers:
     """A callable that numbers keys from 0, in the order in which it first sees them.
@@ -69,7 +72,7 @@ def anonymize(node: Any, number: KeyNumbers, share: Callable[[Any], Any]) -> Any
             return Task(None, load, value)
         return DataNode(0, value) if isinstance(node, DataNode) else value
     name = function_name(node)
-    if name == "dask._task_spec._execute_subgraph":
+    if name == FUSED:
         return _anonymize_fused(node, number, share)
     if name in shuffle.FOLDERS:
         return DataNode(0, None)

@@ -11,6 +11,7 @@ starts tasks on the grid instead of in a pool.
   the user asked for that result.
 - Trivial nodes run in the script: aliases, constants, and nodes that select one item of a result
   whose items were stored separately. The final concatenation of partitions also runs in the script.
+- So does a node that writes into an object of the script (see `stores.py`).
 """
 
 from __future__ import annotations
@@ -28,10 +29,12 @@ from dask.local import get_async
 from dask.sizeof import sizeof
 
 import grid
+from grid.api.errors import warn
 from grid.api.needs import LIBRARIES, need
 from grid.data.dask import settings
 from grid.data.dask.nodes import KeyNumbers, anonymize, function_name
 from grid.data.dask.results import Results
+from grid.data.dask.stores import writes_into_script
 from grid.data.sharing import LARGE_BYTES, Parts, Sharing, Stored, is_collection, load, map_values
 
 AHEAD_TASKS_MAX = 16_384
@@ -43,6 +46,10 @@ _CONCATENATIONS = frozenset(
 
 They run in the script, because their result might not fit into a task's memory.
 """
+_STORED_HERE = (
+    "Dask stores an array in a file or an object that only the script has open, so the last steps "
+    "of each chunk run in the script: to run them on the grid, write Zarr, or call .persist() first"
+)
 _OPTIONS = tuple(inspect.signature(grid.options).parameters)
 
 
@@ -112,6 +119,7 @@ class _Run:
         self.running: dict[Future[Any], None] = {}
         self.results = Results()
         self._calls = calls
+        self._graph = graph
         self._sharing = Sharing()
         self._settings = Parts(map_values(self._sharing.share, settings.changed()))
         if self._settings.items:
@@ -150,6 +158,9 @@ class _Run:
         elif _is_item_access(node) and all(type(value) is Parts for value in data.values()):
             future.set_result(node({name: value.items for name, value in data.items()}))
         elif key in self._wanted and function_name(node) in _CONCATENATIONS:
+            future.set_result(node(map_values(self.results.load, data)))
+        elif writes_into_script(node, self._graph):
+            warn(_STORED_HERE, about="a store of Dask")
             future.set_result(node(map_values(self.results.load, data)))
         else:
             number = KeyNumbers()

@@ -24,7 +24,7 @@ from grid.api.errors import tell
 from grid.api.folders import folder, opens, outside_writes
 from grid.api.pickling import main_module
 from grid.api.ref_cache import cache
-from grid.api.session import current, task_output
+from grid.api.session import current, refusals, task_output
 from grid.api.session.seeds import stage_seed, task_seed
 from grid.api.session.session import Session
 from grid.api.session.setups import SETUPS
@@ -136,7 +136,7 @@ class TaskLoop:
                 reporter.fail_all("raised", error, f"a set-up failed in the worker: {error}")
                 # The set-up may be half done, so only a new worker can try it again.
                 self._end()
-            reporter.fail_all("raised", error, f"the function can't be loaded: {error}")
+            reporter.fail_all("raised", error, f"{refusals.NO_FUNCTION}{error}")
             return
         try:
             folder.inherited.clear()
@@ -144,7 +144,7 @@ class TaskLoop:
             if self._files is not None:
                 folder.enter_inherited(loaded.states.get(folder.ASPECT.name) or ())
         except BaseException as error:
-            reporter.fail_all("raised", error, f"the arguments can't be loaded: {error}")
+            reporter.fail_all("raised", error, f"{refusals.NO_ARGUMENTS}{error}")
             return
         del body
         reporter.gathers = kind != wire.CALLS
@@ -259,11 +259,14 @@ class TaskLoop:
             )
 
     def _with_warnings(self, call: Callable[[Any], Any], item: Any) -> Any:
-        """Run a task, and attach the guard's warnings. In a job, `take_files` does that."""
         value = call(item)
-        if outside_writes.current.new:
-            self.reporter.attach(self._cell[0], outside_writes.current.take())
+        self._attach_warnings()
         return value
+
+    def _attach_warnings(self) -> None:
+        """Send new warnings with the running task's result. In a job, `take_files` does that."""
+        if self._files is None and outside_writes.current.new:
+            self.reporter.attach(self._cell[0], outside_writes.current.take())
 
     def _take_prints(self) -> bytes:
         self._warnings.print_all()
@@ -295,7 +298,8 @@ class TaskLoop:
         try:
             tidy.finish(self._files is not None)
             if self.session.nested:
-                self.session.finish_task(failed=error is not None)
+                self.session.finish_task(error)
+                self._attach_warnings()
         finally:
             self._attempt = None
             self.reporter.take_prints(self.session.task[1])

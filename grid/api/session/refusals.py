@@ -1,0 +1,54 @@
+"""Makes sure that the user hears of the calls that the grid itself has failed.
+
+A refusal, such as of a result that can't be pickled, reaches the script as the call's exception.
+Many scripts skip failed calls, or never ask for their results. They would end with status 0 and
+without a word, although the same calls work in plain Python.
+
+The first refusal of each function is therefore kept, and is printed when the script, the task or
+the notebook's cell ends. Printing it at once would show it twice if the exception goes uncaught.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from grid.api.folders import outside_writes
+from grid.ipc import wire
+
+FUNCTIONS_MAX: Final = 100
+"""The number of functions whose refusals are kept."""
+NO_FUNCTION: Final = "the function can't be loaded: "
+NO_ARGUMENTS: Final = "the arguments can't be loaded: "
+"""The beginnings of a worker's messages for a task that it could not start."""
+
+_kept: dict[str, str] = {}
+"""The first refusal of each function, by the function's name, or "" once it has been shown."""
+
+
+def note(name: str, text: str) -> None:
+    """Keep the reason for which the grid has failed a call of the function `name`."""
+    if len(_kept) < FUNCTIONS_MAX:
+        _kept.setdefault(name, text)
+
+
+def note_failure(name: str, failure: wire.Failure) -> None:
+    """Keep a task's failure, unless it comes from the task's own code or exceeds its limits."""
+    is_unloaded = failure.message.startswith((NO_FUNCTION, NO_ARGUMENTS))
+    if failure.kind == "unpicklable" or failure.type_name == "GridError" or is_unloaded:
+        note(name, failure.message)
+
+
+def shown(error: object) -> None:
+    """Drop the refusal that the user is about to see as `error`, if there is one."""
+    for name, text in list(_kept.items()) if error is not None else ():
+        if (first_line := str(error).partition("\n")[0]) and first_line in text:
+            _kept[name] = ""
+
+
+def report(uncaught: object = None) -> None:
+    """Print the refusals that have not been shown, apart from the exception `uncaught`."""
+    shown(uncaught)
+    for name, text in list(_kept.items()):
+        if text:
+            _kept[name] = ""
+            outside_writes.current.warn(f"a call of {name} failed, and the script went on: {text}")

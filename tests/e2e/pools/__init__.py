@@ -1,0 +1,1 @@
+"""Tests `grid.Pool`, and correct programs for process pools."""
