@@ -67,6 +67,7 @@ nav:
       - use/scripts.md
       - use/pipelines.md
       - use/actors.md
+      - use/pools.md
       - use/changed-objects.md
       - use/files-between-tasks.md
       - use/libraries.md

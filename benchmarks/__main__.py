@@ -23,6 +23,7 @@ PROGRAMS = {
     "relays": "benchmarks.relays",
     "sandbox": "benchmarks.sandbox",
     "commands": "benchmarks.commands",
+    "pool": "benchmarks.pool",
     "tracing": "benchmarks.tracing",
     "page": "benchmarks.page",
     "open-page": "benchmarks.open_page",

@@ -52,6 +52,7 @@ if TYPE_CHECKING:
     from grid.api.executor import Executor as Executor
     from grid.api.files import File as File
     from grid.api.files import files as files
+    from grid.api.pool import Pool as Pool
     from grid.api.refs import Ref as Ref
     from grid.api.scratch import scratch as scratch
     from grid.api.setup import setup as setup
@@ -88,6 +89,7 @@ _HOMES = {
     "UnpicklableResult": "errors",
     "WorkerDied": "errors",
     "Executor": "executor",
+    "Pool": "pool",
     "File": "files",
     "files": "files",
     "scratch": "scratch",
@@ -108,6 +110,7 @@ __all__ = [
     "File",
     "GridError",
     "MemoryExceeded",
+    "Pool",
     "Ref",
     "RemoteTraceback",
     "SqlError",
@@ -162,7 +165,9 @@ def _finish() -> None:
 
 
 def _imported(module: Any) -> None:
-    """Register the grid as a backend if the newly imported `module` is joblib's or Dask's core."""
+    """Adapt joblib or Dask to the grid, if the newly imported `module` is one of theirs."""
+    if module.__name__ == "joblib.memory":
+        importlib.import_module("grid.data.joblib_memory").install()
     if module.__name__ in ("joblib.parallel", "dask.base"):
         importlib.import_module("grid.data.hooks").register(module)
 

@@ -25,6 +25,7 @@ from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
 
 import msgspec
 
+from grid.api.analysis import purity
 from grid.api.analysis.captures import Captures
 from grid.api.errors import warn
 from grid.api.pickling import serialize, unsendable
@@ -32,7 +33,7 @@ from grid.api.pickling.definitions import SCALARS
 from grid.api.refs import Ref
 from grid.api.session import process_state
 from grid.api.session.current import current
-from grid.api.session.function_table import function_name
+from grid.api.session.function_table import Fixed, function_name
 from grid.api.session.session import Session
 from grid.api.stages import feed, progress
 from grid.api.stages.dependent_map import DependentMap, has_futures
@@ -347,7 +348,14 @@ class _Entry:
         self.stage = stage
         self.used = -1
         """The number of the latest call that was added to the stage."""
-        self.captures: Captures | None = Captures(function)
+        self.captures: Captures | None
+        if type(function) is Fixed:
+            # `object` has no captures, so nothing is compared.
+            self.captures = Captures(object)
+            parts = [function.func] if isinstance(function.func, types.FunctionType) else []
+            self.captures.closed = purity.is_closed(function.func, parts)
+        else:
+            self.captures = Captures(function)
         self.states = process_state.capture()
         # Python creates a new bound method at each access, so we track the method's object.
         owner = function.__self__ if isinstance(function, types.MethodType) else function
@@ -406,13 +414,7 @@ class OpenFunctions:
 
         If `function` is `_apply`, `name` is the name of the function that it calls.
         """
-        # Python creates a new object at each access to a bound method.
-        identity = (
-            (id(function.__self__), id(function.__func__))
-            if type(function) is types.MethodType
-            else id(function)
-        )
-        key, entries = (identity, options, session.task, name), self._entries
+        key, entries = (identity_of(function), options, session.task, name), self._entries
         # Another thread may replace or close the stage at any time, and then we try again.
         while True:
             entry = entries.get(key)
@@ -446,6 +448,9 @@ class OpenFunctions:
 
         Each `caller` has its own count, because tasks and limited executors can't share stages.
         """
+        # As an argument, a function with an initializer would reset the globals that this has set.
+        if type(function) is Fixed or type(function).__name__ == "_Prepared":
+            return False
         # Passing the function to `_apply` doesn't help if the process's state has changed, because
         # `_apply` would then need a new stage too. A stage that is opened for that reason therefore
         # doesn't count towards `FRESH_CALLABLES_MAX`.
@@ -456,6 +461,14 @@ class OpenFunctions:
         if len(self._kinds) > 16 * OPEN_STAGES_MAX:
             self._kinds.clear()
         return count > FRESH_CALLABLES_MAX
+
+
+def identity_of(function: Callable[..., Any]) -> object:
+    """Return a key for a callable, which need not be hashable. It is valid while that lives."""
+    # Python creates a new object at each access to a bound method.
+    if type(function) is types.MethodType:
+        return id(function.__self__), id(function.__func__)
+    return id(function)
 
 
 def _kind(function: Callable[..., Any]) -> Any:

@@ -38,8 +38,9 @@ from typing import Any, NamedTuple, ParamSpec, TypedDict, TypeVar, Unpack
 
 import msgspec
 
-from grid.api.calls import DEFAULT, Options, slots
-from grid.api.session import task_output
+from grid.api.calls import DEFAULT, Options, identity_of, slots
+from grid.api.pickling.main_module import INITIALIZED
+from grid.api.session import refusals, task_output
 from grid.api.session.current import current
 from grid.api.session.function_table import function_name
 from grid.api.session.session import Session
@@ -102,7 +103,7 @@ class LimitedFuture(GridFuture):
 
 
 class _Call(NamedTuple):
-    future: LimitedFuture
+    future: Any
     function: Callable[..., Any]
     args: tuple[Any, ...]
     kwargs: dict[str, Any]
@@ -217,19 +218,43 @@ class Executor(concurrent.futures.Executor):
         failed. A function or argument that can't be pickled raises `TypeError`. With `max_workers`,
         that error is set on the future instead.
         """
+        return self._start(self._prepare(fn), args, kwargs, may_raise=True)
+
+    def _start(
+        self,
+        function: Callable[..., Any],
+        args: tuple[Any, ...],
+        kwargs: dict[str, Any],
+        on_done: Callable[[Future[Any]], None] | None = None,
+        on_settled: Callable[[Future[Any]], None] | None = None,
+        may_raise: bool = False,
+    ) -> Future[Any]:
+        """Submit a function that `_prepare` has returned.
+
+        `on_done` becomes the future's callback before the call is sent. `on_settled` is a cheaper
+        callback, which may run in the reader and so must not block. Unless `may_raise` is true, an
+        error from sending the call is set on the future.
+        """
         self._check()
-        session, function = current(), self._prepare(fn)
+        session = current()
         future: Future[Any]
         if session.in_process is not None:
             future = self._calls.submit(function, *args, **kwargs)
-        elif self._limit is None:
-            future = self._submit_now(session, function, args, kwargs)
         else:
-            future = self._submit_in_turn(
-                session, _Call(LimitedFuture(session), function, args, kwargs)
-            )
+            future = GridFuture(session) if self._limit is None else LimitedFuture(session)
         if self._initializer is not None:
             future.add_done_callback(self._break_if_initializer_failed)
+        if on_done is not None:
+            future.add_done_callback(on_done)
+        if isinstance(future, GridFuture):
+            self._adopt(session, future, on_settled)
+            call = _Call(future, function, args, kwargs)
+            if self._limit is None:
+                self._send_now(session, call, may_raise)
+            else:
+                self._submit_in_turn(session, call)
+        elif on_settled is not None:
+            on_settled(future)
         return future
 
     def map(
@@ -270,9 +295,15 @@ class Executor(concurrent.futures.Executor):
         if buffersize is None:
             rows = list(zip(*iterables, strict=False))
             iterables = tuple(list(column) for column in zip(*rows, strict=True)) or ((),)
-        stage = self._calls.start(self._prepare(fn), iterables, True, False)
+        return self._start_map(fn, iterables).results(deadline)
+
+    def _start_map(
+        self, function: Callable[..., Any], iterables: tuple[Iterable[Any], ...]
+    ) -> MapStage | DependentMap:
+        """Start a map that `max_workers` doesn't limit, and return its stage."""
+        stage = self._calls.start(self._prepare(function), iterables, True, False)
         self._stages.add(stage)
-        return stage.results(deadline)
+        return stage
 
     def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
         """Accept no further calls, and wait for the unfinished ones if `wait` is true.
@@ -308,13 +339,23 @@ class Executor(concurrent.futures.Executor):
                 _limited.pop(self._limit_number, None)
                 self._limit_number = -1
 
+    def _abort(self) -> int:
+        """Shut down, and cancel the running calls too. Return the number of cancelled calls."""
+        with self._lock:
+            self._closed = True
+            futures = list(self._futures.values())
+        # The backlog goes first, so that none of it takes the place of a cancelled call.
+        count = sum(map(GridFuture.cancel, reversed(futures)))
+        self.shutdown(cancel_futures=True)
+        return count
+
     def _check(self) -> None:
         if self._broken:
             raise BrokenExecutor(self._broken)
         if self._closed:
             raise RuntimeError("cannot schedule new futures after shutdown")
 
-    def _adopt(self, session: Session, future: GridFuture) -> None:
+    def _adopt(self, session: Session, future: GridFuture, on_settled: Any) -> None:
         """Register a future for `shutdown` to wait for. Raises if the executor is closed or
         broken.
         """
@@ -322,25 +363,26 @@ class Executor(concurrent.futures.Executor):
             self._check()
             self._session = session
             self._futures[id(future)] = future
-            future.on_settled = self._ended
+            future.on_settled = partial(self._ended, then=on_settled) if on_settled else self._ended
 
-    def _submit_now(
-        self,
-        session: Session,
-        function: Callable[..., Any],
-        args: tuple[Any, ...],
-        kwargs: dict[str, Any],
-    ) -> GridFuture:
-        future = GridFuture(session)
-        self._adopt(session, future)
+    def _send_now(self, session: Session, call: _Call, may_raise: bool = False) -> None:
+        """Send a call. If that fails, raise the error or else set it on the future."""
         try:
-            self._calls.send(session, future, function, args, kwargs)
-        except BaseException:
-            future.cancel()
-            raise
-        return future
+            self._calls.send(session, *call)
+        except BaseException as error:
+            if may_raise or isinstance(error, KeyboardInterrupt):
+                GridFuture.cancel(call.future)
+                raise
+            if error is not session.error:
+                refusals.note(function_name(call.function), str(error))
+            session.callbacks.complete([call.future], Outcome(error=error))
+        # `_abort` can't stop a call that another thread is just sending.
+        if self._closed and call.future.cancelled():
+            GridFuture.cancel(call.future)
 
-    def _ended(self, future: GridFuture) -> None:
+    def _ended(self, future: GridFuture, then: Any = None) -> None:
+        if then is not None:
+            then(future)
         with self._lock:
             del self._futures[id(future)]
             if task_output.holds((future.call, 0)):
@@ -355,11 +397,10 @@ class Executor(concurrent.futures.Executor):
 
     # ---- with a limit ----
 
-    def _submit_in_turn(self, session: Session, call: _Call) -> GridFuture:
+    def _submit_in_turn(self, session: Session, call: _Call) -> None:
         """Send the call if the limit allows it and the backlog is empty. Otherwise queue it."""
         assert self._limit is not None
         with self._lock:
-            self._adopt(session, call.future)
             has_room = not self._feeding and self._running < self._limit
             starts_feeding = not has_room and not self._feeding
             if has_room:
@@ -375,7 +416,6 @@ class Executor(concurrent.futures.Executor):
             feed = partial(contextvars.copy_context().run, partial(self._feed, session))
             if session.start_thread("grid-executor", feed) is None:
                 feed()
-        return call.future
 
     def _feed(self, session: Session) -> None:
         """Send the calls of the backlog as the limit allows, until the backlog is empty."""
@@ -428,12 +468,7 @@ class Executor(concurrent.futures.Executor):
                 self._running -= 1
                 self._room.notify()
             return
-        try:
-            self._calls.send(session, *call)
-        except BaseException as error:
-            session.callbacks.complete([call.future], Outcome(error=error))
-            if isinstance(error, KeyboardInterrupt):
-                raise
+        self._send_now(session, call)
 
     def _map_some(
         self,
@@ -474,9 +509,10 @@ class Executor(concurrent.futures.Executor):
     # ---- with an initializer ----
 
     def _prepare(self, function: Callable[..., T]) -> Callable[..., T]:
+        """Return `function` in the form that runs the initializer first, if there is one."""
         if self._initializer is None or not callable(function):
             return function
-        key = getattr(function, "__self__", None), getattr(function, "__func__", function)
+        key = identity_of(function)
         with self._lock:
             known = self._prepared.get(key)
             if known is None:
@@ -518,6 +554,9 @@ class _Prepared:
     process.
     """
 
+    _done: dict[tuple[int, ...], str] | None = None
+    """In a worker, the initializers that have run with the same globals, each with its error."""
+
     def __init__(
         self,
         function: Callable[..., Any],
@@ -532,23 +571,31 @@ class _Prepared:
         self.__qualname__ = function_name(function)
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any:
-        # A pickled function may come with its own copy of the globals. The initializer usually sets
-        # globals, so it must run once for each copy.
-        key = self._number, id(getattr(self._initializer, "__globals__", None))
-        if key not in _initialized:
+        if self._done is None:
+            initializer = self._initializer
+            while isinstance(initializer, partial):
+                initializer = initializer.func
+            # A pickled function may come with its own copy of the globals. The initializer usually
+            # sets globals, so it must run once for each copy.
+            values = getattr(initializer, "__globals__", globals())
+            self._done = values.setdefault(INITIALIZED, {})
+            self._name = function_name(initializer)
+        # Two executors may pass different arguments to an initializer that sets up a module.
+        if self._number not in self._done or _latest.get(self._name) != self._number:
+            _latest[self._name], self._done[self._number] = self._number, ""
             try:
                 self._initializer(*self._initargs)
             except Exception as error:
-                _initialized[key] = (
-                    f"the initializer failed in a worker: {type(error).__name__}: {error}"
-                )
-                raise BrokenExecutor(_initialized[key]) from error
-            _initialized[key] = ""
-        if _initialized[key]:
-            raise BrokenExecutor(_initialized[key])
+                reason = f"the initializer failed in a worker: {type(error).__name__}: {error}"
+                self._done[self._number] = reason
+                raise BrokenExecutor(reason) from error
+        if reason := self._done[self._number]:
+            raise BrokenExecutor(reason)
         return self.func(*args, **kwargs)
 
 
+_latest: dict[str, tuple[int, ...]] = {}
+"""The key of the executor for which each initializer has last run in this worker, by its name."""
 _numbering = threading.Lock()
 _numbered: tuple[int, ...] = (-1, -1, 0, -1)
 
@@ -562,7 +609,3 @@ def _number_initializer() -> tuple[int, ...]:
     with _numbering:
         _numbered = *task, _numbered[-1] + 1 if _numbered[:-1] == task else 0
         return _numbered
-
-
-_initialized: dict[Any, str] = {}
-"""The initializers that have run in this worker, each with its error message or "" on success."""

@@ -64,6 +64,12 @@ CALLED, DEFINITIONS, DATA = (
 """
 
 
+INITIALIZED = "__grid_initialized__"
+"""A key in the globals with which an executor's initializer has run. A class that arrives later
+with an argument must not replace the values in those globals.
+"""
+
+
 class Rest(typing.NamedTuple):
     """The script's globals that are loaded only on demand. Each part can be loaded separately."""
 
@@ -538,4 +544,7 @@ def settle_function(
     module = current()
     if looks_names_up and module is not None:
         module.needs_all_names = True
+    if INITIALIZED in (values := function.__globals__):
+        sent = state[1]["__globals__"]
+        state[1]["__globals__"] = {name: sent[name] for name in sent if name not in values}
     cloudpickle._function_setstate(function, state)

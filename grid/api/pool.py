@@ -1,0 +1,358 @@
+"""`grid.Pool`, which offers the grid with the interface of `multiprocessing.Pool`.
+
+A pool makes its calls through an `Executor`, which keeps to the number of processes and runs the
+initializer. This module adds chunks, callbacks and the pool's life cycle. `pool_results.py` has the
+objects that the methods return.
+
+Scripts for a forking pool often keep large data in globals, which costs them nothing for each call.
+`grid.submit` compares such data at each call, in order to send it again after a change. A pool's
+script can't count on that, because forked processes never see later changes. A pool therefore wraps
+its functions in `Fixed`, which turns the comparison off.
+
+The standard pool also pickles the object of a method, and the values in a partial, anew for each
+chunk. Tasks may therefore change them, and each chunk starts from the script's values. A worker of
+the grid would keep one copy of a function for all calls, so `_split` turns those values into
+arguments.
+"""
+
+from __future__ import annotations
+
+import atexit
+import contextvars
+import math
+import sys
+import threading
+import types
+import weakref
+from collections.abc import Callable, Iterable, Mapping, Sequence, Sized
+from concurrent.futures import Future
+from functools import partial
+from typing import Any, Final, NoReturn, Self
+
+from grid.api.analysis.uses import is_own, uses_of
+from grid.api.calls import Options, slots, submit
+from grid.api.errors import tell, warn
+from grid.api.executor import PREPARED_MAX, Executor
+from grid.api.pickling.definitions import SCALARS
+from grid.api.pool_results import AsyncResult, Callback, IMapIterator, as_in_a_pool
+from grid.api.session.current import current, is_embedded, is_forked
+from grid.api.session.function_table import Fixed, function_name
+
+CHUNKS_PER_PROCESS: Final = 4
+"""Without a `chunksize`, a map makes this many chunks for each process, like a standard pool."""
+CHUNKS_MAX: Final = 1000
+"""The number of chunks of a pool without `processes`. It must not depend on the size of the grid,
+because a script that is restarted after a failure must make the same calls.
+"""
+AHEAD_MAX: Final = 10_000
+"""The number of unfinished calls at which `imap` stops reading its input, without `processes`."""
+AHEAD_PER_PROCESS: Final = 128
+"""The same number for each of a pool's `processes`. These items wait in the script's memory."""
+
+_executors: weakref.WeakSet[Executor] = weakref.WeakSet()
+"""The executors of all pools. Each stays alive for as long as it has unfinished calls."""
+
+
+class Pool:
+    """A replacement for `multiprocessing.Pool` that runs its calls on the grid.
+
+    Only the import changes:
+
+        from grid import Pool
+
+        with Pool() as pool:
+            squares = pool.starmap(pow, [(2, 2), (3, 2)])
+
+    - `processes` is the largest number of this pool's calls that run at a time. With None, the pool
+      uses the whole grid.
+    - `initializer` is called with the arguments `initargs` in each worker process, before that
+      process runs any of this pool's calls. If it fails, the calls raise
+      `concurrent.futures.BrokenExecutor`.
+    - `maxtasksperchild` gives a warning, because the grid doesn't replace its worker processes.
+    - `context` is ignored.
+    - `options` is the result of `grid.options`, and applies to all calls.
+
+    Raises `ValueError` if `processes` or `maxtasksperchild` is not positive, and `TypeError` if
+    `initializer` is not callable. After `close` or `terminate`, all calls raise `ValueError`.
+    """
+
+    def __init__(
+        self,
+        processes: int | None = None,
+        initializer: Callable[..., object] | None = None,
+        initargs: Iterable[Any] = (),
+        maxtasksperchild: int | None = None,
+        context: object = None,
+        *,
+        options: Options | None = None,
+    ) -> None:
+        if processes is not None and processes < 1:
+            raise ValueError("Number of processes must be at least 1")
+        if maxtasksperchild is not None:
+            if not isinstance(maxtasksperchild, int) or maxtasksperchild <= 0:
+                raise ValueError("maxtasksperchild must be a positive int or None")
+            warn(
+                "grid.Pool ignores maxtasksperchild, so a task may find the globals and the memory "
+                "that earlier tasks have left: have each task reset what it needs"
+            )
+        limit = processes
+        if not current().worker and is_embedded():
+            # On one machine, the default is that of the standard pool. No machine can join, so a
+            # limit that the slots keep anyway need not cost each call a round trip.
+            processes = processes or slots()
+            limit = processes if processes == 1 or processes < slots() else None
+        self._limit = processes
+        self._initializer = initializer
+        self._executor = Executor(limit, initializer, tuple(initargs), options=options)
+        self._is_running = True
+        self._fixed: dict[tuple[Any, bool], Fixed] = {}
+        self._iterators: weakref.WeakSet[IMapIterator] = weakref.WeakSet()
+        self._globals = {name: id(value) for name, value in vars(sys.modules["__main__"]).items()}
+        """The addresses of the script's globals, as forked processes would have got them."""
+        _executors.add(self._executor)
+
+    @property
+    def _processes(self) -> int:
+        """The number of calls that can run at once. Libraries read this attribute of a pool."""
+        return self._limit or slots()
+
+    def apply(
+        self, func: Callable[..., Any], args: Iterable[Any] = (), kwds: Mapping[str, Any] = {}
+    ) -> Any:
+        """Call `func(*args, **kwds)` on the grid, and return its result."""
+        return self.apply_async(func, args, kwds).get()
+
+    def apply_async(
+        self,
+        func: Callable[..., Any],
+        args: Iterable[Any] = (),
+        kwds: Mapping[str, Any] = {},
+        callback: Callback = None,
+        error_callback: Callback = None,
+    ) -> AsyncResult:
+        """Start `func(*args, **kwds)`, and return an object with `get`, `wait`, `ready` and
+        `successful`.
+
+        `callback` gets the result, or `error_callback` the exception. Callbacks run one at a time,
+        in a thread of the script.
+        """
+        self._check_running()
+        func, bound, keywords = _split(func)
+        function = self._wrap(func) if _is_global(func) else self._executor._prepare(func)
+        start = partial(self._executor._start, function, (*bound, *args), {**keywords, **kwds})
+        return AsyncResult([start], False, callback, error_callback)
+
+    def map(
+        self, func: Callable[[Any], Any], iterable: Iterable[Any], chunksize: int | None = None
+    ) -> list[Any]:
+        """Call `func` for each item, and return the list of the results.
+
+        If a call fails, its exception is raised after all others have ended. A pool that uses a
+        whole grid sizes the chunks of a plain function by the duration of its calls.
+        """
+        if self._limit is not None or _has_objects(func):
+            return self.map_async(func, iterable, chunksize).get()  # type: ignore[no-any-return]
+        self._check_running()
+        self._warn_of_new_globals(func)
+        stage = self._executor._start_map(func, (_as_sequence(iterable),))
+        stage.absorb()
+        with as_in_a_pool():
+            return list(stage.results())
+
+    def starmap(
+        self, func: Callable[..., Any], iterable: Iterable[Any], chunksize: int | None = None
+    ) -> list[Any]:
+        """Do the same as `map`, but unpack each item into the arguments of `func`."""
+        return self.starmap_async(func, iterable, chunksize).get()  # type: ignore[no-any-return]
+
+    def map_async(
+        self,
+        func: Callable[[Any], Any],
+        iterable: Iterable[Any],
+        chunksize: int | None = None,
+        callback: Callback = None,
+        error_callback: Callback = None,
+    ) -> AsyncResult:
+        """Start a `map`, with a result and callbacks like those of `apply_async`."""
+        return self._in_chunks(func, zip, iterable, chunksize, callback, error_callback)
+
+    def starmap_async(
+        self,
+        func: Callable[..., Any],
+        iterable: Iterable[Any],
+        chunksize: int | None = None,
+        callback: Callback = None,
+        error_callback: Callback = None,
+    ) -> AsyncResult:
+        """Start a `starmap`, with a result and callbacks like those of `apply_async`."""
+        return self._in_chunks(func, list, iterable, chunksize, callback, error_callback)
+
+    def imap(
+        self, func: Callable[[Any], Any], iterable: Iterable[Any], chunksize: int = 1
+    ) -> IMapIterator:
+        """Return an iterator of the results in order, which also has `next(timeout)`.
+
+        The items are read gradually, so `iterable` may be endless. The iterator raises the
+        exception of a failed call, and can go on afterwards.
+        """
+        return self._iterate(func, iterable, chunksize, is_ordered=True)
+
+    def imap_unordered(
+        self, func: Callable[[Any], Any], iterable: Iterable[Any], chunksize: int = 1
+    ) -> IMapIterator:
+        """Do the same as `imap`, but yield each result as soon as it is ready."""
+        return self._iterate(func, iterable, chunksize, is_ordered=False)
+
+    def close(self) -> None:
+        """Accept no further calls. Those that have been made still run."""
+        self._is_running = False
+
+    def terminate(self) -> None:
+        """Cancel all unfinished calls, also running ones. The end of a `with` block does this."""
+        self._is_running = False
+        self._executor._abort()
+        for iterator in list(self._iterators):
+            iterator.stop()
+
+    def join(self) -> None:
+        """Wait for all calls and callbacks. Raises `ValueError` before `close` or `terminate`."""
+        if self._is_running:
+            raise ValueError("Pool is still running")
+        for iterator in list(self._iterators):
+            iterator.wait_for_input()
+        self._executor.shutdown()
+
+    def __enter__(self) -> Self:
+        self._check_running()
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.terminate()
+
+    def __reduce__(self) -> NoReturn:
+        raise NotImplementedError("pool objects cannot be passed between processes or pickled")
+
+    def _check_running(self) -> None:
+        if not self._is_running:
+            raise ValueError("Pool not running")
+
+    def _wrap(self, func: Callable[..., Any], for_chunks: bool = False) -> Fixed:
+        """Return the function to send. Calls of one global function share theirs."""
+        known = self._fixed.get((func, for_chunks)) if _is_global(func) else None
+        if known is None:
+            self._warn_of_new_globals(func)
+            prepared = self._executor._prepare(func)
+            known = Fixed(_call_each, prepared) if for_chunks else Fixed(prepared)
+            vars(known).update(dict.fromkeys(("__name__", "__qualname__"), function_name(func)))
+            if _is_global(func) and len(self._fixed) < PREPARED_MAX:
+                self._fixed[func, for_chunks] = known
+        return known
+
+    def _warn_of_new_globals(self, func: Callable[..., Any]) -> None:
+        """Warn if `func` uses a global of which a forked process would have an earlier value."""
+        now, uses = vars(sys.modules["__main__"]), uses_of(func)
+        assigned_in_workers = uses.bound | uses_of(self._initializer).bound
+        for name in sorted(uses.values.keys() & self._globals.keys() - assigned_in_workers):
+            if uses.values[name]() is now.get(name) and id(now.get(name)) != self._globals[name]:
+                warn(
+                    f"{function_name(func)} uses {name!r}, which the script has assigned after it "
+                    "made the pool. Tasks may get either value: pass it as an argument instead",
+                    about=f"global {name} of a pool",
+                )
+
+    def _in_chunks(
+        self,
+        func: Callable[..., Any],
+        as_rows: Callable[[Sequence[Any]], Iterable[Any]],
+        iterable: Iterable[Any],
+        size: int | None,
+        *callbacks: Callback,
+    ) -> AsyncResult:
+        """Start a map. `as_rows` turns a chunk into an iterable of argument tuples."""
+        self._check_running()
+        items, count = _as_sequence(iterable), CHUNKS_MAX
+        if self._limit is not None or _has_objects(func):
+            # A task's count of the slots is recorded, and so is the same after a restart.
+            count = CHUNKS_PER_PROCESS * (self._limit or submit(slots).result())
+        size = max(1, size or math.ceil(len(items) / count))
+        func, bound, keywords = _split(func)
+        function = self._wrap(func, for_chunks=True)
+        chunks = (as_rows(items[at : at + size]) for at in range(0, len(items), size))
+        starts = [
+            partial(self._executor._start, function, (rows, bound, keywords), {}) for rows in chunks
+        ]
+        return AsyncResult(starts, True, *callbacks)
+
+    def _iterate(
+        self, func: Callable[[Any], Any], iterable: Iterable[Any], size: int, is_ordered: bool
+    ) -> IMapIterator:
+        self._check_running()
+        if size < 1:
+            raise ValueError(f"Chunksize must be 1+, not {size}")
+        func, bound, keywords = _split(func)
+        function = self._wrap(func, for_chunks=size > 1)
+
+        def start(chunk: list[Any], on_settled: Callable[[Future[Any]], None]) -> Future[Any]:
+            call = ((zip(chunk), bound, keywords), {}) if size > 1 else ((*bound, *chunk), keywords)
+            return self._executor._start(function, *call, None, on_settled)
+
+        ahead = AHEAD_PER_PROCESS * self._limit if self._limit else AHEAD_MAX
+        iterator = IMapIterator(start, iterable, size, is_ordered, ahead)
+        self._iterators.add(iterator)
+        # The first call sends the function, so the script must not have gone on by then. Only a
+        # collection is certain not to block.
+        if isinstance(iterable, Sized):
+            iterator.feed_one()
+        feed = contextvars.copy_context().run
+        threading.Thread(target=feed, args=(iterator.feed,), name="grid-pool", daemon=True).start()
+        return iterator
+
+
+_call_each: Any = lambda function, rows, bound, keywords: (  # noqa: E731
+    [function(*bound, *row, **keywords) for row in rows]
+    if bound or keywords
+    else [function(*row) for row in rows]
+)
+"""Runs a chunk. A lambda is sent with its code, so workers of earlier releases can run it too."""
+
+
+def _split(func: Any) -> tuple[Callable[..., Any], tuple[Any, ...], dict[str, Any]]:
+    """Return the plain function behind a callable, and the arguments and keywords bound to it."""
+    if type(func) is partial:
+        function, bound, keywords = _split(func.func)
+        return function, (*bound, *func.args), keywords | func.keywords
+    if type(func) is types.MethodType and not isinstance(func.__self__, type):
+        return func.__func__, (func.__self__,), {}
+    if callable(func) and is_own(type(func)) and not isinstance(func, type):
+        return _split(func.__call__)
+    return func, (), {}
+
+
+def _has_objects(func: Callable[..., Any]) -> bool:
+    """Return True if something is bound to a callable that a task could change."""
+    _, bound, keywords = _split(func)
+    return any(type(value) not in SCALARS for value in (*bound, *keywords.values()))
+
+
+def _as_sequence(iterable: Iterable[Any]) -> Sequence[Any]:
+    """Return a copy of a map's input. A range is not expanded, because its slices are tiny."""
+    return iterable if type(iterable) is range else list(iterable)
+
+
+def _is_global(func: object) -> bool:
+    """Return True for a function that the standard pool would send by its name."""
+    if isinstance(func, types.BuiltinFunctionType):
+        return isinstance(func.__self__, types.ModuleType)
+    return isinstance(func, types.FunctionType | type) and "<" not in func.__qualname__
+
+
+@atexit.register
+def _terminate_all() -> None:
+    """End the pools with the script, as the standard ones do. Their calls might never end."""
+    if is_forked():
+        return
+    if count := sum(executor._abort() for executor in list(_executors)):
+        tell(
+            f"the script has ended, so {count} of its pool's calls were cancelled: "
+            "to wait for them, call pool.close() and pool.join()"
+        )
