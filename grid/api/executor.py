@@ -40,7 +40,7 @@ import msgspec
 
 from grid.api.calls import DEFAULT, Options, identity_of, slots
 from grid.api.pickling.main_module import INITIALIZED
-from grid.api.session import refusals, task_output
+from grid.api.session import initializers, refusals, task_output
 from grid.api.session.current import current
 from grid.api.session.function_table import function_name
 from grid.api.session.session import Session
@@ -295,13 +295,13 @@ class Executor(concurrent.futures.Executor):
         if buffersize is None:
             rows = list(zip(*iterables, strict=False))
             iterables = tuple(list(column) for column in zip(*rows, strict=True)) or ((),)
-        return self._start_map(fn, iterables).results(deadline)
+        return self._start_map(self._prepare(fn), iterables).results(deadline)
 
     def _start_map(
         self, function: Callable[..., Any], iterables: tuple[Iterable[Any], ...]
     ) -> MapStage | DependentMap:
-        """Start a map that `max_workers` doesn't limit, and return its stage."""
-        stage = self._calls.start(self._prepare(function), iterables, True, False)
+        """Start an unlimited map of a function from `_prepare`, and return its stage."""
+        stage = self._calls.start(function, iterables, True, False)
         self._stages.add(stage)
         return stage
 
@@ -554,8 +554,10 @@ class _Prepared:
     process.
     """
 
-    _done: dict[tuple[int, ...], str] | None = None
-    """In a worker, the initializers that have run with the same globals, each with its error."""
+    _done: dict[tuple[int, ...], str | Callable[[], None]] | None = None
+    """In a worker, the initializers that have run with the same globals. Each has its error, or the
+    result of `initializers.run`.
+    """
 
     def __init__(
         self,
@@ -580,17 +582,20 @@ class _Prepared:
             values = getattr(initializer, "__globals__", globals())
             self._done = values.setdefault(INITIALIZED, {})
             self._name = function_name(initializer)
+        done = self._done.get(self._number)
         # Two executors may pass different arguments to an initializer that sets up a module.
-        if self._number not in self._done or _latest.get(self._name) != self._number:
-            _latest[self._name], self._done[self._number] = self._number, ""
+        if done is None or _latest.get(self._name) != self._number:
+            _latest[self._name] = self._number
             try:
-                self._initializer(*self._initargs)
+                self._done[self._number] = initializers.run(self._initializer, self._initargs)
             except Exception as error:
                 reason = f"the initializer failed in a worker: {type(error).__name__}: {error}"
                 self._done[self._number] = reason
                 raise BrokenExecutor(reason) from error
-        if reason := self._done[self._number]:
-            raise BrokenExecutor(reason)
+        elif isinstance(done, str):
+            raise BrokenExecutor(done)
+        else:
+            done()
         return self.func(*args, **kwargs)
 
 

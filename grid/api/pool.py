@@ -106,6 +106,8 @@ class Pool:
         self._executor = Executor(limit, initializer, tuple(initargs), options=options)
         self._is_running = True
         self._fixed: dict[tuple[Any, bool], Fixed] = {}
+        self._used: dict[Any, list[str]] = {}
+        """The names of the script's globals that each function reads."""
         self._iterators: weakref.WeakSet[IMapIterator] = weakref.WeakSet()
         self._globals = {name: id(value) for name, value in vars(sys.modules["__main__"]).items()}
         """The addresses of the script's globals, as forked processes would have got them."""
@@ -138,7 +140,7 @@ class Pool:
         """
         self._check_running()
         func, bound, keywords = _split(func)
-        function = self._wrap(func) if _is_global(func) else self._executor._prepare(func)
+        function = self._wrap(func)
         start = partial(self._executor._start, function, (*bound, *args), {**keywords, **kwds})
         return AsyncResult([start], False, callback, error_callback)
 
@@ -153,8 +155,7 @@ class Pool:
         if self._limit is not None or _has_objects(func):
             return self.map_async(func, iterable, chunksize).get()  # type: ignore[no-any-return]
         self._check_running()
-        self._warn_of_new_globals(func)
-        stage = self._executor._start_map(func, (_as_sequence(iterable),))
+        stage = self._executor._start_map(self._wrap(func), (_as_sequence(iterable),))
         stage.absorb()
         with as_in_a_pool():
             return list(stage.results())
@@ -239,21 +240,29 @@ class Pool:
     def _wrap(self, func: Callable[..., Any], for_chunks: bool = False) -> Fixed:
         """Return the function to send. Calls of one global function share theirs."""
         known = self._fixed.get((func, for_chunks)) if _is_global(func) else None
+        self._warn_of_new_globals(func)
         if known is None:
-            self._warn_of_new_globals(func)
             prepared = self._executor._prepare(func)
             known = Fixed(_call_each, prepared) if for_chunks else Fixed(prepared)
             vars(known).update(dict.fromkeys(("__name__", "__qualname__"), function_name(func)))
+            known.pool = self._executor._number
             if _is_global(func) and len(self._fixed) < PREPARED_MAX:
                 self._fixed[func, for_chunks] = known
         return known
 
     def _warn_of_new_globals(self, func: Callable[..., Any]) -> None:
         """Warn if `func` uses a global of which a forked process would have an earlier value."""
-        now, uses = vars(sys.modules["__main__"]), uses_of(func)
-        assigned_in_workers = uses.bound | uses_of(self._initializer).bound
-        for name in sorted(uses.values.keys() & self._globals.keys() - assigned_in_workers):
-            if uses.values[name]() is now.get(name) and id(now.get(name)) != self._globals[name]:
+        now = vars(sys.modules["__main__"])
+        names = self._used.get(func) if _is_global(func) else None
+        if names is None:
+            uses = uses_of(func)
+            assigned_in_workers = uses.bound | uses_of(self._initializer).bound
+            own = uses.values.keys() & self._globals.keys() - assigned_in_workers
+            names = [name for name in sorted(own) if uses.values[name]() is now.get(name)]
+            if _is_global(func) and len(self._used) < PREPARED_MAX:
+                self._used[func] = names
+        for name in names:
+            if id(now.get(name)) != self._globals[name]:
                 warn(
                     f"{function_name(func)} uses {name!r}, which the script has assigned after it "
                     "made the pool. Tasks may get either value: pass it as an argument instead",

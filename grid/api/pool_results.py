@@ -77,6 +77,11 @@ class AsyncResult:
             on_done = self._calling_back(len(starts), callback, error_callback)
         self._futures = [start(on_done) for start in starts]
 
+    @property
+    def _number_left(self) -> int:
+        """The number of unfinished chunks. Scripts read this attribute to show their progress."""
+        return sum(not future.done() for future in self._futures)
+
     def ready(self) -> bool:
         """Return whether all calls have ended, and the callback has run."""
         has_ended = all(future.done() for future in reversed(self._futures))

@@ -54,6 +54,9 @@ if TYPE_CHECKING:
 
 _BUNDLES = attrgetter("bundles")
 
+OUTLASTED_S = 0.25
+"""A dropped task is killed once it has run for this long, even if its stage's tasks are short."""
+
 
 class TaskRunner:
     """The queue and the worker processes of one job on this machine."""
@@ -122,7 +125,8 @@ class TaskRunner:
 
         This can leave a bundle with no tasks to run. Such a bundle is taken back if its worker has
         not started it. If the worker is already running the bundle, the worker is killed, unless
-        the tasks are known to be short.
+        the tasks are known to be short. If one of those lasts all the same, `end_evicted_workers`
+        kills its worker.
         """
         self.queue.remove(stage, lo, hi)
         self.store.stages[stage].forget_attempts(lo, hi)
@@ -142,7 +146,7 @@ class TaskRunner:
                     continue
                 if bundle is not running:
                     worker.post(wire.Revoke(bundle.number))
-                elif self._runs_long(stage):
+                elif self._runs_long(stage) or self._has_outlasted(worker):
                     worker.end("dropped")
 
     def surrender(self) -> list[TaskRange]:
@@ -482,6 +486,12 @@ class TaskRunner:
         pace = self.store.stages[stage].pace.per_task_s
         return pace is None or pace > limits.GRAIN_S or self.runs_commands
 
+    @staticmethod
+    def _has_outlasted(worker: WorkerHandle) -> bool:
+        """Return True if a worker's task has run for so long that it is evidently not short."""
+        index, started_ns = worker.child.progress()
+        return index >= 0 and time.monotonic_ns() - started_ns > OUTLASTED_S * 1e9
+
     def would_outlast(self, stage: int) -> bool:
         """Return True if the stage's tasks are known to take longer than this machine stays."""
         if self.slots.closes_s == math.inf:
@@ -538,7 +548,13 @@ class TaskRunner:
         return timed
 
     def end_evicted_workers(self) -> None:
-        """Kill the idle workers that may hold memory on a GPU that the owner has taken back."""
+        """Kill the idle workers that may hold memory on a GPU that the owner has taken back, and
+        the workers that are stuck in a task which has been dropped.
+        """
         for worker in self.workers:
+            bundle = worker.running
+            is_dropped = bundle and bundle.dropped and bundle.dropped.covers(bundle.at, bundle.hi)
+            if is_dropped and self._has_outlasted(worker):
+                worker.end("dropped")
             if worker.idle and worker.sees_gpus and self._is_evicted(worker):
                 worker.end("idle")

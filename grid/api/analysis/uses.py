@@ -93,6 +93,7 @@ class _Search:
             function = function.func
         # An executor with an initializer wraps the user's function.
         if type(function).__module__ == "grid.api.executor":
+            _add_unique(self.others, ARGUMENT, function._initargs)
             return self.unwrapped(function.func)
         if isinstance(function, types.MethodType):
             _add_unique(self.others, OBJECT, function.__self__)

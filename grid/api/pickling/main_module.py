@@ -202,7 +202,7 @@ class TaskMain(types.ModuleType):
             return
         rest = Rest(*pickle.loads(self.script.rest))
         self.missing = rest.missing
-        self.loading = set()
+        outer, self.loading = self.loading, set()
         self.definitions = rest.definitions
         try:
             for name in rest.submodules:
@@ -220,7 +220,7 @@ class TaskMain(types.ModuleType):
                 self.script.names, f"it can't be loaded in this worker: {error}"
             )
         finally:
-            self.loading = None
+            self.loading = outer
 
     def _define(self) -> None:
         """Load the script's functions and classes, unless they are loaded already.
@@ -281,6 +281,22 @@ def enter(script: Script) -> None:
         sys.modules["__mp_main__"] = script.module
     cloudpickle._DYNAMIC_CLASS_TRACKER_BY_ID = script.module.classes
     loaded_classes = script.module.loaded_classes
+
+
+@contextlib.contextmanager
+def after_initializer() -> Iterator[None]:
+    """Let the functions and classes that an initializer may have changed keep their state while the
+    block loads further copies of them.
+    """
+    module = current()
+    if module is None or INITIALIZED not in _dict_of(module):
+        yield
+        return
+    module.loading = set()
+    try:
+        yield
+    finally:
+        module.loading = None
 
 
 def import_submodules() -> None:

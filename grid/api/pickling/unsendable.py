@@ -172,6 +172,13 @@ def _parts(value: Any, place: str) -> Iterator[tuple[str, Any]]:
     elif isinstance(value, types.MethodType):
         yield "self", value.__self__
         yield value.__qualname__, value.__func__
+    elif type(value).__name__ == "_Prepared":
+        yield "the initializer", value._initializer
+        yield "initargs", value._initargs
+        yield from _parts(value.func, place)
+    elif type(value).__name__ == "Fixed":
+        # A pool has wrapped the user's function.
+        yield from _parts((*value.args, value.func)[0], place)
     elif isinstance(value, functools.partial):
         yield getattr(value.func, "__name__", "its function"), value.func
         yield from (

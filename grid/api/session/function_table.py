@@ -27,7 +27,7 @@ from grid.api.pickling import serialize
 from grid.api.pickling.definitions import DEFINITIONS
 from grid.api.pickling.functions import States, dump_function
 from grid.api.pickling.main_module import Script
-from grid.api.session import process_state
+from grid.api.session import initializers, process_state
 from grid.ipc import wire
 from grid.ipc.phrases import format_size
 
@@ -107,6 +107,8 @@ class Functions:
             **process_state.capture(),
             **lost_updates.watched(function, given, _is_direct_call(), type(function) is Fixed),
         }
+        if type(function) is Fixed and function.pool:
+            states[initializers.POOL] = function.pool
         data = dump_function(function, states)
         pickled = data
         refs: tuple[str, ...] = ()
@@ -142,6 +144,9 @@ class Fixed(functools.partial[Any]):
     Its captured data is not compared at each call, and its tasks may change their arguments. It is
     sent as a plain partial.
     """
+
+    pool: tuple[int, ...] = ()
+    """The key of its pool's initializer, if there is one."""
 
     def __reduce__(self) -> tuple[Any, ...]:
         return functools.partial, *super().__reduce__()[1:]

@@ -20,6 +20,7 @@ FUNCTIONS_MAX: Final = 100
 NO_FUNCTION: Final = "the function can't be loaded: "
 NO_ARGUMENTS: Final = "the arguments can't be loaded: "
 """The beginnings of a worker's messages for a task that it could not start."""
+_GENERATOR: Final = "the task returned a generator", "the task returned a coroutine"
 
 _kept: dict[str, str] = {}
 """The first refusal of each function, by the function's name, or "" once it has been shown."""
@@ -33,8 +34,8 @@ def note(name: str, text: str) -> None:
 
 def note_failure(name: str, failure: wire.Failure) -> None:
     """Keep a task's failure, unless it comes from the task's own code or exceeds its limits."""
-    is_unloaded = failure.message.startswith((NO_FUNCTION, NO_ARGUMENTS))
-    if failure.kind == "unpicklable" or failure.type_name == "GridError" or is_unloaded:
+    is_ours = failure.message.startswith((NO_FUNCTION, NO_ARGUMENTS, *_GENERATOR))
+    if failure.kind == "unpicklable" or failure.type_name == "GridError" or is_ours:
         note(name, failure.message)
 
 

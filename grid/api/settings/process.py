@@ -158,7 +158,7 @@ class Process:
             self._inherited = frozenset(
                 name for name in PYTHON_SETTINGS if name in values and values[name] != fresh[name]
             )
-            self._apply(values)
+            self.apply(values)
         self._watch()
         seen = self._refresh()
         self._base, self._target = dict(seen.values), dict(seen.values)
@@ -235,16 +235,16 @@ class Process:
 
     def snapshot(self) -> Snapshot:
         """Return the current settings. Unlike `capture`, this works before `begin`."""
-        return self._effects.without(self._read_all())
+        return self._effects.without(self.read_all())
 
     @contextlib.contextmanager
     def setting_up(self, key: str) -> Iterator[None]:
         """Record what the block changes as the effect of the set-up `key` (see `effects.py`)."""
-        before = self._read_all()
+        before = self.read_all()
         yield
         if PINNED:
             os.environb.update(PINNED)
-        after = self._read_all()
+        after = self.read_all()
         # A worker may not notice that its set-up assigns an attribute. The attribute's earlier
         # value must not be sent, or it would replace the worker's own.
         before["attributes"] = {
@@ -256,7 +256,8 @@ class Process:
         self._version += 1
         self.touched()
 
-    def _read_all(self) -> Values:
+    def read_all(self) -> Values:
+        """Return the value of each setting, even of one that was changed without its setter."""
         for name in self._table:
             self._changed(name)
         return dict(self._refresh().values)
@@ -304,7 +305,7 @@ class Process:
             self._target, set_up = self._effects.over(self._base | values, overridden)
             self._sent = frozenset({*values, *set_up})
             self._entered = state, self._effects.version
-        self._apply(self._target)
+        self.apply(self._target)
         seen = self._refresh()
         # Read the values back, because a time zone or a limit may differ slightly once applied.
         self._target, self._changes = dict(seen.values), seen.changes
@@ -321,7 +322,7 @@ class Process:
         impossible.
         """
         if not self.is_unchanged:
-            self._apply(self._target)
+            self.apply(self._target)
             self._changes = self._refresh().changes
 
     def adopt(self) -> None:
@@ -420,7 +421,7 @@ class Process:
         """
         values: dict[str, Any] = {}
         for part in pickle.loads(data):
-            self._apply(values)
+            self.apply(values)
             packed = pickle.loads(part)
             overridden = packed.pop(_OVERRIDDEN, {})
             values |= {
@@ -429,7 +430,8 @@ class Process:
             }
         return values, overridden
 
-    def _apply(self, values: dict[str, Any]) -> None:
+    def apply(self, values: dict[str, Any]) -> None:
+        """Give the settings these values. Raises GridError if that is impossible."""
         now = self._refresh().values
         for name, value in values.items():
             if now[name] != value:

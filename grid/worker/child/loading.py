@@ -14,13 +14,15 @@ from collections.abc import Callable, Sequence
 from itertools import repeat
 from operator import is_
 from typing import Any, Final
+from weakref import WeakValueDictionary
 
 from grid.api import refs
 from grid.api.analysis import lost_updates
 from grid.api.analysis.guard import Guard
-from grid.api.pickling import serialize
+from grid.api.pickling import main_module, serialize
+from grid.api.pickling.definitions import DEFINITIONS
 from grid.api.pickling.functions import States, load_function, load_states, unwrap
-from grid.api.session import function_table, process_state
+from grid.api.session import function_table, initializers, process_state
 from grid.api.settings import threads
 from grid.ipc import wire
 
@@ -41,6 +43,11 @@ class LoadedFunction:
         self.states = states
         self.guard = Guard(function, states) if lost_updates.NAME in states else None
 
+    def watch_again(self) -> None:
+        """Take the present values for the original ones, because an initializer has set them."""
+        if self.guard is not None:
+            Guard.__init__(self.guard, self.function, self.states)
+
 
 class Loader:
     """The cache of one worker's functions and segments."""
@@ -53,6 +60,8 @@ class Loader:
         bundle's shared memory mapped.
         """
         self._functions: dict[int, LoadedFunction] = {}
+        self._mains: WeakValueDictionary[Any, main_module.TaskMain] = WeakValueDictionary()
+        """The `__main__` of each pool with an initializer."""
         self._entered: States | None = {}
         """The settings that are applied to this process, or None if applying them has failed."""
         self._threads = 0
@@ -75,8 +84,12 @@ class Loader:
             return known
         around, pickled = unwrap(function_table.fetched(data))
         states = load_states(around)
+        if (pool := states.get(initializers.POOL)) and (script := states.get(DEFINITIONS.name)):
+            script.module = self._mains.setdefault(pool, main_module.TaskMain(script))
         self._enter(states, run.threads)
-        loaded = self._functions[run.fn] = LoadedFunction(load_function(pickled), states)
+        with main_module.after_initializer():
+            function = load_function(pickled)
+        loaded = self._functions[run.fn] = LoadedFunction(function, states)
         del self.pickled[run.fn]
         return loaded
 
@@ -106,7 +119,12 @@ class Loader:
         lo, hi = run.lo - run.first, run.hi - run.first
         segment = self._known(run, body, lo, hi)
         if segment is None:
-            segment = serialize.load_segment(self._map(run) if run.path else body)
+            data = self._map(run) if run.path else body
+            if main_module.INITIALIZED in main_module.namespace():
+                with main_module.after_initializer():
+                    segment = serialize.load_segment(data)
+            else:
+                segment = serialize.load_segment(data)
             if len(segment.items) > hi - lo:
                 self._segments.append((run, body, segment))
         items = segment.items

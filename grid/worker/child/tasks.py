@@ -24,7 +24,7 @@ from grid.api.errors import tell
 from grid.api.folders import folder, opens, outside_writes
 from grid.api.pickling import main_module
 from grid.api.ref_cache import cache
-from grid.api.session import current, refusals, task_output
+from grid.api.session import current, initializers, refusals, task_output
 from grid.api.session.seeds import stage_seed, task_seed
 from grid.api.session.session import Session
 from grid.api.session.setups import SETUPS
@@ -155,7 +155,9 @@ class TaskLoop:
         if self._files is not None and self._files.touched():
             self._files.take()
             outside_writes.current.skip()
+        initializers.on_end = int
         if loaded.guard is not None:
+            initializers.on_end = loaded.watch_again
             call = loaded.guard.around(loaded.guard.seeding(call, self._seed_of), len(items))
             if self._files is None:
                 call = partial(self._with_warnings, call)

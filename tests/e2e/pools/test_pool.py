@@ -82,6 +82,55 @@ def test_nothing_undoes_the_work_of_an_initializer(done):
     runs(done, "[2, -2, 2]\n[2, 3, 2, 3]\n[5, 6, 7, 8, 9, 10, 11, 12]\n")
 
 
+ONCE = """
+import os, uuid
+import grid
+from grid import Pool
+state = {}
+class Log:
+    prefix = None
+def begin():
+    global out
+    out, Log.prefix, first.suffix = open(f"part-{uuid.uuid4()}", "w"), "<", ">"
+    os.environ["MODE"], state["ready"] = "fast", True
+def first(x, log=Log):
+    print(f"{log.prefix}{x}{first.suffix}", file=out, flush=True)
+    return out.name, os.environ.get("MODE"), state["ready"]
+def second(x):
+    return first(x, Log())
+with Pool(2, begin) as pool:
+    found = {*pool.map(first, range(4), 1), *pool.imap(second, range(4, 8))}
+print(len(found) <= grid.slots(), {each[1:] for each in found}, state)
+print(*sorted(line.strip() for name, *_ in found for line in open(name)))
+with Pool(2) as pool:
+    print(pool.map(os.getenv, ["MODE"]))
+"""
+
+
+def test_an_initializer_runs_once_in_a_worker_and_its_settings_last(run):
+    done = run(ONCE)
+    runs(done, "True {('fast', True)} {}\n<0> <1> <2> <3> <4> <5> <6> <7>\n[None]\n")
+    assert "changes" not in done.err
+
+
+STUCK = """
+import time
+from grid import Pool
+def sleep(seconds):
+    time.sleep(seconds)
+with Pool(2) as pool:
+    pool.apply(sleep, [0])
+    [each.wait(0.1) for each in [pool.apply_async(sleep, [10_000]) for _ in range(2)]]
+with Pool(2) as pool:
+    print(pool.map(abs, [-1, -2]))
+"""
+
+
+@case(STUCK, ways=["python"], python_slots=2)
+def test_terminate_frees_the_slots_of_calls_that_seemed_short(done):
+    runs(done, "[1, 2]\n")
+
+
 BOUND = """
 import functools, random
 from grid import Pool
@@ -243,6 +292,7 @@ rate = 1
 def work(x):
     return rate * x
 with grid.Pool() as pool:
+    pool.map(work, [1])
     rate = 2
     pool.map(work, [1])
 """

@@ -29,13 +29,14 @@ with grid.Pool() as pool:
     for x in range(3):
         pool.apply_async(post, [x]).wait()
 grid.submit(invert, 0).exception()
+grid.submit(lambda: (x for x in ())).exception()
 """
 
 
 def test_swallowed_refusals_reach_stderr_once(run):
     done = run(HEAD + SWALLOWED)
     assert (done.status, done.out) == (0, "[]\n"), done.err
-    for text in "note changes 'seen'", "a call of make_queue failed", "post can't be sent":
+    for text in "changes 'seen'", "of make_queue failed", "post can't be", "returned a generator":
         assert done.err.count(text) == 1, done.err
     assert "invert" not in done.err
 

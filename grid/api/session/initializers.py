@@ -1,0 +1,39 @@
+"""Runs the initializer of an executor or a pool, and keeps its changes to the worker's settings.
+
+A worker undoes a task's changes to its process, such as those to the environment, the working
+folder or `sys.stdout`. An initializer runs within a task, but its changes must hold for all of its
+executor's calls, and for no others. They are therefore made again before each of these calls.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable
+from typing import Any, Final
+
+from grid.api.settings.process import PROCESS
+
+POOL: Final = "pool"
+"""The key of an entry in the process state that identifies a pool with an initializer. All of that
+pool's functions share one `__main__` in a worker, as they would in a forked process. Earlier
+releases ignore it, and run the initializer again for each function.
+"""
+on_end: Callable[[], object] = int
+"""A function that a worker wants to have called after an initializer."""
+
+
+def run(initializer: Callable[..., object], args: tuple[Any, ...]) -> Callable[[], None]:
+    """Call `initializer`, and return a function that makes its changes to the settings again."""
+    before, streams = PROCESS.read_all(), {name: vars(sys)[name] for name in ("stdout", "stderr")}
+    initializer(*args)
+    changed = {name: value for name, value in PROCESS.read_all().items() if value != before[name]}
+    streams = {name: new for name, old in streams.items() if (new := vars(sys)[name]) is not old}
+    on_end()
+
+    def repeat() -> None:
+        if changed or streams:
+            PROCESS.apply(changed)
+            vars(sys).update(streams)
+            PROCESS.touched()
+
+    return repeat
