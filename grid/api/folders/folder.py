@@ -37,6 +37,7 @@ Under `python job.py`, all processes work in the user's real folder, and nothing
 from __future__ import annotations
 
 import contextlib
+import fcntl
 import functools
 import importlib
 import os
@@ -77,6 +78,7 @@ from grid.api.pickling import serialize
 from grid.api.refs import Ref
 from grid.ipc.phrases import first_few
 from grid.platform import open_log
+from grid.platform.files import writers
 from grid.platform.notifications import MODIFY, MOVED
 
 SHOWN_MAX: Final = 5
@@ -434,6 +436,7 @@ class Folder:
         # won't be imported again to recreate those files, so keep them for later tasks.
         for name in self.copy.changed(self.copy.since_task, self._base):
             self._adopt(name)
+        held = writers(f"{self.copy.root}/") if self._left_open else {}
         common = 0
         while (
             common < min(len(layers), len(self._layers))
@@ -447,12 +450,29 @@ class Folder:
             self._layers = *self._layers, layer
         self._layers = layers
         large_files.drop_unused(self.copy.root)
+        for fd, path in held.items():
+            self._reopen(fd, os.path.relpath(path, self.copy.root))
         # Tasks may have left files open, and a layer may have removed the folders of those files.
         # Read the state of those files again.
         for name in self._left_open:
             self._adopt(name)
         self._left_open = {name for name in self._left_open if name in self._base}
         self._settle()
+
+    def _reopen(self, fd: int, name: str) -> None:
+        """Make a descriptor that a task has left open write at the end of its file again.
+
+        The caller's version of the file may be shorter or longer than this worker's, or may lack
+        the file. The next write would then leave a hole, overwrite other bytes, or be lost.
+        """
+        is_removed = name in self._layered and self._layered[name][-1].kind == REMOVED
+        if name in self._left_open and not is_removed:
+            with contextlib.suppress(OSError):
+                flags = os.O_WRONLY | os.O_CREAT | fcntl.fcntl(fd, fcntl.F_GETFL) & os.O_APPEND
+                new = os.open(self.copy.path(name), flags, 0o666)
+                os.lseek(new, 0, os.SEEK_END)
+                os.dup2(new, fd, inheritable=os.get_inheritable(fd))
+                os.close(new)
 
     def _undo_layers(self, staying: int) -> None:
         """Undo all layers after the first `staying`, including one that was only partly applied."""

@@ -99,9 +99,10 @@ def first(x, log=Log):
 def second(x):
     return first(x, Log())
 with Pool(2, begin) as pool:
-    found = {*pool.map(first, range(4), 1), *pool.imap(second, range(4, 8))}
+    found = {*pool.map(first, range(12), 1), *pool.imap(second, range(12, 24))}
 print(len(found) <= grid.slots(), {each[1:] for each in found}, state)
-print(*sorted(line.strip() for name, *_ in found for line in open(name)))
+lines = [line.strip() for name, *_ in found for line in open(name)]
+print(sorted(lines) == sorted(f"<{x}>" for x in range(24)) or lines)
 with Pool(2) as pool:
     print(pool.map(os.getenv, ["MODE"]))
 """
@@ -109,7 +110,7 @@ with Pool(2) as pool:
 
 def test_an_initializer_runs_once_in_a_worker_and_its_settings_last(run):
     done = run(ONCE)
-    runs(done, "True {('fast', True)} {}\n<0> <1> <2> <3> <4> <5> <6> <7>\n[None]\n")
+    runs(done, "True {('fast', True)} {}\nTrue\n[None]\n")
     assert "changes" not in done.err
 
 
