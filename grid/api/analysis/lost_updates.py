@@ -70,6 +70,7 @@ from grid.api.analysis.ways import (
     WHOLE,
     Path,
 )
+from grid.api.pickling import own_variables
 from grid.api.pickling.definitions import SCALARS
 
 if TYPE_CHECKING:
@@ -213,7 +214,12 @@ def _read_later(
         # The attributes of the user's objects are watched one by one, unless all are read at once.
         if is_cache(name, value) or name not in uses.variables:
             paths = {path for path in paths if path[0] in (LENGTH, TEXT, WHOLE)}
-        if found := [(VALUE,)] if is_iterator(value) else _distinct(value, paths):
+        if not is_iterator(value):
+            found = _distinct(value, paths)
+        else:
+            # A set-up has made its iterator for each process on purpose.
+            found = [] if id(value) in map(id, own_variables.values.values()) else [(VALUE,)]
+        if found:
             variables[name] = found
     for item in items:
         paths = reached[id(item)] | reached.get(id(bases.get(id(item))), set())

@@ -219,6 +219,7 @@ def column_that_the_script_assigns():
     frame = pandas.DataFrame({"a": [1, 2]})
     each(lambda x: frame.__setitem__("b", x))
     frame["b"] = 3
+    # The whole frame is read, so there is a doubt. It must not be more than a warning.
     return str(frame)
 
 @case
@@ -270,7 +271,7 @@ new_text changes its argument
 scratch_column works
 column_that_is_read_by_name changes 'frame'
 column_that_is_never_read works
-column_that_the_script_assigns works
+column_that_the_script_assigns changes 'frame'
 fitted_in_another_way works
 caches_flags_and_counters works
 fitted_again works
