@@ -37,6 +37,7 @@ from grid.api.pickling.unsendable import unpicklable
 from grid.api.pickling.values import Pickled, pickle_call
 from grid.api.ref_cache import cache
 from grid.api.refs import bind
+from grid.api.session import refusals
 from grid.api.session.attempts import Attempt, LoopCheckpoint, generator_states, restore_generators
 from grid.api.session.function_table import function_name
 from grid.api.session.seeds import stage_seed, task_seed
@@ -219,9 +220,12 @@ class InProcess(Session):
         try:
             return serialize.load_results(bytearray().join(serialize.dump_results([value])))[0]
         except Exception as error:
-            if isinstance(value, serialize.GENERATORS):
+            is_generator = isinstance(value, serialize.GENERATORS)
+            reason = str(error) if is_generator else unpicklable(value, error)
+            refusals.note(function_name(function), reason)
+            if is_generator:
                 raise
-            raise UnpicklableResult(unpicklable(value, error)) from error
+            raise UnpicklableResult(reason) from error
 
     # ---- the end ----
 
@@ -233,6 +237,7 @@ class InProcess(Session):
         """Run the calls of the maps that the script never began to read."""
         while self._maps:
             next(iter(self._maps)).finish()
+        refusals.report()
 
     def cancel_all(self, reason: str) -> None:
         """Drop all maps, so that their remaining calls don't run at exit."""
