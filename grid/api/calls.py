@@ -414,7 +414,9 @@ class OpenFunctions:
 
         If `function` is `_apply`, `name` is the name of the function that it calls.
         """
-        key, entries = (identity_of(function), options, session.task, name), self._entries
+        is_method = type(function) is types.MethodType
+        identity = identity_of(function) if is_method else id(function)
+        key, entries = (identity, options, session.task, name), self._entries
         # Another thread may replace or close the stage at any time, and then we try again.
         while True:
             entry = entries.get(key)

@@ -581,6 +581,7 @@ class _Prepared:
             # sets globals, so it must run once for each copy.
             values = getattr(initializer, "__globals__", globals())
             self._done = values.setdefault(INITIALIZED, {})
+            initializers.has_begun = True
             self._name = function_name(initializer)
         done = self._done.get(self._number)
         # Two executors may pass different arguments to an initializer that sets up a module.

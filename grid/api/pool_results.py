@@ -30,7 +30,7 @@ class as_in_a_pool:
     def __enter__(self) -> None:
         pass
 
-    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
         if error is not None and type(cause := error.__cause__) is RemoteTraceback:
             standard = multiprocessing.pool.RemoteTraceback(str(cause))  # type: ignore[attr-defined]
             # The exception's own `__setattr__` may forbid every assignment.

@@ -18,6 +18,8 @@ POOL: Final = "pool"
 pool's functions share one `__main__` in a worker, as they would in a forked process. Earlier
 releases ignore it, and run the initializer again for each function.
 """
+has_begun = False
+"""True once any initializer has been called in this process."""
 on_end: Callable[[], object] = int
 """A function that a worker wants to have called after an initializer."""
 

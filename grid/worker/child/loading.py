@@ -120,7 +120,7 @@ class Loader:
         segment = self._known(run, body, lo, hi)
         if segment is None:
             data = self._map(run) if run.path else body
-            if main_module.INITIALIZED in main_module.namespace():
+            if initializers.has_begun:
                 with main_module.after_initializer():
                     segment = serialize.load_segment(data)
             else:
