@@ -40,8 +40,14 @@ from grid.packing.own_code.runnable import Runnable
 from grid.packing.packages.choose import declared_by
 from grid.packing.packages.shipment import pack_packages
 from grid.packing.staging import Recipient, stage
-from grid.packing.submission import ARCHIVE, Submission, assemble, merge_options, wanted_by
-from grid.protocol import features
+from grid.packing.submission import (
+    ARCHIVE,
+    Submission,
+    assemble,
+    merge_options,
+    needs_of_script,
+    wanted_by,
+)
 
 __all__ = ["PackError", "Submission", "pack"]
 
@@ -106,7 +112,7 @@ def pack(
     unsent_list = unsent.write(snapshot, staging, collector.bases, apart, oversized=oversized)
     if shipment.lock:
         checks.check_sidecars([*map(str, snapshot.files), *large], notes)
-    needs = job_path.add(snapshot, collector, found, staging) + shipment.needs
+    needs = needs_of_script(merged, shipment) + job_path.add(snapshot, collector, found, staging)
     snapshot.hide_header_urls(real, staging)
     snapshot.write(staging / ARCHIVE)
     name = str(merged.get("name") or collector.module or path.name)
@@ -119,9 +125,7 @@ def pack(
         left=snapshot.left,
         platforms=libraries.platforms([*snapshot.files, *placed]),
         unsent=unsent_list,
-        # Even `--gpus 0` counts. It is for jobs whose tasks call `grid.options(gpus=1)`, which an
-        # earlier release would reject before the call could declare its need.
-        needs=[features.GPUS] * ("gpus" in merged) + needs,
+        needs=needs,
     )
     if specs or large:
         files = copies.among_inputs(_by_name(input_files, large, real.parent))

@@ -11,6 +11,7 @@ from grid.ipc.script_header import Header
 from grid.packing.imports import Imports
 from grid.packing.packages.choose import Wanted
 from grid.packing.packages.shipment import Shipment
+from grid.protocol import features
 from grid.protocol.job import InPlace
 
 ARCHIVE = "code.tar"
@@ -102,6 +103,15 @@ def wanted_by(
         conditional=found.conditional,
         eager=found.eager,
     )
+
+
+def needs_of_script(options: Mapping[str, Any], shipment: Shipment) -> list[str]:
+    """Return the features that a script's options and packages need.
+
+    Even `--gpus 0` counts. It is for jobs whose tasks call `grid.options(gpus=1)`, which an earlier
+    release would reject before the call could declare its need.
+    """
+    return [features.GPUS] * ("gpus" in options) + shipment.needs
 
 
 def assemble(

@@ -29,7 +29,14 @@ from grid.packing.pack import add_inputs, read_script
 from grid.packing.packages.choose import declared_by
 from grid.packing.packages.shipment import pack_packages
 from grid.packing.staging import Recipient
-from grid.packing.submission import ARCHIVE, Submission, assemble, merge_options, wanted_by
+from grid.packing.submission import (
+    ARCHIVE,
+    Submission,
+    assemble,
+    merge_options,
+    needs_of_script,
+    wanted_by,
+)
 from grid.protocol import features
 from grid.protocol.job import InPlace
 
@@ -71,7 +78,7 @@ class InPlacePacker:
         name = str(merged.get("name") or collector.module or path.name)
         submission = assemble(name, str(real), args, merged, shipment, self.staging)
         submission.notes = [*shipment.notes, *found.notes, *_outside(code)]
-        submission.needs = [features.GPUS] * ("gpus" in merged) + shipment.needs
+        submission.needs = needs_of_script(merged, shipment)
         specs = inputs.specs_of(options, Path.cwd()) + inputs.specs_of(header.options, real.parent)
         return self._finish(submission, _Folders(), collector, found, specs, {})
 
