@@ -188,10 +188,10 @@ print(same(lambda: (binding.lib.first(numpy.array([1.5])), speedy.apply(1))))
 
 def test_only_changes_to_compiled_code_exclude_earlier_releases(one: Peer) -> None:
     script = """
-import ctypes, grid, binding, speedy
+import ctypes, grid, binding, os, speedy
 from grid.api.session.current import current
 def needs():
-    grid.submit(abs, 1).result()
+    grid.submit(os.getpid).result()
     return [*current().requests._granted]
 binding.lib.half, binding.load().half
 print(needs())

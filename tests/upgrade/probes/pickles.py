@@ -187,7 +187,7 @@ def main():
     public = [
         value
         for name in grid.__all__
-        if isinstance(value := getattr(grid, name), type) and name != "Executor"
+        if isinstance(value := getattr(grid, name), type) and name not in ("Executor", "Pool")
     ]
     varying["public classes"] = joined(serialize.dump_results(public))
     print(json.dumps({"plain": plain, "code": code, "varying": varying | real_calls()}))
