@@ -238,6 +238,24 @@ async def test_longest_unused_goes_first_but_none_in_use(
     assert there == [False, False, True, True]
 
 
+async def test_equal_files_are_on_the_disk_once_and_leave_with_their_last_environment(
+    tmp_path: Path, lock: str, cache: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    other = make_wheel(tmp_path, "other", "ANSWER = 43\n")
+    with trio.fail_after(PATIENCE_S):
+        built = [await ensure(each, python_minor(), cache) for each in (lock, lock + other)]
+        for pattern in ("tinypackage.py", "tinypackage.*.pyc"):
+            first, second = (next(Path(each.prefix).rglob(pattern)).stat() for each in built)
+            assert (first.st_ino, first.st_mode & 0o222) == (second.st_ino, 0)
+        code = "import tinypackage, other; print(tinypackage.ANSWER, other.ANSWER)"
+        done = await trio.run_process([built[1].python, "-c", code], capture_stdout=True)
+        assert done.stdout == b"42 43\n"
+        del built
+        monkeypatch.setattr(module, "ENVIRONMENTS_MAX", 1)
+        await ensure(other, python_minor(), cache)
+    assert b"ANSWER = 42\n" not in map(Path.read_bytes, cache.glob("shared-files/*"))
+
+
 async def test_cache_that_cannot_be_made(tmp_path: Path, lock: str) -> None:
     (tmp_path / "file").touch()
     with pytest.raises(EnvironmentFailed, match="no environments can be stored"):

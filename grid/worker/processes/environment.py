@@ -7,6 +7,7 @@ share one read-only environment.
 - An environment is built under a temporary name, and renamed when it is complete.
 - A file lock, called the build lock, allows only one build at a time in each cache folder, even
   across processes.
+- Environments share their equal files on the disk (see `shared_files.py`).
 - A build can continue after its job has ended, so that the next job with those packages benefits.
 - Each environment has a marker file. A running job holds a shared file lock on the marker, which
   prevents the environment from being evicted.
@@ -39,6 +40,7 @@ from blake3 import blake3
 from dht.supervision import Nursery
 from grid.platform import features, loader
 from grid.storage import trees
+from grid.worker.processes import shared_files
 from grid.worker.processes.tools import EnvironmentFailed as EnvironmentFailed
 from grid.worker.processes.tools import run_uv
 
@@ -408,6 +410,7 @@ async def _build(packages: _Packages, python: str, cache_dir: Path, key: str) ->
             )
         for folder in filter(os.path.exists, (venv, cache_dir / f"{key}.conda")):
             await trio.to_thread.run_sync(_freeze, folder)
+        await trio.to_thread.run_sync(shared_files.link, venv, cache_dir / shared_files.FOLDER)
         # A folder must be writable to be moved to another parent.
         venv.chmod(0o755)
         os.rename(venv, cache_dir / key)
@@ -472,8 +475,8 @@ def _evict(cache_dir: Path, keep: str) -> None:
     for _, marker in found:
         if excess > 0 and marker.stem != keep and _evict_one(cache_dir, marker):
             excess -= 1
-    # Each environment has hard links to the downloads that it was built from.
-    for file in (cache_dir / _DOWNLOADS).glob("*"):
+    # Each environment has hard links to the downloads that it was built from, and to its own files.
+    for file in (*cache_dir.glob(f"{_DOWNLOADS}/*"), *cache_dir.glob(f"{shared_files.FOLDER}/*")):
         if file.stat().st_nlink == 1:
             file.unlink()
 

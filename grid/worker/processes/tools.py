@@ -94,8 +94,13 @@ def install_variables(downloads: bool = False) -> dict[str, str]:
 
 
 def compile_command(python: str, venv: Path) -> list[str]:
-    """Return the command that compiles the packages in `venv` without running any of their code."""
-    return [python, "-I", "-S", "-m", "compileall", "-qqj0", "-x", NOT_COMPILED, str(venv / "lib")]
+    """Return the command that compiles the packages in `venv` without running any of their code.
+
+    The bytecode holds neither the environment's path nor its sources' times. It is therefore equal
+    in all environments, and stays valid when a source is replaced with a link to an equal file.
+    """
+    options = ["-qqj0", "-x", NOT_COMPILED, "-s", str(venv), "--invalidation-mode=unchecked-hash"]
+    return [python, "-I", "-S", "-m", "compileall", *options, str(venv / "lib")]
 
 
 async def run_uv(folder: Path, *arguments: str, downloads: bool = False) -> str:

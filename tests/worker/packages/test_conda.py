@@ -83,9 +83,9 @@ class Lab:
 
     @property
     def folders(self) -> list[str]:
-        """The names of the cache's folders, except for that of the downloads."""
+        """The names of the cache's folders, except for those that all environments share."""
         found = (each.name for each in self.cache.iterdir() if each.is_dir())
-        return sorted(name for name in found if name != "conda-downloads")
+        return sorted(name for name in found if name not in ("conda-downloads", "shared-files"))
 
 
 @pytest.fixture
