@@ -235,7 +235,8 @@ def _run_on_grid(
                 submission = pack_job(Job(script, [], options, None, False, None), staging) | {
                     "lay_out": False
                 }
-            submission["needs"] = [*submission.get("needs", ()), features.TABLES]
+            needs = features.TABLES, features.SQL_GUARDS
+            submission["needs"] = [*submission.get("needs", ()), *needs]
             console.busy("Handing the query to the grid")
             outcome = follower.run(
                 client.stream("submit", submission=submission, detach=False), home.remember_job

@@ -9,8 +9,8 @@ from __future__ import annotations
 
 from grid.api.session.current import current
 
-GPUS, SETUP, TABLES = "gpus", "setup", "tables"
-ACTORS, LIBRARIES = "actors", "libraries"
+GPUS, SETUP = "gpus", "setup"
+ACTORS, LIBRARIES, SQL_GUARDS = "actors", "libraries", "sql-guards"
 """The names of features in `grid.protocol.features`. Users' processes don't import that package."""
 
 

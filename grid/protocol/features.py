@@ -147,6 +147,11 @@ IN_PLACE: Final = "in-place"
 AFTER: Final = "after"
 """The peer lets a job wait for earlier jobs, and gives it their files. See `grid.peer.steps`."""
 
+SQL_GUARDS: Final = "sql-guards"
+"""The peer's workers avoid the wrong answers that DataFusion gave under release 0.9. See
+`grid.data.sql.language.barriers`.
+"""
+
 ABILITIES: Final[dict[str, str]] = {
     PREPARE: "prepare a job's packages ahead of a takeover",
     FORGET: "remove a job when its owner types `grid forget`",
@@ -184,6 +189,7 @@ ABILITIES: Final[dict[str, str]] = {
     SLURM_SIGNAL: "run Slurm scripts that have --signal",
     IN_PLACE: "take part in jobs that were submitted with --in-place",
     AFTER: "take part in jobs that wait for other jobs",
+    SQL_GUARDS: "run SQL queries that were submitted with release 0.10 or later",
 }
 """Each feature of this release, with a phrase that completes "this machine can't ..." in messages.
 In a takeover, another machine starts to run a job's script, for example after a crash.

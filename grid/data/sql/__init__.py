@@ -36,11 +36,12 @@ REQUIREMENTS = (
     "pyarrow>=22",
     "python-calamine>=0.3",
     "xlsxwriter>=3.2.1",  # Earlier versions round floats to 16 digits.
+    "backports.zstd>=1; python_version<'3.14'",
 )
 """The packages that are installed automatically for a job that uses SQL.
 
-The last two read and write workbooks. They are small, and a folder or a computed path doesn't show
-in advance whether they will be needed. sqlglot comes with peergrid itself.
+The last three are for workbooks and zstd. They are small, and a folder or a computed path doesn't
+show in advance whether they will be needed. sqlglot comes with peergrid itself.
 """
 PARTITIONS_VARIABLE = "GRID_SQL_PARTITIONS"
 """The environment variable with which a user fixes the number of tasks in each stage."""

@@ -26,7 +26,7 @@ from dataclasses import replace
 from typing import Any
 
 import grid
-from grid.api.needs import TABLES, need
+from grid.api.needs import SQL_GUARDS, need
 from grid.api.session.current import current, is_embedded
 from grid.data.sql import (
     DATAFUSION,
@@ -45,8 +45,8 @@ from grid.data.sql.result import Result
 from grid.data.sql.shuffle import Piece
 from grid.data.sql.sources.gather import gather
 from grid.data.sql.stages import Stage
-from grid.data.sql.table import Table, files_of
-from grid.data.sql.text import first_word, is_parsed, tokens
+from grid.data.sql.table import Table, files_of, queries_of
+from grid.data.sql.text import first_word, is_parsed, quoted, tokens
 
 THREADS_BYTES_MAX = 1 << 30
 """If the script uses only this machine, a query with at most this much Parquet input runs in one
@@ -86,7 +86,7 @@ def sql(text: str, /, **tables: Any) -> Result:
     """
     found = _tables(text, tables)
     with advising(text, found):
-        result = _run_within_memory(text, found)
+        result = _run_within_memory(*_with_shared_queries(text, found))
     if not is_parsed(text) and first_word(text) != "show":
         print(
             "grid: warning: the query has unusual syntax, so DataFusion ran it as it is, without "
@@ -94,6 +94,60 @@ def sql(text: str, /, **tables: Any) -> Result:
             file=sys.stderr,
         )
     return result
+
+
+def _with_shared_queries(text: str, found: dict[str, Table]) -> tuple[str, dict[str, Table]]:
+    """Compute the WITH queries that must run only once, also those of views.
+
+    Return the query and the tables that then remain.
+    """
+    if not any("with" in tokens(each) for each in queries_of(text, found)):
+        return text, found
+    tables = dict(found)
+    try:
+        for name, table in found.items():
+            if table.view:
+                query, scope = table.view
+                query, added = _share(query, tables, scope)
+                tables[name] = replace(table, view=(query, scope | added))
+        return _share(text, tables, None)[0], tables
+    except _NotShared as error:
+        # If the query has a mistake, this points at it in the text that the user wrote.
+        refit.retried(lambda: _plan(text, found), found)
+        print(f"grid: warning: {error}", file=sys.stderr)
+        return text, found
+
+
+class _NotShared(Exception):
+    """A WITH query can't run by itself, for example because it uses an outer query's column."""
+
+
+def _share(
+    query: str, tables: dict[str, Table], scope: dict[str, str] | None
+) -> tuple[str, dict[str, str]]:
+    """Run the shared WITH queries of `query`, and add their results to `tables`.
+
+    `scope` is that of a view, or None for the main query. Return the rest of the query, and the
+    entries that its scope needs for the new tables.
+    """
+    from grid.data.sql.language import shared_queries
+
+    added: dict[str, str] = {}
+    while shared := shared_queries.first(query, quoted(key := f"with {len(tables)}")):
+        alone, given = shared.alone, dict(tables)
+        if scope is not None:
+            alone, given[key] = f"FROM {quoted(key)}", Table((), view=(alone, scope | added))
+        try:
+            files = _run_within_memory(alone, given).files()
+        except SqlError as error:
+            raise _NotShared(
+                f"the WITH query {shared.name} is computed again for each use, and the uses may "
+                f"get different rows. It can't run by itself: {str(error).splitlines()[0]}"
+            ) from None
+        parts = [file.part() for file in files]
+        tables[key] = Table(parts, hidden=scope is not None, is_rewritable=True)
+        query, added[key] = shared.rest, key
+    return query, added
 
 
 def _run_within_memory(text: str, found: dict[str, Table]) -> Result:
@@ -154,7 +208,7 @@ def _tables(text: str, given: Mapping[str, Any], read: bool = True) -> dict[str,
     """Check the query and return its tables. Unless `read` is true, fetch no database rows."""
     _check_installed()
     _check_supported(text, given)
-    need(TABLES)
+    need(SQL_GUARDS)
     return gather(text, given, read)
 
 

@@ -6,8 +6,10 @@ Leaders of earlier releases send pickles that name `Chunk` in this module, so it
 from __future__ import annotations
 
 import contextlib
+import importlib
 import io
 import lzma
+import sys
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 
@@ -17,6 +19,7 @@ from grid.data.sql.arrow import pa
 
 BLOCK_BYTES = 2 << 20
 """The number of bytes that are parsed at once."""
+_ZSTD = "compression.zstd" if sys.version_info >= (3, 14) else "backports.zstd"
 
 
 class CutInQuotes(Exception):
@@ -67,8 +70,31 @@ def opened(file: grid.File) -> Iterator[Any]:
     """Open `file` for binary reading, and decompress it if its suffix says so."""
     codec = formats.codec_of(file)
     with file.open("rb") as raw:
-        if codec == "xz":
-            with lzma.open(raw) as data:
-                yield data
+        if codec is None:
+            yield raw
         else:
-            yield raw if codec is None else io.BufferedReader(pa.input_stream(raw, codec))
+            with inflated(raw, codec) as data:
+                yield data
+
+
+@contextlib.contextmanager
+def inflated(data: Any, codec: str) -> Iterator[Any]:
+    """Yield a buffered file with the decompressed bytes of `data`. Raises OSError for damage."""
+    zstd: Any = None
+    if codec == "zstd":
+        # Arrow refuses a window of more than 128 MiB, as from `zstd --long=30`.
+        with contextlib.suppress(ImportError):
+            zstd = importlib.import_module(_ZSTD)
+    damage = EOFError, zstd.ZstdError if zstd else lzma.LZMAError
+    try:
+        if zstd:
+            limit = zstd.DecompressionParameter.window_log_max
+            with zstd.open(data, options={limit: limit.bounds()[1]}) as text:
+                yield text
+        elif codec == "xz":
+            with lzma.open(data) as text:
+                yield text
+        else:
+            yield io.BufferedReader(pa.input_stream(data, codec))
+    except damage as error:
+        raise OSError(str(error)) from None

@@ -32,6 +32,8 @@ class Reader:
     """
     as_text: tuple[str, ...] = ()
     """The columns that the query treats as text, as `reading/text_uses.py` finds them."""
+    takes_parts: bool = False
+    """True if the script understands `Table.parts`, which those of earlier releases don't."""
 
 
 class Remark(NamedTuple):
@@ -80,6 +82,12 @@ class Table:
     the column, the table and the cause. A `Table` that an earlier release made lacks this field.
     """
     remarks: tuple[Remark, ...] = ()
+    padded: dict[str, list[Any]] = field(default_factory=dict)
+    """The text of those `partitions` whose integers have a leading zero, as in `state=06`."""
+    parts: tuple[Table, ...] = ()
+    """Further files of the table, in groups that store its columns under other names. Each group's
+    schema has those names, in the order of the table's columns. `gather` makes a view of them all.
+    """
 
     def path(self, index: int) -> str:
         """Return the name by which a message refers to the entry of `files` with this index."""

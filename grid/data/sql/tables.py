@@ -7,6 +7,7 @@ a database table, a Delta or Iceberg table, or a view.
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import os
 import sys
@@ -18,13 +19,13 @@ from grid.api.files import StoredFile
 from grid.api.folders.unsent_messages import is_session
 from grid.api.session.current import current
 from grid.data.sql import convert, formats
-from grid.data.sql.arrow import pa
+from grid.data.sql.arrow import pa, pq
 from grid.data.sql.engine import local
 from grid.data.sql.errors import SqlError
 from grid.data.sql.files import listing, partitions, signatures
 from grid.data.sql.reading import copies, findings
 from grid.data.sql.result import Result
-from grid.data.sql.table import Reader, Table, plain
+from grid.data.sql.table import Reader, Remark, Table, plain
 
 FRAME_ROWS = 65536
 """The number of rows in each slice of a data frame that is written to Parquet.
@@ -100,11 +101,15 @@ def of_files(name: str, found: list[listing.Found], query: str, reader: Reader) 
         raise SqlError(f"{name} is empty: it doesn't even have columns")
     hive = flags.get("hive_partitioning")
     constants = {} if hive is False else partitions.columns(found, everywhere=bool(hive))
-    remarks = (*findings.of_folders(constants, partitions.spelled(found, everywhere=bool(hive))),)
+    spelled = partitions.spelled(found, everywhere=bool(hive))
+    remarks = tuple(findings.of_folders(constants, spelled))
+    padded = partitions.padded(constants, spelled)
     if flags.get("filename"):
         constants["filename"] = [each.path for each in found]
     kind, files = _identified(name, [shared(each.file) for each in found], reader.format)
     paths, mixes = [each.path for each in found], flags.get("union_by_name", False)
+    if remarks and kind == "parquet":
+        remarks = _unless_typed(remarks, files[0])
     remarks += copies.remarks(kind, files, paths, constants)
     if kind != "parquet":
         table = convert.to_table(name, kind, files, constants, query, options, reader.as_text)
@@ -115,7 +120,20 @@ def of_files(name: str, found: list[listing.Found], query: str, reader: Reader) 
         raise SqlError(
             f"read_parquet has no option {next(iter(options))}. Its options are {', '.join(FLAGS)}"
         )
-    return Table(files, None, constants, paths=paths, mixes=mixes, remarks=remarks)
+    return Table(files, None, constants, paths=paths, mixes=mixes, remarks=remarks, padded=padded)
+
+
+def _unless_typed(remarks: tuple[Remark, ...], file: grid.File) -> tuple[Remark, ...]:
+    """Drop the remarks on partitions that `file` stores as floats or times, as Polars does."""
+    with contextlib.suppress(OSError, pa.ArrowException), file.open("rb") as data:
+        kinds = {each.name: each.type for each in pq.read_schema(data)}
+        typed = {
+            name
+            for name, kind in kinds.items()
+            if pa.types.is_floating(kind) or pa.types.is_temporal(kind)
+        }
+        return tuple(each for each in remarks if each.column not in typed)
+    return remarks
 
 
 def _flag(key: str, value: Any) -> bool:

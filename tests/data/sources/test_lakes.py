@@ -173,6 +173,47 @@ def test_iceberg_partitions_renames_deletes_and_snapshots(iceberg: Any) -> None:
             everything(place)
 
 
+def test_iceberg_file_without_its_partition_column_takes_it_from_the_metadata(iceberg: Any) -> None:
+    import pyarrow.parquet as pq
+
+    iceberg.update_spec().add_identity("city").commit()
+    append(iceberg, (1, "north", "x"), (2, "south", "y"))
+    (path,) = Path("db/t/data/city=south").glob("*.parquet")
+    pq.write_table(pq.ParquetFile(path).read(["id", "note"]), path)
+    assert everything("db/t") == [(1, "north", "x"), (2, "south", "y")]
+    assert rows("SELECT id FROM 'db/t' WHERE city = 'south'") == [(2,)]
+
+
+def test_iceberg_table_that_was_dropped_and_made_again_is_not_the_old_one(iceberg: Any) -> None:
+    for number in range(3):
+        append(iceberg, (number, "old", "x"))
+    # A catalog may have deleted the oldest metadata files.
+    next(Path("db/t/metadata").glob("00000-*")).unlink()
+    iceberg.catalog.drop_table("db.t")
+    again = iceberg.catalog.create_table("db.t", iceberg.schema())
+    append(again, (7, "new", "y"))
+    with pytest.raises(grid.SqlError, match="only its catalog knows"):
+        everything("db/t")
+    assert everything(again.metadata_location.removeprefix("file://")) == [(7, "new", "y")]
+
+
+def test_iceberg_files_are_not_rewritten_after_columns_swap_their_names(
+    iceberg: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.delattr("grid.data.sql.sources.iceberg.rewrite_iceberg_file")
+    iceberg.update_spec().add_identity("id").commit()
+    append(iceberg, (1, "a", "x"), (2, "b", "y"))
+    for old, new in ("city", "spare"), ("note", "city"), ("spare", "note"):
+        iceberg.update_schema().rename_column(old, new).commit()
+    append(iceberg, (3, "c", "z"))
+    assert rows("SELECT id, note, city FROM 'db/t' ORDER BY id") == [
+        (1, "a", "x"),
+        (2, "b", "y"),
+        (3, "c", "z"),
+    ]
+    assert rows("SELECT id FROM 'db/t' WHERE city = 'y'") == [(2,)]
+
+
 def test_spark_timestamps_and_uuids_in_lake_tables(iceberg: Any, here: Path) -> None:
     import pyarrow as pa
     import pyarrow.parquet as pq

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import functools
 import itertools
 import urllib.parse
@@ -64,13 +65,13 @@ def register(
     """
     from grid.data.sql.language.text_comparisons import Checker
 
-    numbered, size = enumerate(paths), 0
+    numbered, first, size = enumerate(paths), 0, 0
     queries = queries_of(query, tables)
     summed = {name for each in queries for name in text.summed(each)}
     named = list(map(text.columns, queries))
     read = {name for each in named for name in each} if all(named) else set()
     bounds: Counter[str] = Counter()
-    may_hide_nan = False
+    misleads = False
     layouts: dict[str, layout.Layout] = {}
     marks: dict[str, tuple[str, str]] = {}
     for index, (name, table) in enumerate(tables.items()):
@@ -78,6 +79,8 @@ def register(
             continue
         root = folder / f"table{index}"
         root.mkdir()
+        table = _with_codes(table, paths[first:])
+        first += len(table.files)
         keys = {key: _pieces(key, values) for key, values in table.partitions.items()}
         links: list[Path] = []
         schemas: dict[Any, list[int]] = {}
@@ -92,7 +95,8 @@ def register(
             footer = _footer(table, links, at)
             size += footers.memory_bytes(footer, read)
             bounds.update(footers.sum_bounds(footer, summed))
-            may_hide_nan = may_hide_nan or footers.has_constant_floats(footer, read)
+            misleads = misleads or footers.has_constant_floats(footer, read)
+            misleads = misleads or footers.has_partial_statistics(footer, read)
             schemas.setdefault(_stored(footer, forms, table), []).append(at)
         found = layouts[name] = layout.of_table(
             table, list(schemas.items()), functools.partial(_footer, table, links)
@@ -111,14 +115,30 @@ def register(
         uses_views = bool(query) and not any(map(pa.types.is_nested, found.schema.types))
         frame = _scan(session, root, table, found.schema, keys, absent, is_plain, uses_views)
         session.register_view(text.quoted(name), frame)
-    # If statistics show one value for a column, DataFusion repeats that value instead of reading
-    # the column. That would lose NaNs, which statistics ignore.
-    if may_hide_nan:
+    # DataFusion answers from a file's statistics where it can. For example, if they show one value
+    # for a column, it repeats that value instead of reading the column.
+    if misleads:
         configure(session, {"execution.collect_statistics": False})
     huge = {name for name, bound in bounds.items() if bound >= 1 << 63}
     check = Checker(lambda name, column: sample(tables[name], column)).check
     _add_views(session, tables, query, Registered(size, huge, check), layouts, marks)
     return Registered(size, huge, check)
+
+
+def _with_codes(table: Table, paths: Sequence[str]) -> Table:
+    """Return `table` with partitions such as `state=06` as text, if its first file says they are.
+
+    `paths` begins with the local path of that file.
+    """
+    if not (padded := getattr(table, "padded", None)):
+        return table
+    footer = _footer(table, [Path(paths[0])], 0)
+    stored = types.stored_schema(footer)
+    kinds = pa.string(), pa.large_string()
+    texts = {each.name for each in stored if types.queried(each.type) in kinds}
+    texts = {name.lower() for name in texts | footers.text_columns(footer)}
+    codes = {key: values for key, values in padded.items() if key.lower() in texts}
+    return dataclasses.replace(table, partitions=table.partitions | codes)
 
 
 def sample(table: Table, column: str) -> list[str]:
@@ -246,9 +266,6 @@ def _scan(
     )
     if not keys and not absent and not texts:
         return frame
-    # DataFusion moves the access to a struct's field down to the scan. In doing so, it confuses the
-    # columns of the following projection with the scan's own, and rejects the query.
-    configure(session, {"optimizer.enable_leaf_expression_pushdown": False})
 
     def value(name: str) -> Any:
         if name not in keys:

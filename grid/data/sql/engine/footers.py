@@ -7,6 +7,8 @@ overflow, NaNs that go unnoticed, and casts that lose digits. Each `footer` is a
 
 from __future__ import annotations
 
+import contextlib
+import json
 from collections.abc import Collection, Iterator
 from typing import Any
 
@@ -58,6 +60,38 @@ def has_constant_floats(footer: Any, names: Collection[str]) -> bool:
         if column.physical_type in ("FLOAT", "DOUBLE")
         and (not names or column.path.lower() in names)
     )
+
+
+def has_partial_statistics(footer: Any, names: Collection[str]) -> bool:
+    """Return whether a column has statistics in some row groups and lacks them in others.
+
+    Arrow writes none for a group with a long text. DataFusion then takes the other groups' bounds
+    for those of the whole file (apache/datafusion#25226). `names` is as for `has_constant_floats`.
+    """
+    groups = [each for each in map(footer.row_group, range(footer.num_row_groups)) if each.num_rows]
+    return any(
+        len({_known(group.column(index)) for group in groups} - {None}) > 1
+        for index, column in enumerate(footer.schema if groups[1:] else ())
+        if not names or column.path.partition(".")[0].lower() in names
+    )
+
+
+def _known(chunk: Any) -> tuple[bool, bool] | None:
+    """Return whether a chunk has bounds and a count of nulls, or None if it has only nulls."""
+    found = chunk.statistics
+    if found is None:
+        return False, False
+    return (
+        None if found.null_count == chunk.num_values else (found.has_min_max, found.has_null_count)
+    )
+
+
+def text_columns(footer: Any) -> set[str]:
+    """Return the columns that pandas has recorded as text, even those that the file leaves out."""
+    with contextlib.suppress(KeyError, TypeError, ValueError):
+        columns = json.loads(footer.metadata[b"pandas"])["columns"]
+        return {each["name"] for each in columns if each["pandas_type"] in ("unicode", "object")}
+    return set()
 
 
 def has_values(footer: Any, name: str) -> bool:

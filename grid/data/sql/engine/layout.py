@@ -114,14 +114,19 @@ def of_table(
 def _common(variants: list[_Variant], footer: Callable[[int], Any]) -> tuple[Any, list[_Variant]]:
     """Return a column's type, or None if it has none, and two variants that differ, if any do."""
     kind, pair = _widest(variants)
-    if kind is None:
+    if pair:
         # A writer that sees only nulls has to make up a type, as pandas does with float.
+        # Beside integers, that makes the column a float unless the file has no rows at all.
+        def counts(at: int, name: str) -> bool:
+            return footers.has_values(footer(at), name) if kind is None else footer(at).num_rows > 0
+
         filled = [
             _Variant(each.name, each.kind, files)
             for each in variants
-            if (files := [at for at in each.files if footers.has_values(footer(at), each.name)])
+            if (files := [at for at in each.files if counts(at, each.name)])
         ]
-        kind, pair = _widest(filled)
+        if kind is None or filled:
+            kind, pair = _widest(filled)
     is_fine = pair and kind is not None and pa.types.is_timestamp(kind) and kind.unit == "ns"
     # Far dates are more common than nanoseconds that matter.
     if is_fine and any(_unfit(each, each.name, kind, footer) for each in variants):

@@ -126,6 +126,16 @@ _REWORDINGS = (
         r"(\S+) is too (?:large|small) to store in a \w+ of precision (\d+)",
         r"overflow: \1 has more than the \2 digits of its DECIMAL. Cast it to a wider type",
     ),
+    (
+        r"Cannot cast timezone to different timezone|error computing timezone offset",
+        "a local time doesn't exist or is ambiguous, because the clocks change then. "
+        "Give its offset, as in '2024-10-27 02:30:00+02:00', or compare with to_local_time(…)",
+    ),
+    (
+        r"Timestamp out of range",
+        "a timestamp is out of range, or falls in an hour that a change of the clocks skips or "
+        "repeats. Add hours instead of days, or compute with to_local_time(…)",
+    ),
     (r"Placeholder '.*' was not provided", "parameters such as $1 are not supported"),
 )
 """Pairs of a pattern and the message that replaces a match. The group `word` is underlined."""

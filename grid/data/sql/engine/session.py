@@ -34,6 +34,11 @@ SETTINGS = {
     "execution.meta_fetch_concurrency": 1,
     # This shortcut for GROUP BY with ORDER BY and LIMIT makes a group of each NaN.
     "optimizer.enable_topk_aggregation": False,
+    # This moves the access to a struct's field down to the scan. It then confuses computed columns
+    # with stored ones, and repeats random calls (apache/datafusion#25414, #24678).
+    "optimizer.enable_leaf_expression_pushdown": False,
+    # With this, a LIMIT cuts off rows that `lead` still needs (apache/datafusion#25471, #25472).
+    "optimizer.enable_window_limits": False,
     "optimizer.enable_round_robin_repartition": False,
     # DataFusion's two kinds of plan disagree on whether `x IS NOT TRUE` can be null. That is
     # harmless, but this check would refuse to group by it.
@@ -135,13 +140,14 @@ def frame_of(
     huge: Collection[str] | None = None,
     check: Callable[..., None] | None = None,
     frugal: bool = False,
+    is_view: bool = False,
 ) -> Any:
     """Translate `query` into DataFusion's dialect, and return it as a `DataFrame`.
 
     The `tables` must have been registered. `huge` names the columns whose sums may overflow, and is
-    None if the frame won't be run. `check` is passed on to `translate`, and `frugal` says that the
-    session has the low-memory settings. Statements that write data or change the session are
-    rejected.
+    None if the frame won't be run. `check` and `is_view` are passed on to `translate`, and `frugal`
+    says that the session has the low-memory settings. Statements that write data or change the
+    session are rejected.
     """
     from datafusion import SQLOptions
 
@@ -150,7 +156,7 @@ def frame_of(
     options = SQLOptions().with_allow_ddl(False).with_allow_dml(False).with_allow_statements(False)
     plan = functools.partial(session.sql, options=options)
     shown = [name for name, table in tables.items() if not table.hidden]
-    translated = translate(query, shown, plan, huge, check)
+    translated = translate(query, shown, plan, huge, check, is_view)
     if frugal and _breaks_merge_join(plan, translated):
         configure(session, {"optimizer.prefer_hash_join": True})
     return plan(translated)
@@ -217,6 +223,7 @@ def register_views(
                     dict.fromkeys(scope, Table(())),
                     huge,
                     check and functools.partial(check, view=name, scope=scope),
+                    is_view=True,
                 )
         except SqlError as error:
             raise SqlError(f"in the view {name.removeprefix('view ')}: {error}") from None

@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import datetime
 import itertools
+import re
 import urllib.parse
 from collections.abc import Callable, Sequence
 from typing import Any
@@ -40,9 +41,19 @@ def spelled(files: Sequence[Found], everywhere: bool = False) -> dict[str, list[
     return {key: [row.get(key, NULL_PARTITION) for row in rows] for key in spellings.values()}
 
 
+def padded(typed: dict[str, list[Any]], texts: dict[str, list[str]]) -> dict[str, list[Any]]:
+    """Return the text of each column of `typed` in which an integer has lost a leading zero."""
+    pairs = {key: [*zip(values, texts[key], strict=True)] for key, values in typed.items()}
+    return {
+        key: [None if value is None else text for value, text in each]
+        for key, each in pairs.items()
+        if any(type(value) is int and str(value) != text for value, text in each)
+    }
+
+
 def _typed(texts: list[str]) -> list[Any]:
-    """Parse values from folder names. They become integers if all of them are integers, dates if
-    all are dates, and text otherwise.
+    """Parse values from folder names. They become integers if all of them are integers, and
+    likewise dates or timestamps. Otherwise they are text.
     """
 
     def parsed(parse: Callable[[str], Any]) -> list[Any]:
@@ -51,7 +62,7 @@ def _typed(texts: list[str]) -> list[Any]:
             for text in texts
         ]
 
-    for parse in (_integer, _date):
+    for parse in (_integer, _date, _timestamp, _utc_timestamp):
         with contextlib.suppress(ValueError):
             return parsed(parse)
     return parsed(str)
@@ -73,3 +84,16 @@ def _date(text: str) -> datetime.date:
     if str(date) != text:
         raise ValueError(text)
     return date
+
+
+def _timestamp(text: str) -> datetime.datetime:
+    """Parse `2024-01-05 00:00:00.000000000`, as pandas writes a day, or raise ValueError."""
+    if not re.fullmatch(r"\d{4}-\d\d-\d\d[ T]\d\d:\d\d:\d\d(\.\d{1,6}0*)?", text):
+        raise ValueError(text)
+    return datetime.datetime.fromisoformat(text)
+
+
+def _utc_timestamp(text: str) -> datetime.datetime:
+    """Parse a timestamp in UTC. Any other offset stays text, because it doesn't tell the zone."""
+    local = re.sub(r"(Z|\+00(:?00)?)$", "", text)
+    return _timestamp(local if local != text else "").replace(tzinfo=datetime.UTC)

@@ -7,15 +7,14 @@ header of a CSV file: `ORC` alone could begin the column name `ORCID`.
 
 from __future__ import annotations
 
-import lzma
 import re
 from typing import IO, Any
 
 import grid
 from grid.api.files import StoredFile
 from grid.data.sql import formats
-from grid.data.sql.arrow import pa
 from grid.data.sql.errors import SqlError
+from grid.data.sql.readers import inflated
 
 HEAD_BYTES = 512
 """The number of leading bytes that are examined. A tar archive's signature is at offset 257."""
@@ -23,7 +22,7 @@ _COMPRESSED = {
     ".gz": rb"\x1f\x8b",
     ".bz2": rb"BZh\d(1AY&SY|\x17rE8P)",
     ".xz": rb"\xfd7zXZ\x00",
-    ".zst": rb"\x28\xb5\x2f\xfd",
+    ".zst": rb"\x28\xb5\x2f\xfd|[\x50-\x5f]\x2a\x4d\x18",  # pzstd begins with a skippable frame.
     ".lz4": rb"\x04\x22\x4d\x18",
 }
 _READABLE = {
@@ -136,7 +135,11 @@ def _first(patterns: dict[str, bytes], head: bytes) -> str:
 
 def _inflated_head(name: str, data: IO[bytes], codec: str) -> Any:
     try:
-        with lzma.open(data) if codec == "xz" else pa.input_stream(data, codec) as inflated:
-            return inflated.read(HEAD_BYTES)
-    except (OSError, EOFError, lzma.LZMAError) as error:
+        with inflated(data, codec) as text:
+            return text.read(HEAD_BYTES)
+    except OSError as error:
+        if "too much memory" in str(error):
+            raise SqlError(
+                f"{name} was made with zstd --long. To read it, type: pip install backports.zstd"
+            ) from None
         raise SqlError(f"can't read {name}, a damaged {codec} file: {error}") from None

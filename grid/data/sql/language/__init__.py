@@ -13,9 +13,11 @@ query through these steps, and is the place to start reading:
    - `functions/` supplies the functions that DataFusion lacks. A few run in Python, in `udfs.py`.
    - `operators.py`, `floats.py` and `coercions.py` correct arithmetic and comparisons.
    - `subqueries.py` and `correlation.py` rewrite the subqueries that DataFusion can't join.
-   - `workarounds.py` and `outer_joins.py` avoid the bugs of DataFusion's optimizer.
+   - `workarounds.py`, `barriers.py` and `outer_joins.py` avoid the bugs of DataFusion's optimizer.
 4. `text_comparisons.py` warns if text is compared with a date or number of another spelling.
 5. `dialect.py` writes the tree as text again.
+
+Before all that, `shared_queries.py` cuts out the WITH queries that must be computed only once.
 
 Importing sqlglot takes a tenth of a second, so other packages import these modules only inside
 functions. Nothing here reads a file.

@@ -113,7 +113,8 @@ def _moving_sum(window: exp.Window) -> exp.Expr | None:
         or node.name.lower() not in ("sum", "avg")
     ):
         return None
-    if len(node.expressions) != 1 or not _is_float(value := node.expressions[0]):
+    value = node.expressions[0] if len(node.expressions) == 1 else None
+    if value is None or isinstance(value, exp.Distinct) or not _is_float(value):
         return None
 
     def over(name: str, template: str) -> exp.Expr:

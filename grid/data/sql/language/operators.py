@@ -19,7 +19,7 @@ from grid.data.sql.language.dialect import build, call, operand
 from grid.data.sql.language.engine import cast, is_a, type_of
 from grid.data.sql.language.rules import Context, rule
 from grid.data.sql.language.scopes import Field, matching
-from grid.data.sql.language.tree import in_aggregate
+from grid.data.sql.language.tree import in_aggregate, is_constant
 
 DIGITS_MAX = 38
 """The number of digits in DataFusion's widest ordinary decimal."""
@@ -140,6 +140,9 @@ def _division(node: exp.Expr, context: Context) -> exp.Expr | None:
         build("$1 % $2", *(each.copy() for each in sides)), "decimal"
     ):
         return cast(build("($1 - $1 % $2) / $2", *sides), f"DECIMAL({DIGITS_MAX}, 0)")
+    if all(is_a(each, "integer") for each in sides) and not is_constant(node):
+        # DataFusion would conclude from `a / 2 = 1` that `a` is 2 (apache/datafusion#25232).
+        return build("greatest($1 / $2)", *sides)
     return build("$1 / $2", *sides) if isinstance(node, exp.IntDiv) else None
 
 

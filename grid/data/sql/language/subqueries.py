@@ -20,6 +20,7 @@ from grid.data.sql.language.tree import (
     in_aggregate,
     is_correlated,
     is_plain,
+    is_rolled_up,
     is_total,
     is_volatile,
 )
@@ -51,7 +52,11 @@ def _over_totals(node: exp.Expr, context: Context) -> exp.Expr | None:
     if not isinstance(subquery, exp.Query):
         return None
     query = subquery.unnest()
-    totals = [each for each in _row_sources(query) if is_total(each) and is_correlated(each)]
+    correlated = list(filter(is_correlated, _row_sources(query)))
+    if any(map(is_rolled_up, correlated)):
+        # The join would lose their grand total as well (apache/datafusion#25519).
+        raise context.error("grouping sets are not supported in a correlated subquery", query)
+    totals = list(filter(is_total, correlated))
     if not totals:
         return None
     if totals[0] is not query or any(map(query.args.get, ("having", "limit", "offset", "qualify"))):
@@ -112,7 +117,22 @@ def _is_condition(node: exp.Expr) -> bool:
 
 @rule(exp.Exists)
 def _exists(node: exp.Expr, context: Context) -> exp.Expr | None:
-    return None if _is_condition(node) else build("$1 > 0", _total(node, node.this, "count(*)"))
+    if _is_condition(node) and not _misleads_join(node.this):
+        return None
+    return build("$1 > 0", _total(node, node.this, "count(*)"))
+
+
+def _misleads_join(query: exp.Expr) -> bool:
+    """Return whether DataFusion would lose a clause of `query` in turning EXISTS into a join.
+
+    It loses an OFFSET (apache/datafusion#25283), and the LIMIT of a table that is joined with a
+    correlated one (#25284).
+    """
+    correlated = list(filter(is_correlated, _row_sources(query.unnest())))
+    has_limit = query.root().find(exp.Limit, exp.Fetch) is not None
+    return any(each.args.get("offset") for each in correlated) or (
+        has_limit and len(correlated) > 1
+    )
 
 
 @rule(*_OPPOSITES)

@@ -23,6 +23,9 @@ from grid.data.sql.language import (  # noqa: F401
     subqueries,
     workarounds,
 )
+
+# These rules must be tried last, because they hide what the others look for.
+from grid.data.sql.language.barriers import with_hidden_orders
 from grid.data.sql.language.dialect import write
 from grid.data.sql.language.names import Resolver
 from grid.data.sql.language.syntax import rewritten
@@ -34,13 +37,15 @@ def translate(
     plan: Callable[[str], Any],
     huge: Collection[str] | None,
     check: Callable[..., None] | None = None,
+    is_view: bool = False,
 ) -> str:
     """Return the query `text` in DataFusion's dialect, or unchanged if sqlglot can't parse it.
 
     `tables` has the names of the tables that the query may use, and `plan` returns the `DataFrame`
     for a SQL text that uses them. `huge` names the columns whose sums may exceed 64 bits. `check`
-    is called with the translated tree and the columns of each table. Raises SqlError if a name is
-    unknown, or if DataFusion would answer the query wrongly.
+    is called with the translated tree and the columns of each table. `is_view` says that the query
+    will be a part of another. Raises SqlError if a name is unknown, or if DataFusion would answer
+    the query wrongly.
     """
     statement = parsing.parse(text)
     if statement is None and [each.text.lower() for each in parsing.tokens(text)[:2]] == [
@@ -58,6 +63,6 @@ def translate(
             tree = rules.applied(tree, rules.Context(text, huge))
             if check:
                 check(tree, resolver.tables)
-            return statement.prefix + write(tree)
+            return statement.prefix + write(with_hidden_orders(tree, is_view))
     except UnsupportedError as error:
         raise SqlError(f"the query uses syntax that is not supported: {error}") from None

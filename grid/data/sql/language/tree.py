@@ -104,6 +104,12 @@ def is_total(query: exp.Expr) -> bool:
     )
 
 
+def is_rolled_up(query: exp.Expr) -> bool:
+    """Return whether `query` groups by ROLLUP, CUBE or GROUPING SETS, which may add a total."""
+    group = query.args.get("group")
+    return bool(group and group.find(exp.Rollup, exp.Cube, exp.GroupingSets))
+
+
 def selects(query: exp.Expr) -> Iterator[exp.Select]:
     """Yield `query` if it is a SELECT, or else the SELECTs that its set operations combine."""
     query = query.unnest()

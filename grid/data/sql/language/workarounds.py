@@ -1,7 +1,7 @@
 """Rules that avoid the bugs of DataFusion's optimizer, or refuse what it would answer wrongly.
 
-Every workaround has test queries in `tests/data/sql/shapes.sql`. Remove a workaround once its
-queries pass without it.
+Every workaround has test queries in `shapes.sql` or `test_engine_bugs.py` of `tests/data/sql`.
+Remove a workaround once its queries pass without it.
 """
 
 from __future__ import annotations
@@ -11,11 +11,13 @@ from sqlglot import exp
 from grid.data.sql import errors
 from grid.data.sql.language.dialect import build, call, identifier, write
 from grid.data.sql.language.engine import cast, is_a, type_of
+from grid.data.sql.language.functions.calls import Call, function
 from grid.data.sql.language.operators import DIGITS_MAX
 from grid.data.sql.language.rules import Context, rule
 from grid.data.sql.language.tree import (
     is_constant,
     is_correlated,
+    is_rolled_up,
     is_total,
     is_volatile,
     own_nodes,
@@ -32,6 +34,37 @@ def _with_duplicates(node: exp.Expr, context: Context) -> None:
             "Leave out ALL, or number equal rows with row_number() first",
             context.text,
             f"{node.key} ALL",
+        )
+
+
+@rule(exp.Between)
+def _random_subject(node: exp.Expr, context: Context) -> None:
+    _refuse_random([node.this], "BETWEEN", context)
+
+
+@function("coalesce", "ifnull", "nvl")
+def _random_choice(call: Call) -> None:
+    _refuse_random(call.arguments[:-1], call.name, call.context)
+
+
+def _refuse_random(operands: list[exp.Expr], place: str, context: Context) -> None:
+    """Refuse a random value that DataFusion would draw twice (apache/datafusion#25457, #25477)."""
+    for each in operands:
+        if is_volatile(each) and not each.find(exp.Query):
+            raise context.error(
+                f"{place} would draw this random value twice. "
+                "Compute it in a subquery, as in FROM (SELECT *, random() AS r FROM t)",
+                each,
+            )
+
+
+@function("bit_xor")
+def _distinct_bits(call: Call) -> None:
+    """Refuse DISTINCT, which DataFusion ignores within groups (apache/datafusion#24989)."""
+    select = call.node.find_ancestor(exp.Select)
+    if call.is_distinct and select and select.args.get("group"):
+        raise call.error(
+            "bit_xor(DISTINCT …) is not supported with GROUP BY. Use SELECT DISTINCT in a subquery"
         )
 
 
@@ -78,12 +111,12 @@ def _having_on_total(node: exp.Expr, context: Context) -> None:
     """Make HAVING depend on the size of the group if it has a subquery and may see a grand total.
 
     DataFusion applies a condition without columns before it groups, but a total exists even if no
-    rows are left.
+    rows are left. It would also draw a random key again (apache/datafusion#25415).
     """
     assert node.parent is not None
     group = node.parent.args.get("group")
-    has_total = not group or group.find(exp.Rollup, exp.Cube, exp.GroupingSets)
-    if has_total and node.find(exp.Query):
+    has_total = not group or is_rolled_up(node.parent)
+    if (has_total and node.find(exp.Query)) or (group and is_volatile(node.parent)):
         node.set("this", build("CASE WHEN count(*) >= 0 THEN $1 END", node.this))
 
 
@@ -98,15 +131,16 @@ def _filtered_total(node: exp.Expr, context: Context) -> exp.Expr | None:
     is_list = node.parent is not None and node.parent.arg_key == "query"
     is_table = is_list or (holder is not None and not isinstance(holder, exp.Select))
     group = node.args.get("group")
-    is_rolled_up = group and group.find(exp.Rollup, exp.Cube, exp.GroupingSets)
     # The items of a ROLLUP are no constants (`outer_joins.py`), so only a filter on subqueries can
     # pass it. Its LIMIT is too large for a staged plan, and makes one task run the query.
     has_total = is_total(node) or (
-        is_rolled_up
+        is_rolled_up(node)
         and not node.args.get("order")
         and any(each.find(exp.Query) for each in node.root().find_all(exp.Where))
     )
-    if not is_table or not has_total or is_correlated(node) or node.args.get("limit"):
+    # A filter on a random key would draw that key again (apache/datafusion#25415).
+    needs_limit = has_total or (group and any(map(is_volatile, [group, *node.expressions])))
+    if not is_table or not needs_limit or is_correlated(node) or node.args.get("limit"):
         return None
     is_operand = isinstance(node.parent, exp.SetOperation)
     node.set("limit", exp.Limit(expression=exp.Literal.number(1 << 62 if group else 1)))

@@ -41,12 +41,16 @@ def advising(query: str, tables: Mapping[str, Table]) -> Iterator[None]:
         "identified": {name for name, user in uses if not _is_quantity(user)},
         "unparsed": {name for name, user in uses if _needs_spelling(user)},
     }
+    shown: set[str] = set()
     for remark in remarks:
+        if remark.text in shown:
+            continue
         names = concerned.get(remark.when, ())
         if remark.when == "described":
             if is_described:
                 print(f"grid: {remark.text}", file=sys.stderr)
         elif not remark.column or is_described or remark.column.lower() in names or "*" in names:
+            shown.add(remark.text)
             print(f"grid: warning: {remark.text}", file=sys.stderr)
     try:
         yield

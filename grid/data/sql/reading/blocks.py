@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import lzma
 from collections.abc import Iterator
 from typing import Any
 
@@ -46,13 +45,7 @@ def explaining(chunk: Chunk) -> Iterator[None]:
     """Turn the errors of reading `chunk` into a SqlError that names its file."""
     try:
         yield
-    except (
-        ValueError,
-        OSError,
-        EOFError,
-        lzma.LZMAError,
-        pa.ArrowNotImplementedError,
-    ) as error:
+    except (ValueError, OSError, pa.ArrowNotImplementedError) as error:
         reason = " ".join(str(error).split())
         if isinstance(error, UnicodeError) or "invalid UTF8" in reason:
             reason = "it is not UTF-8. Convert it with iconv"

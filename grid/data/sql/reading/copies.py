@@ -54,7 +54,7 @@ def remarks(
     by_name.sort(key=lambda pair: files[pair[0]].name == files[pair[1]].name)
     copies = itertools.chain(
         ((a, b) for a, b in by_name[:PAIRS_MAX] if _overlap(kind, files[a], files[b])),
-        ((a, b) for a, b in by_size[:PAIRS_MAX] if _tail(files[a]) == _tail(files[b])),
+        ((a, b) for a, b in by_size[:PAIRS_MAX] if _is_same(kind, files[a], files[b])),
     )
     return tuple(
         Remark(
@@ -64,6 +64,12 @@ def remarks(
         for original, copy in itertools.islice(copies, 1)
         if paths[copy] != paths[original]
     )
+
+
+def _is_same(kind: str, one: grid.File, other: grid.File) -> bool:
+    """Return whether two files of one size end alike. Files without rows repeat nothing."""
+    is_same = _tail(one) == _tail(other)
+    return is_same and (one.size > BINARY_BYTES_MAX or any(_first_rows(kind, one)))
 
 
 def _tail(file: grid.File) -> bytes:

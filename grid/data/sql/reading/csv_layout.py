@@ -74,6 +74,18 @@ def guess(
     syntax = _syntax(sample, delim[0] if is_padded else delim, options)
     texts, rows = _rows(sample, syntax)
     doubts = {}
+    if (
+        kind == "tsv"
+        and "delim" not in options
+        and not verbatim
+        and all(len(row) == 1 for row in rows)
+    ):
+        other = _syntax(sample, "", options)
+        if other.delim != syntax.delim and _fit(_rows(sample, other)[1])[0] > 1 / 2:
+            doubts["delim"] = (
+                f"has no tabs, so it was read as one column. To split it, write read_csv(…, delim "
+                f"= '{other.delim}'), and otherwise delim = '\\t'"
+            )
     title = 0 if "skip" in options else title_rows(rows, options.get("header", True))
     if said := next(
         (text for text, row in zip(texts[:title], rows, strict=False) if any(row)), b""

@@ -109,12 +109,14 @@ def of_folders(
         if 2 * len(likely) >= len(values) and not notations.are_codes(likely):
             moment = "TIME" if ":" in likely[0][:3] else "TIMESTAMP"
             kind = moment if times.resembles(likely[0]) else "DOUBLE"
-            yield Remark(
+            advice = (
                 f"the column {key} is text, because it comes from folders such as {key}={likely[0]}"
-                f". To order or compare its values, write try_cast({_as_name(key)} AS {kind})",
-                "compared",
-                key,
+                f". To order or compare its values, write try_cast({_as_name(key)} AS {kind})"
             )
+            yield Remark(advice, "compared", key)
+            # Nobody would spell such a time exactly as its folder does.
+            if kind == "TIMESTAMP" and ":" in likely[0]:
+                yield Remark(advice, "matched", key)
         last = {value: text for text, value in values.items()}
         if twin := next((t for t, v in values.items() if type(v) is int and last[v] != t), ""):
             yield Remark(

@@ -84,6 +84,8 @@ def notes(chunk: Chunk, rows: Any, length: int) -> list[Note]:
 
 def _headers(names: list[str], cells: Columns, is_start: bool) -> Iterator[int]:
     """Yield the indexes of the rows that look like headers."""
+    if is_start and _begins_with_units(cells):
+        yield 0
     valued = [each for each in cells if sum(map(resembles_value, each[-4:])) >= 2]
     echoes = [{name, name.lower(), name.upper(), name.title(), folded(name)} for name in names]
     for at, row in enumerate(zip(*cells, strict=True)):
@@ -100,9 +102,26 @@ def _headers(names: list[str], cells: Columns, is_start: bool) -> Iterator[int]:
             yield at
 
 
+def _begins_with_units(cells: Columns) -> bool:
+    """Return whether the first row has units such as `%` or `1/s`, and no values, above values.
+
+    The row and the columns may both be mostly empty.
+    """
+    tops = []
+    for top, *below in filter(None, cells):
+        filled = [cell for cell in below if cell not in MISSING][:20]
+        if filled and all(map(resembles_value, filled)):
+            tops.append(top)
+    units = [top for top in tops if top.strip("-?.") and top not in MISSING]
+    return bool(units) and not any(resembles_value(top) or _is_null(top) for top in units)
+
+
+def _is_null(cell: str) -> bool:
+    return cell in MISSING or cell.lower().lstrip("+-") in ("nan", "inf", "infinity")
+
+
 def _is_word(cell: str) -> bool:
-    is_null = cell in MISSING or cell.lower().lstrip("+-") in ("nan", "inf", "infinity")
-    return any(map(str.isalpha, cell)) and not is_null and not resembles_value(cell)
+    return any(map(str.isalpha, cell)) and not _is_null(cell) and not resembles_value(cell)
 
 
 def _numbers(column: list[str]) -> list[int]:

@@ -73,8 +73,9 @@ def _gather(query: str, given: Mapping[str, Any], read: bool) -> dict[str, Table
 
     def add(key: str, name: str, source: Any, reader: Reader, within: str, is_own: bool) -> None:
         """Add `source` to `tables` under `key`. The query `within` calls it `name`."""
+        reader = replace(reader, as_text=as_text, takes_parts=True)
         try:
-            found = _open(name, source, replace(reader, as_text=as_text), within, is_own)
+            found = _open(name, source, reader, within, is_own)
         except FileNotFoundError as error:
             raise errors.at_word(str(error), within, name) from None
         if isinstance(found, Postgres | Sqlite):
@@ -82,6 +83,15 @@ def _gather(query: str, given: Mapping[str, Any], read: bool) -> dict[str, Table
         if not isinstance(found, Table):
             asked[key] = _call(databases.describe_table, found, tags=pushdown.tags_of(found))
             found = asked[key].empty
+        keep(key, found, is_own)
+
+    def keep(key: str, found: Table, is_own: bool) -> None:
+        # A task of an earlier release returns a table without this field.
+        if parts := getattr(found, "parts", ()):
+            scope = {f"part{at}": f"part {at} of {key}" for at in range(1 + len(parts))}
+            for own, part in zip(scope.values(), (replace(found, parts=()), *parts), strict=True):
+                keep(own, part, is_own=False)
+            found = Table((), view=(" UNION ALL ".join(f"FROM {each}" for each in scope), scope))
         # `part()` makes a file lazy, so that a task downloads only the bytes that it reads.
         tables[key] = replace(
             found,
@@ -191,9 +201,9 @@ def _open(
             for file in _matching(glob.escape(place.path + suffix))[1]
         )
         return Sqlite(file, next(iter(log), None), place.table, name)
-    return (delta.snapshot if place.kind == "delta" else iceberg.snapshot)(
-        place, _lake_files(place)
-    )
+    if place.kind == "delta":
+        return delta.snapshot(place, _lake_files(place))
+    return iceberg.snapshot(place, _lake_files(place), takes_parts=True)
 
 
 def _open_remote(

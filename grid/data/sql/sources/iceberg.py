@@ -3,35 +3,61 @@
 The table is read from its folder, without a catalog. A task reads the metadata with PyIceberg.
 
 Iceberg identifies columns by id, whereas our queries match them by name. A data file is queried as
-it is only if matching by name gives the right rows. Otherwise a task first rewrites the file with
-PyIceberg. That is necessary after columns were renamed or rows were deleted, and for files that
-were imported into the table. PyIceberg rejects tables with equality deletes.
+it is only if matching by name gives the right rows. Files that only have other names for their
+columns become `Table.parts`, which a query scans and skips like any others. A task first rewrites
+each remaining file with PyIceberg: those with deleted rows, those that leave a column's value to
+the metadata, and those that were imported. PyIceberg rejects tables with equality deletes.
 """
 
 from __future__ import annotations
 
+import json
 import os
 import re
+from collections import Counter
 from pathlib import Path
 from typing import Any
 
 import grid
 from grid.data.sql import formats
 from grid.data.sql.arrow import pa, pq
+from grid.data.sql.engine import local
 from grid.data.sql.sources.databases import store
 from grid.data.sql.sources.lakes import Files, file_of, reading
 from grid.data.sql.sources.places import Place
 from grid.data.sql.table import Table
 
+_RENAMED = b"renamed"
+"""A key in the metadata of the schema that `read_iceberg_metadata` returns. Its value maps the
+index of each remaining file that needs no rewriting to `_stored_names`. Scripts of earlier releases
+ignore it, and rewrite these files too.
+"""
+STRAYS_MAX = 8
+"""The number of metadata files outside the current one's history that are read to see whether
+they belong to a later table.
+"""
 
-def snapshot(place: Place, files: Files) -> Table:
+
+def snapshot(place: Place, files: Files, takes_parts: bool) -> Table:
     """Return the table at the snapshot or time that `place` names, or else at its latest snapshot.
 
     This function runs in the script. Raises SqlError if the table can't be read.
     """
     schema, direct, others = grid.submit(read_iceberg_metadata, place, files, True).result()
-    rewritten = [grid.submit(rewrite_iceberg_file, place, *arguments) for arguments in others]
-    return Table([*direct, *(future.result() for future in rewritten)], schema)
+    renamed = json.loads((schema.metadata or {}).get(_RENAMED, "{}") if takes_parts else "{}")
+    schema, rewritten = schema.remove_metadata(), []
+    groups: dict[tuple[str, ...], list[grid.File]] = {}
+    for at, (needed, work) in enumerate(others):
+        if names := renamed.get(str(at)):
+            groups.setdefault(tuple(names), []).extend(needed.values())
+        else:
+            rewritten.append(grid.submit(rewrite_iceberg_file, place, needed, work))
+    parts = tuple(
+        Table(group, pa.schema(map(pa.Field.with_name, schema, names)))
+        for names, group in groups.items()
+    )
+    direct += [future.result() for future in rewritten]
+    return Table(direct or [grid.submit(store, schema, []).result()], schema, parts=parts)
 
 
 def read_iceberg_metadata(
@@ -44,12 +70,9 @@ def read_iceberg_metadata(
     with `marks_uuids`, which the scripts of earlier releases don't pass.
     """
     with reading(place):
-        from pyiceberg.serializers import FromInputFile
         from pyiceberg.table import DataScan
 
-        metadata = FromInputFile.table_metadata(
-            _io(files, "").new_input(place.table or _current(files))
-        )
+        metadata = _metadata(files, place.table) if place.table else _current(files)
         scan = DataScan(
             metadata, _io(files, metadata.location), snapshot_id=_snapshot_id(place, metadata)
         )
@@ -59,21 +82,77 @@ def read_iceberg_metadata(
         short = metadata.model_copy(
             update={"snapshots": [], "snapshot_log": [], "metadata_log": []}
         )
-        direct, others = [], []
-        for task in sorted(scan.plan_files(), key=lambda task: task.file.file_path):
-            paths = [
-                _within(each.file_path, metadata.location)
-                for each in (task.file, *task.delete_files)
-            ]
-            needed = {path: file_of(files, path) for path in paths}
-            if by_name and not task.delete_files and task.file.file_format.name == "PARQUET":
-                direct.append(needed[paths[0]])
-            else:
-                others.append(
-                    (needed, grid.put((short, columns, task.file, list(task.delete_files))))
-                )
-        schema = _arrow(columns, marks_uuids)
-        return schema, direct if direct or others else [store(schema, [])], others
+        tasks = sorted(scan.plan_files(), key=lambda task: task.file.file_path)
+        schema, direct, renamed = _arrow(columns, marks_uuids), [], {}
+        others: list[Any] = []
+        in_metadata = _kept_in_metadata(metadata, columns)
+
+        def names_of(file: grid.File, task: Any) -> list[str] | None:
+            if task.delete_files or task.file.file_format.name != "PARQUET":
+                return None
+            if by_name and not in_metadata:
+                return list(schema.names)
+            return _stored_names(file, columns, in_metadata)
+
+        def find(file: Any) -> tuple[str, grid.File]:
+            return (path := _within(file.file_path, metadata.location)), file_of(files, path)
+
+        calls = [(find(task.file)[1], task) for task in tasks]
+        for (file, task), names in zip(calls, local.call_each(names_of, calls), strict=True):
+            if names == schema.names:
+                direct.append(file)
+                continue
+            if names:
+                renamed[len(others)] = names
+            work = grid.put((short, columns, task.file, list(task.delete_files)))
+            others.append((dict(map(find, (task.file, *task.delete_files))), work))
+        direct = direct if direct or others else [store(schema, [])]
+        return schema.with_metadata({_RENAMED: json.dumps(renamed)}), direct, others
+
+
+def _kept_in_metadata(metadata: Any, columns: Any) -> set[int]:
+    """Return the ids of the columns that have a value even if a data file leaves them out."""
+    partitions = (field for spec in metadata.partition_specs for field in spec.fields)
+    found = {field.source_id for field in partitions if str(field.transform) == "identity"}
+    return found | {each.field_id for each in columns.fields if each.initial_default is not None}
+
+
+def _stored_names(file: grid.File, columns: Any, in_metadata: set[int]) -> list[str] | None:
+    """Return the names under which a data file has the table's columns, or None if the file must be
+    rewritten. A column that it lacks gets a name that it doesn't have.
+    """
+    from pyiceberg.io.pyarrow import schema_to_pyarrow
+
+    with file.open("rb") as data:
+        stored = {_id(each): each for each in pq.read_schema(data)}
+    if None in stored:
+        return None
+    names, taken = [], {each.name.lower() for each in stored.values()}
+    for wanted in schema_to_pyarrow(columns):
+        found = stored.get(_id(wanted))
+        if found is not None and _members(found.type) == _members(wanted.type):
+            names.append(found.name)
+        elif found is not None or _id(wanted) in in_metadata:
+            return None
+        else:
+            is_free = wanted.name.lower() not in taken
+            names.append(wanted.name if is_free else f"absent {_id(wanted)}")
+    return names
+
+
+def _id(field: Any) -> int | None:
+    number = (field.metadata or {}).get(b"PARQUET:field_id")
+    return int(number) if number else None
+
+
+def _members(kind: Any) -> list[Any]:
+    """Return the ids within a nested type, with the names of the members of its structs."""
+    if pa.types.is_map(kind):
+        fields = [kind.key_field, kind.item_field]
+    else:
+        fields = list(map(kind.field, range(kind.num_fields)))
+    is_struct = pa.types.is_struct(kind)
+    return [(_id(each), is_struct and each.name, _members(each.type)) for each in fields]
 
 
 def rewrite_iceberg_file(
@@ -119,8 +198,14 @@ def _without_int96(file: grid.File, folder: Path) -> grid.File:
     return grid.File(str(copy), copy.stat().st_size)
 
 
-def _current(files: Files) -> str:
-    """Return the path of the current metadata file, which is the one with the highest number.
+def _metadata(files: Files, path: str) -> Any:
+    from pyiceberg.serializers import FromInputFile
+
+    return FromInputFile.table_metadata(_io(files, "").new_input(path))
+
+
+def _current(files: Files) -> Any:
+    """Return the current metadata, which is in the file with the highest number.
 
     Raises ValueError if the numbers don't identify one file.
     """
@@ -133,12 +218,25 @@ def _current(files: Files) -> str:
     latest = [path for path, number in numbers.items() if number == last]
     # Two metadata files can have the same number if two commits raced, or if the table was created
     # again.
-    if len(latest) != 1 or list(numbers.values()).count(0) > 1:
-        raise ValueError(
-            "only its catalog knows which metadata file is current. Name that file: "
-            "TABLE/metadata/NAME.metadata.json"
-        )
-    return latest[0]
+    if len(latest) == 1 and list(numbers.values()).count(0) <= 1:
+        current = _metadata(files, latest[0])
+        # A dropped table leaves its files, and a new one counts from 0 again. Its files are then
+        # missing from the history of the highest number, and are later than that file.
+        logged = {os.path.basename(each.metadata_file) for each in current.metadata_log}
+        strays = [path for path in numbers if os.path.basename(path) not in logged]
+        counts = Counter(numbers.values())
+        strays.sort(key=lambda path: (counts[numbers[path]] == 1, numbers[path]))
+        others = (_metadata(files, path) for path in strays[:STRAYS_MAX] if path != latest[0])
+        if all(
+            each.table_uuid == current.table_uuid or each.last_updated_ms < current.last_updated_ms
+            for each in others
+        ):
+            return current
+    raise ValueError(
+        "only its catalog knows which metadata file is current, perhaps because the table was "
+        "dropped and made again. Name that file: "
+        "TABLE/metadata/NAME.metadata.json"
+    )
 
 
 def _snapshot_id(place: Place, metadata: Any) -> int | None:
@@ -162,9 +260,8 @@ def _snapshot_id(place: Place, metadata: Any) -> int | None:
 def _is_read_by_name(metadata: Any) -> bool:
     """Return whether the data files can safely be read by their column names.
 
-    Each name must always have belonged to the same column, with the same type. No column may have a
-    default value, because our queries read a missing column as null. The table must also have no
-    name mapping, which lets imported files use other names for its columns.
+    Each name must always have belonged to the same column, with the same type. The table must also
+    have no name mapping, which lets imported files use other names for its columns.
     """
     fields = [field for schema in metadata.schemas for field in schema.fields]
     forms = {(field.field_id, field.name, str(field.field_type)) for field in fields}
@@ -176,7 +273,6 @@ def _is_read_by_name(metadata: Any) -> bool:
         # columns.
         and sorted(schema.schema_id for schema in metadata.schemas)
         == list(range(len(metadata.schemas)))
-        and all(field.initial_default is None for field in fields)
         and metadata.name_mapping() is None
         # A name that is not an ASCII identifier is escaped in the data files, so it wouldn't match.
         and all(

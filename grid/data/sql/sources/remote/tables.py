@@ -71,7 +71,7 @@ def open_table(name: str, given: list[Place], query: str, reader: Reader) -> Tab
                 raise SqlError(f"{place.path} can't be combined with other files. Use UNION ALL")
             if kind != "files":
                 access.check_package(kind, name)
-                return _snapshot(kind, place, files)
+                return _snapshot(kind, place, files, reader.takes_parts)
             if place.kind == "web":
                 found += [listing.Found(file, files.url, ()) for file in files.values()]
             elif travel := [key for key in urls.TRAVEL if key in place.options]:
@@ -84,14 +84,16 @@ def open_table(name: str, given: list[Place], query: str, reader: Reader) -> Tab
         return of_files(name, found, query, reader)
 
 
-def _snapshot(kind: str, place: Place, files: Folder) -> Table:
+def _snapshot(kind: str, place: Place, files: Folder, takes_parts: bool) -> Table:
     """Return the version of a Delta or Iceberg table that `place` names."""
     url, _, query = place.path.partition("?")
     options = place.options | urls.options_of(query.split("&"))
     travel = {key: options[key] for key in urls.TRAVEL if key in options}
     lake = checked_lake(Place(kind, files.url, url[len(files.url) :].strip("/"), travel))
     try:
-        return (delta.snapshot if kind == "delta" else iceberg.snapshot)(lake, files)
+        if kind == "delta":
+            return delta.snapshot(lake, files)
+        return iceberg.snapshot(lake, files, takes_parts)
     except SqlError as error:
         if place.kind == "web" and "deletion_vector_" in str(error):
             raise SqlError(

@@ -23,6 +23,7 @@ from grid.data.sql.language.functions.dates.timestamps import (
     NANOSECOND_YEARS,
     UTC_NAMES,
     date,
+    in_one_zone,
     moment,
     timestamp,
     unit_of,
@@ -244,7 +245,7 @@ def _date_diff(call: Call) -> exp.Expr:
     if days := size // MICROSECONDS["day"]:
         return build(f"(CAST($2 AS DATE) - {_DAY}) / $3", start, end, days)
     count = f"({_floor(_micros('$2'), size)} - {_floor(_micros('$1'), size)}) / $3"
-    return build(count, start, end, size)
+    return build(count, *in_one_zone(start, end), size)
 
 
 @function("timestampdiff")
@@ -253,6 +254,7 @@ def _whole_units(call: Call) -> exp.Expr:
     name, *times = call.plain(3)
     unit, (start, end) = _unit(call, name), (moment(call, each) for each in times)
     if unit in MICROSECONDS:
+        start, end = in_one_zone(start, end)
         return build(f"({_micros('$2')} - {_micros('$1')}) / $3", start, end, MICROSECONDS[unit])
 
     def months(early: str, late: str) -> str:

@@ -22,7 +22,7 @@ from grid.data.sql.language.engine import cast, is_a, type_of
 from grid.data.sql.language.functions.calls import Call, function
 from grid.data.sql.language.rules import Context, rule
 from grid.data.sql.language.scopes import Field
-from grid.data.sql.language.tree import COMPARISONS, is_constant
+from grid.data.sql.language.tree import COMPARISONS, is_constant, selects
 
 NANOSECOND_YEARS = range(1678, 2262)
 """The years that a timestamp in nanoseconds can hold completely."""
@@ -50,7 +50,12 @@ def timestamp(node: exp.Expr, unit: str = "us", zone: str = "") -> exp.Expr:
     the time in UTC.
     """
     kind = f'Timestamp({unit}, "{zone}")' if zone else f"Timestamp({unit})"
-    return build("arrow_cast($1, $2)", with_seconds(node) or node.copy(), kind)
+    result = build("arrow_cast($1, $2)", with_seconds(node) or node.copy(), kind)
+    if zone not in UTC_NAMES and not is_constant(node) and not zone_of(node):
+        # DataFusion would drop the cast from a comparison, and with it the zone's offset
+        # (apache/datafusion#25095).
+        return build("greatest($1)", result)
+    return result
 
 
 def moment(call: Call, node: exp.Expr) -> exp.Expr:
@@ -78,7 +83,7 @@ def date(node: exp.Expr, keyword: str = "CAST") -> exp.Expr:
     )
 
 
-def _is_far(node: exp.Expr) -> bool:
+def is_far_date(node: exp.Expr) -> bool:
     """Return whether `node` is a constant with a date that nanoseconds can't hold."""
     years = (re.match(r"(\d{4})-\d", each.name) for each in node.find_all(exp.Literal))
     return is_constant(node) and any(
@@ -119,25 +124,47 @@ def align(sides: Sequence[exp.Expr]) -> None:
     """
     if not any(is_a(side, "timestamp") for side in sides):
         return
-    is_far = any(map(_is_far, sides))
+    is_far = any(map(is_far_date, sides))
     column_units = {unit_of(side) for side in sides if not is_constant(side)}
     is_coarse = bool(column_units - {"ns"}) or "ns" not in map(unit_of, sides)
     unit = "us" if is_far or (is_coarse and not any(map(_is_fine, sides))) else "ns"
-    # DataFusion compares a date with the time in UTC, and text with the local time.
-    has_date = any(is_a(side, "date") for side in sides)
-    zone = "" if has_date else next(filter(None, map(zone_of, sides)), "")
+    zone = next(filter(None, map(zone_of, sides)), "")
     for side in sides:
-        if is_a(side, "date", "text") or (has_date and zone_of(side)):
+        if is_a(side, "date"):
+            side.replace(_midnight(side, unit, zone))
+        elif is_a(side, "text"):
             side.replace(timestamp(side, unit, zone))
         elif zone and unit_of(side) and not zone_of(side) and _is_utc(side):
             side.replace(timestamp(timestamp(side, unit, "UTC"), unit, zone))
+        elif zone not in UTC_NAMES and unit_of(side) and not zone_of(side):
+            side.replace(timestamp(side, unit, zone))
         elif unit_of(side) == "ns" != unit:
             side.replace(timestamp(side, unit, zone_of(side)))
 
 
+def _midnight(day: exp.Expr, unit: str, zone: str) -> exp.Expr:
+    """Return the start of a day in `zone`. DataFusion's own cast would take the one in UTC."""
+    local = timestamp(day, unit)
+    if zone in UTC_NAMES or not is_constant(day) or is_far_date(day):
+        return timestamp(local, unit, zone) if zone else local
+    # In some zones, a change of the clocks skips midnight. Only `date_trunc` copes with that.
+    noon = timestamp(build("$1 + INTERVAL '12 hours'", local), unit, zone)
+    return build("date_trunc('day', $1)", noon)
+
+
+def in_one_zone(*times: exp.Expr) -> list[exp.Expr]:
+    """Return `times` converted as `align` does, if one of them is local to a zone."""
+    holder = exp.Tuple(expressions=list(times))
+    _align_zoned(list(times))
+    return list(holder.expressions)
+
+
 @rule(*COMPARISONS, exp.NullSafeEQ, exp.NullSafeNEQ)
 def _comparison(node: exp.Expr, context: Context) -> None:
-    if node.args.get("query") or isinstance(node.args.get("expression"), exp.Any | exp.All):
+    right = node.args.get("query") or node.args.get("expression")
+    if right and (node.args.get("query") or isinstance(right, exp.Any | exp.All)):
+        rows = selects(right.this) if isinstance(right.this, exp.Query) else ()
+        _align_zoned([node.this, *(each.expressions[0].unalias() for each in rows)])
         return
     sides = list(node.iter_expressions())
     if not any(is_a(side, "date", "timestamp") for side in sides[:3]):
@@ -148,6 +175,12 @@ def _comparison(node: exp.Expr, context: Context) -> None:
                 "a date can't be compared with a number. Put a date in quotes: '2024-01-31'", side
             )
     align(sides)
+
+
+def _align_zoned(sides: Sequence[exp.Expr]) -> None:
+    """Call `align` if one of `sides` is local to a zone. DataFusion gets the other cases right."""
+    if any(zone_of(side) not in UTC_NAMES for side in sides):
+        align(sides)
 
 
 @rule(exp.Sub)
@@ -174,17 +207,19 @@ def _if(call: Call) -> None:
 
 @rule(exp.Case)
 def _case(node: exp.Expr, context: Context) -> None:
+    if node.this:
+        _align_zoned([node.this, *(each.this for each in node.args["ifs"])])
     values = [*(each.args["true"] for each in node.args["ifs"]), node.args.get("default")]
     align([each for each in values if each])
 
 
-@rule(exp.Union)
+@rule(exp.Union, exp.Intersect, exp.Except)
 def _union(node: exp.Expr, context: Context) -> None:
     definitions = node.find_ancestor(exp.With)
     is_recursive = definitions and definitions.args.get("recursive")
-    if isinstance(node.parent, exp.Union) or node.args.get("by_name") or is_recursive:
+    if isinstance(node.parent, exp.SetOperation) or node.args.get("by_name") or is_recursive:
         return
-    parts = node.dfs(lambda each: not isinstance(each, exp.Union | exp.Subquery))
+    parts = node.dfs(lambda each: not isinstance(each, exp.SetOperation | exp.Subquery))
     rows = [each.expressions for each in parts if isinstance(each, exp.Select)]
     for items in zip(*rows, strict=False):
         # A union of timestamps and text is text.
@@ -195,7 +230,7 @@ def _union(node: exp.Expr, context: Context) -> None:
 @rule(exp.Values)
 def _values(node: exp.Expr, context: Context) -> None:
     for column in zip(*(row.expressions for row in node.expressions), strict=False):
-        if any(isinstance(each, exp.Cast) and _is_far(each) for each in column):
+        if any(isinstance(each, exp.Cast) and is_far_date(each) for each in column):
             align(column)
 
 
@@ -216,7 +251,7 @@ def _cast(node: exp.Expr, context: Context) -> exp.Expr | None:
         value = build("to_local_time($1)", value)
     if not is_a(value, "date", "timestamp", "text"):
         return None
-    is_near = is_constant(value) and not _is_far(value)
+    is_near = is_constant(value) and not is_far_date(value)
     node.set("this", value)
     digits = 9 if is_near or unit_of(value) == "ns" else 6
     kind.meta["text"] = f"TIMESTAMP{'TZ' * is_instant}({digits})"

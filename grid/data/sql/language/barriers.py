@@ -1,0 +1,215 @@
+"""Hides from DataFusion's optimizer the expressions and sorts about which it reasons wrongly.
+
+None of these optimizations has a setting that turns it off. But the optimizer knows nothing about
+the result of `greatest(x)`, which is simply `x`. Such a barrier changes no value and no type.
+
+The numbers are those of reports in apache/datafusion. `tests/data/sql/test_engine_bugs.py` has a
+query for each, and fails as soon as DataFusion answers it correctly without our help.
+"""
+
+from __future__ import annotations
+
+from sqlglot import exp
+
+from grid.data.sql.language.dialect import build, call, identifier, operand
+from grid.data.sql.language.engine import is_a, type_of
+from grid.data.sql.language.functions.dates.timestamps import (
+    UTC_NAMES,
+    is_far_date,
+    timestamp,
+    unit_of,
+    zone_of,
+)
+from grid.data.sql.language.rules import Context, rule
+from grid.data.sql.language.tree import bare_call, is_constant, is_correlated, own_nodes, selects
+
+_SCALARS = ("number", "text", "boolean", "date", "timestamp")
+_MIRRORED: dict[type[exp.Expr], type[exp.Expr]] = {
+    exp.EQ: exp.EQ,
+    exp.LT: exp.GT,
+    exp.LTE: exp.GTE,
+    exp.GT: exp.LT,
+    exp.GTE: exp.LTE,
+}
+_MEMBERSHIP = frozenset({"array_has", "list_has", "array_contains", "list_contains"})
+_MATCHING = frozenset({"regexp_like", "regexp_matches", "rlike"})
+
+
+def hidden(node: exp.Expr) -> exp.Expr:
+    """Return a copy of `node` behind a barrier."""
+    barrier = call("greatest", node.copy())
+    barrier.meta.update(node.meta, is_hidden=True)
+    return barrier
+
+
+@rule(exp.Cast, exp.TryCast)
+def _lossy_cast(node: exp.Expr, context: Context) -> exp.Expr | None:
+    """Hide a cast that may merge values or change their order.
+
+    DataFusion applies a comparison with a cast to the original column (23095, 24702, 25523), and
+    takes the cast of a column's least value for the least of the casts (25221).
+    """
+    value = node.this
+    if is_constant(value) or not is_a(node, *_SCALARS) or type_of(node) == type_of(value):
+        return None
+    is_exact = (is_a(value, "integer") and is_a(node, "integer", "decimal")) or (
+        is_a(value, "text") and is_a(node, "text")
+    )
+    return None if is_exact and type(node) is exp.Cast else hidden(node)
+
+
+@rule(exp.EQ, exp.LT, exp.LTE, exp.GT, exp.GTE, exp.Between)
+def _range_of_days(node: exp.Expr, context: Context) -> exp.Expr | None:
+    """Add bounds on `ts` itself to a filter such as `ts::DATE = '2024-03-02'`.
+
+    They change no result. But they let a scan skip row groups, which the hidden cast doesn't.
+    """
+    casts = node.this.unnest().expressions[:1] if node.this.unnest().meta.get("is_hidden") else ()
+    days = list(node.iter_expressions())[1:3]
+    if not casts or not is_a(node.this, "date"):
+        return None
+    time = casts[0].this
+    are_days = all(is_constant(each) and is_a(each, "date", "text") for each in days)
+    in_filter = isinstance(node.find_ancestor(exp.Where, exp.Select), exp.Where)
+    if not in_filter or not are_days or not unit_of(time) or any(map(is_far_date, days)):
+        return None
+    # The bounds are in UTC, which is less than a day away from any zone.
+    unit, zone = unit_of(time), zone_of(time)
+    margin = int(zone not in UTC_NAMES)
+    bounds = []
+    if not isinstance(node, exp.LT | exp.LTE):
+        bounds.append(("$1 >= $2", days[0], -margin))
+    if not isinstance(node, exp.GT | exp.GTE):
+        bounds.append(("$1 < $2", days[-1], 1 + margin))
+    result = node
+    for template, day, shift in bounds:
+        midnight = timestamp(
+            build("CAST($1 AS DATE) + $2", day.copy(), shift), unit, zone and "UTC"
+        )
+        result = build(
+            "$1 AND $2", result, build(template, time.copy(), timestamp(midnight, unit, zone))
+        )
+    return operand(result)
+
+
+@rule(exp.BitwiseXor)
+def _exclusive_or(node: exp.Expr, context: Context) -> None:
+    """Keep `a ^ a` from becoming 0, which is wrong where `a` is null (24246)."""
+    if isinstance(node.expression, exp.Column):
+        node.set("expression", hidden(node.expression))
+
+
+@rule(*_MIRRORED)
+def _constant_on_the_left(node: exp.Expr, context: Context) -> exp.Expr | None:
+    """Turn `'a' < s` around. DataFusion may merge it with other conditions as `s < 'a'` (24763)."""
+    left, right = node.this, node.expression
+    if is_constant(left) and not is_constant(right) and not right.find(exp.Query, exp.Any, exp.All):
+        return _MIRRORED[type(node)](this=operand(right), expression=operand(left))
+    return None
+
+
+@rule(exp.Between, exp.In)
+def _constant_subject(node: exp.Expr, context: Context) -> None:
+    """Hide the bounds of `'a' BETWEEN s AND t`, which has constants on the left too (24763)."""
+    if is_constant(node.this) and not node.args.get("query"):
+        for side in list(node.iter_expressions()):
+            if not is_constant(side) and is_a(side, *_SCALARS):
+                side.replace(hidden(side))
+
+
+@rule(exp.Array)
+def _searched_list(node: exp.Expr, context: Context) -> exp.Expr | None:
+    """Keep `array_has([a, b], 2)` from becoming `2 IN (a, b)`, which may be null (24246)."""
+    is_searched = isinstance(node.parent, exp.Anonymous) and node.parent.name.lower() in _MEMBERSHIP
+    return hidden(node) if is_searched and not is_constant(node) else None
+
+
+@rule(exp.Literal)
+def _any_text(node: exp.Expr, context: Context) -> exp.Expr | None:
+    """Keep a match with `.*` from becoming IS NOT NULL, which is false for null (24379)."""
+    if node.name != ".*" or node.parent is None or node is node.parent.this:
+        return None
+    is_operator = isinstance(node.parent, exp.RegexpLike | exp.RegexpILike)
+    is_pattern = is_operator or (node.index == 1 and node.parent.name.lower() in _MATCHING)
+    return exp.Literal.string("(?:.*)") if is_pattern else None
+
+
+@rule(exp.Window)
+def _skipped_nulls(node: exp.Expr, context: Context) -> None:
+    """Compute `lead(x, 2 IGNORE NULLS)` as `lag` in the opposite order.
+
+    DataFusion's `lead` stops too early at a run of nulls (25471). To save a sort, it would turn
+    `lag` back into `lead`, so each direction of a key gets its own barrier.
+    """
+    shift = bare_call(node)
+    name, order = shift.name.lower(), node.args.get("order")
+    if name not in ("lead", "lag") or not node.find(exp.IgnoreNulls) or len(shift.expressions) < 2:
+        return
+    offset = shift.expressions[1]
+    if not offset.is_int or abs(offset.to_py()) < 2:
+        return
+    if not order:
+        raise context.error(
+            f"{name} with an offset and IGNORE NULLS needs an ORDER BY of its own in OVER (…)",
+            shift,
+        )
+    is_forward = (name == "lead") == (offset.to_py() > 0)
+    shift.set("this", "lag")
+    offset.replace(exp.Literal.number(abs(offset.to_py())))
+    for key in order.expressions:
+        if is_forward:
+            key.set("desc", not key.args.get("desc"))
+            key.set("nulls_first", not key.args.get("nulls_first"))
+        key.set("this", call("least" if key.args.get("desc") else "greatest", key.this))
+    node.set("spec", None)
+
+
+def with_hidden_orders(tree: exp.Expr, is_view: bool) -> exp.Expr:
+    """Return the translated `tree` with barriers around the subqueries whose order misleads.
+
+    DataFusion moves an outer sort below an OFFSET, or drops the sort that is there (23534, 24958).
+    It also takes a join of two sorted inputs to be sorted by the keys of both (25052). `is_view`
+    says that `tree` itself will be a subquery.
+    """
+    holder = exp.Paren(this=tree)
+    has_join = tree.find(exp.Join) is not None
+    for query in reversed(list(tree.find_all(exp.Query))):
+        if (query is tree and not is_view) or is_correlated(query):
+            continue
+        is_table = isinstance(
+            query.find_ancestor(exp.Select, exp.From, exp.Join), exp.From | exp.Join
+        )
+        is_joined = has_join and (is_table or isinstance(query.parent, exp.CTE))
+        is_sorted = query.args.get("order") or any(
+            isinstance(each, exp.Window) for each in own_nodes(query)
+        )
+        if query.args.get("offset") or (is_joined and is_sorted):
+            _hide_order(query)
+    result: exp.Expr = holder.this.pop()
+    return result
+
+
+def _hide_order(query: exp.Expr) -> None:
+    """Put a query around `query` that returns each of its columns through a barrier."""
+    limit = query.args.get("limit")
+    is_limited = limit and (isinstance(limit, exp.Fetch) or limit.find(exp.Literal))
+    if query.args.get("offset") and not is_limited:
+        query.set("limit", exp.Limit(expression=exp.Literal.number(1 << 62)))
+    first = next(selects(query), None)
+    is_by_name = any(each.args.get("by_name") for each in query.find_all(exp.Union))
+    if not first or is_by_name or not all(item.alias for item in first.expressions):
+        return
+    outer, names = exp.Select(), []
+    for at, item in enumerate(first.expressions):
+        names.append(identifier(f"_item{at}"))
+        column: exp.Expr = exp.column(names[-1])
+        value = build("greatest($1)", column) if is_a(item, *_SCALARS) else column
+        outer.append("expressions", value.as_(identifier(item.alias)))
+    if isinstance(query, exp.Subquery):
+        query.replace(exp.Subquery(this=outer, alias=query.args.pop("alias", None)))
+    else:
+        query.replace(
+            exp.Subquery(this=outer) if isinstance(query.parent, exp.SetOperation) else outer
+        )
+    rows = exp.Subquery(this=query, alias=exp.TableAlias(this=identifier("_rows"), columns=names))
+    outer.set("from_", exp.From(this=rows))

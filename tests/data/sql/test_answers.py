@@ -1,0 +1,211 @@
+"""Tests further inputs for the kinds of query that DataFusion alone answers wrongly."""
+
+from __future__ import annotations
+
+from datetime import UTC, date, datetime
+from pathlib import Path
+from typing import Any
+
+import duckdb
+import pandas as pd
+import pyarrow as pa
+import pyarrow.parquet as pq
+import pytest
+
+import grid
+from tests.data.sql.test_tables import write
+
+pytestmark = pytest.mark.usefixtures("here")
+SCORES = {"k": [1, 2, 3, 4, 5], "v": [30, 50, 10, 40, 20], "s": ["a", None, "c", None, "e"]}
+
+
+def rows(query: str, **tables: Any) -> list[tuple[Any, ...]]:
+    return list(grid.sql(query, **tables))
+
+
+def assert_as_duckdb(query: str, t: Any, zone: str = "UTC") -> None:
+    with duckdb.connect() as duck:
+        duck.sql(f"SET TimeZone = '{zone}'")
+        duck.from_arrow(pa.table(t)).create("t")
+        assert rows(query, t=pa.table(t)) == duck.sql(query).fetchall()
+
+
+@pytest.mark.parametrize("long", ["a" * 5000, "z" * 5000])
+@pytest.mark.parametrize("at", [0, 3, 5])
+def test_row_group_without_statistics_is_read(long: str, at: int) -> None:
+    texts = [long if index == at else "m" for index in range(6)]
+    pq.write_table(pa.table({"s": texts}), "t.parquet", row_group_size=2)
+    assert rows("SELECT min(s), max(s) FROM 't.parquet'") == [(min(texts), max(texts))]
+    assert rows("SELECT count(*) FROM 't.parquet' WHERE s <> 'm'") == [(1,)]
+    assert rows("SELECT count(*) FROM 't.parquet' GROUP BY s ORDER BY 1") == [(1,), (5,)]
+
+
+@pytest.mark.parametrize("zone", ["Europe/Berlin", "America/New_York"])
+@pytest.mark.parametrize(
+    "query",
+    [
+        "SELECT k FROM t WHERE ts >= DATE '2024-03-02' ORDER BY k",
+        "SELECT k FROM t WHERE ts BETWEEN DATE '2024-03-01' AND DATE '2024-03-02' ORDER BY k",
+        "SELECT k FROM t WHERE d <= ts ORDER BY k",
+        "SELECT k FROM t WHERE NOT ts::DATE BETWEEN '2024-03-02' AND '2024-03-03' ORDER BY k",
+        "SELECT k FROM t WHERE ts::DATE > '2024-03-01' AND ts::DATE <= DATE '2024-03-02' ORDER BY k",
+        "SELECT k FROM t WHERE date_trunc('day', ts) = d ORDER BY k",
+        "SELECT k FROM t WHERE ts::DATE = DATE '2024-03-02' ORDER BY ts DESC",
+        "SELECT k, epoch(greatest(ts, d)) FROM t ORDER BY k",
+        "SELECT date_diff('hour', d, ts), date_sub('day', DATE '2024-02-28', ts) FROM t ORDER BY k",
+        "SELECT date_diff('minute', ts, TIMESTAMP '2024-03-02 00:00:00') FROM t ORDER BY k",
+        "SELECT k FROM t WHERE d::TIMESTAMP <= (SELECT min(ts) + INTERVAL 2 HOUR FROM t) ORDER BY k",
+        "SELECT a.k, b.k FROM t a JOIN t b ON a.ts = b.d ORDER BY 1, 2",
+    ],
+)
+def test_date_is_the_local_midnight_of_the_time_that_it_meets(query: str, zone: str) -> None:
+    hours = [(1, 22), (1, 23), (2, 0), (2, 4), (2, 5), (2, 9), (4, 9)]
+    times = [datetime(2024, 3, day, hour, tzinfo=UTC) for day, hour in hours]
+    ts = pa.array(times, pa.timestamp("us", zone))
+    t = {"k": range(7), "ts": ts, "d": [date(2024, 3, 2)] * 7}
+    assert_as_duckdb(query, t, zone)
+    # DuckDB itself takes the midnight in UTC here.
+    midnight = 1 if zone == "Europe/Berlin" else 4
+    assert rows("SELECT k FROM t WHERE ts IN (SELECT d FROM t)", t=pa.table(t)) == [(midnight,)]
+
+
+def test_day_whose_midnight_is_skipped_begins_when_the_clocks_change() -> None:
+    times = [datetime(2024, 9, 8, hour, tzinfo=UTC) for hour in (3, 4)]
+    t = pa.table({"k": [3, 4], "ts": pa.array(times, pa.timestamp("us", "America/Santiago"))})
+    assert rows("SELECT k FROM t WHERE ts >= DATE '2024-09-08'", t=t) == [(4,)]
+    with pytest.raises(grid.SqlError, match="because the clocks change"):
+        rows("SELECT k FROM t WHERE ts >= TIMESTAMP '2024-09-08 00:30:00'", t=t)
+
+
+def test_filter_on_the_day_of_a_timestamp_skips_row_groups() -> None:
+    write("t.parquet", {"ts": [datetime(2024, 3, day, 12) for day in (1, 2, 3)]}, row_group_size=1)
+    query = "SELECT count(*) FROM 't.parquet' WHERE ts::DATE = '2024-03-02'"
+    assert rows(query) == [(1,)]
+    assert "ts_max@0 >= " in str(rows(f"EXPLAIN {query}"))
+
+
+@pytest.mark.parametrize(
+    "query",
+    [
+        "WITH r AS (FROM t ORDER BY v DESC OFFSET 2) SELECT k FROM r ORDER BY k",
+        "SELECT k FROM (FROM t ORDER BY v LIMIT ALL OFFSET 1) ORDER BY s, k",
+        "SELECT k FROM (FROM t ORDER BY v LIMIT 3 OFFSET 1) ORDER BY v, k",
+        "SELECT k FROM t WHERE k IN (SELECT k FROM t ORDER BY v OFFSET 3) ORDER BY k",
+        "(SELECT k FROM t ORDER BY v OFFSET 3) UNION ALL (SELECT k FROM t ORDER BY s, k OFFSET 4) ORDER BY k",
+        "SELECT * FROM (SELECT k FROM t UNION SELECT v FROM t ORDER BY k DESC OFFSET 6) ORDER BY k",
+        "SELECT * FROM ((SELECT k, [v] AS l FROM t ORDER BY v) OFFSET 2) u ORDER BY u.k",
+        "SELECT sum(k) OVER (ORDER BY k) AS n FROM (FROM t ORDER BY v OFFSET 2) ORDER BY n",
+        "SELECT (SELECT v FROM t ORDER BY v DESC LIMIT 1 OFFSET 1)",
+        "SELECT k FROM t WHERE 30 BETWEEN v AND v + 10 AND v >= 30 ORDER BY k",
+        "SELECT lead(s, 2 IGNORE NULLS) OVER (ORDER BY k), lag(s, 2 IGNORE NULLS) OVER (ORDER BY k), "
+        "sum(v) OVER (ORDER BY k) FROM t ORDER BY k",
+        "WITH top AS (FROM t ORDER BY v LIMIT 2) "
+        "SELECT k FROM t WHERE EXISTS (SELECT 1 FROM top WHERE top.k = t.k) ORDER BY k",
+    ],
+)
+def test_offsets_and_other_guarded_clauses(query: str) -> None:
+    assert_as_duckdb(query, SCORES)
+
+
+@pytest.mark.parametrize(
+    "shared",
+    [
+        "SELECT k FROM t WHERE random() < 0.5",
+        "SELECT k FROM t ORDER BY random() LIMIT 100",
+        "SELECT k FROM t ORDER BY k % 2 LIMIT 100",
+        "SELECT k FROM t QUALIFY row_number() OVER (PARTITION BY k % 7 ORDER BY random()) = 1",
+    ],
+)
+def test_uses_of_a_with_query_agree(shared: str, capsys: Any) -> None:
+    query = f"""WITH few AS (FROM t WHERE k > 5), x AS ({shared.replace("FROM t", "FROM few")}),
+        y AS (FROM x) SELECT count(*) > 0, count(*) = count(x.k + y.k) FROM x FULL JOIN y ON x.k = y.k"""
+    assert rows(query, t={"k": list(range(2000))}) == [(True, True)]
+    assert capsys.readouterr().err == ""
+
+
+def test_mistake_in_a_shared_query_is_shown_in_the_text_that_the_user_wrote() -> None:
+    with pytest.raises(grid.SqlError, match=r"line 2: WITH x AS .SELECT nope"):
+        rows("\nWITH x AS (SELECT nope FROM t LIMIT 1) FROM x, x y", t=SCORES)
+
+
+@pytest.mark.parametrize("kind", [pa.string(), pa.large_string(), "pandas"])
+def test_partition_that_the_files_declare_as_text_keeps_its_zeros(kind: Any) -> None:
+    codes = ["01", "06", "36"]
+    if kind == "pandas":
+        pd.DataFrame({"state": codes, "n": [1, 2, 3]}).to_parquet("t", partition_cols=["state"])
+    for n, code in enumerate(codes if kind != "pandas" else (), 1):
+        Path(f"t/state={code}").mkdir(parents=True)
+        part = pa.table({"state": pa.array([code], kind), "n": [n]})
+        pq.write_table(part, f"t/state={code}/0.parquet")
+    assert rows("SELECT state, n FROM 't' WHERE state = '06'") == [("06", 2)]
+    assert rows("SELECT n FROM 't' JOIN u USING (state)", u={"state": ["01"]}) == [(1,)]
+
+
+def test_partition_is_an_integer_if_no_file_says_otherwise() -> None:
+    Path("t/month=01").mkdir(parents=True)
+    pq.write_table(pa.table({"n": [1]}), "t/month=01/0.parquet")
+    assert rows("SELECT month FROM 't'") == [(1,)]
+
+
+@pytest.mark.parametrize("zone", [None, "UTC"])
+def test_days_of_pandas_are_timestamps(zone: str | None) -> None:
+    days = pd.to_datetime(["2024-01-05", "2024-01-06"]).tz_localize(zone)
+    pd.DataFrame({"day": days, "n": [1, 2]}).to_parquet("t", partition_cols=["day"])
+    assert rows("SELECT n FROM 't' WHERE day = '2024-01-06'") == [(2,)]
+    assert rows("SELECT n FROM 't' JOIN u USING (day)", u={"day": [date(2024, 1, 5)]}) == [(1,)]
+
+
+@pytest.mark.parametrize(
+    ("name", "text", "warning"),
+    [
+        ("t.tsv", "a,b\n1,2\n3,4\n", "delim = ','"),
+        ("t.tsv", "a;b\n1,5;2\n3;4\n", "delim = ';'"),
+        ("t.tsv", "name\nAda\nSmith, John\nBob\n", ""),
+        ("t.csv", "a,b,c,d\n,,kg,\n" + "x,1,2,3\n" * 9, "further header"),
+        ("t.csv", "a,b,c,d\n,%,,\n" + "x,1,2,3\n" * 9, "further header"),
+        ("t.csv", "a,b,c,d\nx,,2,\n" + "x,1,2,3\n" * 9, ""),
+    ],
+)
+def test_doubtful_layout_gets_a_warning(name: str, text: str, warning: str, capsys: Any) -> None:
+    write(name, text)
+    rows(f"SELECT count(*) FROM '{name}'")
+    said = capsys.readouterr().err
+    assert warning in said if warning else said == ""
+
+
+def test_empty_parts_are_no_backups(capsys: Any) -> None:
+    Path("t").mkdir()
+    for at, values in enumerate([[1], [], []]):
+        pq.write_table(pa.table({"n": pa.array(values, pa.int64())}), f"t/part-{at}.parquet")
+    assert rows("SELECT sum(n) FROM 't'") == [(1,)]
+    assert capsys.readouterr().err == ""
+
+
+def test_part_without_rows_has_no_say_in_the_type() -> None:
+    write("t/0.parquet", {"n": [(1 << 53) + 1]})
+    write("t/1.parquet", {"n": pa.array([], pa.float64())})
+    assert rows("SELECT n FROM 't'") == [((1 << 53) + 1,)]
+
+
+def test_partition_that_the_files_store_as_floats_gets_no_warning(capsys: Any) -> None:
+    for rate in (0.5, 10.5, 9.5):
+        write(f"t/rate={rate}/0.parquet", {"rate": [rate], "n": [1]})
+    assert rows("SELECT max(rate) FROM 't'") == [(10.5,)]
+    assert capsys.readouterr().err == ""
+
+
+def frame(text: bytes, window_log: int) -> bytes:
+    """Return a zstd frame that declares this window, and holds `text` as one raw block."""
+    header = b"\x28\xb5\x2f\xfd\x00" + bytes([(window_log - 10) << 3])
+    return header + (len(text) << 3 | 1).to_bytes(3, "little") + text
+
+
+@pytest.mark.parametrize("window_log", [20, 28])
+def test_zstd_with_skippable_frames_or_a_long_window(window_log: int) -> None:
+    skippable = b"\x50\x2a\x4d\x18\x04\x00\x00\x00size"
+    parts = [skippable + frame(text, window_log) for text in (b"n\n1\n", b"2\n")]
+    Path("t.csv.zst").write_bytes(b"".join(parts))
+    assert rows("SELECT sum(n) FROM 't.csv.zst'") == [(3,)]
+    Path("cut.csv.zst").write_bytes(b"".join(parts)[:-1])
+    with pytest.raises(grid.SqlError, match=r"cut\.csv\.zst"):
+        rows("SELECT sum(n) FROM 'cut.csv.zst'")

@@ -1,0 +1,196 @@
+"""Tests the guards against DataFusion's wrong results, and tells when a guard can be removed.
+
+Each case has the number of its report in apache/datafusion, or 0 if there is none. Search the
+source for that number to find the guard.
+"""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+from datetime import UTC, date, datetime
+from decimal import Decimal
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import pyarrow as pa
+import pyarrow.parquet as pq
+import pytest
+from datafusion import SessionConfig, SessionContext
+
+import grid
+from grid.data.sql.language import PARSER_SETTINGS
+
+LONG = "z" * 5000
+
+
+class Bug(NamedTuple):
+    report: int
+    columns: dict[str, Any]
+    """The table `t`."""
+    query: str
+    rows: list[Any]
+    """The right rows, with a lone value for a row of one column."""
+    is_refused: bool = False
+    group_rows: int | None = None
+    """The number of rows in each row group of the table's file."""
+
+
+def refused(*arguments: Any) -> Bug:
+    return Bug(*arguments, is_refused=True)
+
+
+KEYS, SEVENS, MANY = {"k": [1, 1, 3]}, {"k": [7, 7, 7]}, {"k": list(range(600))}
+GAPS = {"k": [1, 2, 3, 4, 5, 6, 7], "v": [10, 20, 30, 40, None, None, 70]}
+NULLS = {"i": [None, 1], "s": [None, "a"]}
+LATE = pa.array([datetime(2024, 3, 1, 23, 30, tzinfo=UTC)], pa.timestamp("us", "Europe/Berlin"))
+MATCHING = "SELECT 1 FROM t i WHERE i.k = t.k"
+BUGS = [
+    Bug(25226, {"s": ["a", "a", LONG, "a"]}, "SELECT length(max(s)) FROM t", [5000], group_rows=2),
+    Bug(0, {"at": LATE}, "SELECT t.at >= DATE '2024-03-02' FROM t", [True]),
+    Bug(
+        23534,
+        {"k": [1, 2, 3], "v": [5, 9, 7]},
+        "SELECT k FROM (SELECT * FROM t ORDER BY v DESC OFFSET 1) ORDER BY k",
+        [1, 3],
+    ),
+    Bug(24958, SEVENS, "SELECT k FROM (SELECT k FROM t LIMIT 2 OFFSET 1) ORDER BY k", [7, 7]),
+    Bug(
+        8777,
+        MANY,
+        "WITH x AS (SELECT k, random() AS r FROM t) SELECT count(*) FROM x JOIN x y USING (k, r)",
+        [600],
+    ),
+    Bug(
+        25052,
+        {"k": [1, 1], "x": [10, 20], "v": [7, 7]},
+        "SELECT r.v, l.x FROM (SELECT k, x FROM t ORDER BY x LIMIT 9) l "
+        "JOIN (SELECT k, v FROM t ORDER BY v LIMIT 9) r ON l.k = r.k ORDER BY r.v, l.x",
+        [(7, 10), (7, 10), (7, 20), (7, 20)],
+    ),
+    refused(25283, KEYS, f"SELECT k FROM t WHERE EXISTS ({MATCHING} OFFSET 1)", [1, 1]),
+    Bug(
+        25284,
+        KEYS,
+        "SELECT k FROM t WHERE EXISTS (SELECT 1 FROM (SELECT * FROM t i WHERE i.k = t.k) a "
+        "JOIN (SELECT k FROM t j ORDER BY k LIMIT 1) b ON a.k = b.k)",
+        [1, 1],
+    ),
+    refused(
+        25519,
+        KEYS,
+        "SELECT k FROM t WHERE EXISTS (SELECT 1 FROM t i WHERE i.k = t.k + 2 GROUP BY ROLLUP (i.k))",
+        [1, 1, 3],
+    ),
+    Bug(
+        25471,
+        GAPS,
+        "SELECT lead(v, 2) IGNORE NULLS OVER (ORDER BY k) AS n FROM t ORDER BY k",
+        [30, 40, 70, None, None, None, None],
+    ),
+    Bug(
+        25472,
+        GAPS,
+        "SELECT lag(k, -1) OVER (ORDER BY k ROWS UNBOUNDED PRECEDING) FROM t ORDER BY k LIMIT 1",
+        [2],
+    ),
+    refused(
+        24989,
+        {"g": [1, 1, 1], "k": [1, 1, 2]},
+        "SELECT bit_xor(DISTINCT k), count(k) FROM t GROUP BY g",
+        [(3, 3)],
+    ),
+    Bug(25221, {"s": ["1", "100", "2"]}, "SELECT min(s::INT), max(s::INT) FROM t", [(1, 100)]),
+    Bug(
+        25523,
+        {"ts": [datetime(2024, 1, 1, 1), datetime(2024, 1, 1, 2), datetime(2024, 1, 3)]},
+        "SELECT ts FROM t WHERE ts::DATE = DATE '2024-01-01' ORDER BY ts DESC",
+        [datetime(2024, 1, 1, 2), datetime(2024, 1, 1, 1)],
+    ),
+    Bug(24702, {"k": [5, 1 << 40]}, "SELECT k FROM t WHERE try_cast(k AS INT) > 1", [5]),
+    Bug(23095, {"d": [Decimal("1.25")]}, "SELECT count(*) FROM t WHERE CAST(d AS INT) = 1", [1]),
+    Bug(
+        25523,
+        {"x": [0.1, 0.25, -5.0, 5.0]},
+        "SELECT x FROM t WHERE CAST(x AS INT) = 0 ORDER BY x DESC",
+        [0.25, 0.1],
+    ),
+    Bug(25232, {"k": [2, 3, 0, 9]}, "SELECT k FROM t WHERE k / 2 = 1 ORDER BY k DESC", [3, 2]),
+    Bug(
+        25095,
+        {"ts": [datetime(2024, 11, 1)]},
+        "SELECT count(*) FROM t "
+        "WHERE ts AT TIME ZONE 'Asia/Singapore' < TIMESTAMPTZ '2024-10-31 20:00:00+00'",
+        [1],
+    ),
+    Bug(
+        24763,
+        {"d": [date(2024, 1, 1), date(2024, 1, 2)]},
+        "SELECT d FROM t WHERE d >= DATE '2024-01-01' AND DATE '2024-01-01' < d",
+        [date(2024, 1, 2)],
+    ),
+    Bug(24246, NULLS, "SELECT i ^ i FROM t", [None, 0]),
+    Bug(24246, NULLS, "SELECT array_has([i, 1], 2) FROM t", [False, False]),
+    Bug(24379, NULLS, "SELECT s ~ '.*' FROM t", [None, True]),
+    Bug(
+        25414,
+        {"k": [1], "s": [{"b": "x"}]},
+        "SELECT k, s['b'] FROM (SELECT -k AS k, s FROM t WHERE k > 0)",
+        [(-1, "x")],
+    ),
+    Bug(
+        24678,
+        MANY,
+        "SELECT bool_and(s['r'] > 0.5) FROM "
+        "(SELECT s FROM (SELECT named_struct('r', random()) AS s FROM t) WHERE s['r'] > 0.5)",
+        [True],
+    ),
+    Bug(
+        25415,
+        MANY,
+        "SELECT r FROM (SELECT random() < 0.5 AS r, count(*) AS n FROM t GROUP BY 1) WHERE r",
+        [True],
+    ),
+    refused(25457, MANY, "SELECT count(*) = 0 FROM t WHERE random() BETWEEN 0.6 AND 0.5", [True]),
+    refused(
+        25477, MANY, "SELECT count(coalesce(CASE WHEN random() < 0.5 THEN 1 END, k)) FROM t", [600]
+    ),
+]
+each_bug = pytest.mark.parametrize("bug", BUGS, ids=lambda bug: str(bug.report))
+
+
+def stored(bug: Bug, folder: Path) -> Path:
+    path = folder / "t.parquet"
+    pq.write_table(pa.table(bug.columns), path, row_group_size=bug.group_rows)
+    return path
+
+
+def is_right(bug: Bug, table: Any) -> bool:
+    rows = zip(*(column.to_pylist() for column in table.columns), strict=True)
+    found = [row if len(row) > 1 else row[0] for row in rows]
+    if re.search(r"ORDER BY [^()]*$", bug.query):
+        return found == bug.rows
+    return Counter(found) == Counter(bug.rows)
+
+
+@each_bug
+@pytest.mark.parametrize("partitions", ["1", "3"])
+def test_we_answer_correctly_or_refuse(
+    here: Path, monkeypatch: pytest.MonkeyPatch, bug: Bug, partitions: str
+) -> None:
+    monkeypatch.setenv("GRID_SQL_PARTITIONS", partitions)
+    if bug.is_refused:
+        with pytest.raises(grid.SqlError, match=r"not supported|twice"):
+            grid.sql(bug.query, t=stored(bug, here))
+    else:
+        assert is_right(bug, grid.sql(bug.query, t=stored(bug, here)).to_arrow())
+
+
+@each_bug
+def test_datafusion_still_needs_the_guard(tmp_path: Path, bug: Bug) -> None:
+    settings = PARSER_SETTINGS | {"execution.target_partitions": 1}
+    config = {f"datafusion.{key}": str(value).lower() for key, value in settings.items()}
+    session = SessionContext(SessionConfig(config))
+    session.register_parquet("t", stored(bug, tmp_path))
+    answer = session.sql(bug.query).to_arrow_table()
+    assert not is_right(bug, answer), "DataFusion is right now, so remove the guard and this case"
