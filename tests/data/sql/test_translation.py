@@ -17,6 +17,8 @@ from tests.data.sql.differential import cases
 
 ORDERS = {"id": [1, 2, 3], "Price": [10, 20, 30]}
 PAID = {"ID": [1, 3], "day": ["mon", "tue"]}
+UNPLANNED = (224, 275)
+"""The seeds of valid queries that DataFusion fails to plan, with an error about its own columns."""
 BIGINT_MAX = (1 << 63) - 1
 
 
@@ -29,10 +31,13 @@ def rows(query: str, **tables: Any) -> list[tuple[Any, ...]]:
     return list(grid.sql(query, **(tables or {"orders": ORDERS, "paid": PAID})))
 
 
-def test_random_queries_are_answered_as_by_duckdb(here: Path) -> None:
-    found = list(cases.outcomes(range(40, 80), here))
+@pytest.mark.parametrize(
+    "first", [40, *(pytest.param(each, marks=pytest.mark.long) for each in range(60, 340, 20))]
+)
+def test_random_queries_are_answered_as_by_duckdb(here: Path, first: int) -> None:
+    found = list(cases.outcomes(range(first, first + cases.SEEDS_PER_DATA_SET), here))
     assert [each.report for each in found if each.verdict in (cases.DIFFERENT, cases.FAILED)] == []
-    refused = [each for each in found if each.verdict != cases.EQUAL]
+    refused = [each for each in found if each.verdict != cases.EQUAL and each.seed not in UNPLANNED]
     assert [each.report for each in refused if "overflow" not in each.reason.lower()] == []
 
 

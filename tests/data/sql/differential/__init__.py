@@ -3,7 +3,9 @@
     python -m tests.data.sql.differential --seeds 1..2000
 
 A seed determines one case: its tables (`tables.py`), its query (`queries.py` and
-`expressions.py`), and the way in which the query is planned (`cases.py`). The answers must be
+`expressions.py`), and the way in which the query is planned (`cases.py`). It runs both in one
+process and in stages. If DuckDB refuses it or means something else by it, DataFusion without its
+optional rules is the reference. The answers must be
 exactly equal. Each query therefore has only one right answer: its sorts leave no ties that matter,
 and its floats are small multiples of a power of two, whose sums are exact in any order.
 

@@ -35,7 +35,7 @@ def main() -> int:
     for verdict in (
         cases.EQUAL,
         cases.REFUSED,
-        cases.DUCKDB_REFUSED,
+        cases.NO_REFERENCE,
         cases.DIFFERENT,
         cases.FAILED,
     ):

@@ -9,6 +9,7 @@ import re
 import traceback
 from collections import Counter
 from collections.abc import Iterable, Iterator
+from datetime import datetime
 from pathlib import Path
 from random import Random
 from typing import Any, NamedTuple
@@ -16,25 +17,40 @@ from unittest import mock
 
 import duckdb
 import pyarrow as pa
-import pyarrow.parquet as pq
 
 import grid
 from grid.data.sql import PARTITIONS_VARIABLE, planner, query
+from grid.data.sql.engine import session
 from grid.data.sql.language import translate
 from tests.data.sql.differential import tables
+from tests.data.sql.differential.expressions import ZONE
 from tests.data.sql.differential.queries import Generator
 
 SEEDS_PER_DATA_SET = 20
 """This many consecutive seeds share their tables, which makes a case cheaper."""
-PLANS = (
-    ("one thread",) * 4
-    + ("two threads",) * 4
-    + ("stages", "stages with shuffled joins", "stages with little memory")
+WHOLE = ("one thread", "two threads")
+STAGED = ("stages", "stages", "stages with shuffled joins", "stages with little memory")
+"""Each case runs in one plan of each kind."""
+OPTIONAL_RULES = (
+    *("optimize_unions", "unions_to_filter", "eliminate_join", "eliminate_duplicated_expr"),
+    *("eliminate_filter", "eliminate_cross_join", "eliminate_limit", "propagate_empty_relation"),
+    *("filter_null_join_keys", "eliminate_outer_join", "push_down_filter"),
+    *("single_distinct_aggregation_to_group_by", "eliminate_group_by_constant"),
 )
+"""`push_down_limit` is not among them. Without it, DataFusion drops the sort below a LIMIT."""
+UNOPTIMIZED = {
+    "execution.collect_statistics": False,
+    "execution.parquet.pruning": False,
+    "execution.parquet.enable_page_index": False,
+    "optimizer.enable_dynamic_filter_pushdown": False,
+    "optimizer.enable_distinct_aggregation_soft_limit": False,
+    "optimizer.enable_sort_pushdown": False,
+}
+"""With these settings and without `OPTIONAL_RULES`, DataFusion stands in for DuckDB."""
 ROWS_SHOWN = 6
-EQUAL, REFUSED, DUCKDB_REFUSED = "equal", "refused by us", "refused by DuckDB"
+EQUAL, REFUSED, NO_REFERENCE = "equal", "refused by us", "without a reference"
 DIFFERENT, FAILED = "different", "internal error"
-_TRANSLATE = translate.translate
+_TRANSLATE, _OPEN_SESSION = translate.translate, session.open_session
 _INTERNAL = re.compile(r"(?i)internal error|assertion failed|panic|bug in DataFusion")
 
 
@@ -53,24 +69,31 @@ def outcomes(seeds: Iterable[int], folder: Path) -> Iterator[Outcome]:
     settings = {"threads": 1, "integer_division": True}
     with duckdb.connect(config=settings) as duck:
         for seed in seeds:
-            if loaded != (number := seed // SEEDS_PER_DATA_SET):
-                loaded, paths = number, load(number, folder / f"tables{number}", duck)
+            number = seed // SEEDS_PER_DATA_SET
+            zone = tables.ZONES[number % len(tables.ZONES)]
+            if loaded != number:
+                loaded, paths = number, load(number, zone, folder / f"tables{number}", duck)
             random = Random(seed)
-            text, _, is_sorted = Generator(random).statement()
-            plan = random.choice(PLANS)
-            verdict, reason, details = compare(text, is_sorted, plan, paths, duck)
+            generator = Generator(random)
+            text, _, is_sorted = generator.statement()
+            text, plans = text.replace(ZONE, zone), (random.choice(WHOLE), random.choice(STAGED))
+            reference = _reference(text, paths, None if generator.uses_own else duck)
+            for plan in plans:
+                verdict, reason, details = compare(text, is_sorted, plan, paths, reference)
+                if verdict in (DIFFERENT, FAILED):
+                    break
             head = f"seed {seed}: {verdict}, in {plan}, with the tables in {paths['a'].parent}"
             yield Outcome(seed, verdict, reason, f"{head}\n  {text}\n  {details}")
 
 
-def load(number: int, folder: Path, duck: Any) -> dict[str, Path]:
-    """Write a data set as Parquet files and load it into DuckDB. Return the files by table."""
+def load(number: int, zone: str, folder: Path, duck: Any) -> dict[str, Path]:
+    """Write a data set as Parquet files and load it into DuckDB. Return the folders by table."""
     random, paths = Random(f"tables {number}"), {}
-    folder.mkdir(parents=True, exist_ok=True)
+    duck.sql(f"SET TimeZone = '{zone}'")
     for name in tables.NAMES:
-        rows, paths[name] = tables.table(random, name), folder / f"{name}.parquet"
-        pq.write_table(rows, paths[name], row_group_size=random.choice((2, 5, 100)))
-        casts = {"int": "::BIGINT", "wide": "::HUGEINT"}
+        rows, paths[name] = tables.table(random, name, zone), folder / name
+        tables.write(random, rows, paths[name])
+        casts = {"int": "::BIGINT", "wide": "::HUGEINT", "time": "::TIMESTAMPTZ"}
         items = (
             f"{column}{casts.get(kind, '')} AS {column}"
             for column, kind in tables.columns(name).items()
@@ -80,36 +103,48 @@ def load(number: int, folder: Path, duck: Any) -> dict[str, Path]:
     return paths
 
 
+def _reference(text: str, paths: dict[str, Path], duck: Any) -> Any:
+    """Return DuckDB's rows, or else those of DataFusion without its optional rules, or an error."""
+    if duck is not None:
+        with contextlib.suppress(duckdb.Error):
+            return duck.execute(text.replace("/*MATERIALIZED*/", "MATERIALIZED")).fetchall()
+
+    def unoptimized(folder: Path, settings: dict[str, object], *more: Any) -> Any:
+        context = _OPEN_SESSION(folder, settings | UNOPTIMIZED, *more)
+        assert all(map(context.remove_optimizer_rule, OPTIONAL_RULES))
+        return context
+
+    try:
+        with mock.patch.object(session, "open_session", unoptimized):
+            return _answer(text, "one thread", paths)
+    except grid.SqlError as error:
+        return error
+
+
 def compare(
-    text: str, is_sorted: bool, plan: str, paths: dict[str, Path], duck: Any
+    text: str, is_sorted: bool, plan: str, paths: dict[str, Path], theirs: Any
 ) -> tuple[str, str, str]:
     """Return the verdict on a query, the reason for it, and its details."""
     try:
         ours = _answer(text, plan, paths)
     except grid.SqlError as error:
-        ours = error
-        if _INTERNAL.search(str(error)):
-            return FAILED, _reason(error), str(error)
+        return FAILED if _INTERNAL.search(str(error)) else REFUSED, _reason(error), str(error)
     except KeyboardInterrupt:
         raise
     # A panic in Rust arrives as a BaseException.
     except BaseException as error:
         return FAILED, _reason(error), repr(error)
-    try:
-        theirs = duck.execute(text).fetchall()
-    except duckdb.Error as error:
-        return DUCKDB_REFUSED, _reason(error), str(error)
-    if isinstance(ours, grid.SqlError):
-        return REFUSED, _reason(ours), str(ours)
+    if isinstance(theirs, Exception):
+        return NO_REFERENCE, _reason(theirs), str(theirs)
     ours, theirs = ([tuple(map(_comparable, row)) for row in rows] for rows in (ours, theirs))
     extra, missing = Counter(ours) - Counter(theirs), Counter(theirs) - Counter(ours)
     if extra or missing:
         shown = [list(rows.elements())[:ROWS_SHOWN] for rows in (extra, missing)]
-        counts = f"{len(ours)} rows, and DuckDB has {len(theirs)}"
-        return DIFFERENT, "", f"{counts}. Only ours: {shown[0]}. Only DuckDB's: {shown[1]}"
+        counts = f"{len(ours)} rows, and the reference has {len(theirs)}"
+        return DIFFERENT, "", f"{counts}. Only ours: {shown[0]}. Only the reference's: {shown[1]}"
     if is_sorted and ours != theirs:
         at = next(at for at, row in enumerate(ours) if row != theirs[at])
-        return DIFFERENT, "", f"row {at + 1} is {ours[at]}, and DuckDB's is {theirs[at]}"
+        return DIFFERENT, "", f"row {at + 1} is {ours[at]}, and the reference's is {theirs[at]}"
     return EQUAL, "", ""
 
 
@@ -127,7 +162,8 @@ def _answer(text: str, plan: str, paths: dict[str, Path]) -> list[tuple[Any, ...
         used = {name: path for name, path in paths.items() if re.search(rf"(?i)\b{name}\b", text)}
         if "memory" in plan:
             # `grid.sql` plans like this after a task has run out of memory.
-            return list(query._run(text, query._tables(text, used), frugal=True))
+            parts = query._with_shared_queries(text, query._tables(text, used))
+            return list(query._run(*parts, frugal=True))
         return list(grid.sql(text, **used))
 
 
@@ -143,6 +179,10 @@ def _strict_translate(*arguments: Any) -> str:
 
 def _comparable(value: Any) -> Any:
     """Return `value` in a form in which NaN equals itself, and true doesn't equal 1."""
+    if isinstance(value, datetime):
+        return value.timestamp(), value.tzinfo is None
+    if isinstance(value, str) and len(value) > 100:
+        return value[:3], len(value), hash(value)
     return (str(value),) if value != value or isinstance(value, bool) else value
 
 

@@ -13,8 +13,10 @@ from random import Random
 
 from tests.data.sql.differential import tables
 
-KINDS = ("int",) * 5 + ("text", "text", "float", "float", "wide", "decimal", "date", "bool")
+KINDS = ("int",) * 5 + ("text", "float") * 2 + ("wide", "decimal", "date", "bool", "time")
 """The kinds of expression, each as often as it should be chosen."""
+ZONE = "$zone"
+"""The placeholder for the time zone of a case's tables."""
 LITERALS = {
     "int": ("0", "1", "1", "2", "3", "5", "-1"),
     "wide": ("1", "-1", "127", "255", "-32768", "2147483647", "9223372036854775807"),
@@ -23,6 +25,7 @@ LITERALS = {
     "text": tuple(f"'{each}'" for each in tables.TEXTS),
     "date": tuple(f"DATE '{each}'" for each in tables.DATES),
     "bool": ("true", "false"),
+    "time": tuple(f"(TIMESTAMP '{each}' AT TIME ZONE '{ZONE}')" for each in tables.TIMES),
 }
 WORDS = {"op": ("=", "=", "<>", "<", "<=", ">", ">="), "no": ("", "NOT ")}
 GENERIC = (
@@ -59,6 +62,18 @@ SCALARS = {
         "len({text})",
         "sign({int})",
         "CAST(trunc({decimal}) AS INTEGER)",
+        "hour({time})",
+        "day({time})",
+        "quarter({date})",
+        "week({date})",
+        "isodow({time})",
+        "dayofyear({date})",
+        "date_diff('day', {date}, {time})",
+        "date_sub('month', {date}, {date})",
+        "mod({int}, 2)",
+        "strlen({text})",
+        "len(string_split({text}, ' '))",
+        "len([{int}, {int}])",
     ),
     "wide": (
         "({wide} + {wide})",
@@ -110,6 +125,16 @@ SCALARS = {
         "CAST({int} AS VARCHAR)",
         "CAST({date} AS VARCHAR)",
         "strftime({date}, '%d.%m.%Y')",
+        "strftime({time}, '%d.%m. %H:%M')",
+        "monthname({date})",
+        "dayname({time})",
+        "lcase({text})",
+        "substr({text}, -1)",
+        "right({text}, 2)",
+        "lpad({text}, 3, '0')",
+        "reverse({text})",
+        "regexp_replace({text}, '[ab]', 'x', 'g')",
+        '(\'{"a": "b", "b": [1]}\' ->> \'a\')',
     ),
     "date": (
         "({date} + 30)",
@@ -117,6 +142,14 @@ SCALARS = {
         "CAST(date_add({date}, INTERVAL 1 YEAR) AS DATE)",
         "CAST({date} + INTERVAL 1 MONTH AS DATE)",
         "CAST(date_trunc('month', {date}) AS DATE)",
+        "CAST({time} AS DATE)",
+        "make_date(2024, CAST(1 + abs({int}) % 12 AS INT), 1)",
+    ),
+    "time": (
+        "date_trunc('day', {time})",
+        "date_trunc('month', {time})",
+        "({time} + INTERVAL 1 DAY)",
+        "({time} - INTERVAL 3 HOUR)",
     ),
     "bool": (
         *["({U} {op} {U})", "({U} {op} {U!r})"] * 4,
@@ -128,6 +161,15 @@ SCALARS = {
         "({int} {op} 1.5)",
         "({decimal} {op} 1.1)",
         "({date} {op} '2024-01-01')",
+        *["({time} {op} {date})", "({date!r} {op} {time})"] * 2,
+        "({time} {no}BETWEEN {date} AND {date!r})",
+        "({time} {no}IN ({date!r}, {date}))",
+        "({time} {op} '2024-01-01')",
+        "({text} {no}LIKE 'z%')",
+        "({text} {no}SIMILAR TO 'a.*')",
+        "regexp_matches({text}, '^a|b$')",
+        "suffix({text}, 'b')",
+        "isfinite({float})",
         "({U} IS {no}NULL)",
         "({U} IS {no}DISTINCT FROM {U})",
         "({bool} IS {no}TRUE)",
@@ -160,8 +202,22 @@ AGGREGATES = {
     "decimal": (*_ANY_AGGREGATE, *_SUMS),
     "text": _ANY_AGGREGATE,
     "date": _ANY_AGGREGATE,
+    "time": _ANY_AGGREGATE,
     "bool": ("bool_and({bool})", "bool_or({bool})"),
 }
+OWN = {
+    "int": (
+        "try_cast({float} AS INTEGER)",
+        "CAST({decimal} AS INTEGER)",
+        "datediff({date}, {date})",
+        "locate({text}, {text})",
+    ),
+    "decimal": ("({decimal} / 4)", "({decimal} % 2)"),
+    "text": ("CAST({time} AS VARCHAR)", "to_char({date}, 'DD.MM.YYYY')", "initcap({text})"),
+    "date": ("add_months({date}, 1)", "date_sub({date}, 3)"),
+    "time": ("date_bin(INTERVAL '2 hours', {time})",),
+}
+"""The templates whose meaning is our own, so that DuckDB is no reference for them."""
 Leaf = Callable[[str], str]
 """A function that returns an operand of the given kind, such as a column."""
 

@@ -18,11 +18,17 @@ NARROWER = {"wide": "int", "float": "int", "decimal": "int"}
 NAMESAKES = {"int": "k", "text": "s"}
 """The aliases that hide a column of the same kind."""
 DIRECTIONS = ("", "", "", " DESC", " DESC", " NULLS FIRST", " DESC NULLS FIRST")
+LIMITS = (
+    *("", "", " LIMIT 1", " LIMIT 5", " LIMIT 4 OFFSET 2"),
+    *(" OFFSET 1", " OFFSET 3", " FETCH FIRST 3 ROWS ONLY"),
+)
 FRAMES = (
     "",
     " ROWS 2 PRECEDING",
     " ROWS BETWEEN 1 PRECEDING AND 1 FOLLOWING",
     " ROWS BETWEEN 1 FOLLOWING AND UNBOUNDED FOLLOWING",
+    " ROWS BETWEEN 3 PRECEDING AND 2 PRECEDING",
+    " GROUPS BETWEEN 1 PRECEDING AND CURRENT ROW",
 )
 POSITIONAL = (
     "lag({T})",
@@ -70,6 +76,8 @@ class Generator:
         self.random = random
         self.numbers = itertools.count(1)
         self.tables = {name: tables.columns(name) for name in tables.NAMES}
+        self.uses_own = self.chance(0.08)
+        """True if the query may use expressions for which DuckDB is no reference."""
 
     def chance(self, probability: float) -> bool:
         return self.random.random() < probability
@@ -82,6 +90,12 @@ class Generator:
 
     def statement(self) -> Query:
         prefix = ""
+        if self.chance(0.02):
+            return self.used_twice()
+        if self.chance(0.03):
+            return self.reshaped()
+        if self.chance(0.35):
+            return self.small()
         if self.chance(0.15):
             body = self.query(["int", *self.kinds()], 0)
             prefix = f"WITH {self.cased('cte')} AS ({body.text}) "
@@ -92,6 +106,67 @@ class Generator:
             return Query(f"{prefix}{'SELECT * ' * self.chance(0.7)}FROM {source}{where}", {})
         query = self.query(self.kinds(), self.random.choice((1, 1, 2)))
         return query._replace(text=prefix + query.text)
+
+    def small(self) -> Query:
+        """Return a short query on one table. In a long one, few rows reach each expression."""
+        table = self.random.choice(tables.NAMES)
+        scope = Scope([Column(table, *each) for each in self.tables[table].items()], None)
+        test = self.value("bool", scope, 1)
+        values = ", ".join(self.value(kind, scope, 1) for kind in ("bool", "bool", *self.kinds()))
+        kind = self.random.choice(KINDS)
+        key, column = self.key(kind, scope), self.qualified(self.pick(scope, kind))
+        order = f"ORDER BY {self.sort_keys([column, 'id'])}"
+        equal = f"{key} = {expressions.literal(self.random, kind)}"
+        limit = self.random.choice(LIMITS)
+        forms = (
+            f"SELECT id, {values} FROM {table} {order}",
+            f"SELECT id, {values} FROM {table} {order}",
+            f"SELECT id FROM {table} WHERE {test} {order}",
+            f"SELECT id FROM {table} WHERE {equal} {order}",
+            f"SELECT min({key}), max({key}) FROM {table}",
+            f"SELECT {column}, count(*) FROM {table} GROUP BY 1 ORDER BY 1",
+            f"SELECT * FROM (SELECT * FROM {table} {order}{limit}) ORDER BY k, id",
+        )
+        return Query(self.random.choice(forms), {}, is_sorted=True)
+
+    def used_twice(self) -> Query:
+        """Return a query that compares two uses of a WITH query which has several right answers."""
+        table = self.random.choice(tables.NAMES)
+        body = self.random.choice(
+            (
+                f"SELECT id, 1 AS n FROM {table} USING SAMPLE 50%",
+                f"SELECT id, random() AS n FROM {table}",
+                f"SELECT id, row_number() OVER (PARTITION BY s ORDER BY k) AS n FROM {table}",
+                f"SELECT DISTINCT ON (k) id, k AS n FROM {table}",
+                f"SELECT id, k AS n FROM {table} ORDER BY k LIMIT 3",
+            )
+        )
+        lonely = self.random.choice(
+            (
+                "(FROM w EXCEPT FROM w)",
+                "w x FULL JOIN w y USING (id) WHERE x.id IS NULL OR y.id IS NULL OR x.n <> y.n",
+                "w WHERE id NOT IN (SELECT id FROM w)",
+            )
+        )
+        # The right answer is 0. DuckDB gives it only with MATERIALIZED.
+        return Query(f"WITH w AS /*MATERIALIZED*/ ({body}) SELECT count(*) FROM {lonely}", {})
+
+    def reshaped(self) -> Query:
+        """Return a query with PIVOT, UNPIVOT, unnest or a modified star."""
+        table = self.random.choice(tables.NAMES)
+        scope = Scope([Column(table, *each) for each in self.tables[table].items()], None)
+        one, two, text = (self.value(kind, scope, 1) for kind in ("int", "int", "text"))
+        rows = f"(SELECT {one} AS p, {two} AS q, {text} AS r FROM {table})"
+        forms = (
+            f"PIVOT {rows} ON r IN ('a', '', '06') USING sum(q)",
+            f"FROM {rows} PIVOT (count(q) FOR p IN (0, 1, 2))",
+            f"UNPIVOT {rows} ON p, q INTO NAME n VALUE v",
+            f"SELECT r, unnest([p, q]) AS u FROM {rows}",
+            f"SELECT * EXCLUDE (q) REPLACE (p + q AS p) FROM {rows}",
+            f"SELECT string_agg(r, '-' ORDER BY r), max_by(p, p), first(q ORDER BY q) FROM {rows}",
+            f"FROM {rows} UNION ALL BY NAME SELECT s AS r, k AS p FROM {table}",
+        )
+        return Query(self.random.choice(forms), {})
 
     def query(self, kinds: Sequence[str], depth: int) -> Query:
         text, columns, is_sorted = self.select(kinds, depth)
@@ -112,7 +187,7 @@ class Generator:
         ]
         self.random.shuffle(keys)
         keys = ["ALL"] if not first and self.chance(0.2) else [*first, *keys]
-        limit = self.random.choice(("", "", " LIMIT 1", " LIMIT 5", " LIMIT 4 OFFSET 2"))
+        limit = self.random.choice(LIMITS)
         return f" ORDER BY {self.sort_keys(keys)}{limit}"
 
     def sort_keys(self, keys: Sequence[str]) -> str:
@@ -200,6 +275,9 @@ class Generator:
                 return self.scalar(kind, scope, depth - 1)
             if self.chance(0.1):
                 return expressions.literal(self.random, kind)
+            if self.uses_own and kind in expressions.OWN and self.chance(0.3):
+                template = self.random.choice(expressions.OWN[kind])
+                return expressions.filled(self.random, template, kind, leaf)
             return self.column(scope, kind)
 
         return leaf
@@ -268,6 +346,7 @@ class Generator:
         text, scope = self.inner(outer, depth)
         kind = self.random.choice(KINDS)
         item = self.aggregate(kind, scope) if self.chance(0.1) else self.value(kind, scope, 1)
+        kind = "date" if kind == "time" and self.chance(0.5) else kind
         forms = ("{no}EXISTS", "{no}EXISTS", "{T} {no}IN", "{T} {no}IN", "{T} {op} ANY")
         form = self.random.choice((*forms, "{T} {op} ALL"))
         test = expressions.filled(self.random, form, kind, self.leaf(outer))
@@ -353,7 +432,10 @@ class Generator:
             rest = " GROUP BY ALL"
         elif keys and form < 0.35:
             listed = ", ".join(dict.fromkeys(each[0] for each in keys))
-            rest = f" GROUP BY {self.random.choice(('ROLLUP', 'CUBE'))} ({listed})"
+            sets = f"GROUPING SETS (({listed}), ({keys[0][0]}), ())"
+            rest = (
+                f" GROUP BY {self.random.choice((f'ROLLUP ({listed})', f'CUBE ({listed})', sets))}"
+            )
         else:
             chosen = [self.random.choice(each) for each in keys]
             chosen += [self.key(self.random.choice(KINDS), scope)] * self.chance(0.3)

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import math
-from datetime import date
+from datetime import date, datetime
 from decimal import Decimal
+from pathlib import Path
 from random import Random
 from typing import Any
+from zoneinfo import ZoneInfo
 
 import pyarrow as pa
+import pyarrow.parquet as pq
 
 NAMES = ("a", "b", "c")
 KINDS = {
@@ -22,13 +25,32 @@ KINDS = {
     "{}_t": "text",
     "{}_d": "date",
     "{}_p": "bool",
+    "{}_z": "time",
+    "{}_c": "text",
 }
 """The kind of each column. `{}` stands for the table's name, and `id` is unique. A "wide" column
-has the extreme values of its integer type.
+has the extreme values of its integer type. The last column has codes, by which a table may be
+partitioned.
 """
 SIGNED = (pa.int8(), pa.int16(), pa.int32(), pa.int64())
 UNSIGNED = (pa.uint8(), pa.uint16(), pa.uint32(), pa.uint64())
-TEXTS = ("", "a", "A", "ab", "a b", "b", "B%", "a_", " a", "é", "10", "9")
+TEXTS = ("", "a", "A", "ab", "a b", "b", "B%", "a_", " a", "é", "10", "9", "06")
+CODES = ("01", "06", "10", "9")
+LONG_TEXTS = ("z" * 5000, " " * 5000)
+"""Arrow writes no statistics for a row group that has one of these."""
+ZONES = ("UTC", "America/New_York", "Asia/Kolkata", "Pacific/Auckland")
+TIMES = (
+    "2023-12-31 00:00:00",
+    "2023-12-31 23:30:00",
+    "2024-01-01 00:00:00",
+    "2024-01-01 03:00:00",
+    "2024-01-30 22:00:00",
+    "2024-01-31 02:00:00",
+    "2024-02-28 21:00:00",
+    "2024-02-29 00:00:00",
+    "2024-07-01 12:00:00",
+)
+"""Local times, most of which fall on another day in UTC."""
 DATES = tuple(
     map(date.fromisoformat, ("1969-12-31", "2023-12-31", "2024-01-01", "2024-01-31", "2024-02-29"))
 )
@@ -43,11 +65,11 @@ def any_case(random: Random, name: str) -> str:
     return random.choice((name, name, name.upper(), name.title()))
 
 
-def table(random: Random, name: str) -> pa.Table:
+def table(random: Random, name: str, zone: str) -> pa.Table:
     rows = random.choice((0, 1, 3, 6, 6, 12, 12, 12, 20, 20, 40, 40))
     arrays = {}
     for column, kind in columns(name).items():
-        arrow_type, values = _domain(random, kind)
+        arrow_type, values = _domain(random, "code" if column.endswith("_c") else kind, zone)
         if column == "id":
             cells = random.sample(range(rows), rows)
         else:
@@ -57,13 +79,40 @@ def table(random: Random, name: str) -> pa.Table:
             cells = [
                 None if random.random() < nulls else random.choice(values) for _ in range(rows)
             ]
+            if column.endswith(("s", "_t")) and cells and random.random() < 0.3:
+                cells[random.randrange(rows)] = random.choice(LONG_TEXTS)
             if random.random() < 0.2:
                 cells.sort(key=repr)
         arrays[any_case(random, column)] = pa.array(cells, arrow_type)
     return pa.table(arrays)
 
 
-def _domain(random: Random, kind: str) -> tuple[Any, list[Any]]:
+def write(random: Random, rows: pa.Table, folder: Path) -> None:
+    """Write a table as one file, as several, or as partitions by its last column."""
+    layout, key = random.choice(("one", "one", "several", "partitions")), rows.column_names[-1]
+    codes = rows[key].to_pylist()
+    parts = {"0.parquet": rows}
+    if layout == "several":
+        cut = random.randint(0, len(rows))
+        parts = {"0.parquet": rows[:cut], "1.parquet": rows[cut:]}
+    elif layout == "partitions" and codes:
+        parts = {
+            f"{key}={code or '__HIVE_DEFAULT_PARTITION__'}/0.parquet": rows.filter(
+                [each == code for each in codes]
+            )
+            for code in dict.fromkeys(codes)
+        }
+    for name, part in parts.items():
+        (folder / name).parent.mkdir(parents=True, exist_ok=True)
+        options = {
+            "row_group_size": random.choice((2, 5, 100)),
+            "write_statistics": random.random() < 0.9,
+            "write_page_index": random.random() < 0.3,
+        }
+        pq.write_table(part, folder / name, **options)
+
+
+def _domain(random: Random, kind: str, zone: str) -> tuple[Any, list[Any]]:
     """Return an Arrow type for a column of this kind, and the values that the column may have."""
     if kind == "int":
         chosen = random.choice((*SIGNED, *SIGNED, *SIGNED, *UNSIGNED))
@@ -79,7 +128,11 @@ def _domain(random: Random, kind: str) -> tuple[Any, list[Any]]:
     if kind == "decimal":
         chosen = pa.decimal128(*random.choice(((5, 2), (12, 2), (20, 4))))
         return chosen, list(map(Decimal, ("0", "0.07", "1", "1.1", "-2.5", "2.5", "999.99")))
+    if kind == "time":
+        local = (datetime.fromisoformat(each).replace(tzinfo=ZoneInfo(zone)) for each in TIMES)
+        return pa.timestamp(random.choice(("ms", "us", "ns")), zone), list(local)
     return {
+        "code": (pa.string(), list(CODES)),
         "text": (pa.string(), list(TEXTS)),
         "date": (pa.date32(), list(DATES)),
         "bool": (pa.bool_(), [True, False]),
