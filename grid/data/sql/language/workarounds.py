@@ -261,6 +261,13 @@ def _computed_sort_keys(node: exp.Expr, context: Context) -> None:
             key.replace(build("greatest($1, $1)", key.copy()))
 
 
+@rule(exp.Array)
+def _list_with_subquery(node: exp.Expr, context: Context) -> exp.Expr | None:
+    """Make such a list with a call. Within `[…]`, DataFusion doesn't know the WITH queries."""
+    has_subquery = any(each.find(exp.Subquery, exp.Exists) for each in node.expressions)
+    return call("make_array", *node.expressions) if has_subquery else None
+
+
 @rule(exp.Case)
 def _type_of_case(node: exp.Expr, context: Context) -> None:
     _widen(node.args["ifs"][0].args["true"], node)
