@@ -81,6 +81,7 @@ def test_filter_on_the_day_of_a_timestamp_skips_row_groups() -> None:
     write("t.parquet", {"ts": [datetime(2024, 3, day, 12) for day in (1, 2, 3)]}, row_group_size=1)
     query = "SELECT count(*) FROM 't.parquet' WHERE ts::DATE = '2024-03-02'"
     assert rows(query) == [(1,)]
+    assert rows("FROM 't.parquet' WHERE '2024-03-03' = ts::DATE") == [(datetime(2024, 3, 3, 12),)]
     assert "ts_max@0 >= " in str(rows(f"EXPLAIN {query}"))
 
 

@@ -21,7 +21,14 @@ from grid.data.sql.language.functions.dates.timestamps import (
     zone_of,
 )
 from grid.data.sql.language.rules import Context, rule
-from grid.data.sql.language.tree import bare_call, is_constant, is_correlated, own_nodes, selects
+from grid.data.sql.language.tree import (
+    bare_call,
+    is_constant,
+    is_correlated,
+    is_volatile,
+    own_nodes,
+    selects,
+)
 
 _SCALARS = ("number", "text", "boolean", "date", "timestamp")
 _MIRRORED: dict[type[exp.Expr], type[exp.Expr]] = {
@@ -66,7 +73,7 @@ def _range_of_days(node: exp.Expr, context: Context) -> exp.Expr | None:
     """
     casts = node.this.unnest().expressions[:1] if node.this.unnest().meta.get("is_hidden") else ()
     days = list(node.iter_expressions())[1:3]
-    if not casts or not is_a(node.this, "date"):
+    if not casts or not is_a(node.this, "date") or node.args.get("symmetric") or is_volatile(node):
         return None
     time = casts[0].this
     are_days = all(is_constant(each) and is_a(each, "date", "text") for each in days)
