@@ -55,6 +55,9 @@ def test_row_group_without_statistics_is_read(long: str, at: int) -> None:
         "SELECT date_diff('hour', d, ts), date_sub('day', DATE '2024-02-28', ts) FROM t ORDER BY k",
         "SELECT date_diff('minute', ts, TIMESTAMP '2024-03-02 00:00:00') FROM t ORDER BY k",
         "SELECT k FROM t WHERE d::TIMESTAMP <= (SELECT min(ts) + INTERVAL 2 HOUR FROM t) ORDER BY k",
+        "SELECT k FROM t WHERE date_diff('day', d, ts) = 0 ORDER BY ts DESC",
+        "SELECT k FROM t WHERE date(ts) = '2024-03-02' ORDER BY ts DESC",
+        "SELECT k FROM t WHERE date_sub('day', DATE '2024-03-01', ts) = 1 ORDER BY ts DESC",
         "SELECT a.k, b.k FROM t a JOIN t b ON a.ts = b.d ORDER BY 1, 2",
     ],
 )

@@ -12,7 +12,7 @@ from __future__ import annotations
 from sqlglot import exp
 
 from grid.data.sql.language.dialect import build, call, identifier, operand
-from grid.data.sql.language.engine import is_a, type_of
+from grid.data.sql.language.engine import SCALARS, hidden, is_a, type_of
 from grid.data.sql.language.functions.dates.timestamps import (
     UTC_NAMES,
     is_far_date,
@@ -30,7 +30,6 @@ from grid.data.sql.language.tree import (
     selects,
 )
 
-_SCALARS = ("number", "text", "boolean", "date", "timestamp")
 _MIRRORED: dict[type[exp.Expr], type[exp.Expr]] = {
     exp.EQ: exp.EQ,
     exp.LT: exp.GT,
@@ -42,13 +41,6 @@ _MEMBERSHIP = frozenset({"array_has", "list_has", "array_contains", "list_contai
 _MATCHING = frozenset({"regexp_like", "regexp_matches", "rlike"})
 
 
-def hidden(node: exp.Expr) -> exp.Expr:
-    """Return a copy of `node` behind a barrier."""
-    barrier = call("greatest", node.copy())
-    barrier.meta.update(node.meta, is_hidden=True)
-    return barrier
-
-
 @rule(exp.Cast, exp.TryCast)
 def _lossy_cast(node: exp.Expr, context: Context) -> exp.Expr | None:
     """Hide a cast that may merge values or change their order.
@@ -57,7 +49,7 @@ def _lossy_cast(node: exp.Expr, context: Context) -> exp.Expr | None:
     takes the cast of a column's least value for the least of the casts (25221).
     """
     value = node.this
-    if is_constant(value) or not is_a(node, *_SCALARS) or type_of(node) == type_of(value):
+    if is_constant(value) or not is_a(node, *SCALARS) or type_of(node) == type_of(value):
         return None
     is_exact = (is_a(value, "integer") and is_a(node, "integer", "decimal")) or (
         is_a(value, "text") and is_a(node, "text")
@@ -120,7 +112,7 @@ def _constant_subject(node: exp.Expr, context: Context) -> None:
     """Hide the bounds of `'a' BETWEEN s AND t`, which has constants on the left too (24763)."""
     if is_constant(node.this) and not node.args.get("query"):
         for side in list(node.iter_expressions()):
-            if not is_constant(side) and is_a(side, *_SCALARS):
+            if not is_constant(side) and is_a(side, *SCALARS):
                 side.replace(hidden(side))
 
 
@@ -210,7 +202,7 @@ def _hide_order(query: exp.Expr) -> None:
     for at, item in enumerate(first.expressions):
         names.append(identifier(f"_item{at}"))
         column: exp.Expr = exp.column(names[-1])
-        value = build("greatest($1)", column) if is_a(item, *_SCALARS) else column
+        value = build("greatest($1)", column) if is_a(item, *SCALARS) else column
         outer.append("expressions", value.as_(identifier(item.alias)))
     if isinstance(query, exp.Subquery):
         query.replace(exp.Subquery(this=outer, alias=query.args.pop("alias", None)))

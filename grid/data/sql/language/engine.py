@@ -19,11 +19,13 @@ from sqlglot.errors import SqlglotError
 
 from grid.data.sql.arrow import pa
 from grid.data.sql.language import PARSER_SETTINGS, udfs
-from grid.data.sql.language.dialect import WRITER_OPTIONS, Writer, build, write
+from grid.data.sql.language.dialect import WRITER_OPTIONS, Writer, build, call, write
 from grid.data.sql.language.scopes import Field
 
 ANSWERS_KEPT_MAX = 4096
 """The number of answers about types that a process remembers for later queries."""
+SCALARS = ("number", "text", "boolean", "date", "timestamp")
+"""The families of types, as `is_a` takes them, whose values can be `hidden`."""
 
 
 def fields_of(query: str, plan: Callable[[str], Any]) -> list[Field] | None:
@@ -185,3 +187,10 @@ def is_a(node: exp.Expr, *families: str) -> bool:
 def cast(node: exp.Expr, name: str) -> exp.Expr:
     """Return `node` cast to the SQL type `name`."""
     return build(f"CAST($1 AS {name})", node)
+
+
+def hidden(node: exp.Expr) -> exp.Expr:
+    """Return a copy of `node` about which the optimizer knows nothing. See `barriers.py`."""
+    barrier = call("greatest", node.copy())
+    barrier.meta.update(node.meta, is_hidden=True)
+    return barrier

@@ -15,9 +15,9 @@ from sqlglot import exp
 
 from grid.data.sql.errors import SqlError
 from grid.data.sql.language.dialect import build
-from grid.data.sql.language.engine import builtin_functions
+from grid.data.sql.language.engine import SCALARS, builtin_functions, hidden, is_a
 from grid.data.sql.language.rules import Context, rule
-from grid.data.sql.language.tree import MODIFIERS, bare_call, whole_call
+from grid.data.sql.language.tree import MODIFIERS, bare_call, is_constant, whole_call
 from grid.ipc.phrases import series
 
 
@@ -137,5 +137,11 @@ def _call(whole: exp.Expr, context: Context) -> exp.Expr | None:
         return None
     call = Call(node, whole, context)
     translation = TRANSLATIONS.get(call.name)
-    replacement = translation(call) if translation else None
-    return _filled(call) if replacement is None else replacement
+    replacement = (translation(call) if translation else None) or _filled(call)
+    # No rule sees a replacement, so a cast or a quotient in it needs its barrier here.
+    is_lossy = isinstance(replacement, exp.Cast | exp.Div) and not is_constant(replacement)
+    return (
+        hidden(replacement)
+        if replacement and is_lossy and is_a(replacement, *SCALARS)
+        else replacement
+    )

@@ -243,7 +243,9 @@ def _date_diff(call: Call) -> exp.Expr:
         return build(count, start, end, MONTHS[unit])
     size = MICROSECONDS[unit]
     if days := size // MICROSECONDS["day"]:
-        return build(f"(CAST($2 AS DATE) - {_DAY}) / $3", start, end, days)
+        # DataFusion fails if it estimates a filter on a difference of dates.
+        count = f"(CAST(CAST($2 AS DATE) AS BIGINT) - CAST({_DAY} AS BIGINT)) / $3"
+        return build(count, start, end, days)
     count = f"({_floor(_micros('$2'), size)} - {_floor(_micros('$1'), size)}) / $3"
     return build(count, *in_one_zone(start, end), size)
 
