@@ -145,6 +145,23 @@ def test_partition_that_the_files_declare_as_text_keeps_its_zeros(kind: Any) -> 
     assert rows("SELECT n FROM 't' JOIN u USING (state)", u={"state": ["01"]}) == [(1,)]
 
 
+@pytest.mark.parametrize("partitions", ["1", "3"])
+@pytest.mark.parametrize(
+    "condition",
+    ["y <> 2", "y < 5", "s <> 'a'", "NOT s = 'a' AND y IS NULL", "y = 1 OR s < 'z'", "s IS NULL"],
+)
+def test_filter_that_is_null_for_a_partition_drops_it(
+    condition: str, partitions: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("GRID_SQL_PARTITIONS", partitions)
+    t = pa.table({"n": range(5), "y": [1, 2, None, 1, None], "s": ["a", "b", "b", None, None]})
+    pq.write_to_dataset(t, "t", ["y", "s"])
+    query = f"SELECT n, y, s FROM {{}} WHERE {condition} ORDER BY n"
+    with duckdb.connect() as duck:
+        duck.from_arrow(t).create("t")
+        assert rows(query.format("'t'")) == duck.sql(query.format("t")).fetchall()
+
+
 def test_partition_is_an_integer_if_no_file_says_otherwise() -> None:
     Path("t/month=01").mkdir(parents=True)
     pq.write_table(pa.table({"n": [1]}), "t/month=01/0.parquet")

@@ -194,3 +194,11 @@ def test_datafusion_still_needs_the_guard(tmp_path: Path, bug: Bug) -> None:
     session.register_parquet("t", stored(bug, tmp_path))
     answer = session.sql(bug.query).to_arrow_table()
     assert not is_right(bug, answer), "DataFusion is right now, so remove the guard and this case"
+
+
+def test_datafusion_still_takes_a_null_filter_on_a_partition_for_true(tmp_path: Path) -> None:
+    pq.write_to_dataset(pa.table({"n": [1], "s": ["null"]}), tmp_path, ["s"])
+    session = SessionContext()
+    session.register_parquet("t", f"{tmp_path}/", table_partition_cols=[("s", pa.string())])
+    found = session.sql("SELECT n FROM t WHERE nullif(s, 'null') <> 'a'").count()
+    assert found == 1, "DataFusion is right now, so `catalog._scan` needs only one scan"

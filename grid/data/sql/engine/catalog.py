@@ -267,19 +267,37 @@ def _scan(
     if not keys and not absent and not texts:
         return frame
 
-    def value(name: str) -> Any:
+    def folder(name: str) -> Any:
+        first, *rest = (column(text.quoted(key)) for key in keys[name])
+        return functions.concat(first, *rest) if rest else first
+
+    def value(name: str, nulls: Collection[str]) -> Any:
         if name not in keys:
             stored = column(text.quoted(absent.get(name, name)))
             return stored.cast(pa.string()) if name in texts else stored
-        first, *rest = (column(text.quoted(key)) for key in keys[name])
-        whole = functions.concat(first, *rest) if rest else first
         kinds = [each.type for each in schema if each.name == name]
         kinds += [pa.array(table.partitions[name]).type, pa.string()]
         kind = next(each for each in kinds if not pa.types.is_null(each))
-        return functions.nullif(whole, literal(pa.scalar(NULL_PARTITION))).cast(kind)
+        if name in nulls:
+            return literal(pa.scalar(None, pa.string())).cast(kind)
+        # The call also keeps DataFusion from taking the least text for the least value.
+        return functions.nullif(folder(name), null).cast(kind)
 
-    names = dict.fromkeys([*schema.names, *keys])
-    return frame.select(*(value(name).alias(name) for name in names))
+    # If a filter on a partition is null, DataFusion may take it for true. So the files that have
+    # nulls in the same partition columns get a scan of their own, in which those are constants.
+    null = literal(pa.scalar(NULL_PARTITION))
+    rows = zip(*(table.partitions[name] for name in keys), strict=True)
+    patterns = {
+        tuple(name for name, each in zip(keys, row, strict=True) if each in (None, NULL_PARTITION))
+        for row in rows
+    }
+    names, scans = dict.fromkeys([*schema.names, *keys]), []
+    for nulls in sorted(patterns) or [()]:
+        scan = frame
+        for name in keys if patterns - {nulls} else ():
+            scan = scan.filter(folder(name) == null if name in nulls else folder(name) != null)
+        scans.append(scan.select(*(value(name, nulls).alias(name) for name in names)))
+    return functools.reduce(lambda one, other: one.union(other), scans)
 
 
 def _refuse_conflicts(layouts: Mapping[str, layout.Layout], used: list[tuple[str, str]]) -> None:
