@@ -19,6 +19,7 @@ import pytest
 from datafusion import SessionConfig, SessionContext
 
 import grid
+from grid.data.sql.engine.session import open_session
 from grid.data.sql.language import PARSER_SETTINGS
 
 LONG = "z" * 5000
@@ -202,3 +203,16 @@ def test_datafusion_still_takes_a_null_filter_on_a_partition_for_true(tmp_path: 
     session.register_parquet("t", f"{tmp_path}/", table_partition_cols=[("s", pa.string())])
     found = session.sql("SELECT n FROM t WHERE nullif(s, 'null') <> 'a'").count()
     assert found == 1, "DataFusion is right now, so `catalog._scan` needs only one scan"
+
+
+@pytest.mark.parametrize("is_allowed", [False, True])
+def test_min_and_max_filter_no_scan(tmp_path: Path, is_allowed: bool) -> None:
+    """Report 25147 needs a race between threads, so only its cause can be tested."""
+    allowed = {"optimizer.enable_aggregate_dynamic_filter_pushdown": True} if is_allowed else {}
+    settings = {"execution.target_partitions": 2, "execution.collect_statistics": False}
+    session = open_session(tmp_path, settings | allowed)
+    for name in "ab":
+        pq.write_table(pa.table({"k": [None, 1]}), tmp_path / f"{name}.parquet")
+    session.register_parquet("t", f"{tmp_path}/")
+    plan = session.sql("SELECT min(k), max(k) FROM t").execution_plan().display_indent()
+    assert ("DynamicFilter" in plan) == is_allowed

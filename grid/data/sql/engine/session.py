@@ -39,6 +39,9 @@ SETTINGS = {
     "optimizer.enable_leaf_expression_pushdown": False,
     # With this, a LIMIT cuts off rows that `lead` still needs (apache/datafusion#25471, #25472).
     "optimizer.enable_window_limits": False,
+    # With this, `min` loses its bound if another thread has seen only nulls so far, and `max` then
+    # has the scan skip the least value (apache/datafusion#25147).
+    "optimizer.enable_aggregate_dynamic_filter_pushdown": False,
     "optimizer.enable_round_robin_repartition": False,
     # DataFusion's two kinds of plan disagree on whether `x IS NOT TRUE` can be null. That is
     # harmless, but this check would refuse to group by it.
