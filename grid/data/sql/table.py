@@ -82,8 +82,6 @@ class Table:
     the column, the table and the cause. A `Table` that an earlier release made lacks this field.
     """
     remarks: tuple[Remark, ...] = ()
-    padded: dict[str, list[Any]] = field(default_factory=dict)
-    """The text of those `partitions` whose integers have a leading zero, as in `state=06`."""
     parts: tuple[Table, ...] = ()
     """Further files of the table, in groups that store its columns under other names. Each group's
     schema has those names, in the order of the table's columns. `gather` makes a view of them all.

@@ -59,6 +59,9 @@ def test_row_group_without_statistics_is_read(long: str, at: int) -> None:
         "SELECT k FROM t WHERE date(ts) = '2024-03-02' ORDER BY ts DESC",
         "SELECT k FROM t WHERE date_sub('day', DATE '2024-03-01', ts) = 1 ORDER BY ts DESC",
         "SELECT a.k, b.k FROM t a JOIN t b ON a.ts = b.d ORDER BY 1, 2",
+        "SELECT ts::TIMESTAMP, ts = ts::TIMESTAMP, hour(ts::TIMESTAMP) FROM t ORDER BY k",
+        "SELECT max(u)::TIMESTAMP FROM (SELECT ts AS u FROM t)",
+        "SELECT k FROM t WHERE ts::TIMESTAMP::DATE = '2024-03-02' ORDER BY k",
     ],
 )
 def test_date_is_the_local_midnight_of_the_time_that_it_meets(query: str, zone: str) -> None:
@@ -168,7 +171,48 @@ def test_partition_is_an_integer_if_no_file_says_otherwise() -> None:
     assert rows("SELECT month FROM 't'") == [(1,)]
 
 
-@pytest.mark.parametrize("zone", [None, "UTC"])
+def test_local_time_is_converted_to_utc_by_a_cast_even_in_an_outer_query() -> None:
+    placed = "SELECT t.at AT TIME ZONE 'Europe/Berlin' AS placed FROM t"
+    t = {"at": [datetime(2024, 1, 5, 12)]}
+    found = rows(f"SELECT placed::TIMESTAMP FROM ({placed})", t=t)
+    assert found == [(datetime(2024, 1, 5, 11),)]
+
+
+@pytest.mark.parametrize(
+    "query",
+    [
+        "SELECT g, bit_xor(DISTINCT k) FROM t GROUP BY g ORDER BY g",
+        "SELECT bit_xor(DISTINCT k), count(DISTINCT k), max(v), sum(v) FROM t GROUP BY g ORDER BY g",
+        "SELECT v FROM t WHERE EXISTS (SELECT 1 FROM t i WHERE i.k = t.k + 1 "
+        "GROUP BY GROUPING SETS ((i.k), (i.v))) ORDER BY v",
+        "SELECT v FROM t WHERE g IN (SELECT count(*) FROM t i WHERE i.k = t.k "
+        "GROUP BY i.g, ROLLUP (i.v)) ORDER BY v",
+        "SELECT v FROM t WHERE NOT EXISTS (SELECT 1 FROM t i WHERE i.k = t.k + 1 "
+        "GROUP BY GROUPING SETS ((i.k), ())) ORDER BY v",
+        "SELECT coalesce(floor(random()) + k, -1) FROM t ORDER BY v",
+        "SELECT k * random() BETWEEN 0 AND 9, random() NOT BETWEEN 1 AND k FROM t ORDER BY v",
+        "SELECT lead(k, 2 IGNORE NULLS) OVER W, sum(v) OVER w FROM t "
+        "WINDOW w AS (ORDER BY v) ORDER BY v",
+        "SELECT lead(k, 2 IGNORE NULLS) OVER (w ORDER BY v) FROM t "
+        "WINDOW w AS (PARTITION BY g) ORDER BY v",
+    ],
+)
+@pytest.mark.parametrize("partitions", ["1", "3"])
+def test_query_that_resembles_a_bug_of_the_engine_is_answered(
+    query: str, partitions: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("GRID_SQL_PARTITIONS", partitions)
+    t = {"g": [1, 1, 1, 1, 1, 2], "k": [1, 1, None, None, 2, 5], "v": range(6)}
+    assert_as_duckdb(query, t)
+
+
+@pytest.mark.parametrize("prices", [[1.0, 3.0], [1.0, 10.5]])
+def test_partition_that_pandas_wrote_from_floats_has_floats(prices: list[float]) -> None:
+    pd.DataFrame({"price": prices, "n": [1, 2]}).to_parquet("t", partition_cols=["price"])
+    assert rows("SELECT price / 2 FROM 't' ORDER BY price") == [(each / 2,) for each in prices]
+
+
+@pytest.mark.parametrize("zone", [None, "UTC", "Europe/Berlin", "-05:00"])
 def test_days_of_pandas_are_timestamps(zone: str | None) -> None:
     days = pd.to_datetime(["2024-01-05", "2024-01-06"]).tz_localize(zone)
     pd.DataFrame({"day": days, "n": [1, 2]}).to_parquet("t", partition_cols=["day"])

@@ -77,7 +77,7 @@ BUGS = [
         "JOIN (SELECT k FROM t j ORDER BY k LIMIT 1) b ON a.k = b.k)",
         [1, 1],
     ),
-    refused(
+    Bug(
         25519,
         KEYS,
         "SELECT k FROM t WHERE EXISTS (SELECT 1 FROM t i WHERE i.k = t.k + 2 GROUP BY ROLLUP (i.k))",
@@ -152,8 +152,8 @@ BUGS = [
         "SELECT r FROM (SELECT random() < 0.5 AS r, count(*) AS n FROM t GROUP BY 1) WHERE r",
         [True],
     ),
-    refused(25457, MANY, "SELECT count(*) = 0 FROM t WHERE random() BETWEEN 0.6 AND 0.5", [True]),
-    refused(
+    Bug(25457, MANY, "SELECT count(*) = 0 FROM t WHERE random() BETWEEN 0.6 AND 0.5", [True]),
+    Bug(
         25477, MANY, "SELECT count(coalesce(CASE WHEN random() < 0.5 THEN 1 END, k)) FROM t", [600]
     ),
 ]

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import dataclasses
 import functools
 import itertools
 import urllib.parse
@@ -65,7 +64,7 @@ def register(
     """
     from grid.data.sql.language.text_comparisons import Checker
 
-    numbered, first, size = enumerate(paths), 0, 0
+    numbered, size = enumerate(paths), 0
     queries = queries_of(query, tables)
     summed = {name for each in queries for name in text.summed(each)}
     named = list(map(text.columns, queries))
@@ -79,8 +78,6 @@ def register(
             continue
         root = folder / f"table{index}"
         root.mkdir()
-        table = _with_codes(table, paths[first:])
-        first += len(table.files)
         keys = {key: _pieces(key, values) for key, values in table.partitions.items()}
         links: list[Path] = []
         schemas: dict[Any, list[int]] = {}
@@ -123,22 +120,6 @@ def register(
     check = Checker(lambda name, column: sample(tables[name], column)).check
     _add_views(session, tables, query, Registered(size, huge, check), layouts, marks)
     return Registered(size, huge, check)
-
-
-def _with_codes(table: Table, paths: Sequence[str]) -> Table:
-    """Return `table` with partitions such as `state=06` as text, if its first file says they are.
-
-    `paths` begins with the local path of that file.
-    """
-    if not (padded := getattr(table, "padded", None)):
-        return table
-    footer = _footer(table, [Path(paths[0])], 0)
-    stored = types.stored_schema(footer)
-    kinds = pa.string(), pa.large_string()
-    texts = {each.name for each in stored if types.queried(each.type) in kinds}
-    texts = {name.lower() for name in texts | footers.text_columns(footer)}
-    codes = {key: values for key, values in padded.items() if key.lower() in texts}
-    return dataclasses.replace(table, partitions=table.partitions | codes)
 
 
 def sample(table: Table, column: str) -> list[str]:
@@ -283,14 +264,7 @@ def _scan(
         # The call also keeps DataFusion from taking the least text for the least value.
         return functions.nullif(folder(name), null).cast(kind)
 
-    # If a filter on a partition is null, DataFusion may take it for true. So the files that have
-    # nulls in the same partition columns get a scan of their own, in which those are constants.
-    null = literal(pa.scalar(NULL_PARTITION))
-    rows = zip(*(table.partitions[name] for name in keys), strict=True)
-    patterns = {
-        tuple(name for name, each in zip(keys, row, strict=True) if each in (None, NULL_PARTITION))
-        for row in rows
-    }
+    null, patterns = literal(pa.scalar(NULL_PARTITION)), _null_patterns(table)
     names, scans = dict.fromkeys([*schema.names, *keys]), []
     for nulls in sorted(patterns) or [()]:
         scan = frame
@@ -298,6 +272,20 @@ def _scan(
             scan = scan.filter(folder(name) == null if name in nulls else folder(name) != null)
         scans.append(scan.select(*(value(name, nulls).alias(name) for name in names)))
     return functools.reduce(lambda one, other: one.union(other), scans)
+
+
+def _null_patterns(table: Table) -> set[tuple[str, ...]]:
+    """Return each combination of partition columns that are null together in one of the files.
+
+    If a filter on a partition is null, DataFusion may take it for true. So each combination gets a
+    scan of its own, in which those columns are constants. Most tables have only the empty one, and
+    none has more combinations than files.
+    """
+    patterns = set()
+    for row in zip(*table.partitions.values(), strict=True):
+        values = zip(table.partitions, row, strict=True)
+        patterns.add(tuple(name for name, each in values if each in (None, NULL_PARTITION)))
+    return patterns
 
 
 def _refuse_conflicts(layouts: Mapping[str, layout.Layout], used: list[tuple[str, str]]) -> None:

@@ -7,8 +7,6 @@ overflow, NaNs that go unnoticed, and casts that lose digits. Each `footer` is a
 
 from __future__ import annotations
 
-import contextlib
-import json
 from collections.abc import Collection, Iterator
 from typing import Any
 
@@ -84,14 +82,6 @@ def _known(chunk: Any) -> tuple[bool, bool] | None:
     return (
         None if found.null_count == chunk.num_values else (found.has_min_max, found.has_null_count)
     )
-
-
-def text_columns(footer: Any) -> set[str]:
-    """Return the columns that pandas has recorded as text, even those that the file leaves out."""
-    with contextlib.suppress(KeyError, TypeError, ValueError):
-        columns = json.loads(footer.metadata[b"pandas"])["columns"]
-        return {each["name"] for each in columns if each["pandas_type"] in ("unicode", "object")}
-    return set()
 
 
 def has_values(footer: Any, name: str) -> bool:

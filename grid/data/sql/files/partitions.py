@@ -14,6 +14,7 @@ import urllib.parse
 from collections.abc import Callable, Sequence
 from typing import Any
 
+from grid.data.sql.arrow import pa
 from grid.data.sql.files.listing import Found
 from grid.data.sql.table import NULL_PARTITION
 
@@ -41,14 +42,23 @@ def spelled(files: Sequence[Found], everywhere: bool = False) -> dict[str, list[
     return {key: [row.get(key, NULL_PARTITION) for row in rows] for key in spellings.values()}
 
 
-def padded(typed: dict[str, list[Any]], texts: dict[str, list[str]]) -> dict[str, list[Any]]:
-    """Return the text of each column of `typed` in which an integer has lost a leading zero."""
-    pairs = {key: [*zip(values, texts[key], strict=True)] for key, values in typed.items()}
-    return {
-        key: [None if value is None else text for value, text in each]
-        for key, each in pairs.items()
-        if any(type(value) is int and str(value) != text for value, text in each)
-    }
+def as_declared(values: list[Any], texts: list[str], kind: Any) -> list[Any]:
+    """Return a column's `values` in the Arrow type `kind`, which its files declare.
+
+    `texts` has the values as the folders spell them. Only the types that a folder's name can't show
+    have an effect: `state=06` may be text, `price=1` a float, and a time may have a zone. Other
+    integers stay integers even if they were written from text, as they do in DuckDB.
+    """
+    pairs = [(value, urllib.parse.unquote(text)) for value, text in zip(values, texts, strict=True)]
+    lost_zero = any(type(value) is int and str(value) != text for value, text in pairs)
+    if lost_zero and kind in (pa.string(), pa.large_string()):
+        return [None if value is None else text for value, text in pairs]
+    with contextlib.suppress(ValueError, TypeError):
+        if pa.types.is_floating(kind):
+            return [None if value is None else float(text) for value, text in pairs]
+        if getattr(kind, "tz", None) and pa.array(values).type == pa.timestamp("us", "UTC"):
+            return list(pa.array(values, pa.timestamp("us", kind.tz)).to_pylist())
+    return values
 
 
 def _typed(texts: list[str]) -> list[Any]:

@@ -149,7 +149,7 @@ def _skipped_nulls(node: exp.Expr, context: Context) -> None:
         return
     if not order:
         raise context.error(
-            f"{name} with an offset and IGNORE NULLS needs an ORDER BY of its own in OVER (…)",
+            f"{name} with an offset and IGNORE NULLS needs an ORDER BY in its window",
             shift,
         )
     is_forward = (name == "lead") == (offset.to_py() > 0)

@@ -16,7 +16,7 @@ from sqlglot import exp
 
 from grid.data.sql.arrow import pa
 from grid.data.sql.language.dialect import build, call, operand
-from grid.data.sql.language.engine import cast, is_a, type_of
+from grid.data.sql.language.engine import cast, hidden, is_a, type_of
 from grid.data.sql.language.rules import Context, rule
 from grid.data.sql.language.scopes import Field, matching
 from grid.data.sql.language.tree import in_aggregate, is_constant
@@ -142,7 +142,7 @@ def _division(node: exp.Expr, context: Context) -> exp.Expr | None:
         return cast(build("($1 - $1 % $2) / $2", *sides), f"DECIMAL({DIGITS_MAX}, 0)")
     if all(is_a(each, "integer") for each in sides) and not is_constant(node):
         # DataFusion would conclude from `a / 2 = 1` that `a` is 2 (apache/datafusion#25232).
-        return build("greatest($1 / $2)", *sides)
+        return hidden(build("$1 / $2", *sides))
     return build("$1 / $2", *sides) if isinstance(node, exp.IntDiv) else None
 
 

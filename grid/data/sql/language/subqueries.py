@@ -17,10 +17,10 @@ from grid.data.sql.language.dialect import build, identifier, operand
 from grid.data.sql.language.rules import Context, rule
 from grid.data.sql.language.scopes import Field
 from grid.data.sql.language.tree import (
+    has_grand_total,
     in_aggregate,
     is_correlated,
     is_plain,
-    is_rolled_up,
     is_total,
     is_volatile,
 )
@@ -53,20 +53,20 @@ def _over_totals(node: exp.Expr, context: Context) -> exp.Expr | None:
         return None
     query = subquery.unnest()
     correlated = list(filter(is_correlated, _row_sources(query)))
-    if any(map(is_rolled_up, correlated)):
-        # The join would lose their grand total as well (apache/datafusion#25519).
-        raise context.error("grouping sets are not supported in a correlated subquery", query)
-    totals = list(filter(is_total, correlated))
+    # The join also loses the grand total of a ROLLUP (apache/datafusion#25519).
+    totals = [each for each in correlated if is_total(each) or has_grand_total(each)]
     if not totals:
         return None
-    if totals[0] is not query or any(map(query.args.get, ("having", "limit", "offset", "qualify"))):
+    is_filtered = any(map(query.args.get, ("having", "limit", "offset", "qualify")))
+    has_row = totals[0] is query and not is_filtered
+    if has_row and isinstance(node, exp.Exists):
+        return exp.true()
+    if not has_row or not is_total(query):
         raise context.error(
-            "a correlated aggregate without GROUP BY is not supported in this subquery. "
+            "a correlated aggregate over all rows is not supported in this subquery. "
             "Use it as a value, as in (SELECT count(*) …) = 0",
             totals[0],
         )
-    if isinstance(node, exp.Exists):
-        return exp.true()
     decorrelate(query, node)
     value = exp.Subquery(this=query)
     return build("$1 = $2", node.this, value) if isinstance(node, exp.In) else value

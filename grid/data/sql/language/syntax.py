@@ -91,6 +91,20 @@ def _null_treatment(node: exp.Expr) -> None:
             outer.set("this", whole)
 
 
+def _window(node: exp.Expr) -> None:
+    """Spell out a named window after IGNORE NULLS, because `barriers.py` may reverse its order."""
+    select = node.find_ancestor(exp.Select)
+    if not select or not isinstance(node.this, exp.IgnoreNulls):
+        return
+    # A window can only be based on one that is defined before it.
+    for named in reversed(select.args.get("windows") or []):
+        if named.name.lower() == node.alias.lower():
+            node.set("alias", None)
+            for key, value in named.copy().args.items():
+                if not node.args.get(key):
+                    node.set(key, value)
+
+
 def _limit(node: exp.Expr) -> None:
     options = node.args.get("limit_options")
     if options and options.args.get("with_ties"):
@@ -287,4 +301,5 @@ _REWRITES: dict[type[exp.Expr], Callable[[exp.Expr], None]] = {
     exp.Table: _relation,
     exp.Unnest: _unnest,
     exp.Values: _relation,
+    exp.Window: _window,
 }

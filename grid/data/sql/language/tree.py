@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from typing import TypeGuard
 
 from sqlglot import exp
 
@@ -48,7 +49,7 @@ def with_filter(call: exp.Expr, condition: exp.Expr) -> None:
         outer.set("this", call)
 
 
-def is_aggregate(node: exp.Expr) -> bool:
+def is_aggregate(node: exp.Expr) -> TypeGuard[exp.Anonymous]:
     """Return whether `node` is a call that combines the rows of a group.
 
     `syntax.py` marks the calls of the aggregates that `functions/` adds to those of DataFusion.
@@ -108,6 +109,19 @@ def is_rolled_up(query: exp.Expr) -> bool:
     """Return whether `query` groups by ROLLUP, CUBE or GROUPING SETS, which may add a total."""
     group = query.args.get("group")
     return bool(group and group.find(exp.Rollup, exp.Cube, exp.GroupingSets))
+
+
+def has_grand_total(query: exp.Expr) -> bool:
+    """Return whether one of the grouping sets of `query` is empty, and so always yields a row."""
+
+    def may_be_empty(key: exp.Expr) -> bool:
+        if isinstance(key, exp.GroupingSets):
+            return any(map(may_be_empty, key.expressions))
+        if isinstance(key, exp.Group | exp.Tuple):
+            return all(map(may_be_empty, key.iter_expressions()))
+        return isinstance(key, exp.Rollup | exp.Cube)
+
+    return is_rolled_up(query) and may_be_empty(query.args["group"])
 
 
 def selects(query: exp.Expr) -> Iterator[exp.Select]:

@@ -136,8 +136,14 @@ def _functions() -> list[Any]:
 
         return udf(on_batch, inputs, output, "immutable", name)
 
+    def is_between(value: Any, low: Any, high: Any) -> Any:
+        from pyarrow import compute
+
+        return compute.and_kleene(compute.less_equal(low, value), compute.less_equal(value, high))
+
     text = pa.string()
     return [
+        udf(is_between, [pa.float64()] * 3, pa.bool_(), "immutable", "is_between"),
         by_row("json", _checked, [text], text),
         by_row("json_array_length", _array_length, [text], pa.int64()),
         by_row("json_extract", _extract, [text, text], text),

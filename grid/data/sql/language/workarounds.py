@@ -15,6 +15,7 @@ from grid.data.sql.language.functions.calls import Call, function
 from grid.data.sql.language.operators import DIGITS_MAX
 from grid.data.sql.language.rules import Context, rule
 from grid.data.sql.language.tree import (
+    is_aggregate,
     is_constant,
     is_correlated,
     is_rolled_up,
@@ -22,6 +23,7 @@ from grid.data.sql.language.tree import (
     is_volatile,
     own_nodes,
     selects,
+    whole_call,
     with_items,
 )
 
@@ -38,33 +40,56 @@ def _with_duplicates(node: exp.Expr, context: Context) -> None:
 
 
 @rule(exp.Between)
-def _random_subject(node: exp.Expr, context: Context) -> None:
-    _refuse_random([node.this], "BETWEEN", context)
+def _random_subject(node: exp.Expr, context: Context) -> exp.Expr | None:
+    """Draw a random subject once. DataFusion draws it for each bound (apache/datafusion#25457)."""
+    if not _draws(node.this):
+        return None
+    if node.args.get("symmetric") or not is_a(node.this, "number"):
+        raise context.error(
+            "BETWEEN would draw this random value twice. "
+            "Compute it in a subquery, as in FROM (SELECT *, random() AS r FROM t)",
+            node.this,
+        )
+    sides = node.this, node.args["low"], node.args["high"]
+    return call("is_between", *(cast(each, "DOUBLE") for each in sides))
 
 
 @function("coalesce", "ifnull", "nvl")
-def _random_choice(call: Call) -> None:
-    _refuse_random(call.arguments[:-1], call.name, call.context)
+def _random_choice(choice: Call) -> exp.Expr | None:
+    """Draw random arguments once. DataFusion tests one draw and returns another (#25477)."""
+    if not any(map(_draws, choice.arguments[:-1])):
+        return None
+    return call("array_any_value", call("make_array", *choice.arguments))
 
 
-def _refuse_random(operands: list[exp.Expr], place: str, context: Context) -> None:
-    """Refuse a random value that DataFusion would draw twice (apache/datafusion#25457, #25477)."""
-    for each in operands:
-        if is_volatile(each) and not each.find(exp.Query):
-            raise context.error(
-                f"{place} would draw this random value twice. "
-                "Compute it in a subquery, as in FROM (SELECT *, random() AS r FROM t)",
-                each,
-            )
+def _draws(node: exp.Expr) -> bool:
+    return is_volatile(node) and not node.find(exp.Query)
 
 
-@function("bit_xor")
-def _distinct_bits(call: Call) -> None:
-    """Refuse DISTINCT, which DataFusion ignores within groups (apache/datafusion#24989)."""
-    select = call.node.find_ancestor(exp.Select)
-    if call.is_distinct and select and select.args.get("group"):
-        raise call.error(
-            "bit_xor(DISTINCT …) is not supported with GROUP BY. Use SELECT DISTINCT in a subquery"
+@rule(exp.Select)
+def _distinct_bits(node: exp.Expr, context: Context) -> None:
+    """Refuse a bit_xor whose DISTINCT DataFusion would ignore (apache/datafusion#24989).
+
+    It heeds DISTINCT in groups only if it can first group by the argument, too. That requires all
+    other aggregates to be distinct in the same argument, or else to be `min`, `max` or `sum`.
+    """
+    aggregates = filter(is_aggregate, own_nodes(node)) if node.args.get("group") else ()
+    calls = [Call(each, whole_call(each), context) for each in aggregates]
+    xor = next((each for each in calls if each.name == "bit_xor" and each.is_distinct), None)
+    if xor is None:
+        return
+
+    def fits(other: Call) -> bool:
+        if other.whole is not other.node or other.order:
+            return False
+        if other.is_distinct:
+            return other.arguments == xor.arguments
+        return other.name in ("min", "max", "sum")
+
+    if is_rolled_up(node) or not all(map(fits, calls)):
+        raise xor.error(
+            "bit_xor(DISTINCT …) is not supported beside these aggregates or grouping sets. "
+            "Use SELECT DISTINCT in a subquery"
         )
 
 

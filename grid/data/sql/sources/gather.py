@@ -86,8 +86,7 @@ def _gather(query: str, given: Mapping[str, Any], read: bool) -> dict[str, Table
         keep(key, found, is_own)
 
     def keep(key: str, found: Table, is_own: bool) -> None:
-        # A task of an earlier release returns a table without this field.
-        if parts := getattr(found, "parts", ()):
+        if parts := found.parts:
             scope = {f"part{at}": f"part {at} of {key}" for at in range(1 + len(parts))}
             for own, part in zip(scope.values(), (replace(found, parts=()), *parts), strict=True):
                 keep(own, part, is_own=False)

@@ -48,6 +48,8 @@ UNOPTIMIZED = {
 }
 """With these settings and without `OPTIONAL_RULES`, DataFusion stands in for DuckDB."""
 ROWS_SHOWN = 6
+ROWS_MAX = 100_000
+"""A query with more rows is left out. A join of long texts could otherwise fill the memory."""
 EQUAL, REFUSED, NO_REFERENCE = "equal", "refused by us", "without a reference"
 DIFFERENT, FAILED = "different", "internal error"
 _TRANSLATE, _OPEN_SESSION = translate.translate, session.open_session
@@ -78,6 +80,9 @@ def outcomes(seeds: Iterable[int], folder: Path) -> Iterator[Outcome]:
             text, _, is_sorted = generator.statement()
             text, plans = text.replace(ZONE, zone), (random.choice(WHOLE), random.choice(STAGED))
             reference = _reference(text, paths, None if generator.uses_own else duck)
+            if isinstance(reference, list) and len(reference) > ROWS_MAX:
+                yield Outcome(seed, NO_REFERENCE, "too many rows", f"seed {seed}: {text}")
+                continue
             for plan in plans:
                 verdict, reason, details = compare(text, is_sorted, plan, paths, reference)
                 if verdict in (DIFFERENT, FAILED):
@@ -107,7 +112,8 @@ def _reference(text: str, paths: dict[str, Path], duck: Any) -> Any:
     """Return DuckDB's rows, or else those of DataFusion without its optional rules, or an error."""
     if duck is not None:
         with contextlib.suppress(duckdb.Error):
-            return duck.execute(text.replace("/*MATERIALIZED*/", "MATERIALIZED")).fetchall()
+            duck.execute(text.replace("/*MATERIALIZED*/", "MATERIALIZED"))
+            return duck.fetchmany(ROWS_MAX + 1)
 
     def unoptimized(folder: Path, settings: dict[str, object], *more: Any) -> Any:
         context = _OPEN_SESSION(folder, settings | UNOPTIMIZED, *more)

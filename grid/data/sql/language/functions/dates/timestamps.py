@@ -18,7 +18,7 @@ from sqlglot import exp
 
 from grid.data.sql.language.coercions import with_seconds
 from grid.data.sql.language.dialect import build
-from grid.data.sql.language.engine import cast, is_a, type_of
+from grid.data.sql.language.engine import cast, hidden, is_a, type_of
 from grid.data.sql.language.functions.calls import Call, function
 from grid.data.sql.language.rules import Context, rule
 from grid.data.sql.language.scopes import Field
@@ -54,7 +54,7 @@ def timestamp(node: exp.Expr, unit: str = "us", zone: str = "") -> exp.Expr:
     if zone not in UTC_NAMES and not is_constant(node) and not zone_of(node):
         # DataFusion would drop the cast from a comparison, and with it the zone's offset
         # (apache/datafusion#25095).
-        return build("greatest($1)", result)
+        return hidden(result)
     return result
 
 
@@ -247,7 +247,7 @@ def _cast(node: exp.Expr, context: Context) -> exp.Expr | None:
     if not _TYPE.fullmatch(kind.meta.get("text", "")):
         return None
     is_instant = kind.is_type("timestamptz")
-    if value.unnest().meta.get("is_local") and not is_instant:
+    if _is_local(value) and not is_instant:
         value = build("to_local_time($1)", value)
     if not is_a(value, "date", "timestamp", "text"):
         return None
@@ -257,6 +257,21 @@ def _cast(node: exp.Expr, context: Context) -> exp.Expr | None:
     kind.meta["text"] = f"TIMESTAMP{'TZ' * is_instant}({digits})"
     node.meta["was_nanoseconds"] = True
     return None
+
+
+def _is_local(node: exp.Expr) -> bool:
+    """Return whether a cast of `node` to TIMESTAMP must keep the local time of its zone.
+
+    The exception is a time without a zone that AT TIME ZONE has placed in one. Its cast is the
+    usual way to convert to UTC.
+    """
+    node = node.unalias().unnest()
+    field = node.meta.get("field")
+    while field and not field.item and len(field.inputs) == 1:
+        field = field.inputs[0]
+    if field and field.item:
+        return _is_local(field.item)
+    return bool(node.meta.get("is_local", zone_of(node) not in UTC_NAMES))
 
 
 @rule(exp.AtTimeZone)
