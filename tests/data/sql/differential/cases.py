@@ -85,6 +85,10 @@ def outcomes(seeds: Iterable[int], folder: Path) -> Iterator[Outcome]:
                 continue
             for plan in plans:
                 verdict, reason, details = compare(text, is_sorted, plan, paths, reference)
+                if verdict == DIFFERENT and not generator.uses_own:
+                    second = _second_opinion(text, duck)
+                    if compare(text, is_sorted, plan, paths, second)[0] == EQUAL:
+                        verdict, reason = EQUAL, "only without DuckDB's optimizer"
                 if verdict in (DIFFERENT, FAILED):
                     break
             head = f"seed {seed}: {verdict}, in {plan}, with the tables in {paths['a'].parent}"
@@ -125,6 +129,17 @@ def _reference(text: str, paths: dict[str, Path], duck: Any) -> Any:
             return _answer(text, "one thread", paths)
     except grid.SqlError as error:
         return error
+
+
+def _second_opinion(text: str, duck: Any) -> Any:
+    """Return DuckDB's rows without its optimizer, which has bugs too. Seed 4674 shows one."""
+    duck.execute("PRAGMA disable_optimizer")
+    try:
+        return duck.execute(text.replace("/*MATERIALIZED*/", "MATERIALIZED")).fetchmany(ROWS_MAX)
+    except duckdb.Error as error:
+        return error
+    finally:
+        duck.execute("PRAGMA enable_optimizer")
 
 
 def compare(
