@@ -163,7 +163,9 @@ def _may_need_row_check(logical: str) -> bool:
     plan.
     """
     is_value = re.search(r"(?<!\bIN \()(?<!\bEXISTS \()<subquery>", logical)
-    totals = re.findall(r"Subquery:\n *Projection: .*\n *Aggregate: groupBy=\[\[\]\]", logical)
+    totals = re.findall(
+        r"Subquery:\n(?: *(?:Limit|Projection): .*\n)+ *Aggregate: groupBy=\[\[\]\]", logical
+    )
     return bool(is_value) and len(totals) < logical.count("Subquery:\n")
 
 
@@ -177,7 +179,8 @@ def _scalars(physical: Any) -> Iterator[Any]:
     for index, below in enumerate(physical.children()):
         if index and physical.display().startswith("ScalarSubqueryExec"):
             is_one_row = re.match(
-                r"(\s*ProjectionExec.*\n)*\s*(AggregateExec: \S+ gby=\[\]|Placeholder)",
+                r"(\s*(Projection|GlobalLimit)Exec.*\n)*"
+                r"\s*(AggregateExec: \S+ gby=\[\]|Placeholder)",
                 below.display_indent(),
             )
             yield from () if is_one_row else (below,)

@@ -189,6 +189,7 @@ def test_local_time_is_converted_to_utc_by_a_cast_even_in_an_outer_query() -> No
         "GROUP BY i.g, ROLLUP (i.v)) ORDER BY v",
         "SELECT v FROM t WHERE NOT EXISTS (SELECT 1 FROM t i WHERE i.k = t.k + 1 "
         "GROUP BY GROUPING SETS ((i.k), ())) ORDER BY v",
+        "SELECT v FROM t WHERE (SELECT count(*) FROM t) NOT IN (3, NULL)",
         "SELECT coalesce(floor(random()) + k, -1) FROM t ORDER BY v",
         "SELECT k * random() BETWEEN 0 AND 9, random() NOT BETWEEN 1 AND k FROM t ORDER BY v",
         "SELECT lead(k, 2 IGNORE NULLS) OVER W, sum(v) OVER w FROM t "

@@ -150,7 +150,8 @@ def _filtered_total(node: exp.Expr, context: Context) -> exp.Expr | None:
     """Keep an outer filter from passing an aggregate that has a grand total, by adding a LIMIT.
 
     DataFusion applies a condition on constants, such as a label beside `count(*)`, to the rows
-    before they are aggregated. The result then has a row with a count of 0, instead of no row.
+    before they are aggregated. The result then has a row with a count of 0, instead of no row. A
+    subquery that is used as a value needs this too, because a plan in stages joins it as a table.
     """
     holder = node.find_ancestor(exp.From, exp.Join, exp.CTE, exp.Select)
     is_list = node.parent is not None and node.parent.arg_key == "query"
@@ -165,7 +166,8 @@ def _filtered_total(node: exp.Expr, context: Context) -> exp.Expr | None:
     )
     # A filter on a random key would draw that key again (apache/datafusion#25415).
     needs_limit = has_total or (group and any(map(is_volatile, [group, *node.expressions])))
-    if not is_table or not needs_limit or is_correlated(node) or node.args.get("limit"):
+    is_joined = is_table or (holder is not None and is_total(node))
+    if not is_joined or not needs_limit or is_correlated(node) or node.args.get("limit"):
         return None
     is_operand = isinstance(node.parent, exp.SetOperation)
     node.set("limit", exp.Limit(expression=exp.Literal.number(1 << 62 if group else 1)))

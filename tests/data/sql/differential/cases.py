@@ -116,7 +116,7 @@ def _reference(text: str, paths: dict[str, Path], duck: Any) -> Any:
     """Return DuckDB's rows, or else those of DataFusion without its optional rules, or an error."""
     if duck is not None:
         with contextlib.suppress(duckdb.Error):
-            duck.execute(text.replace("/*MATERIALIZED*/", "MATERIALIZED"))
+            duck.execute(_for_duckdb(text))
             return duck.fetchmany(ROWS_MAX + 1)
 
     def unoptimized(folder: Path, settings: dict[str, object], *more: Any) -> Any:
@@ -131,11 +131,16 @@ def _reference(text: str, paths: dict[str, Path], duck: Any) -> Any:
         return error
 
 
+def _for_duckdb(text: str) -> str:
+    """Return the query with the words in its comments, which only DuckDB needs."""
+    return re.sub(r"/\*(.*?)\*/", r"\1", text)
+
+
 def _second_opinion(text: str, duck: Any) -> Any:
     """Return DuckDB's rows without its optimizer, which has bugs too. Seed 4674 shows one."""
     duck.execute("PRAGMA disable_optimizer")
     try:
-        return duck.execute(text.replace("/*MATERIALIZED*/", "MATERIALIZED")).fetchmany(ROWS_MAX)
+        return duck.execute(_for_duckdb(text)).fetchmany(ROWS_MAX)
     except duckdb.Error as error:
         return error
     finally:

@@ -108,7 +108,8 @@ SCALARS = {
         "(- {decimal})",
         "abs({decimal})",
         "round({decimal}, 1)",
-        "ceil({decimal})",
+        # A rounded sum has 38 digits in DuckDB, which then rounds the decimals beside it, too.
+        "ceil({decimal})/*::DECIMAL(20, 0)*/",
         "CASE WHEN {bool} THEN {int} ELSE {decimal} END",
     ),
     "text": (
