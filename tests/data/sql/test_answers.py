@@ -190,6 +190,7 @@ def test_local_time_is_converted_to_utc_by_a_cast_even_in_an_outer_query() -> No
         "SELECT v FROM t WHERE NOT EXISTS (SELECT 1 FROM t i WHERE i.k = t.k + 1 "
         "GROUP BY GROUPING SETS ((i.k), ())) ORDER BY v",
         "SELECT v FROM t WHERE (SELECT count(*) FROM t) NOT IN (3, NULL)",
+        "SELECT count(*) FROM t a JOIN t b ON a.k = b.k HAVING count(a.v) NOT IN (1, NULL)",
         "SELECT coalesce(floor(random()) + k, -1) FROM t ORDER BY v",
         "SELECT k * random() BETWEEN 0 AND 9, random() NOT BETWEEN 1 AND k FROM t ORDER BY v",
         "SELECT lead(k, 2 IGNORE NULLS) OVER W, sum(v) OVER w FROM t "
@@ -205,6 +206,22 @@ def test_query_that_resembles_a_bug_of_the_engine_is_answered(
     monkeypatch.setenv("GRID_SQL_PARTITIONS", partitions)
     t = {"g": [1, 1, 1, 1, 1, 2], "k": [1, 1, None, None, 2, 5], "v": range(6)}
     assert_as_duckdb(query, t)
+
+
+@pytest.mark.parametrize(
+    "condition", ["n NOT IN (1, NULL)", "n >= 0 AND n <> nullif(1, 1)", "n >= 0 AND random() > 2"]
+)
+@pytest.mark.parametrize(
+    "query",
+    [
+        "SELECT count(*) AS n FROM t HAVING {}",
+        "SELECT count(*) AS n FROM t GROUP BY ROLLUP (k) HAVING {}",
+        "FROM (SELECT count(*) AS n FROM t GROUP BY ROLLUP (k)) WHERE {}",
+        "SELECT count(*) AS n FROM t QUALIFY rank() OVER (ORDER BY n) = 1 AND {}",
+    ],
+)
+def test_condition_that_is_never_true_drops_the_grand_total(query: str, condition: str) -> None:
+    assert rows(query.format(condition), t=SCORES) == []
 
 
 @pytest.mark.parametrize("prices", [[1.0, 3.0], [1.0, 10.5]])

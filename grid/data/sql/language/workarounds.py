@@ -10,7 +10,7 @@ from sqlglot import exp
 
 from grid.data.sql import errors
 from grid.data.sql.language.dialect import build, call, identifier, write
-from grid.data.sql.language.engine import cast, is_a, type_of
+from grid.data.sql.language.engine import cast, hidden, is_a, type_of
 from grid.data.sql.language.functions.calls import Call, function
 from grid.data.sql.language.operators import DIGITS_MAX
 from grid.data.sql.language.rules import Context, rule
@@ -131,18 +131,29 @@ def _null_safe_keys(node: exp.Expr, context: Context) -> exp.Expr | None:
     return build(same if isinstance(node, exp.NullSafeEQ) else f"NOT ({same})", *sides)
 
 
-@rule(exp.Having)
-def _having_on_total(node: exp.Expr, context: Context) -> None:
-    """Make HAVING depend on the size of the group if it has a subquery and may see a grand total.
+@rule(exp.Having, exp.Qualify)
+def _condition_on_total(node: exp.Expr, context: Context) -> None:
+    """Make a condition that may see a grand total depend on the size of the group, as a whole.
 
-    DataFusion applies a condition without columns before it groups, but a total exists even if no
-    rows are left. It would also draw a random key again (apache/datafusion#25415).
+    DataFusion applies a term without columns before it groups, but a total exists even if no rows
+    are left. It would also draw a random key again (apache/datafusion#25415).
     """
-    assert node.parent is not None
-    group = node.parent.args.get("group")
-    has_total = not group or is_rolled_up(node.parent)
-    if (has_total and node.find(exp.Query)) or (group and is_volatile(node.parent)):
-        node.set("this", build("CASE WHEN count(*) >= 0 THEN $1 END", node.this))
+    select = node.parent
+    assert select is not None
+    group = select.args.get("group")
+    has_total = is_total(select) or is_rolled_up(select) or (node.key == "having" and not group)
+    if (has_total and _may_have_constant_term(node)) or (group and is_volatile(select)):
+        node.set("this", hidden(build("CASE WHEN count(*) >= 0 THEN $1 END", node.this)))
+
+
+def _may_have_constant_term(condition: exp.Expr) -> bool:
+    """Return whether the optimizer may find a term without columns in a condition.
+
+    Such terms come from subqueries, random values and nulls. For example, `n NOT IN (1, NULL)`
+    becomes `n <> 1 AND NULL`. Any computed constant may turn out to be null.
+    """
+    computed = condition.find_all(exp.Null, exp.Anonymous, exp.Case, exp.TryCast, exp.Bracket)
+    return bool(condition.find(exp.Query)) or any(map(is_constant, computed))
 
 
 @rule(exp.Select)
@@ -157,12 +168,12 @@ def _filtered_total(node: exp.Expr, context: Context) -> exp.Expr | None:
     is_list = node.parent is not None and node.parent.arg_key == "query"
     is_table = is_list or (holder is not None and not isinstance(holder, exp.Select))
     group = node.args.get("group")
-    # The items of a ROLLUP are no constants (`outer_joins.py`), so only a filter on subqueries can
-    # pass it. Its LIMIT is too large for a staged plan, and makes one task run the query.
+    # The items of a ROLLUP are no constants (`outer_joins.py`), so few filters can pass it. Its
+    # LIMIT is too large for a staged plan, and makes one task run the query.
     has_total = is_total(node) or (
         is_rolled_up(node)
         and not node.args.get("order")
-        and any(each.find(exp.Query) for each in node.root().find_all(exp.Where))
+        and any(map(_may_have_constant_term, node.root().find_all(exp.Where)))
     )
     # A filter on a random key would draw that key again (apache/datafusion#25415).
     needs_limit = has_total or (group and any(map(is_volatile, [group, *node.expressions])))
