@@ -191,6 +191,8 @@ def test_local_time_is_converted_to_utc_by_a_cast_even_in_an_outer_query() -> No
         "GROUP BY GROUPING SETS ((i.k), ())) ORDER BY v",
         "SELECT v FROM t WHERE (SELECT count(*) FROM t) NOT IN (3, NULL)",
         "SELECT count(*) FROM t a JOIN t b ON a.k = b.k HAVING count(a.v) NOT IN (1, NULL)",
+        "SELECT k, (SELECT count(*) FROM t i WHERE i.k = t.k) FROM t GROUP BY ROLLUP (k) ORDER BY k",
+        "SELECT (k + v) * 2, grouping(g), sum(k + v) FROM t GROUP BY CUBE (k + v, g) ORDER BY ALL",
         "SELECT coalesce(floor(random()) + k, -1) FROM t ORDER BY v",
         "SELECT k * random() BETWEEN 0 AND 9, random() NOT BETWEEN 1 AND k FROM t ORDER BY v",
         "SELECT lead(k, 2 IGNORE NULLS) OVER W, sum(v) OVER w FROM t "
@@ -222,6 +224,12 @@ def test_query_that_resembles_a_bug_of_the_engine_is_answered(
 )
 def test_condition_that_is_never_true_drops_the_grand_total(query: str, condition: str) -> None:
     assert rows(query.format(condition), t=SCORES) == []
+
+
+def test_quotient_of_an_unsigned_integer_beside_a_subquery_is_whole() -> None:
+    t = pa.table({"u": pa.array([4, 0], pa.uint64())})
+    query = "SELECT 59 / CASE WHEN u > 0 THEN u ELSE (SELECT count(*) FROM t) END FROM t"
+    assert rows(query, t=t) == [(14,), (29,)]
 
 
 @pytest.mark.parametrize("prices", [[1.0, 3.0], [1.0, 10.5]])

@@ -101,6 +101,13 @@ BUGS = [
         "SELECT bit_xor(DISTINCT k), count(k) FROM t GROUP BY g",
         [(3, 3)],
     ),
+    Bug(
+        0,
+        KEYS,
+        "SELECT count(*) FROM (SELECT k, 7 AS c FROM (SELECT k FROM t UNION ALL SELECT k FROM t)) "
+        "GROUP BY ROLLUP (c, k)",
+        [6, 6, 4, 2],
+    ),
     Bug(25221, {"s": ["1", "100", "2"]}, "SELECT min(s::INT), max(s::INT) FROM t", [(1, 100)]),
     Bug(
         25523,

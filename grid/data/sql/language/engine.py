@@ -82,7 +82,7 @@ class _Prober(Writer):
     def sql(self, expression: Any, key: str | None = None, comment: bool = True) -> str:
         if not key and isinstance(expression, exp.Expr) and "field" in expression.meta:
             # Some functions inspect the value of a constant argument.
-            if not expression.meta["field"].name and not expression.find(exp.Column):
+            if not expression.meta["field"].name and not expression.find(exp.Column, exp.Query):
                 return write(expression)
             self.kinds.append(_type_of_field(expression.meta["field"]))
             return f"c{len(self.kinds) - 1}"

@@ -29,6 +29,7 @@ from grid.data.sql.language.tree import (
     after_where,
     in_aggregate,
     is_aggregate,
+    is_rolled_up,
     outer_columns,
     own_nodes,
 )
@@ -83,8 +84,7 @@ def _padded_keys(node: exp.Expr, context: Context) -> None:
 @rule(exp.Select)
 def _rolled_up_keys(node: exp.Expr, context: Context) -> None:
     """Make the items and the sort keys depend on the size of their group, which is no constant."""
-    group = node.args.get("group")
-    if not group or not group.find(exp.Rollup, exp.Cube, exp.GroupingSets):
+    if not is_rolled_up(node):
         return
     values = [item.this for item in node.expressions if isinstance(item, exp.Alias)]
     for each in (each for part in after_where(node) for each in own_nodes(part)):
@@ -95,6 +95,64 @@ def _rolled_up_keys(node: exp.Expr, context: Context) -> None:
     for value in values:
         if not any(is_aggregate(each) or isinstance(each, exp.Window) for each in own_nodes(value)):
             value.replace(build("CASE WHEN count(*) >= 0 THEN $1 END", value.copy()))
+
+
+@rule(exp.Select)
+def _keys_of_grouping_sets(node: exp.Expr, context: Context) -> None:
+    """Keep DataFusion from knowing that a key of a grouping set is constant or sorted.
+
+    It forgets that the other sets have null in that place, and closes a group as soon as the key
+    changes. After `WHERE year = 2024`, `ROLLUP (year, month)` then yields some groups twice.
+    """
+    if not is_rolled_up(node):
+        return
+    sets = exp.Group, exp.Rollup, exp.Cube, exp.GroupingSets, exp.Tuple
+    members = (
+        each for part in node.args["group"].find_all(*sets) for each in part.iter_expressions()
+    )
+    keys = {_bare(each) for each in members if not isinstance(each, sets) and not each.is_int}
+    # A subquery can refer to a key only if that is a column, so such a column is copied instead.
+    queries = (each for part in after_where(node) for each in part.find_all(exp.Query))
+    shared = [each for query in queries for each in outer_columns(query) if _bare(each) in keys]
+    keys.difference_update(map(_bare, shared))
+    for part in after_where(node):
+        for use in list(_uses(part, keys)):
+            use.replace(_opaque(use.copy()))
+    for field in dict.fromkeys(each.meta["field"] for each in shared):
+        if field.relation is not None:
+            _copy(field)
+
+
+def _uses(node: exp.Expr, keys: set[exp.Expr]) -> Iterator[exp.Expr]:
+    """Yield the largest expressions within `node` that stand for one of its query's `keys`."""
+    if isinstance(node, exp.Query) or (in_aggregate(node) and not _is_in_grouping(node)):
+        return
+    if not isinstance(node, exp.Paren) and _bare(node) in keys:
+        yield node
+    else:
+        for child in node.iter_expressions():
+            yield from _uses(child, keys)
+
+
+def _is_in_grouping(node: exp.Expr) -> bool:
+    call = node.find_ancestor(exp.Anonymous)
+    return call is not None and call.name.lower() == "grouping"
+
+
+def _bare(node: exp.Expr) -> exp.Expr:
+    """Return a copy of `node` without brackets, which don't make two expressions differ."""
+    holder = exp.Tuple(expressions=[node.copy()])
+    for each in reversed(list(holder.find_all(exp.Paren))):
+        each.replace(each.this)
+    return holder
+
+
+def _opaque(value: exp.Expr) -> exp.Expr:
+    """Return an expression that equals `value`, but that the optimizer takes to be random."""
+    result = build("CASE WHEN random() >= 0 THEN $1 END", value)
+    # This call can't change the result, so other rules may repeat it.
+    next(result.find_all(exp.Anonymous, bfs=False)).meta["is_inert"] = True
+    return result
 
 
 def _fields(value: exp.Expr) -> Iterator[Field]:
@@ -113,9 +171,7 @@ def _copy(field: Field) -> None:
     if not select or not select.meta["scope"].is_known or isinstance(table, exp.Lateral):
         return
     copy = Field(f"{field.name} (copy)", field.inputs, type=field.type, table=field.table)
-    value = build("CASE WHEN random() >= 0 THEN $1 END", field.reference())
-    # This call can't change the result, so other rules may repeat it.
-    next(value.find_all(exp.Anonymous)).meta["is_inert"] = True
+    value = _opaque(field.reference())
     inner = exp.Select(expressions=[exp.Star(), exp.Alias(this=value, alias=identifier(copy.name))])
     outer = exp.Subquery(this=inner, alias=exp.TableAlias(this=identifier(field.table)))
     table.replace(outer)
