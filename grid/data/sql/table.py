@@ -82,6 +82,8 @@ class Table:
     the column, the table and the cause. A `Table` that an earlier release made lacks this field.
     """
     remarks: tuple[Remark, ...] = ()
+    spelled: dict[str, list[str]] = field(default_factory=dict)
+    """The text of those `partitions` that come from folder names, and whose types are a guess."""
     parts: tuple[Table, ...] = ()
     """Further files of the table, in groups that store its columns under other names. Each group's
     schema has those names, in the order of the table's columns. `gather` makes a view of them all.

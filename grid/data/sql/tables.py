@@ -25,7 +25,7 @@ from grid.data.sql.errors import SqlError
 from grid.data.sql.files import listing, partitions, signatures
 from grid.data.sql.reading import copies, findings
 from grid.data.sql.result import Result
-from grid.data.sql.table import Reader, Table, plain
+from grid.data.sql.table import Reader, Remark, Table, plain
 
 FRAME_ROWS = 65536
 """The number of rows in each slice of a data frame that is written to Parquet.
@@ -102,18 +102,14 @@ def of_files(name: str, found: list[listing.Found], query: str, reader: Reader) 
     hive = flags.get("hive_partitioning")
     constants = {} if hive is False else partitions.columns(found, everywhere=bool(hive))
     spelled = partitions.spelled(found, everywhere=bool(hive))
+    remarks = tuple(findings.of_folders(constants, spelled))
+    spelled = {key: spelled[key] for key in constants}
+    if flags.get("filename"):
+        constants["filename"] = [each.path for each in found]
     kind, files = _identified(name, [shared(each.file) for each in found], reader.format)
     paths, mixes = [each.path for each in found], flags.get("union_by_name", False)
-    declared = _declared_types(files[0]) if constants and kind == "parquet" else {}
-    guessed = {}
-    for key, values in constants.items():
-        own = declared.get(key.lower(), pa.null())
-        constants[key] = partitions.as_declared(values, spelled[key], own)
-        if not pa.types.is_temporal(own):
-            guessed[key] = constants[key]
-    remarks = tuple(findings.of_folders(guessed, spelled))
-    if flags.get("filename"):
-        constants["filename"] = paths
+    if remarks and kind == "parquet":
+        remarks = _unless_typed(remarks, files[0])
     remarks += copies.remarks(kind, files, paths, constants)
     if kind != "parquet":
         table = convert.to_table(name, kind, files, constants, query, options, reader.as_text)
@@ -124,29 +120,20 @@ def of_files(name: str, found: list[listing.Found], query: str, reader: Reader) 
         raise SqlError(
             f"read_parquet has no option {next(iter(options))}. Its options are {', '.join(FLAGS)}"
         )
-    return Table(files, None, constants, paths=paths, mixes=mixes, remarks=remarks)
+    return Table(files, None, constants, paths=paths, mixes=mixes, remarks=remarks, spelled=spelled)
 
 
-def _declared_types(file: grid.File) -> dict[str, Any]:
-    """Return the Arrow types of a Parquet file's columns, by their names in lower case.
-
-    pandas leaves the partition columns out of a file, but its metadata still describes them. A
-    damaged file yields what could be read, and is reported when the query reads it.
-    """
-    kinds = {}
-    damage = OSError, pa.ArrowException, KeyError, TypeError, ValueError
-    with contextlib.suppress(*damage), file.open("rb") as data:
-        schema = pq.read_schema(data)
-        kinds = {each.name.lower(): plain(each.type) for each in schema}
-        for column in schema.pandas_metadata["columns"]:
-            name, written = str(column["name"]).lower(), column["pandas_type"]
-            if written in ("unicode", "object"):
-                kinds.setdefault(name, pa.string())
-            elif written.startswith("float"):
-                kinds.setdefault(name, pa.float64())
-            elif written == "datetimetz":
-                kinds.setdefault(name, pa.timestamp("us", column["metadata"]["timezone"]))
-    return kinds
+def _unless_typed(remarks: tuple[Remark, ...], file: grid.File) -> tuple[Remark, ...]:
+    """Drop the remarks on partitions that `file` declares as floats or times."""
+    with contextlib.suppress(OSError, pa.ArrowException), file.open("rb") as data:
+        kinds = partitions.declared_types(pq.read_schema(data))
+        typed = {
+            name
+            for name, kind in kinds.items()
+            if pa.types.is_floating(kind) or pa.types.is_temporal(kind)
+        }
+        return tuple(each for each in remarks if each.column.lower() not in typed)
+    return remarks
 
 
 def _flag(key: str, value: Any) -> bool:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import functools
 import itertools
 import urllib.parse
@@ -16,7 +17,7 @@ from grid.data.sql.arrow import pa, pq
 from grid.data.sql.engine import footers, layout, refit
 from grid.data.sql.engine.session import configure, frame_of, register_views
 from grid.data.sql.errors import SqlError
-from grid.data.sql.files import drift, signatures
+from grid.data.sql.files import drift, partitions, signatures
 from grid.data.sql.parquet import types
 from grid.data.sql.table import NULL_PARTITION, Table, queries_of
 
@@ -64,7 +65,7 @@ def register(
     """
     from grid.data.sql.language.text_comparisons import Checker
 
-    numbered, size = enumerate(paths), 0
+    numbered, first, size = enumerate(paths), 0, 0
     queries = queries_of(query, tables)
     summed = {name for each in queries for name in text.summed(each)}
     named = list(map(text.columns, queries))
@@ -78,6 +79,8 @@ def register(
             continue
         root = folder / f"table{index}"
         root.mkdir()
+        table = _as_declared(table, paths[first:])
+        first += len(table.files)
         keys = {key: _pieces(key, values) for key, values in table.partitions.items()}
         links: list[Path] = []
         schemas: dict[Any, list[int]] = {}
@@ -120,6 +123,23 @@ def register(
     check = Checker(lambda name, column: sample(tables[name], column)).check
     _add_views(session, tables, query, Registered(size, huge, check), layouts, marks)
     return Registered(size, huge, check)
+
+
+def _as_declared(table: Table, paths: Sequence[str]) -> Table:
+    """Return `table` with its partitions in the types that its first file declares.
+
+    `paths` begins with the local path of that file.
+    """
+    if not table.spelled:
+        return table
+    footer = _footer(table, [Path(paths[0])], 0)
+    kinds = partitions.declared_types(footer.schema.to_arrow_schema())
+    typed = {
+        key: partitions.as_declared(table.partitions[key], texts, kinds[key.lower()])
+        for key, texts in table.spelled.items()
+        if key.lower() in kinds
+    }
+    return dataclasses.replace(table, partitions=table.partitions | typed)
 
 
 def sample(table: Table, column: str) -> list[str]:

@@ -84,13 +84,16 @@ def _rewritten(table: Table, order: Order, indexes: list[int]) -> Table:
     for (at, start), file in zip(shares, counted, strict=True):
         files[at] = [*(files[at] if start else ()), file.part()]
     origins = [at for at, each in enumerate(files) for _ in each]
+
+    def repeated(columns: dict[str, list[Any]]) -> dict[str, list[Any]]:
+        return {key: [values[at] for at in origins] for key, values in columns.items()}
+
     return replace(
         table,
         files=list(itertools.chain(*files)),
         schema=order.schema,
-        partitions={
-            key: [values[at] for at in origins] for key, values in table.partitions.items()
-        },
+        partitions=repeated(table.partitions),
+        spelled=repeated(table.spelled),
         paths=[paths[at] for at in origins],
     )
 

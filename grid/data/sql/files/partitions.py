@@ -16,7 +16,7 @@ from typing import Any
 
 from grid.data.sql.arrow import pa
 from grid.data.sql.files.listing import Found
-from grid.data.sql.table import NULL_PARTITION
+from grid.data.sql.table import NULL_PARTITION, plain
 
 
 def columns(files: Sequence[Found], everywhere: bool = False) -> dict[str, list[Any]]:
@@ -40,6 +40,24 @@ def spelled(files: Sequence[Found], everywhere: bool = False) -> dict[str, list[
         pairs = (name.split("=", 1) for name in (*path[shared:], *each.below) if "=" in name[1:])
         rows.append({spellings.setdefault(key.lower(), key): value for key, value in pairs})
     return {key: [row.get(key, NULL_PARTITION) for row in rows] for key in spellings.values()}
+
+
+def declared_types(schema: Any) -> dict[str, Any]:
+    """Return the Arrow types in a Parquet file's `schema`, by their names in lower case.
+
+    pandas leaves the partition columns out of a file, but its metadata still describes them.
+    """
+    kinds = {each.name.lower(): plain(each.type) for each in schema}
+    with contextlib.suppress(KeyError, TypeError, ValueError):
+        for column in schema.pandas_metadata["columns"]:
+            name, written = str(column["name"]).lower(), str(column["pandas_type"])
+            if written in ("unicode", "object"):
+                kinds.setdefault(name, pa.string())
+            elif written.startswith("float"):
+                kinds.setdefault(name, pa.float64())
+            elif written == "datetimetz":
+                kinds.setdefault(name, pa.timestamp("us", column["metadata"]["timezone"]))
+    return kinds
 
 
 def as_declared(values: list[Any], texts: list[str], kind: Any) -> list[Any]:
