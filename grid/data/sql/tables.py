@@ -100,12 +100,12 @@ def of_files(name: str, found: list[listing.Found], query: str, reader: Reader) 
     if not found:
         raise SqlError(f"{name} is empty: it doesn't even have columns")
     hive = flags.get("hive_partitioning")
-    constants = {} if hive is False else partitions.columns(found, everywhere=bool(hive))
-    spelled = partitions.spelled(found, everywhere=bool(hive))
+    spelled = {} if hive is False else partitions.spelled(found, everywhere=bool(hive))
+    constants = partitions.columns(spelled)
     remarks = tuple(findings.of_folders(constants, spelled))
-    spelled = {key: spelled[key] for key in constants}
     if flags.get("filename"):
         constants["filename"] = [each.path for each in found]
+        spelled.pop("filename", None)
     kind, files = _identified(name, [shared(each.file) for each in found], reader.format)
     paths, mixes = [each.path for each in found], flags.get("union_by_name", False)
     if remarks and kind == "parquet":
@@ -126,7 +126,7 @@ def of_files(name: str, found: list[listing.Found], query: str, reader: Reader) 
 def _unless_typed(remarks: tuple[Remark, ...], file: grid.File) -> tuple[Remark, ...]:
     """Drop the remarks on partitions that `file` declares as floats or times."""
     with contextlib.suppress(OSError, pa.ArrowException), file.open("rb") as data:
-        kinds = partitions.declared_types(pq.read_schema(data))
+        kinds = partitions.declared_types(pq.read_metadata(data))
         typed = {
             name
             for name, kind in kinds.items()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from datetime import UTC, date, datetime
 from pathlib import Path
 from typing import Any
@@ -230,6 +231,28 @@ def test_quotient_of_an_unsigned_integer_beside_a_subquery_is_whole() -> None:
     t = pa.table({"u": pa.array([4, 0], pa.uint64())})
     query = "SELECT 59 / CASE WHEN u > 0 THEN u ELSE (SELECT count(*) FROM t) END FROM t"
     assert rows(query, t=t) == [(14,), (29,)]
+
+
+def test_partition_that_pandas_wrote_from_categories_keeps_its_zeros() -> None:
+    frame = pd.DataFrame({"state": pd.Categorical(["06"]), "k": pd.Categorical([7]), "n": [1]})
+    frame.to_parquet("t", partition_cols=["state", "k"])
+    assert rows("SELECT state, k FROM 't'") == [("06", 7)]
+
+
+def test_option_for_the_file_name_replaces_a_partition_of_that_name() -> None:
+    pd.DataFrame({"filename": [1.0], "n": [1]}).to_parquet("t", partition_cols=["filename"])
+    [(path,)] = rows("SELECT filename FROM read_parquet('t', filename = true)")
+    assert path.startswith("t/filename=1/")
+
+
+def test_partition_in_an_unknown_zone_is_refused() -> None:
+    day = {"name": "day", "pandas_type": "datetimetz", "metadata": {"timezone": "Mars/Base"}}
+    part = pa.table({"n": [1]}, metadata={"pandas": json.dumps({"columns": [day]})})
+    Path("t/day=2024-01-04 23:00:00Z").mkdir(parents=True)
+    pq.write_table(part, "t/day=2024-01-04 23:00:00Z/0.parquet")
+    with pytest.raises(grid.SqlError, match="the zone Mars/Base"):
+        rows("FROM 't'")
+    assert rows("FROM read_parquet('t', hive_partitioning = false)") == [(1,)]
 
 
 @pytest.mark.parametrize("prices", [[1.0, 3.0], [1.0, 10.5]])

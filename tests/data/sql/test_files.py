@@ -75,7 +75,7 @@ def test_only_folders_below_the_table_are_columns(
         for place in places
         for each in listing.find(place.format(escaped if "*" in place else root))
     ]
-    assert list(partitions.columns(found)) == keys
+    assert list(partitions.columns(partitions.spelled(found))) == keys
 
 
 def test_values_are_dates_only_if_spelled_as_dates() -> None:

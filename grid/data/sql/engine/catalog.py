@@ -132,8 +132,7 @@ def _as_declared(table: Table, paths: Sequence[str]) -> Table:
     """
     if not table.spelled:
         return table
-    footer = _footer(table, [Path(paths[0])], 0)
-    kinds = partitions.declared_types(footer.schema.to_arrow_schema())
+    kinds = partitions.declared_types(_footer(table, [Path(paths[0])], 0))
     typed = {
         key: partitions.as_declared(table.partitions[key], texts, kinds[key.lower()])
         for key, texts in table.spelled.items()

@@ -9,27 +9,25 @@ from __future__ import annotations
 import contextlib
 import datetime
 import itertools
+import json
 import re
 import urllib.parse
 from collections.abc import Callable, Sequence
 from typing import Any
 
 from grid.data.sql.arrow import pa
+from grid.data.sql.errors import SqlError
 from grid.data.sql.files.listing import Found
-from grid.data.sql.table import NULL_PARTITION, plain
+from grid.data.sql.parquet import types
+from grid.data.sql.table import NULL_PARTITION
 
 
-def columns(files: Sequence[Found], everywhere: bool = False) -> dict[str, list[Any]]:
-    """Return the columns that the folders of `files` define, with one value for each file.
+def spelled(files: Sequence[Found], everywhere: bool = False) -> dict[str, list[str]]:
+    """Return the columns that the folders of `files` define, with one text for each file.
 
     If the files come from several places, such as `t/year=2023` and `t/year=2024`, the table's own
     folder is the one that holds them all. With `everywhere`, every folder of a path counts.
     """
-    return {key: _typed(texts) for key, texts in spelled(files, everywhere).items()}
-
-
-def spelled(files: Sequence[Found], everywhere: bool = False) -> dict[str, list[str]]:
-    """Return the values of `columns` as the folders spell them."""
     folders = [tuple(each.path.split("/")[:-1]) for each in files]
     levels = zip(*folders, strict=False)
     shared = sum(1 for _ in itertools.takewhile(lambda names: len({*names}) == 1, levels))
@@ -42,16 +40,22 @@ def spelled(files: Sequence[Found], everywhere: bool = False) -> dict[str, list[
     return {key: [row.get(key, NULL_PARTITION) for row in rows] for key in spellings.values()}
 
 
-def declared_types(schema: Any) -> dict[str, Any]:
-    """Return the Arrow types in a Parquet file's `schema`, by their names in lower case.
+def columns(texts: dict[str, list[str]]) -> dict[str, list[Any]]:
+    """Return the values of the columns from `spelled`, in the types that their texts suggest."""
+    return {key: _typed(each) for key, each in texts.items()}
+
+
+def declared_types(footer: Any) -> dict[str, Any]:
+    """Return the Arrow types that a Parquet file's `footer` declares, by their lower-case names.
 
     pandas leaves the partition columns out of a file, but its metadata still describes them.
     """
-    kinds = {each.name.lower(): plain(each.type) for each in schema}
+    kinds = {each.name.lower(): types.queried(each.type) for each in types.stored_schema(footer)}
     with contextlib.suppress(KeyError, TypeError, ValueError):
-        for column in schema.pandas_metadata["columns"]:
+        for column in json.loads(footer.metadata[b"pandas"])["columns"]:
             name, written = str(column["name"]).lower(), str(column["pandas_type"])
-            if written in ("unicode", "object"):
+            # Only a category that is text can have the leading zero that `as_declared` looks for.
+            if written in ("unicode", "object", "categorical"):
                 kinds.setdefault(name, pa.string())
             elif written.startswith("float"):
                 kinds.setdefault(name, pa.float64())
@@ -65,17 +69,24 @@ def as_declared(values: list[Any], texts: list[str], kind: Any) -> list[Any]:
 
     `texts` has the values as the folders spell them. Only the types that a folder's name can't show
     have an effect: `state=06` may be text, `price=1` a float, and a time may have a zone. Other
-    integers stay integers even if they were written from text, as they do in DuckDB.
+    integers stay integers even if they were written from text, as they do in DuckDB. Raises
+    SqlError for a zone that this machine doesn't know.
     """
     pairs = [(value, urllib.parse.unquote(text)) for value, text in zip(values, texts, strict=True)]
     lost_zero = any(type(value) is int and str(value) != text for value, text in pairs)
     if lost_zero and kind in (pa.string(), pa.large_string()):
         return [None if value is None else text for value, text in pairs]
-    with contextlib.suppress(ValueError, TypeError):
-        if pa.types.is_floating(kind):
+    if pa.types.is_floating(kind):
+        with contextlib.suppress(ValueError):
             return [None if value is None else float(text) for value, text in pairs]
-        if getattr(kind, "tz", None) and pa.array(values).type == pa.timestamp("us", "UTC"):
+    if getattr(kind, "tz", None) and pa.array(values).type == pa.timestamp("us", "UTC"):
+        try:
             return list(pa.array(values, pa.timestamp("us", kind.tz)).to_pylist())
+        except (KeyError, ValueError):
+            raise SqlError(
+                f"a table is partitioned by times in the zone {kind.tz}, which this machine "
+                "doesn't know. Read it with read_parquet(PATH, hive_partitioning = false)"
+            ) from None
     return values
 
 
