@@ -50,6 +50,14 @@ PROGRESS = struct.Struct("<qqqq")
 3. The number of that task's bundle.
 4. The last task that ended.
 """
+RECALL = struct.Struct("<qq")
+"""The peer recalls a worker's unstarted tasks by writing two bundle numbers behind `PROGRESS`:
+
+1. The bundle whose first task must run all the same.
+2. The last bundle that is recalled.
+
+`grid.worker.recall` has the protocol. A peer before 0.10 shares no memory for this.
+"""
 
 
 CALLS = 2
@@ -913,7 +921,7 @@ class SaveTask(FromChild, tag=81, frozen=True):
 
 
 class Returned(FromChild, tag=35, frozen=True):
-    """Gives back the unstarted tasks of a bundle, because it was revoked or is taking too long.
+    """Gives back the unstarted tasks of a bundle, because it was revoked or recalled.
 
     If the worker has already reported all earlier tasks of the bundle, this message ends the
     bundle.
@@ -922,8 +930,6 @@ class Returned(FromChild, tag=35, frozen=True):
     bundle: int
     lo: int = -1
     """The first task that is given back, or -1 for the whole bundle."""
-    elapsed_us: int = 0
-    """The time spent so far on the bundle's earlier tasks. Only unreported tasks count."""
 
 
 class Same(FromChild, tag=36, frozen=True):

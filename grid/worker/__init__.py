@@ -11,6 +11,7 @@ the submitted calls of one function. A *blob* is a file that is named by the has
 - `in_place/` lets a job work in the user's own folder, which the machines share.
 - `model_cache.py` presents the job's models as a Hugging Face cache.
 - `runner.py` gives one job's queued tasks to its worker processes.
+- `recall.py` takes tasks back from a worker that is busy with a slow one.
 - `room.py` holds tasks back while the disk has no room for their output files.
 - `supervisor.py` starts those workers and handles their results and deaths. `worker_handle.py`
   holds the state of one worker.

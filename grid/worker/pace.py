@@ -32,7 +32,7 @@ messages, which takes about this long. Smaller bundles would cost more time than
 """
 EXPECTED_S: Final = 0.005
 """The seconds of work in a bundle when only an earlier stage's estimate is available. If the tasks
-turn out to be slower, the worker returns those that it has not started (see `Reporter.give_back`).
+turn out to be slower, those that have not begun are taken back (see `recall.py`).
 """
 LONG_S: Final = 2 * limits.GRAIN_S
 LONG_SHARE: Final = 0.2

@@ -13,7 +13,8 @@ has been downloaded. `supervisor.py` starts the workers and handles their result
 
 - Every unreported range is in one of four places: the queue, `Fetches`, a worker's bundle, or the
   supervisor's list of reruns. A rerun is a task that waits for a fresh worker to run it again.
-- A worker receives a second bundle in advance only while its tasks are short.
+- A worker receives a second bundle in advance only while its tasks are short. If one of them turns
+  out to be slow, the tasks behind it return to the queue (see `recall.py`).
 - The runner never unpickles anything, because the daemon must not run a job's code.
 - The scheduler, not the runner, decides whether a failed task is retried.
 """
@@ -34,6 +35,7 @@ from grid.ipc.ranges import RangeSet, TaskRange
 from grid.protocol import limits
 from grid.protocol.resources import Resources
 from grid.storage.payload import Spool
+from grid.worker import recall
 from grid.worker.checkpoints import CheckpointCourier
 from grid.worker.fetches import Fetches
 from grid.worker.processes.fork_server import WorkerStartError
@@ -146,7 +148,7 @@ class TaskRunner:
                     continue
                 if bundle is not running:
                     worker.post(wire.Revoke(bundle.number))
-                elif self._runs_long(stage) or self._has_outlasted(worker):
+                elif self._runs_long(stage) or self.runs_commands or self._has_outlasted(worker):
                     worker.end("dropped")
 
     def surrender(self) -> list[TaskRange]:
@@ -231,6 +233,17 @@ class TaskRunner:
         if self.supervisor.reruns:
             busy += sum(self._cpus_of(work.stage) for work in self.supervisor.reruns)
         return busy
+
+    @property
+    def stuck(self) -> int:
+        """The number of slots whose tasks were expected to be short, but are not."""
+        return sum(
+            worker.slots
+            for worker in self.workers
+            if (bundle := worker.running) is not None
+            and not self._runs_long(bundle.stage)
+            and recall.is_overdue(worker)
+        )
 
     @property
     def in_use(self) -> Resources:
@@ -408,7 +421,8 @@ class TaskRunner:
                 worker.blocked or worker.has_nested_calls or worker.gone or self._is_evicted(worker)
             ):
                 last = next(reversed(worker.bundles.values()))
-                if self.store.stages[last.stage].needs == needs and not self._runs_long(last.stage):
+                is_short = not self._runs_long(last.stage) and not recall.is_overdue(worker)
+                if is_short and self.store.stages[last.stage].needs == needs:
                     self._assign(worker, needs, ahead=True)
 
     def _assign(self, worker: WorkerHandle, needs: Resources, ahead: bool = False) -> bool:
@@ -475,16 +489,14 @@ class TaskRunner:
             worker.busy_since_s = trio.current_time()
         threads, stores = self.slots.threads * cpus, self.stores_results()
         worker.run(bundle, stage, held, self.spool, cpus, threads, checks_late, stores)
+        if work.hi - work.lo > 1 or len(worker.bundles) > 1:
+            self.slots.batched.set()
         return 1
 
     def _runs_long(self, stage: int) -> bool:
-        """Return True unless a task of this stage is known to take at most `GRAIN_S`.
-
-        That is never known of a command. One may fail at once and the next run for hours, and a
-        command that waited behind it would get no second copy elsewhere.
-        """
+        """Return True unless a task of this stage is known to take at most `GRAIN_S`."""
         pace = self.store.stages[stage].pace.per_task_s
-        return pace is None or pace > limits.GRAIN_S or self.runs_commands
+        return pace is None or pace > limits.GRAIN_S
 
     @staticmethod
     def _has_outlasted(worker: WorkerHandle) -> bool:
@@ -546,6 +558,10 @@ class TaskRunner:
                     if bundle.at <= index < bundle.hi and now_ns - started_ns > timeout_s * 1e9:
                         worker.time_out(bundle, index)
         return timed
+
+    def recall_tasks(self) -> bool:
+        """See `WorkerSupervisor.recall_tasks`."""
+        return not self.closed and self.supervisor.recall_tasks()
 
     def end_evicted_workers(self) -> None:
         """Kill the idle workers that may hold memory on a GPU that the owner has taken back, and

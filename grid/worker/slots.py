@@ -31,6 +31,7 @@ import trio
 from grid.platform import capacity
 from grid.protocol.messages import Ranges, Steal
 from grid.protocol.resources import Resources
+from grid.worker import recall
 from grid.worker.sandbox.visible import GPU_TAG
 from grid.worker.sharing import idle
 from grid.worker.sharing.bids import Bid
@@ -75,6 +76,7 @@ class Runner(Protocol):
     def feed(self, demand: Demand) -> bool: ...
     def feed_ahead(self, needs: Resources) -> None: ...
     def check_timeouts(self) -> bool: ...
+    def recall_tasks(self) -> bool: ...
     def end_evicted_workers(self) -> None: ...
     def end_workers(self, busy_too: bool) -> None: ...
     def fail(self, error: Exception) -> None: ...
@@ -116,6 +118,8 @@ class Slots:
         """Callbacks that run after each `fill`, when slots may have become free."""
         self.timed = trio.Event()
         """An event that is set when a worker receives tasks with a time limit, or a bid wins."""
+        self.batched = trio.Event()
+        """An event that is set when a worker receives a task that has to wait for another."""
         self.draining = False
         """True if no further tasks may be given to workers."""
         self.rests_because = ""
@@ -363,7 +367,22 @@ class Slots:
         return waiting[0] if waiting else None
 
     async def watch(self) -> None:
-        """Enforce the time limits of tasks and bids, and end surplus workers, until cancelled."""
+        """Do the periodic checks of all jobs' workers, until cancelled."""
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._recall_tasks)
+            nursery.start_soon(self._enforce_limits)
+
+    async def _recall_tasks(self) -> None:
+        while True:
+            await self.batched.wait()
+            await trio.sleep(recall.INTERVAL_S)
+            self.batched = trio.Event()
+            # A recall may start tasks, which changes the order of the runners.
+            if sum(_guarded(runner, runner.recall_tasks) for runner in self.runners[:]):
+                self.batched.set()
+
+    async def _enforce_limits(self) -> None:
+        """Enforce the time limits of tasks and bids, and end surplus workers."""
         idle_checked_s = trio.current_time()
         while True:
             if self.timed.is_set():
@@ -386,7 +405,7 @@ class Slots:
                 self.fill()
 
     def _end_idle_workers(self, now_s: float) -> None:
-        # This loop is kept out of `watch`, which never returns. In `watch`, the loop variable would
+        # This loop is kept out of its caller, which never returns. There, the loop variable would
         # keep the last runner in memory, and with it the data of a job that may have ended.
         for runner in self.runners:
             _guarded(runner, runner.end_evicted_workers)

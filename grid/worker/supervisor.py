@@ -26,6 +26,7 @@ from grid.ipc import wire
 from grid.ipc.ranges import TaskRange
 from grid.protocol import limits
 from grid.storage.payload import Spool
+from grid.worker import recall
 from grid.worker.checkpoints import CheckpointCourier
 from grid.worker.processes.fork_server import WorkerStartError
 from grid.worker.scheduler_link import SchedulerLink
@@ -315,21 +316,31 @@ class WorkerSupervisor:
         # bundle still maps that memory, and sends `wire.Unmapped` when it has finished.
         if message.lo < 0:
             worker.unmapped(message.bundle, clean=True)
-        bundle = worker.bundles.get(message.bundle)
-        if bundle is None:
-            return
-        lo, hi = max(message.lo, bundle.at), bundle.hi
+        if (bundle := worker.bundles.get(message.bundle)) is not None:
+            self._cut(worker, bundle, message.lo)
+            self._runner.slots.fill()
+
+    def recall_tasks(self) -> bool:
+        """Queue the tasks again that wait behind a slow one. See `recall.py`.
+
+        Return True if any worker had waiting tasks, so that the checks must continue.
+        """
+        workers = [worker for worker in self.workers if recall.has_waiting_tasks(worker)]
+        queued = self._runner.queue.total
+        for worker in workers:
+            for bundle, first in recall.advance(worker):
+                self._cut(worker, bundle, first)
+        if self._runner.queue.total > queued:
+            self._runner.slots.fill()
+        return bool(workers)
+
+    def _cut(self, worker: WorkerHandle, bundle: Bundle, first: int) -> None:
+        """Move the unreported tasks from `first` on out of a bundle, and into the queue."""
+        lo, hi = max(first, bundle.at), bundle.hi
         bundle.hi = min(lo, hi)
         if bundle.at == bundle.hi:
             worker.close(bundle)
-        # A worker hands back part of a bundle when its tasks are slower than expected. Record their
-        # speed now, to make the next bundles smaller.
-        elif message.lo >= 0:
-            self._runner.store.stages[bundle.stage].pace.record(
-                bundle.hi - bundle.at, max(0, message.elapsed_us) / 1e6
-            )
         self._requeue(bundle, lo, hi)
-        self._runner.slots.fill()
 
     def _progress(
         self, worker: WorkerHandle, bundle: Bundle, at: int, report: wire.Done | wire.Failed

@@ -87,6 +87,8 @@ class WorkerHandle:
         """The time on trio's clock at which the worker last went from no bundle to one."""
         self.idle_since_s = trio.current_time()
         """The time on trio's clock at which the worker started, or last finished a bundle."""
+        self.recalled = (0, 0)
+        """The numbers of the latest `wire.RECALL`."""
         self.sees_gpus = False
         """True if the worker's tasks may use a GPU, with or without a lease."""
         self.blocked = False
@@ -99,9 +101,9 @@ class WorkerHandle:
         then not counted as the failure of a task.
         """
         self.has_nested_calls = False
+        """True once one of the worker's tasks has made grid calls of its own."""
         self.has_only_asked = False
         """True if the only reason for `has_nested_calls` is a `wire.Need` of the current task."""
-        """True once one of the worker's tasks has made grid calls of its own."""
         self.cpus = 1
         self.memory_bytes = 0
         """The memory limit of the current task. Zero means that the peer's default applies."""
@@ -271,8 +273,9 @@ class WorkerHandle:
 
     def close(self, bundle: Bundle) -> None:
         """Remove a bundle, because the worker has reported all of its tasks or has died."""
+        if bundle.number == next(iter(self.bundles)):
+            self.idle_since_s = trio.current_time()
         del self.bundles[bundle.number]
-        self.idle_since_s = trio.current_time()
 
     def unmapped(self, number: int, clean: bool) -> None:
         """Release the shared memory that held the arguments of bundle `number`.

@@ -42,10 +42,6 @@ from simulations.programs import (
 
 FLUSH_S = 0.01
 """Like a real worker, a simulated worker reports its results once they are this old."""
-GIVE_BACK_S = 0.25
-"""Like a real worker, a simulated worker gives back the unstarted tasks of a batch (`wire.Run`)
-after it has worked on the batch for this long.
-"""
 SEGMENT_ITEMS = 8
 """The number of a map's items in one segment (a block of pickled arguments). It is small, so that
 even small jobs have many segments.
@@ -108,6 +104,11 @@ class _Worker:
 
     async def _run(self, run: wire.Run, body: bytes) -> None:
         child = self.child
+        kept, last = child.recalled
+        if kept != run.bundle <= last:
+            child.say(wire.Returned(run.bundle))
+            return
+        child.begun = run.bundle
         data = _read(run.path) if run.path else body
         loaded = serialize.load_segment(data)
         items = loaded.items[run.lo - run.first : run.hi - run.first]
@@ -115,9 +116,8 @@ class _Worker:
         function = self.functions[run.fn]
         done: list[Any] = []
         lo, since_s, spent_s = run.lo, trio.current_time(), 0.0
-        late_s = since_s + GIVE_BACK_S
         for index, item in enumerate(items, run.lo):
-            if index > run.lo and trio.current_time() > late_s:
+            if index > run.lo and run.bundle <= child.recalled[1]:
                 if done:
                     child.say(
                         wire.Done(run.bundle, lo, index, int(spent_s * 1e6), False),

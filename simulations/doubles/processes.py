@@ -64,6 +64,8 @@ class SimChild:
         self.root = ""
         self.memory_bytes_max = self.used_bytes = self.shared_bytes = 0
         self.cell = (-1, 0)
+        self.begun = -1
+        self.recalled = (0, 0)
         self.task = (-1, -1, 0)
         self.closed = False
         self.stdout = self.stderr = -1
@@ -128,6 +130,14 @@ class SimChild:
     def progress(self) -> tuple[int, int]:
         """See `Child.progress`."""
         return self.cell
+
+    def position(self) -> tuple[int, int]:
+        """See `Child.position`."""
+        return self.begun, self.cell[0]
+
+    def recall(self, kept: int, last: int) -> None:
+        """See `Child.recall`."""
+        self.recalled = kept, last
 
     def running(self) -> tuple[int, int]:
         """See `Child.running`."""

@@ -53,6 +53,9 @@ class FakeChild:
         self.status: int | None = None
         self.why = ""
         self.cell = (-1, 0)
+        self.begun = 1 << 62
+        """The last bundle that was begun. By default, no task can be taken back."""
+        self.recalled = (0, 0)
         self.lingers = False
         self.used_bytes = self.shared_bytes = 0
         self._said: deque[tuple[Any, bytes]] = deque()
@@ -82,6 +85,12 @@ class FakeChild:
 
     def progress(self) -> tuple[int, int]:
         return self.cell
+
+    def position(self) -> tuple[int, int]:
+        return self.begun, self.cell[0]
+
+    def recall(self, kept: int, last: int) -> None:
+        self.recalled = kept, last
 
     def running(self) -> tuple[int, int]:
         return -1, -1

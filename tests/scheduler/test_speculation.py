@@ -143,7 +143,19 @@ async def test_queue_that_is_worked_off_is_not_late_until_it_stands_still(
     assert job.late(a=[(4, 40)]) == []
     await trio.sleep(2.1)
     assert job.late(a=[(4, 40)]) == [(4, 40)]
-    assert job.speculator.suspect(A)
+    assert not job.speculator.suspect(A), "its heartbeats arrive, so it can hand over its queue"
+
+
+async def test_copy_of_a_running_task_comes_last_and_has_its_own_slot(
+    autojump_clock: object, watched: Start
+) -> None:
+    job = watched(each_s=0.001)
+    job.late(a=[(0, 40)])
+    job.speculator.heard(A, [(0, 7, 0)])
+    await trio.sleep(LATE_S + 0.1)
+    job.late(a=[(0, 40)])
+    assert job.copies(B, slots=1) == [TaskRange(0, 0, 7), TaskRange(0, 8, 40)]
+    assert job.copies(C, slots=1) == [TaskRange(0, 7, 8)]
 
 
 async def test_last_tasks_of_a_slow_peer_are_late_though_it_finishes_some(

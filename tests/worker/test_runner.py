@@ -20,6 +20,7 @@ from grid.ipc.wire import DIED, TIMEOUT
 from grid.protocol import limits
 from grid.protocol.signed import StageOptions
 from grid.storage import payload as payloads
+from grid.worker import recall
 from grid.worker.processes.fork_server import WorkerStartError
 from grid.worker.runner import TaskRunner
 from grid.worker.segments import Segment
@@ -490,10 +491,9 @@ async def test_rest_of_a_bundle_that_takes_too_long_is_given_back(
     child = await started(place, 10_000)
     run = child.runs[0]
     child.finish(run, hi=run.lo + 10)
-    child.say(wire.Returned(run.bundle, run.lo + 12, 2_000_000))
+    child.say(wire.Returned(run.bundle, run.lo + 12))
     await settle()
     assert held(place.runner) == [(run.lo + 10, 10_000)]
-    assert (place.runner.store.stages[0].pace.per_task_s or 0) > 1e-3
     child.say(
         wire.Done(run.bundle, run.lo + 10, run.lo + 12, 1, True),
         result_bytes(run.lo + 10, run.lo + 12),
@@ -505,6 +505,41 @@ async def test_rest_of_a_bundle_that_takes_too_long_is_given_back(
     assert later.bundle != run.bundle
 
 
+async def test_tasks_behind_a_slow_one_are_taken_from_a_worker_that_never_answers(
+    autojump_clock: object, make: Make, nursery: trio.Nursery
+) -> None:
+    place = make()
+    known_pace(place, 1e-4)
+    child = await started(place, 10_000)
+    run, ahead = child.runs
+    child.begun, child.cell = run.bundle, (run.lo + 40, 0)
+    nursery.start_soon(place.runner.slots.watch)
+    await trio.sleep(4 * recall.INTERVAL_S)
+    assert child.recalled == (run.bundle, ahead.bundle)
+    assert place.runner.queue.ranges() == [TaskRange(0, run.lo + 41, 10_000)]
+    assert child.runs == [run, ahead], "the worker gets nothing more while it is stuck"
+    assert place.runner.stuck == 1
+
+    child.finish(run, hi=run.lo + 41)
+    child.say(wire.Returned(run.bundle, run.lo + 41))
+    child.say(wire.Returned(ahead.bundle))
+    await settle()
+    assert held(place.runner) == [(run.lo + 41, 10_000)]
+    assert (child.runs[2].lo, child.why) == (run.lo + 41, "")
+
+
+async def test_worker_that_has_begun_nothing_keeps_its_first_task(
+    autojump_clock: object, make: Make, nursery: trio.Nursery
+) -> None:
+    place = make()
+    known_pace(place, 1e-4)
+    child = await started(place, 10_000)
+    child.begun = -1
+    nursery.start_soon(place.runner.slots.watch)
+    await trio.sleep(10 * recall.INTERVAL_S)
+    assert place.runner.queue.ranges() == [TaskRange(0, 1, 10_000)]
+
+
 async def test_bundle_given_back_behind_its_last_result_is_over(
     make: Make, scheduler: FakeScheduler
 ) -> None:
@@ -513,9 +548,9 @@ async def test_bundle_given_back_behind_its_last_result_is_over(
     child = await started(place, 10_000)
     run = child.runs[0]
     child.finish(run, hi=run.lo + 10)
-    child.say(wire.Returned(run.bundle, run.lo + 10, 1))
+    child.say(wire.Returned(run.bundle, run.lo + 10))
     # A message about a bundle that has already ended must be ignored.
-    child.say(wire.Returned(run.bundle, run.lo + 10, 1))
+    child.say(wire.Returned(run.bundle, run.lo + 10))
     await settle()
     assert held(place.runner) == [(run.lo + 10, 10_000)]
     assert run.bundle not in place.runner.workers[0].bundles

@@ -297,10 +297,7 @@ async def test_timed_task_behind_quick_ones_has_its_own_start(tasks: Tasks, tmp_
     assert tasks.results[count - 1] <= started_ns <= tasks.results[count]
 
 
-async def test_what_is_not_begun_of_a_long_run_comes_back(tasks: Tasks, tmp_path: Path) -> None:
-    """A worker hands back its unstarted tasks while the first task still runs. Each task runs
-    once.
-    """
+async def test_recalled_tasks_never_begin(tasks: Tasks, tmp_path: Path) -> None:
     gate = str(tmp_path / "gate")
 
     def task(x: int) -> int:
@@ -312,17 +309,24 @@ async def test_what_is_not_begun_of_a_long_run_comes_back(tasks: Tasks, tmp_path
         return x
 
     await tasks.define(task)
-    bundle = await tasks.start(range(10))
-    returned = await tasks.until(lambda message, _: isinstance(message, wire.Returned))
-    assert (returned.bundle, returned.lo) == (bundle, 1)
-    assert returned.elapsed_us > 0
-    assert not tasks.results
+    bundle = await tasks.reach(0, await tasks.start(range(10)), range(10))
+    ahead = await tasks.start(range(10, 20), first=10)
+    tasks.child.recall(bundle, ahead)
+    assert tasks.child.position() == (bundle, 0)
     (tmp_path / "gate").touch()
-    await tasks.finish(bundle)
+    await tasks.until(lambda message, _: message == wire.Returned(ahead))
+    assert wire.Returned(bundle, 1) in tasks.frames
     assert tasks.results == {0: 0}
     await tasks.complete(await tasks.start(range(10), lo=1), range(10))
     assert tasks.results == {index: index for index in range(10)}
     assert not tasks.failures
+
+
+async def test_first_task_of_the_kept_bundle_runs_despite_a_recall(tasks: Tasks) -> None:
+    await tasks.define(abs)
+    tasks.child.recall(1, 1)
+    await tasks.finish(await tasks.start(range(10)))
+    assert tasks.results == {0: 0}
 
 
 async def test_last_task_of_a_run_given_back_fails(tasks: Tasks, tmp_path: Path) -> None:
@@ -338,8 +342,7 @@ async def test_last_task_of_a_run_given_back_fails(tasks: Tasks, tmp_path: Path)
 
     await tasks.define(task)
     bundle = await tasks.reach(1, await tasks.start(range(10)), range(10))
-    while bundle not in tasks._returned:
-        await tasks.until(lambda *_: True)
+    tasks.child.recall(bundle, bundle)
     (tmp_path / "gate").touch()
     await tasks.finish(bundle)
     # Task 1 is in a group with the next ones, because task 0 was trivial. They come back too.

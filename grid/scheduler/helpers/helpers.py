@@ -407,8 +407,9 @@ class Helpers:
         held, unproven = self.scheduler.granted.sift(peer, message.held)
         before = self.scheduler.claims.table(peer)
         allows = partial(self.scheduler.granted.allows, peer)
-        running = message.running[:NOTED_MAX]
-        self.scheduler.reruns.running(run for run in running if allows(*run[:2], run[1] + 1))
+        running = [run for run in message.running[:NOTED_MAX] if allows(*run[:2], run[1] + 1)]
+        self.scheduler.reruns.running(running)
+        self._speculator.heard(peer, running)
         self.scheduler.claims.claim(peer, dict(held), trio.current_time())
         if message.returned:
             self._requeue(before, message.returned)

@@ -8,6 +8,8 @@ with an idle slot then runs a copy of the task that has been late for longest.
   than it has slots, all of its tasks are running, so each is timed separately. If the peer holds
   more, we can't tell which are running. They all become late when the peer finishes no task for
   twice the median duration.
+- The task that a worker is running may be slow on any machine. Its copy therefore gets a slot to
+  itself, and only once the other late tasks have been copied. They would otherwise wait behind it.
 - A finished task whose result is being transferred is not late. Over a slow link, however, the
   transfer may take longer than running the task again. The leader's own idle slots then run such
   tasks again, starting with those whose results would arrive last.
@@ -33,6 +35,7 @@ from dht.core.identity import PeerId
 from grid.ipc.ranges import RangeSet, TaskRange
 from grid.protocol import limits
 from grid.protocol.resources import Resources
+from grid.worker.task_queue import by_stage
 
 if TYPE_CHECKING:
     from grid.scheduler.ledger import Ledger
@@ -55,6 +58,10 @@ ALL: Final = -1
 """The placeholder for the stage and the task in a key of `Speculator._since_s`. Such a key times a
 whole peer instead of a single task.
 """
+
+
+Late = tuple[float, PeerId, TaskRange]
+"""A time by which the candidates for copying are sorted, their holder, and the tasks."""
 
 
 class Arrival(NamedTuple):
@@ -88,19 +95,23 @@ class Speculator:
         with queued tasks, the key `(peer, ALL, ALL)` holds the time since which the peer has
         finished no task.
         """
-        self._late: list[tuple[float, PeerId, TaskRange]] = []
+        self._late: list[Late] = []
         """The late tasks that any peer may copy, as (start time, holder, tasks), oldest first."""
-        self._slow: list[tuple[float, PeerId, TaskRange]] = []
+        self._slow: list[Late] = []
         """The tasks that only the leader is allowed to copy. There are two kinds:
 
         - Tasks whose results are slow to arrive. A copy on another peer might not help, because its
           result would also have to cross the network to reach the leader.
         - Late tasks that two peers other than the leader already hold.
         """
-        self._stalled: set[PeerId] = set()
-        """The peers that have queued tasks but have finished none for too long. The time limit is
-        the same as for a late task.
-        """
+        self._running: dict[PeerId, Sequence[tuple[int, int, int]]] = {}
+        """The (stage, task, attempt) in each busy worker, as its peer has last reported them."""
+        self._begun: dict[int, RangeSet] = {}
+        """Those tasks by stage, as of the last sweep that found late tasks."""
+
+    def heard(self, peer: PeerId, running: Sequence[tuple[int, int, int]]) -> None:
+        """Note the tasks that a peer's workers are running."""
+        self._running[peer] = running
 
     def finished(self, peer: PeerId, stage: int, tasks: int, elapsed_us: int) -> None:
         """Note that a peer has run `tasks` tasks in `elapsed_us`, even if they were duplicates."""
@@ -121,10 +132,10 @@ class Speculator:
         # A peer that runs none of its tasks is busy with other jobs. Its tasks are not late, but
         # queued, and idle peers are referred to it to take them over.
         holdings = [(peer, held) for peer, held in holdings if self._slots_of(peer)]
+        self._running = {peer: self._running.get(peer, ()) for peer, _ in holdings}
         holdings.append((self._me, self._runner.held()))
         since_s: dict[tuple[PeerId, int, int], float] = {}
-        late: list[tuple[float, PeerId, TaskRange]] = []
-        self._stalled = set()
+        late: list[Late] = []
         for peer, held in holdings:
             for index, ranges in held.items():
                 if index not in stages:
@@ -137,8 +148,6 @@ class Speculator:
                     since_s[key] = self._since_s.get(key, now_s)
                     if index in late_s and now_s - since_s[key] > late_s[index]:
                         late.append((since_s[key], peer, TaskRange(index, lo, hi)))
-                        if not running:
-                            self._stalled.add(peer)
         self._since_s = since_s
         late = [each for each in sorted(late) if not self._runner.queue.count(each[2].stage)]
         # After a change of leader, a peer may hold tasks that the restarted script has not created
@@ -158,16 +167,30 @@ class Speculator:
         ]
         if late:
             self._slow += self._held_twice(late, never, arrivals)
+            self._running[self._me] = self._runner.running()
+            runs = (run for running in self._running.values() for run in running)
+            self._begun = by_stage(((stage, task, task + 1) for stage, task, _ in runs), {})
+            self._late = self._begun_last(self._late)
+            self._slow = self._begun_last(self._slow)
         return self.late
+
+    def _begun_last(self, late: list[Late]) -> list[Late]:
+        """Split off the tasks that workers are running, and move them to the end one by one."""
+        others: list[Late] = []
+        begun: list[Late] = []
+        for since_s, peer, (index, lo, hi) in late:
+            tasks = self._begun.get(index, RangeSet())
+            others += [(since_s, peer, TaskRange(index, *part)) for part in tasks.gaps(lo, hi)]
+            running = RangeSet(tasks.intersect(lo, hi)).indexes()
+            begun += [(since_s, peer, TaskRange(index, task, task + 1)) for task in running]
+        return others + begun
 
     @property
     def late(self) -> bool:
         """True if some task should be started a second time."""
         return bool(self._late or self._slow)
 
-    def _slower_than_here(
-        self, arrivals: Sequence[Arrival]
-    ) -> list[tuple[float, PeerId, TaskRange]]:
+    def _slower_than_here(self, arrivals: Sequence[Arrival]) -> list[Late]:
         """Return the tasks that the leader could rerun before their results arrive.
 
         The tasks whose results would arrive last come first.
@@ -185,10 +208,10 @@ class Speculator:
 
     def _held_twice(
         self,
-        late: Sequence[tuple[float, PeerId, TaskRange]],
+        late: Sequence[Late],
         never: Mapping[int, RangeSet],
         arrivals: Sequence[Arrival],
-    ) -> Iterator[tuple[float, PeerId, TaskRange]]:
+    ) -> Iterator[Late]:
         """Yield the late tasks that two other peers already hold, and that the leader may copy."""
         # Called with an empty list, `_not_to_copy` returns only the tasks that wait for other
         # tasks.
@@ -235,15 +258,18 @@ class Speculator:
         free = float(offer.cpus)
         found: list[TaskRange] = []
         for waiting in (self._slow, self._late) if peer == self._me else (self._late,):
-            rest: list[tuple[float, PeerId, TaskRange]] = []
+            rest: list[Late] = []
             for since_s, holder, (index, lo, hi) in waiting:
                 cut = lo
+                has_room = free > 0
+                per_slot = max(1.0, 2 * limits.HEARTBEAT_S / self._duration_s(index))
+                if lo in self._begun.get(index, ()):
+                    has_room, per_slot = free >= 1, 1.0
                 if (
-                    free > 0
+                    has_room
                     and holder != peer
                     and offer.covers(self._ledger.stage(index).options.needs)
                 ):
-                    per_slot = max(1.0, 2 * limits.HEARTBEAT_S / self._duration_s(index))
                     cut = min(hi, lo + max(1, int(free * per_slot)))
                     free -= (cut - lo) / per_slot
                     found.append(TaskRange(index, lo, cut))
@@ -253,9 +279,9 @@ class Speculator:
         return found
 
     def suspect(self, peer: PeerId) -> bool:
-        """Return True if the peer is silent or stalled, so that it might not answer a request."""
+        """Return True if the peer is silent, so that it might not answer a request."""
         silent_s = self._claims.silent_s(peer, trio.current_time())
-        return peer in self._stalled or silent_s > SILENT_HEARTBEATS * self._claims.interval_s
+        return silent_s > SILENT_HEARTBEATS * self._claims.interval_s
 
     def typical_s(self, stage: int) -> float:
         """Return the median duration of the stage's tasks, or 0 if no task has finished."""

@@ -21,7 +21,7 @@ import shutil
 import threading
 import time
 import traceback
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable
 from functools import partial
 from pathlib import Path
 from types import TracebackType
@@ -47,11 +47,6 @@ from grid.worker.child.stopwatch import Stopwatch
 FLUSH_NS: Final = 150_000_000
 """The longest time that results are collected before they are sent. It exceeds the time that a
 bundle should take (see `grid.worker.pace`), so that a bundle's results normally share one message.
-"""
-GIVE_BACK_NS: Final = 250_000_000
-"""If a bundle has run for this long, its unstarted tasks are returned to the daemon, so that other
-workers can run them. Bundles are sized to take a fraction of this time. If a bundle takes this
-long, its tasks are slower than estimated.
 """
 FLUSH_BYTES: Final = 48 << 10
 """The size at which collected results are sent.
@@ -130,9 +125,6 @@ class Reporter:
         self._hi = 0
         self.end = 0
         """The index after the last task that was taken, and not given back."""
-        self.unstarted: Iterator[int] = iter(())
-        """The indexes from the last `take` that the main thread has not reached yet."""
-        self._began_ns = 0
         self._since_ns = 0
         self._writer = serialize.ResultWriter()
         self._usage = OwnUsage()
@@ -153,7 +145,7 @@ class Reporter:
             self._lo = self.end = run.lo
             self._hi = run.hi
             self._notes.clear()
-            self._began_ns = self._since_ns = time.monotonic_ns()
+            self._since_ns = time.monotonic_ns()
             self.flush_at_ns = self._since_ns + FLUSH_NS
 
     def probing(self, call: Callable[[Any], Any]) -> Callable[[Any], Any]:
@@ -164,33 +156,19 @@ class Reporter:
         return call
 
     def take(self, count: int) -> range:
-        """Return the indexes of up to `count` more tasks. Run only those that `unstarted` yields,
-        because `give_back` may still return the others to the daemon.
-        """
+        """Return the indexes of up to `count` more tasks."""
         with self._lock:
             self._files_taken_until = self.end
             group = range(self.end, min(self.end + count, self._hi))
-            self.end, self.unstarted = group.stop, iter(group)
+            self.end = group.stop
             return group
 
-    def give_back(self) -> None:
-        """Return the bundle's unstarted tasks to the daemon if the bundle is taking too long.
-
-        The clock thread calls this method.
-        """
+    def give_back(self, first: int) -> None:
+        """End the bundle before task `first`, and return the remaining tasks to the daemon."""
         with self._lock:
-            now_ns = time.monotonic_ns()
-            # Time spent on loading objects from `grid.put` does not mean that the tasks are slow.
-            if now_ns - self._began_ns <= GIVE_BACK_NS or cache.is_warming_up or cache.overhead_s:
-                return
-            # `list` empties the iterator without releasing the GIL, so each index goes to exactly
-            # one thread. The first task is a group by itself, and always stays.
-            if self.end > self._run.lo + 1:
-                self.end -= len(list(self.unstarted))
-            if self._run.lo < self.end < self._hi:
-                self._hi = self.end
-                elapsed_us = (now_ns - self._since_ns) // 1000
-                self._session.channel.send(wire.Returned(self._run.bundle, self._hi, elapsed_us))
+            if first < self._hi:
+                self.end = self._hi = first
+                self._session.channel.send(wire.Returned(self._run.bundle, first))
 
     def keep(self, index: int, value: Any) -> None:
         """Pickle and add the result of task `index`. If that fails, report the task as failed."""

@@ -8,7 +8,8 @@ results, collects the tasks' files and output, and restores the process's settin
 Before each task, the loop writes the task's index to the progress cell, a few bytes of memory that
 it shares with the daemon. After a crash, the cell shows the daemon which task was running. The cell
 holds four integers: the running task's index or -1, its start time, the bundle's number, and the
-index of the last task that ran.
+index of the last task that ran. The loop then reads whether the daemon has recalled the bundle. It
+must write before it reads, because `grid.worker.recall` relies on that order.
 """
 
 from __future__ import annotations
@@ -70,6 +71,8 @@ class TaskLoop:
         """
         self.loader = Loader()
         self._cell = cell
+        self._recall = cell[4:] or memoryview(bytes(wire.RECALL.size)).cast("q")
+        """The two numbers of `wire.RECALL`, which stay 0 under a peer that never recalls."""
         self._cleanup_reasons: list[str] = []
         """Labels for whatever the current task has changed, such as the process's settings. If the
         list is not empty, `_after` must run when the task ends.
@@ -116,8 +119,16 @@ class TaskLoop:
         SETUPS.running_task = lambda: self.session.task
         self._seeder.watch(lambda: self._seeder.of(self.session.seed_stage, self.session.task[1]))
 
+    def claim(self, bundle: int) -> bool:
+        """Show the daemon that a bundle begins here. Return False if it has been recalled."""
+        before, self._cell[2] = self._cell[2], bundle
+        if bundle <= self._recall[1] and bundle != self._recall[0]:
+            self._cell[2] = before
+            return False
+        return True
+
     def run(self, run: wire.Run, body: Any) -> None:
-        """Run a bundle, and report each of its tasks once."""
+        """Run a bundle that has been claimed, and report each of its tasks once."""
         reporter = self.reporter
         reporter.begin(run)
         # Collect output from threads and programs that earlier tasks have left running.
@@ -126,7 +137,6 @@ class TaskLoop:
         # Unpickling can run user code, which is attributed to the bundle's first task.
         self.session.task = (run.stage, run.lo, run.attempt)
         self.session.seed_stage = run.seed or run.stage
-        self._cell[2] = run.bundle
         cache.checks_late = run.checks_late
         try:
             loaded = self.loader.function(run)
@@ -187,7 +197,7 @@ class TaskLoop:
     def _run_all(self, run: wire.Run, call: Callable[[Any], Any], items: Sequence[Any]) -> None:
         """Run the bundle's tasks in groups, and do the periodic work between the groups."""
         cell, seeder, reporter, stopwatch = self._cell, self._seeder, self.reporter, self.stopwatch
-        cleanup_reasons = self._cleanup_reasons
+        cleanup_reasons, recall, bundle = self._cleanup_reasons, self._recall, run.bundle
         tiny, tiny_types, arguments = reporter.tiny, reporter.tiny_types, iter(items)
         one_at_a_time = run.timed
         step = 1
@@ -196,8 +206,12 @@ class TaskLoop:
             # then underestimates the task's age, and never kills a task too early.
             cell[1] = began_ns = stopwatch.start(group.start, len(group))
             # This is the hot loop, so every line adds to each task's cost.
-            for index, item in zip(reporter.unstarted, arguments, strict=False):
+            for index, item in zip(group, arguments, strict=False):
                 cell[0] = index
+                if recall[1] >= bundle and index > run.lo:
+                    cell[0] = index - 1
+                    reporter.give_back(index)
+                    break
                 if seeder.active:
                     self._before(index)
                 try:
@@ -216,6 +230,8 @@ class TaskLoop:
                     reporter.keep(index, value)
                     del value
             now_ns = stopwatch.ended(group.stop)
+            if reporter.end == group.start:
+                break  # No task of this group has run.
             # After a file or some text, the next tasks will probably write too. Run them one at a
             # time, so that each task's output is sent with its own result.
             if self._take_files(group.start):
@@ -223,6 +239,9 @@ class TaskLoop:
             if not self.prints.is_quiet() and reporter.take_prints(group.start):
                 one_at_a_time = True
             if group.stop == run.hi:
+                break
+            if recall[1] >= bundle:
+                reporter.give_back(group.stop)
                 break
             step = 1 if one_at_a_time else _next_step(step, now_ns - began_ns)
             if self._tidy.due:

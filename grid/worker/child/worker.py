@@ -53,7 +53,7 @@ def main(sock: socket.socket, progress_fd: int) -> NoReturn:
     try:
         setup = start_child(channel)
         faulthandler.enable(2)
-        cell = mmap.mmap(progress_fd, wire.PROGRESS.size)
+        cell = mmap.mmap(progress_fd, 0)
         os.close(progress_fd)
         with memoryview(cell).cast("q") as view:
             Worker(channel, setup, view).serve()
@@ -100,6 +100,9 @@ class Worker:
     def _run(self, number: int) -> None:
         if (queued := self._bundles.pop(number, None)) is None:
             return
+        if not self._tasks.claim(number):
+            self._channel.send(wire.Returned(number))
+            return
         loader = self._tasks.loader
         loader.forked, self._busy = False, True
         self._tasks.run(*queued)
@@ -137,7 +140,6 @@ class Worker:
                 if not self._busy:
                     continue
                 reporter.flush_stale()
-                reporter.give_back()
                 # This does nothing while the main thread is reading the socket.
                 reading.pump(_never, 0.0)
                 if self._session.nested:

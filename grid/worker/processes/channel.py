@@ -156,6 +156,8 @@ class ChildChannel:
         message, body = self._frames.popleft()
         if type(message) in _ENDS and message.final:
             self._finished = message.bundle, self._stages.pop(message.bundle, -1)
+        elif type(message) is wire.Returned and message.lo < 0:
+            self._stages.pop(message.bundle, None)
         return message, body
 
     def _receive(self) -> None:
@@ -204,6 +206,20 @@ class ChildChannel:
         stage = self._finished[1] if bundle == self._finished[0] else self._stages.get(bundle, -1)
         return stage, index if index >= 0 else last
 
+    def position(self) -> tuple[int, int]:
+        """Return the last bundle that a worker has begun, and its running task or -1."""
+        assert self._cell is not None, "a driver runs no bundles"
+        index, _, bundle, _ = wire.PROGRESS.unpack_from(self._cell)
+        return bundle, index
+
+    def recall(self, kept: int, last: int) -> None:
+        """Forbid a worker to begin tasks of the bundles up to `last`. See `wire.RECALL`."""
+        assert self._cell is not None, "a driver runs no bundles"
+        # `pack_into` would clear the memory first, and so lift an earlier recall for a moment.
+        with memoryview(self._cell)[wire.PROGRESS.size :].cast("q") as numbers:
+            numbers[0] = kept
+            numbers[1] = last
+
     @property
     def closed(self) -> bool:
         """True once `close` has been called or `frames` has ended."""
@@ -222,7 +238,8 @@ _ENDS = frozenset({wire.Done, wire.Failed})
 
 def shared_cell() -> tuple[int, mmap.mmap]:
     """Create a progress cell that shows no running task, and return its descriptor and mapping."""
-    fd = anonymous_file("progress", fixed_size=wire.PROGRESS.size)
-    cell = mmap.mmap(fd, wire.PROGRESS.size)
+    size = wire.PROGRESS.size + wire.RECALL.size
+    fd = anonymous_file("progress", fixed_size=size)
+    cell = mmap.mmap(fd, size)
     wire.PROGRESS.pack_into(cell, 0, -1, 0, -1, -1)
     return fd, cell

@@ -391,7 +391,8 @@ class Helper:
         # than the leader can refer idle ones to them. Tasks are thus fetched ahead only once timed.
         is_timed = any(stage.pace.per_task_s for stage in runner.store.stages.values())
         is_due = is_timed and trio.current_time() > helped.granted_s + AHEAD_PAUSE_S
-        wanted += runner.busy if is_due or not helped.remote.is_crowded else 0
+        if is_due or not helped.remote.is_crowded:
+            wanted += runner.busy - runner.stuck
         return wanted if runner.remaining_s() < limits.STEAL_LOW_WATER_S * wanted else 0
 
     async def run(self) -> None:
