@@ -16,6 +16,7 @@ import uv
 
 from grid.ipc import wire
 from grid.worker.processes import environment as module
+from grid.worker.processes import package_bytecode
 from grid.worker.processes.environment import Environment, EnvironmentFailed, ensure, python_minor
 from grid.worker.processes.pool import WorkerPool
 from grid.worker.processes.tools import MESSAGE_LINES_MAX, extract_error
@@ -101,6 +102,44 @@ async def test_read_only(lock: str, cache: Path) -> None:
 async def test_packages_are_compiled_where_nobody_can_do_it_later(lock: str, cache: Path) -> None:
     environment = await ensure(lock, python_minor(), cache)
     assert list(Path(environment.sites[0], "__pycache__").glob("tinypackage.*.pyc"))
+
+
+async def test_a_job_need_not_wait_for_the_bytecode(lock: str, cache: Path) -> None:
+    cache.mkdir()
+    with trio.fail_after(PATIENCE_S):
+        async with trio.open_nursery() as nursery:
+            with await module._locked(cache / "compile.lock"):
+                environment = await ensure(lock, python_minor(), cache, nursery)
+                site = Path(environment.sites[0])
+                assert (site / "tinypackage.py").exists()
+                assert not list(site.rglob("*.pyc"))
+    assert list(site.glob("__pycache__/tinypackage.*.pyc"))
+    assert not [path for path in (site, *site.rglob("*")) if path.stat().st_mode & 0o222]
+    assert not (cache / "bytecode").exists()
+
+
+async def test_next_job_resumes_a_compilation_that_was_stopped(lock: str, cache: Path) -> None:
+    async with trio.open_nursery() as nursery:
+        site = Path((await ensure(lock, python_minor(), cache, nursery)).sites[0])
+        nursery.cancel_scope.cancel()
+    assert not list(site.rglob("*.pyc"))
+    await ensure(lock, python_minor(), cache)
+    assert list(site.glob("__pycache__/tinypackage.*.pyc"))
+
+
+def test_bytecode_is_moved_through_no_link(tmp_path: Path) -> None:
+    staging, root, outside = (tmp_path / name for name in ("staging", "root", "outside"))
+    for package in ("plain", "linked"):
+        (staging / f"lib/{package}/__pycache__").mkdir(parents=True)
+        (staging / f"lib/{package}/__pycache__/a.pyc").touch()
+    (staging / "lib/plain/__pycache__/link.pyc").symlink_to(outside)
+    (staging / "lib/plain/source.py").touch()
+    (root / "lib/plain").mkdir(parents=True)
+    outside.mkdir()
+    (root / "lib/linked").symlink_to(outside)
+    package_bytecode.move(staging, root)
+    assert [path.name for path in (root / "lib/plain").rglob("*")] == ["__pycache__", "a.pyc"]
+    assert not list(outside.iterdir())
 
 
 async def test_only_the_tests_of_a_package_stay_uncompiled(tmp_path: Path) -> None:

@@ -16,6 +16,7 @@ which runs the script. The code inside them is in `grid.worker.child`. Start rea
 - `conda/` adds a job's conda packages to its environment.
 - `members.py` defines how packages come from other members if the index fails.
 - `low_priority.py` makes workers and installers yield to the user of the machine.
-- `bytecode.py` precompiles the modules that every job imports.
+- `bytecode.py` precompiles the modules that every job imports, and `package_bytecode.py` a job's
+  packages.
 - `installation.py` detects that peergrid was reinstalled while the daemon was running.
 """

@@ -7,6 +7,7 @@ share one read-only environment.
 - An environment is built under a temporary name, and renamed when it is complete.
 - A file lock, called the build lock, allows only one build at a time in each cache folder, even
   across processes.
+- Its packages are compiled afterwards, while jobs already use it (see `package_bytecode.py`).
 - Environments share their equal files on the disk (see `shared_files.py`).
 - A build can continue after its job has ended, so that the next job with those packages benefits.
 - Each environment has a marker file. A running job holds a shared file lock on the marker, which
@@ -20,6 +21,7 @@ from __future__ import annotations
 import contextlib
 import fcntl
 import getpass
+import logging
 import os
 import platform
 import re
@@ -40,7 +42,7 @@ from blake3 import blake3
 from dht.supervision import Nursery
 from grid.platform import features, loader
 from grid.storage import trees
-from grid.worker.processes import shared_files
+from grid.worker.processes import package_bytecode, shared_files
 from grid.worker.processes.tools import EnvironmentFailed as EnvironmentFailed
 from grid.worker.processes.tools import run_uv
 
@@ -54,6 +56,8 @@ and uv's own cache makes rebuilding them cheap.
 """
 BUILD_S_MAX: Final = 900.0
 """The time limit for a build. It allows for large wheels over a slow connection."""
+COMPILE_S_MAX: Final = 3600.0
+"""The time limit for compiling an environment's packages, which runs at the lowest priority."""
 INSTALL_S_MAX: Final = 300.0
 """The time limit for downloading an interpreter, which is about 30 MB. If there is no connection,
 uv fails within seconds.
@@ -75,6 +79,12 @@ _DOWNLOADS: Final = "conda-downloads"
 """The subfolder of a cache folder that holds the conda packages' files under their hashes."""
 _CONDA_RECORD: Final = "conda.json"
 """The file that describes a prefix. It lies beside the prefix, where no package can write."""
+_COMPILED: Final = "compiled"
+"""The empty folder in an environment that shows that its packages have been compiled."""
+
+log = logging.getLogger(__name__)
+_compiling: set[str] = set()
+"""The environments that this process is compiling, or is waiting to compile."""
 
 _Packages: TypeAlias = Callable[[Path], Awaitable[None]]
 """A function that installs a job's packages into the virtual environment at a path."""
@@ -225,8 +235,8 @@ async def ensure(
     it fits this machine and the environment has to be built.
 
     If a `nursery` is given, a build that has started runs there and survives the caller's
-    cancellation. Without a nursery, cancellation kills the build. Raises EnvironmentFailed if the
-    build fails.
+    cancellation, and the packages are compiled there after this function has returned. Without a
+    nursery, cancellation kills the build. Raises EnvironmentFailed if the build fails.
     """
     # The version string is untrusted and is passed to uv. If it were a path, uv would execute that
     # file.
@@ -274,7 +284,59 @@ async def ensure(
         # This is a build of its own, so it can't happen while `packages` has the build lock.
         tool = await rattler(cache_dir, nursery)
     found = found or await _cached(packages, python, cache_dir, key, nursery)
-    return _with_conda(found, conda.runs_job) if conda else found
+    venv = Path(found.prefix)
+    if conda:
+        found = _with_conda(found, conda.runs_job)
+    if nursery is None:
+        await _compile(found, venv, chosen)
+    else:
+        nursery.start_soon(_compile, found, venv, chosen)
+    return found
+
+
+async def _compile(environment: Environment, venv: Path, installer: Installer) -> None:
+    """Compile the packages unless that is done. After a failure, the next job tries again.
+
+    The reference to `environment` keeps its lease, so it is not evicted meanwhile.
+    """
+    if str(venv) in _compiling or os.access(venv / _COMPILED, os.F_OK):
+        return
+    _compiling.add(str(venv))
+    try:
+        with await _locked(venv.with_name("compile.lock")), trio.move_on_after(COMPILE_S_MAX):
+            # Another process may have held the lock for the same environment.
+            if not os.access(venv / _COMPILED, os.F_OK):
+                await _add_bytecode(environment.conda, venv, installer)
+    except (EnvironmentFailed, OSError, trees.TooDeepError) as error:
+        log.warning("the packages in %s can't be compiled: %s", venv, error)
+    finally:
+        _compiling.remove(str(venv))
+
+
+async def _add_bytecode(conda: Prefix | None, venv: Path, installer: Installer) -> None:
+    """Compile the packages, and move the bytecode into place. Needs the compile lock."""
+    staging = venv.with_name("bytecode")
+    base = await trio.to_thread.run_sync(os.readlink, venv / "bin/python")
+    python, root = (conda.python, Path(conda.path)) if conda and conda.version else (base, venv)
+
+    def finish() -> None:
+        _freeze(staging)
+        shared_files.link(staging, venv.with_name(shared_files.FOLDER))
+        package_bytecode.move(staging, root)
+        venv.chmod(0o755)
+        os.mkdir(venv / _COMPILED, 0o555)
+        venv.chmod(0o555)
+
+    await trio.to_thread.run_sync(trees.remove, staging)
+    staging.mkdir()
+    try:
+        command = package_bytecode.command(python, root, staging)
+        await installer.in_sandbox(command, staging, [staging], base, readable=[str(root)])
+        with await _locked(venv.with_name("build.lock")):
+            await trio.to_thread.run_sync(finish)
+    finally:
+        with trio.CancelScope(shield=True):
+            await trio.to_thread.run_sync(trees.remove, staging)
 
 
 async def rattler(cache_dir: Path, nursery: Nursery | None = None) -> Environment:

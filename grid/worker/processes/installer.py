@@ -25,7 +25,6 @@ import os
 import re
 import stat
 from collections.abc import Iterable, Mapping, Sequence
-from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
 from importlib import metadata
@@ -142,20 +141,11 @@ class Installer:
         except EnvironmentFailed as error:
             raise plan.explain(error) from None
         await self._from_wheels(plan.from_wheels, borrowed, venv, python)
-        if self.prefix is None:
-            await self.compile(venv, python)
         if self.sandbox and await trio.to_thread.run_sync(_sensitive_entries, venv) != sensitive:
             raise EnvironmentFailed(
                 f"{CANT_BUILD}a package has replaced the environment's Python, "
                 "or left links or special files"
             )
-
-    async def compile(self, venv: Path, python: str) -> None:
-        """Write the packages' bytecode, which a read-only environment can't cache later."""
-        own = (self.prefix.python, Path(self.prefix.path)) if self.prefix else (python, venv)
-        # Errors are ignored, since packages contain files that are not meant to be compiled.
-        with suppress(EnvironmentFailed):
-            await self.in_sandbox(tools.compile_command(*own), venv.parent, [venv], python)
 
     async def _from_wheels(
         self, wheels: Mapping[Pin, Wheel], borrowed: list[Pin], venv: Path, python: str

@@ -29,10 +29,6 @@ MESSAGE_LINES_MAX: Final = 6
 """The maximum number of lines of uv's error message that are shown to the job's author."""
 OUTPUT_BYTES_KEPT: Final = 64 << 10
 CANT_BUILD: Final = "the job's environment can't be built: "
-NOT_COMPILED: Final = r"/site-packages/(?!.*/site-packages/).+/tests/"
-"""The pattern of files that get no bytecode: the packages' own tests, which jobs rarely import.
-They are about half of the source of NumPy, SciPy and pandas.
-"""
 _ACCESS: Final = re.compile(
     r"UV_((DEFAULT_|EXTRA_)?INDEX\w*|FIND_LINKS|TORCH_BACKEND|OFFLINE|\w+_(URL|MIRROR)"
     r"|KEYRING_PROVIDER|CREDENTIALS_DIR|\w+_TOKEN|API_KEY|NATIVE_TLS|SYSTEM_CERTS|INSECURE_\w+"
@@ -91,16 +87,6 @@ def install_variables(downloads: bool = False) -> dict[str, str]:
         "UV_NO_WRAP": "1",
         "NO_COLOR": "1",
     }
-
-
-def compile_command(python: str, venv: Path) -> list[str]:
-    """Return the command that compiles the packages in `venv` without running any of their code.
-
-    The bytecode holds neither the environment's path nor its sources' times. It is therefore equal
-    in all environments, and stays valid when a source is replaced with a link to an equal file.
-    """
-    options = ["-qqj0", "-x", NOT_COMPILED, "-s", str(venv), "--invalidation-mode=unchecked-hash"]
-    return [python, "-I", "-S", "-m", "compileall", *options, str(venv / "lib")]
 
 
 async def run_uv(folder: Path, *arguments: str, downloads: bool = False) -> str:

@@ -436,7 +436,7 @@ def test_pip_section_is_installed_for_condas_python(
     lab: Lab, server: Server, public: Index
 ) -> None:
     minor = 12 + (sys.version_info.minor == 12)
-    add_python(server, f"3.{minor}.1", before=f"cat {lab.root}/key >$CONDA_PREFIX/seen 2>/dev/null")
+    add_python(server, f"3.{minor}.1", before=f"cp {lab.root}/key {lab.root}/seen 2>/dev/null")
     (lab.root / "key").write_text("secret")
     for name in ("kept", "replaced"):
         info = f"{name}-1.0.dist-info"
@@ -469,7 +469,9 @@ def test_pip_section_is_installed_for_condas_python(
         "listed": "listed",
         "msgspec": "own",
     }
-    assert Path(built.prefix, "seen").read_text() == ""
+    # That Python has run, since it has compiled the packages, but only in a sandbox.
+    assert list(Path(built.sites[0]).glob("__pycache__/listed.*.pyc"))
+    assert not (lab.root / "seen").exists()
 
 
 def test_pip_section_with_files_is_chosen_again_only_if_they_change(

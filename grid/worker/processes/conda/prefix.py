@@ -144,7 +144,6 @@ async def add_packages(
     source = stage / Path(sysconfig.get_path("purelib", "venv", {"base": "."}))
     argv = _command(rattler, work, "adopt", {"source": str(source), "site": prefix.site})
     await installer.in_sandbox(argv, work, [stage], python, readable=[rattler, _TOOL])
-    await installer.compile(stage, python)
 
 
 def _command(rattler: str, folder: Path, step: str, arguments: dict[str, Any]) -> list[str]:
