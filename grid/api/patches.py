@@ -256,6 +256,11 @@ def is_loaded(name: str) -> bool:
     return hasattr(owner, attribute)
 
 
+def original(name: str) -> Any:
+    """Return the function with this dotted name, for a call that no hook should notice."""
+    return _patch(name).original
+
+
 def notify(name: str, listener: Callable[[], object]) -> None:
     """Call `listener` just before each call of the function `name`. This is cheaper than
     `observe`.

@@ -152,6 +152,7 @@ class _Process:
 
     def answer(self, call: PausedCall) -> str:
         """Answer a call, unless it needs a placeholder's content. Then return that file's path."""
+        call.read_path()
         needs_content = self.may_need_content(call)
         # Most lookups are for a program's own libraries, so they are not worth resolving.
         is_elsewhere = call.path.startswith("/") and not call.path.startswith(self.watched.root)

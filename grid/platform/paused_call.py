@@ -69,6 +69,7 @@ _CONTINUE, _WAKE_ON_SAME_CORE = 1, 1
 _NOTIFICATION: Final = struct.Struct("=QIIiIQ6Q")
 _RESPONSE: Final = struct.Struct("=QqiI")
 _AT_FDCWD: Final = -100
+_FLAG_BITS: Final = (1 << 31) - 1
 
 
 def tune(listener: int) -> None:
@@ -101,19 +102,20 @@ class PausedCall:
         self.flags = 0
         """The flags of `open`, or 0 for another call."""
         if self.purpose == OPEN and flags_at is not None:
-            self.flags = ctypes.c_int(self._arguments[flags_at]).value
+            self.flags = self._arguments[flags_at] & _FLAG_BITS
+        self.path = ""
+        """The path as the caller has written it, once `read_path` has returned."""
 
-    @functools.cached_property
-    def path(self) -> str:
-        """The path as the caller has written it. Raises OSError or OverflowError."""
+    def read_path(self) -> None:
+        """Read `path` from the caller's memory. Raises OSError or OverflowError."""
         if self.purpose == LIST:
-            return ""
+            return
         memory = os.open(f"/proc/{self.pid}/mem", os.O_RDONLY)
         try:
             text = os.pread(memory, PATH_BYTES_MAX, self._arguments[self._path_at])
         finally:
             os.close(memory)
-        return os.fsdecode(text.partition(b"\0")[0])
+        self.path = os.fsdecode(text.partition(b"\0")[0])
 
     @property
     def program(self) -> str:

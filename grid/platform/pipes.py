@@ -16,6 +16,7 @@ import fcntl
 import os
 import select
 from collections.abc import Iterator
+from io import FileIO
 from typing import Final
 
 from grid.platform import features
@@ -33,7 +34,7 @@ class Pipes:
         self._events = select.POLLIN | (select.EPOLLET if epoll else 0)
         self._ticks_per_s = 1 if epoll else 1000
         pairs = [os.pipe2(os.O_DIRECT | os.O_CLOEXEC) if epoll else os.pipe() for _ in range(2)]
-        self.writers = [stack.enter_context(open(end, "wb", 0)) for _, end in pairs]  # noqa: SIM115
+        self.writers = [stack.enter_context(FileIO(end, "w")) for _, end in pairs]
         """The child's ends. The caller closes them once it has started the child."""
         self.open = {end: stream for stream, (end, _) in enumerate(pairs)}
         """Maps each pipe that has not ended yet to 0 for stdout, or to 1 for stderr."""

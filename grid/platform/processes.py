@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 import re
 import resource
+import select
 import signal
 import sys
 import time
@@ -80,6 +81,26 @@ def inner_pid(pid: int) -> int:
     """Return the id that a process has in its own PID namespace, or 0 if that id is unknown."""
     found = re.search(rb"(?m)^NSpid:.*\b(\d+)$", read_kernel_file(f"/proc/{pid}/status"))
     return int(found[1]) if found else 0
+
+
+def wait_for_exit(pid: int, timeout_s: float) -> bool:
+    """Wait until a child has ended or the time is up, without reaping the child.
+
+    Return False at once if the system can't do that. The caller must then poll.
+    """
+    if (open_process := optional(os, "pidfd_open")) is None:
+        return False
+    try:
+        descriptor = open_process(pid)
+    except OSError:
+        return False
+    try:
+        poll = select.poll()
+        poll.register(descriptor, select.POLLIN)
+        poll.poll(1000 * timeout_s)
+    finally:
+        os.close(descriptor)
+    return True
 
 
 def may_have_children() -> bool:

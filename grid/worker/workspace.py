@@ -366,6 +366,7 @@ class _Builder:
         inputs.room_bytes = min(
             services.limits.scratch_bytes or math.inf, services.store.quota_bytes
         )
+        inputs.has_commands = features.COMMANDS in spec.needs
         inputs.links = self.placeholders is not None
         is_large = await trio.to_thread.run_sync(lambda: inputs.is_large)
         if is_large and self.placeholders is not None:

@@ -20,7 +20,7 @@ import re
 from collections.abc import Iterable, Sequence
 from typing import Any, Final, NamedTuple
 
-from grid.ipc.patterns import manifest_name
+from grid.ipc.patterns import COMMAND_FILES, manifest_name
 
 PLAN: Final = "@/plan"
 STDIN: Final = "@/stdin"
@@ -106,4 +106,4 @@ def runs(argv: Iterable[str], program: str) -> bool:
 
 def input_name(path: str) -> str:
     """Return the name in the job's manifest for one of a call's `files`."""
-    return f"@/files/{manifest_name(path)}"
+    return COMMAND_FILES + manifest_name(path)

@@ -18,8 +18,10 @@ import signal
 import subprocess
 import time
 from collections.abc import Callable, Sequence
+from io import FileIO
 from typing import IO, Any, Final, NamedTuple
 
+from grid.api import patches
 from grid.api.folders import changes
 from grid.api.scratch import scratch
 from grid.api.session.current import current
@@ -168,10 +170,11 @@ def execute(
     """
     processes.adopt_orphans()
     # Scripts often stop their children with `kill 0`, which signals the worker too. A handler is
-    # used because the command would inherit SIG_IGN.
-    signal.signal(signal.SIGTERM, lambda *_: None)
+    # used because the command would inherit SIG_IGN. The worker runs only commands, so it is spared
+    # the work of restoring its handlers after each.
+    patches.original("_signal.signal")(signal.SIGTERM, lambda *_: None)
     with contextlib.ExitStack() as stack:
-        source = stack.enter_context(open(stdin, "rb", buffering=0))
+        source = stack.enter_context(FileIO(stdin))
         pipes = Pipes(stack, is_ordered=logs[0] is logs[1] is not None)
         try:
             with pipes.writers[0] as stdout, pipes.writers[1] as stderr:
@@ -184,7 +187,7 @@ def execute(
         stack.callback(_kill_all, process)
         out, err = _Capture(1, stack, logs[0]), _Capture(2, stack, logs[1])
         limit = _Limit(process.pid, timeout_s, notice, steps)
-        _read(process, pipes, [out, err], timeout_s, limit)
+        _read(process, pipes, [out, err], limit)
         status, why = process.returncode, limit.why
         if why:
             status = TIMED_OUT
@@ -197,7 +200,6 @@ def _read(
     process: subprocess.Popen[bytes],
     pipes: Pipes,
     captures: list[_Capture],
-    timeout_s: float,
     limit: _Limit,
 ) -> None:
     """Read from the pipes until the command has ended, or has used up its time after SIGTERM."""
@@ -221,8 +223,10 @@ def _read(
                 return
             due_s = min(due_s, age_s + LINGER_S)
         elif not pipes.open:
-            with contextlib.suppress(subprocess.TimeoutExpired):
-                process.wait(LOOK_S if timeout_s or age_s <= LIVE_AFTER_S else None)
+            # `Popen.wait` polls if it has a timeout, which would add a pause to most commands.
+            if not processes.wait_for_exit(process.pid, LOOK_S):
+                with contextlib.suppress(subprocess.TimeoutExpired):
+                    process.wait(LOOK_S)
             continue
         for stream, data in pipes.read(LOOK_S):
             captures[stream].add(data)

@@ -40,6 +40,8 @@ HELD_BYTES_MAX: Final = 64 << 20
 class CommandStage(MapStage):
     """Runs the commands in the `lines` of a plan."""
 
+    asks_for_inputs = True
+
     def __init__(self, settings: plan.Settings, pace: plan.Pace, lines: list[str]) -> None:
         self._fails_fast = pace.fails_fast
         self._total = len(lines)

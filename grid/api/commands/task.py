@@ -15,20 +15,25 @@ from __future__ import annotations
 import contextlib
 import json
 import os
-import shutil
 import sys
 import time
 from functools import partial
+from io import FileIO
 from typing import Final, NamedTuple
 
 from grid.api.commands import plan, process, slurm
 from grid.api.errors import GridError
 from grid.api.session.current import current
 from grid.ipc import wire
+from grid.platform.files import copy_some
 
 FETCH_PAUSES_S: Final = (2.0, 8.0, 30.0)
 """The pauses between attempts to fetch an input. While a job moves to another machine, its inputs
 may be hard to find.
+"""
+FETCHES_MAX: Final = 100
+"""The most times that an input is fetched for one command. A machine that is short of room may
+delete the file again before the task has opened it.
 """
 
 
@@ -55,10 +60,7 @@ def run(settings: plan.Settings, line: str) -> Result:
         for folder in (*call.folders, *map(os.path.dirname, call.files)):
             _create(folder, created)
         for path, mode in call.files.items():
-            source = fetch(plan.input_name(path))
-            shutil.copyfile(source, path)
-            os.chmod(path, mode)
-            os.utime(path, ns=(os.stat(source).st_mtime_ns,) * 2)
+            _copy(path, mode)
             copies[path] = _state(path)
         # A job's conda packages may include another Python than the one that runs this process.
         python = os.environ.get("GRID_CONDA_PYTHON", sys.executable)
@@ -90,7 +92,7 @@ def fetch(name: str) -> str:
     """Return the path of a read-only copy of the job's input file `name`. Raises GridError."""
     session = current()
     path = os.path.join(session.setup.inputs, name)
-    if os.path.exists(path):
+    if os.access(path, os.F_OK):
         return path
     request = partial(wire.OpenInput, name=name)
     for pause_s in FETCH_PAUSES_S:
@@ -100,9 +102,29 @@ def fetch(name: str) -> str:
     return session.requests.ask(request).path
 
 
+def _copy(path: str, mode: int) -> None:
+    """Copy one of a command's own files to `path`, with its modification time."""
+    with _open_input(plan.input_name(path)) as source, open(path, "wb", buffering=0) as target:
+        offset, status = 0, os.fstat(source.fileno())
+        while offset < status.st_size:
+            copied = copy_some(source.fileno(), target.fileno(), offset, status.st_size - offset)
+            if not copied:
+                raise GridError(f"the input file {path} has shrunk to {offset} bytes")
+            offset += copied
+        os.fchmod(target.fileno(), mode)
+        os.utime(target.fileno(), ns=(status.st_mtime_ns,) * 2)
+
+
+def _open_input(name: str) -> FileIO:
+    for _ in range(FETCHES_MAX - 1):
+        with contextlib.suppress(FileNotFoundError):
+            return FileIO(fetch(name))
+    return FileIO(fetch(name))
+
+
 def _create(folder: str, created: list[str]) -> None:
     """Create a folder and its parents, and add those that were missing to `created`."""
-    if folder and not os.path.isdir(folder):
+    if folder and not os.access(folder, os.F_OK):
         _create(os.path.dirname(folder), created)
         os.mkdir(folder)
         created.append(folder)

@@ -60,6 +60,9 @@ amount without waiting for credit, so the delay doesn't stall it.
 class Stage(open_stages.Stage):
     """The sending side of a stage, which `MapStage` and `SubmitStage` share."""
 
+    asks_for_inputs = False
+    """True if the tasks ask for their input files by name, so that these are never placeholders."""
+
     def __init__(
         self,
         session: Session,
@@ -107,7 +110,7 @@ class Stage(open_stages.Stage):
         self._inputs = None
         setup = session.setup
         # A machine that could defer the inputs and doesn't has found them to be small.
-        may_be_large = setup.defers_inputs or not setup.fills_placeholders
+        may_be_large = setup.defers_inputs or not setup.fills_placeholders or self.asks_for_inputs
         if setup.inputs and may_be_large and not session.worker:
             # Imported here because most jobs have no large inputs.
             from grid.api.stages.input_reads import InputReads

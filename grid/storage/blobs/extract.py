@@ -56,6 +56,12 @@ class Extractor:
             content = placeholders.Content(file.pack, pack_size, file.offset, origin)
             table.mark(target, content, file.size)
 
+    def remove(self, file: InputFile) -> None:
+        """Delete an input file, if it exists. Raises OSError."""
+        name = self._enter(file.name)
+        with suppress(FileNotFoundError):
+            os.unlink(name, dir_fd=self._parent)
+
     def link(self, source: Path, file: InputFile) -> None:
         """Make an input file a hard link to the pack at `source`. Raises OSError."""
         with self._replacing(file) as temp:

@@ -10,6 +10,9 @@ first opens an input file, `InputTree` fetches the pack and extracts it into the
 - If the inputs are large and the system allows it, every file begins as a placeholder (see
   `grid.platform.placeholders`). When room runs short, the oldest files become placeholders again,
   so a machine can work through more data than its disk holds.
+- The files of single commands need no placeholders, because a task asks for each one by its name.
+  They are simply absent until then, and are deleted when room runs short. That spares the commands
+  the system call filter that placeholders need.
 - A pack is always extracted whole, because its other files are likely to be needed next. Only one
   caller at a time extracts a given pack.
 - A job cannot cause writes outside the folder: `manifest.py` validates the file names, and
@@ -72,6 +75,8 @@ class InputTree:
         """True if a file may be a hard link to its blob. That needs a sandbox, which mounts the
         folder read-only. Without one, a task could damage the store through the link.
         """
+        self.has_commands = False
+        """True in a job of commands, whose manifest may list `patterns.COMMAND_FILES`."""
         self.placed: dict[str, InputFile] = {}
         """The files that `lay_out` has placed, by their paths there."""
         self._placeholders: placeholders.Table | None = None
@@ -164,9 +169,17 @@ class InputTree:
         return self._placeholders is not None
 
     def _own_files(self) -> Iterator[InputFile]:
-        """Yield the input files except those of models, which are lent and not extracted."""
-        files = self.manifest.files.values()
-        return (file for file in files if not file.name.startswith(patterns.MODELS))
+        """Yield the input files that a process may open without asking. Models are lent instead."""
+        for file in self.manifest.files.values():
+            if not file.name.startswith(patterns.MODELS) and not self._is_asked_for(file):
+                yield file
+
+    def _is_asked_for(self, file: InputFile) -> bool:
+        return self.has_commands and file.name.startswith(patterns.COMMAND_FILES)
+
+    def _is_evictable(self, blob: BlobId) -> bool:
+        """Return True if a process would get the pack's files again after their eviction."""
+        return self.is_deferred or all(map(self._is_asked_for, self.manifest.packs[blob].files))
 
     @property
     def is_large(self) -> bool:
@@ -180,10 +193,13 @@ class InputTree:
                 return
             self._used_bytes -= self._done.pop(pack.blob, 0)
             size = sum(each.size for each in pack.files)
-            while self.is_deferred and size <= self.room_bytes and self._done and self._lacks(size):
-                await self._evict(next(iter(self._done)))
-            # With placeholders, the room is exceeded only by the packs that are on their way.
-            if size + (0 if self.is_deferred else self._used_bytes) > self.room_bytes:
+            is_evictable = self._is_evictable(pack.blob)
+            while is_evictable and size <= self.room_bytes and self._lacks(size):
+                if (oldest := next(filter(self._is_evictable, self._done), None)) is None:
+                    break
+                await self._evict(oldest)
+            # Evictable packs exceed the room only while they are on their way.
+            if size + (0 if is_evictable else self._used_bytes) > self.room_bytes:
                 raise StoreFull(
                     self.folder,
                     size,
@@ -214,7 +230,7 @@ class InputTree:
         )
 
     async def _evict(self, blob: BlobId) -> None:
-        """Turn a pack's files back into placeholders. A process that has one open keeps it."""
+        """Remove the content of a pack's files. A process that has one open keeps it."""
         size = self._done.pop(blob)
         # A caller that gets the lock first finds the pack missing, and extracts it again.
         async with self._locks[blob]:
@@ -224,10 +240,12 @@ class InputTree:
                 self._store.unpin(self._blobs.owner, blob)
 
     def _defer(self, files: Iterable[InputFile]) -> None:
-        assert self._placeholders is not None
         with closing(Extractor(self.folder)) as extractor:
             for file in files:
-                extractor.defer(file, self.manifest.packs[file.pack].size, self._placeholders)
+                if self._placeholders is None or self._is_asked_for(file):
+                    extractor.remove(file)
+                else:
+                    extractor.defer(file, self.manifest.packs[file.pack].size, self._placeholders)
 
     def _link(self, path: Path, pack: Pack) -> list[InputFile]:
         """Link the first file if it is the whole pack, and return the files that need a copy.
@@ -246,7 +264,7 @@ class InputTree:
     def _extract(self, path: Path, files: Sequence[InputFile]) -> None:
         with closing(Extractor(self.folder)) as extractor:
             for file in files:
-                if self._placeholders is not None:
+                if self._placeholders is not None and not self._is_asked_for(file):
                     fill(self.folder / file.name, path, self._placeholders)
                 else:
                     extractor.extract(path, file)

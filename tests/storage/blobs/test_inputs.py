@@ -414,6 +414,17 @@ async def test_a_placeholder_can_be_filled_in_place(job: Job) -> None:
     assert (path.read_bytes(), table_of(tree).content_of(str(path))) == (job.files["scans/0"], None)
 
 
+async def test_files_of_commands_come_and_go_without_placeholders(job: Job) -> None:
+    await job.pack(shared=b"all commands need this")
+    for number in range(12):
+        await job.pack(**{f"@/files/{number}": bytes_of(PACK_BYTES, number)})
+    tree = await job.open()
+    tree.has_commands, tree.room_bytes = True, 9 * PACK_BYTES
+    for name in [*job.files, "@/files/0"]:
+        assert (await tree.materialize(name)).read_bytes() == job.files[name]
+    assert set(job.extracted()) == {"shared", "@/files/11", "@/files/0"}
+
+
 async def test_more_files_are_read_than_there_is_room_for(job: Job) -> None:
     tree = await large_tree(job, 12)
     tree.room_bytes = 8 * PACK_BYTES
