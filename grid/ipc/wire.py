@@ -566,6 +566,10 @@ class Define(FromChild, tag=21, frozen=True):
     """A 32-byte id of the function that is the same in every run of the script. It is empty if the
     hash of the pickle can serve as that id.
     """
+    code: int = 0
+    """A hash that is equal for functions which differ only in their values, or 0 if unknown. The
+    peer expects the tasks of such functions to take about equally long.
+    """
 
 
 class Stage(FromChild, tag=22, frozen=True):

@@ -108,14 +108,14 @@ class Producer(StageOwner):
                 payloads.release(body)
             case wire.Page():
                 self._page(message, body)
-            case wire.Define(fn, name, same):
+            case wire.Define(fn, name, same, code):
                 if payloads.size_of(body) > limits.FUNCTION_BYTES_MAX:
                     raise RefusedError(
                         f"the function {name} is over {limits.FUNCTION_BYTES_MAX >> 20} MiB, "
                         "including the values that it captured"
                     )
                 digest = payloads.hash_of(body)
-                self._functions[fn] = Function(same or digest, digest, body, name)
+                self._functions[fn] = Function(same or digest, digest, body, name, code=code)
             case wire.Stage():
                 self._open(message)
             case wire.Cancel(stage, lo, hi):

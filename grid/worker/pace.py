@@ -5,7 +5,7 @@ small bundles spread the work more evenly, so a bundle aims at `limits.GRAIN_S` 
 Each stage has a `Pace` that estimates the duration of its tasks.
 
 - Until a stage has a measurement, a bundle normally has one task. The exception is a stage that
-  calls the same function as an earlier stage. Its bundles are sized from the earlier stage's
+  runs the same code as an earlier stage. Its bundles are sized from the earlier stage's
   estimate. They aim at `EXPECTED_S` seconds of work, which is less than `GRAIN_S`.
 - Once there are measurements, bundles grow by at most a factor of `GROWTH` at a time.
 - While much work remains, bundles aim at up to `LONG_S` seconds, to save messages.
@@ -30,6 +30,10 @@ SHARE_S_MIN: Final = 0.0005
 """The least work in a bundle near the end of a stage. Each bundle wakes two processes and needs two
 messages, which takes about this long. Smaller bundles would cost more time than they save.
 """
+NEW_SHARE_S_MIN: Final = 0.003
+"""The same limit for a function that no worker has yet. Each worker that takes part must load it
+first, and that time also counts towards the measured duration of its tasks.
+"""
 EXPECTED_S: Final = 0.005
 """The seconds of work in a bundle when only an earlier stage's estimate is available. If the tasks
 turn out to be slower, those that have not begun are taken back (see `recall.py`).
@@ -48,12 +52,13 @@ DECAY: Final = 0.7
 class Pace:
     """A moving average of the duration of one stage's tasks, which favours recent tasks."""
 
-    __slots__ = ("_expected_s", "_seconds", "_tasks", "largest")
+    __slots__ = ("_expected_s", "_seconds", "_share_s_min", "_tasks", "largest")
 
-    def __init__(self, earlier: Pace | None = None) -> None:
+    def __init__(self, earlier: Pace | None = None, has_new_values: bool = False) -> None:
         """Start without measurements. `earlier` is the `Pace` of an earlier stage with the same
-        function, if there is one.
+        code, if there is one. `has_new_values` means that its function was another all the same.
         """
+        self._share_s_min = NEW_SHARE_S_MIN if has_new_values else SHARE_S_MIN
         self._expected_s: float | None = (
             None if earlier is None else earlier.per_task_s or earlier._expected_s
         )
@@ -97,5 +102,5 @@ class Pace:
         wanted = (
             min(aim_s / per_task_s, self.largest * GROWTH) if known else EXPECTED_S / per_task_s
         )
-        fair = max(ceil(share / 2), SHARE_S_MIN / per_task_s)
+        fair = max(ceil(share / 2), self._share_s_min / per_task_s)
         return max(1, int(min(wanted, fair, limits.GRAIN_TASKS_MAX, remaining)))

@@ -13,6 +13,7 @@ import time
 from collections.abc import Container, Iterable
 from dataclasses import dataclass, field
 
+from dht.core.bounded import BoundedTable
 from dht.core.identity import PeerId
 from grid.ipc.ranges import RangeSet
 from grid.protocol import limits
@@ -28,6 +29,8 @@ UNUSED_FUNCTIONS_MAX = 8
 calls the same functions again. Keeping a function preserves any caches that it has built up in the
 workers.
 """
+PACES_MAX = 256
+"""The number of functions for which the duration of their latest tasks is remembered."""
 
 
 @dataclass(slots=True, eq=False)
@@ -56,8 +59,8 @@ class HeldFunction:
     digest: bytes
     body: Payload | None
     """The pickle, or None until it has arrived on this machine and after its eviction."""
-    pace: Pace | None = None
-    """The estimated task duration of the latest stage that calls this function."""
+    was_called: bool = False
+    """True once a stage has this function."""
 
 
 @dataclass(slots=True)
@@ -118,6 +121,8 @@ class SegmentStore:
         self.needs: dict[Resources, None] = {}
         """The distinct needs of the stages' tasks."""
         self._numbers = itertools.count()
+        self._paces = BoundedTable[int | bytes, Pace](PACES_MAX)
+        """The pace of each function's latest stage, by the function's code or else its digest."""
 
     def add_function(self, digest: bytes, body: Payload | None) -> HeldFunction:
         """Add or look up the function whose pickle has the BLAKE3 hash `digest`, and return it.
@@ -134,14 +139,25 @@ class SegmentStore:
         return function
 
     def add_stage(
-        self, index: int, options: StageOptions, function: HeldFunction, name: str = ""
+        self,
+        index: int,
+        options: StageOptions,
+        function: HeldFunction,
+        name: str = "",
+        code: int = 0,
     ) -> HeldStage:
-        """Add a stage if it is new, and return it. Call this before queueing any of its tasks."""
+        """Add a stage if it is new, and return it. Call this before queueing any of its tasks.
+
+        `code` is the function's `wire.Define.code`, which only the job's leader knows.
+        """
         stage = self.stages.get(index)
         if stage is None:
-            stage = HeldStage(index, options, options.needs, function, Pace(function.pace), name)
+            key = code or function.digest
+            earlier = self._paces.get(key)
+            pace = Pace(earlier, has_new_values=earlier is not None and not function.was_called)
+            self._paces[key], function.was_called = pace, True
+            stage = HeldStage(index, options, options.needs, function, pace, name)
             self.stages[index], self.needs[stage.needs] = stage, None
-            function.pace = stage.pace
         return stage
 
     def hold(

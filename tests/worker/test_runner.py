@@ -569,6 +569,20 @@ async def test_stage_of_a_known_function_begins_with_more_than_one_task(make: Ma
     assert [(run.stage, run.lo, run.hi) for run in place.children[0].runs] == [(1, 0, 50)]
 
 
+async def test_small_map_of_known_code_with_new_values_is_one_bundle(make: Make) -> None:
+    place = make()
+    store = place.runner.store
+    for index in (1, 2):
+        function = store.add_function(bytes([index]) * 32, FUNCTION)
+        stage = store.add_stage(index, StageOptions(), function, code=7)
+        if index == 1:
+            stage.pace.record(1, 3e-4)
+    place.hold(0, 4, stage=2)
+    place.runner.push([TaskRange(2, 0, 4)])
+    await settle()
+    assert [(run.stage, run.lo, run.hi) for run in place.children[0].runs] == [(2, 0, 4)]
+
+
 # ---- nested calls ----
 
 

@@ -108,6 +108,7 @@ def watched(
     given: tuple[Any, ...] = (),
     may_refuse: bool = True,
     expects_copies: bool = False,
+    uses: Uses | None = None,
 ) -> dict[str, Any]:
     """Return the names that a worker must watch during calls of `function`.
 
@@ -119,8 +120,9 @@ def watched(
 
     `given` holds the iterables from which the function's arguments will come. Unless `may_refuse`
     is true, no change is an error. If `expects_copies` is true, tasks may change their arguments.
+    `uses` is `uses_of(function)`, if the caller has that already.
     """
-    uses = uses_of(function)
+    uses = uses or uses_of(function)
     values = {
         name: value
         for name, get in uses.values.items()
@@ -129,7 +131,7 @@ def watched(
     passed = parts_of(given)
     # Most calls have only constants, and inputs that hold only scalars.
     inputs = {id(source) for source in (given, *given) if type(source) in (list, range, tuple)}
-    if not values and not uses.bound and inputs.issuperset(map(id, passed)):
+    if uses.scalars.issuperset(values) and not uses.bound and inputs.issuperset(map(id, passed)):
         return {}
     generators = tuple(
         sorted(name for name, get in uses.variables.items() if is_random_generator(type(get())))

@@ -20,7 +20,7 @@ from typing import Any, Final, NamedTuple, TypeAlias
 from cloudpickle import cloudpickle
 
 from grid.api.analysis.bytecode import operands
-from grid.api.pickling.definitions import nested
+from grid.api.pickling.definitions import SCALARS, nested
 from grid.api.pickling.module_origin import is_user_code
 
 OBJECT: Final = "its object"
@@ -54,6 +54,8 @@ class Uses(NamedTuple):
     """The entries of `variables`, and getters for the other objects that a call gets: the user's
     own instances, the object of a bound method, defaults, and the arguments of a partial.
     """
+    scalars: set[str]
+    """The keys of `values` that stand for defaults or a partial's arguments, if all are scalars."""
 
 
 def uses_of(function: Any) -> Uses:
@@ -66,6 +68,7 @@ def uses_of(function: Any) -> Uses:
         search.variables,
         search.bound,
         search.others | search.variables,
+        search.scalars,
     )
 
 
@@ -78,6 +81,7 @@ class _Search:
         self.others: Variables = {}
         """The entries of `Uses.values` that are not variables."""
         self.bound: set[str] = set()
+        self.scalars: set[str] = set()
         self.owners: list[Any] = []
         """The user's objects, classes and functions that own the attributes in `variables`."""
         self.pending = [function]
@@ -88,7 +92,7 @@ class _Search:
     def unwrapped(self, function: Any) -> Any:
         """Return the function behind a partial or a method, and record what is bound to it."""
         while isinstance(function, partial):
-            _add_unique(self.others, ARGUMENT, (function.args, function.keywords))
+            self._add_arguments(function.args, function.keywords)
             self.pending += function.args
             function = function.func
         # An executor with an initializer wraps the user's function.
@@ -116,7 +120,7 @@ class _Search:
         self._add_owner(function)
         self.codes.append(function.__code__)
         if function.__defaults__ or function.__kwdefaults__:
-            _add_unique(self.others, ARGUMENT, (function.__defaults__, function.__kwdefaults__))
+            self._add_arguments(function.__defaults__, function.__kwdefaults__)
         for name, cell in zip(
             function.__code__.co_freevars, function.__closure__ or (), strict=True
         ):
@@ -137,6 +141,11 @@ class _Search:
             self.bound.update(operands(code, "STORE_GLOBAL", "STORE_ATTR"))
             if code.co_freevars:
                 self.bound.update(set(operands(code, "STORE_DEREF")) & set(code.co_freevars))
+
+    def _add_arguments(self, args: tuple[Any, ...] | None, keywords: dict[str, Any] | None) -> None:
+        if SCALARS.issuperset(map(type, [*(args or ()), *(keywords or {}).values()])):
+            self.scalars.add(_unique(ARGUMENT, self.others))
+        _add_unique(self.others, ARGUMENT, (args, keywords))
 
     def _add(self, names: tuple[str, ...], get: Callable[[], Any]) -> None:
         """Record a variable under `names`. `get` returns the variable's value.

@@ -21,6 +21,7 @@ from collections.abc import Callable
 from typing import Any, NamedTuple
 
 from grid.api.analysis import lost_updates
+from grid.api.analysis.uses import uses_of
 from grid.api.channel import requests
 from grid.api.errors import GridError, warn
 from grid.api.pickling import serialize
@@ -103,9 +104,10 @@ class Functions:
 
         Raises TypeError if the function can't be pickled, and GridError if the peer is gone.
         """
+        uses, is_fixed = uses_of(function), type(function) is Fixed
         states = {
             **process_state.capture(),
-            **lost_updates.watched(function, given, _is_direct_call(), type(function) is Fixed),
+            **lost_updates.watched(function, given, _is_direct_call(), is_fixed, uses),
         }
         if type(function) is Fixed and function.pool:
             states[initializers.POOL] = function.pool
@@ -129,7 +131,8 @@ class Functions:
             if lease is None:
                 lease = Lease(self._free.pop() if self._free else next(self._count), self._free)
                 same = process_state.identify(pickled, states)
-                self._send(wire.Define(lease.number, name, same), data)
+                code = hash((name, *uses.codes))
+                self._send(wire.Define(lease.number, name, same, code), data)
             self._sent[data] = lease
             if len(self._sent) > FUNCTIONS_MAX:
                 del self._sent[next(iter(self._sent))]

@@ -92,6 +92,8 @@ class Function(NamedTuple):
     name: str
     key: bytes = b""
     """The value of `wire.Stage.key`."""
+    code: int = 0
+    """The value of `wire.Define.code`."""
 
 
 class StageOwner:
@@ -271,6 +273,7 @@ class Dispatcher:
             options,
             self.runner.store.add_function(function.digest, function.body),
             stage.name,
+            function.code,
         )
         self.reruns.opened(stage.index)
         self.changed()
