@@ -174,7 +174,8 @@ def setup(tmp_path: Path) -> wire.Setup:
 @pytest.fixture
 async def pool(nursery: trio.Nursery, monkeypatch: pytest.MonkeyPatch) -> WorkerPool:
     """A pool that runs for the test."""
-    monkeypatch.setattr("grid.worker.processes.pool.MEMORY_POLL_S", 0.05)
+    monkeypatch.setattr("grid.worker.processes.watch.POLL_S", 0.05)
+    monkeypatch.setattr("grid.worker.processes.pool.POLL_S", 0.05)
     pool = WorkerPool()
     await nursery.start(pool.run)
     return pool

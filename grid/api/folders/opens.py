@@ -64,6 +64,7 @@ sees_programs = False
 on_reread: Callable[[str], None] = lambda path: None  # noqa: E731
 """A function that is called when Python reads a file that the task has read and appended to."""
 _root = ""
+_log = ""
 _script_log: _ScriptLog | None = None
 
 
@@ -71,7 +72,7 @@ class _ScriptLog:
     """Writes the entries of the script's own process to its log, each of them once."""
 
     def __init__(self) -> None:
-        self._file, self._pid = FileIO(open_log.path_for(_root), "a"), os.getpid()
+        self._file, self._pid = FileIO(_log, "a"), os.getpid()
         self._file.truncate(0)
         self._written: set[Entry] = set()
 
@@ -85,7 +86,7 @@ class _ScriptLog:
             self._file.write(entry.encode())
         else:
             # A forked process may have closed the descriptor, and reused its number.
-            open_log.add(open_log.path_for(_root), entry)
+            open_log.add(_log, entry)
 
 
 def watch(setup: wire.Setup) -> int:
@@ -94,14 +95,14 @@ def watch(setup: wire.Setup) -> int:
     Call this before the process opens any of the job's files. Return the size of the input files of
     which the process may have copies of its own.
     """
-    global sees_programs, _root
+    global sees_programs, _root, _log
     copy_bytes_max = setup.script_copy_bytes
     if setup.role == "worker":
         copy_bytes_max = min(setup.worker_copy_bytes, large_files.COPY_BYTES_MAX)
     if setup.defers_inputs and not setup.placeholders:
         raise OSError("the peer runs an earlier release than is installed: restart the peer")
     if setup.base_snapshot:
-        _root = setup.code
+        _root, _log = setup.code, open_log.path_for(setup.code)
     # A job that works in place has no files in its copy, so its programs are never paused.
     if setup.base_snapshot and not setup.in_place:
         watched = open_filter.Watched(
@@ -228,14 +229,14 @@ def note_missing(path: str) -> None:
 
 def has_news() -> bool:
     """Return True if a lookup may have been recorded since the last `forget`."""
-    return bool(seen) or (sees_programs and os.access(open_log.path_for(_root), os.F_OK))
+    return bool(seen) or (sees_programs and os.access(_log, os.F_OK))
 
 
 def complete() -> None:
     """Extend `seen` and `opened` with the entries of the log. A worker then deletes its log."""
     if not _root:
         return
-    for kind, name, number in open_log.read(open_log.path_for(_root), _script_log is None):
+    for kind, name, number in open_log.read(_log, _script_log is None):
         path = f"{_root}/{name}".removesuffix("/.")
         _see(kind, path, number)
         if kind == open_log.APPENDED and not number:
@@ -246,12 +247,12 @@ def complete() -> None:
 
 def origins() -> dict[str, str]:
     """Return `open_log.origins` for the script's process, by name."""
-    return open_log.origins(open_log.read(open_log.path_for(_root), remove=False))
+    return open_log.origins(open_log.read(_log, remove=False))
 
 
 def forget() -> None:
     """Clear all records at the end of a task."""
-    if _root and _script_log is None and os.access(log := open_log.path_for(_root), os.F_OK):
-        os.unlink(log)
+    if _root and _script_log is None and os.access(_log, os.F_OK):
+        os.unlink(_log)
     for records in (opened, missing, read_first, seen):
         records.clear()

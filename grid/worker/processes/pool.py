@@ -44,7 +44,7 @@ from grid.worker.processes.process import Child
 from grid.worker.processes.sandbox_spec import SandboxSpec
 from grid.worker.processes.spares import SpareKinds, Spares, without_sandbox
 from grid.worker.processes.stacks import StackFile
-from grid.worker.processes.watch import LimitError, Watch, shrink
+from grid.worker.processes.watch import POLL_S, LimitError, Watch, next_poll, shrink
 
 __all__ = ["Child", "ChildGone", "JobProcesses", "WorkerPool", "WorkerStartError"]
 
@@ -52,8 +52,6 @@ READY_S_MAX: Final = 60.0
 """The time limit for a new child to report that it is ready. It is generous because a start takes
 several seconds on a machine that is swapping.
 """
-MEMORY_POLL_S: Final = 0.2
-"""The interval between measurements of memory. A task can allocate about 1 GB in this time."""
 RECOUNT_S_MAX: Final = 5.0
 """The longest pause between two exact measurements of a worker (see `WorkerPool._recount`)."""
 AVAILABLE_SHARE_MIN: Final = 0.04
@@ -181,7 +179,7 @@ class WorkerPool:
         spent_s = 0.0
         while True:
             # Spend at most a twentieth of a core on measuring, however many children there are.
-            await trio.sleep(max(MEMORY_POLL_S, 20 * spent_s))
+            await next_poll(POLL_S + 20 * spent_s)
             began_s = trio.current_time()
             children = self.children()
             sizes = {child: child.rss_bytes() for child in children}

@@ -41,7 +41,7 @@ from grid.worker.sandbox import kernel, usage
 T = TypeVar("T")
 
 POLL_S: Final = 0.25
-"""The shortest interval between measurements."""
+"""The usual interval between measurements, and the shortest pause that one may ask for."""
 POLL_S_MAX: Final = 1.0
 """The longest interval between routine measurements. To keep the cost low, each pause is 200 times
 the processor time of the last measurement. The pause is then clamped between `POLL_S` and this
@@ -305,7 +305,7 @@ class Watch:
         await trio.lowlevel.checkpoint()
         while True:
             _, pause_s = await self._in_thread(self._check_processes, self._watched.pids)
-            await trio.sleep(pause_s)
+            await next_poll(pause_s)
 
     async def _watch_memory(self) -> None:
         """Enforce the memory limit. A job can make this measurement slow, so it has its own loop
@@ -313,7 +313,7 @@ class Watch:
         """
         relieved_s, pause_s, due_s, at_most, available = math.inf, POLL_S, -math.inf, 0, 0
         while True:
-            await trio.sleep(min(pause_s, POLL_S_MAX))
+            await next_poll(min(pause_s, POLL_S_MAX))
             short = _is_short(AVAILABLE_SHARE_LOW)
             before, available = available, resources.machine_bytes()[1]
             # The job's memory can have grown by at most the drop in the machine's available memory.
@@ -374,7 +374,7 @@ class Watch:
         """Kill the sandbox if the machine stays almost out of memory for `RELIEF_S`."""
         enough_s = trio.current_time()
         while True:
-            await trio.sleep(POLL_S)
+            await next_poll(POLL_S)
             if not _is_short(AVAILABLE_SHARE_MIN):
                 enough_s = trio.current_time()
             elif trio.current_time() - enough_s > RELIEF_S:
@@ -470,7 +470,7 @@ class Watch:
     async def _watch_disk(self) -> None:
         at_most, due_s = 0, trio.current_time() + POLL_S_MAX
         while True:
-            await trio.sleep(POLL_S)
+            await next_poll(POLL_S)
             before, self._free = self._free, usage.free_bytes(self._folder)
             at_most += sum(max(0, old - new) for old, new in zip(before, self._free, strict=True))
             if at_most > self._disk_max or trio.current_time() > due_s:
@@ -516,7 +516,7 @@ class Watch:
         charged, credit, size = 0, 0, resources.own_bytes(os.getpid())
         while charged <= (allowed := PEER_BYTES + self._memory_max // 2):
             before = {child: child.received_bytes for child in self._watched.children}
-            await trio.sleep(POLL_S)
+            await next_poll(POLL_S)
             before = dict.fromkeys(self._watched.children, 0) | before
             sent = sum(child.received_bytes - count for child, count in before.items())
             grown = resources.own_bytes(os.getpid()) - size
@@ -526,6 +526,15 @@ class Watch:
             f"sent calls and requests that took more than {format_limit(allowed)} of memory",
             "--memory SIZE",
         )
+
+
+async def next_poll(pause_s: float) -> None:
+    """Sleep for at most `pause_s`, until a multiple of `POLL_S` on trio's clock.
+
+    Waking the peer takes a core from a task, and costs more than most measurements. All of them
+    therefore share their wake-ups.
+    """
+    await trio.sleep_until((trio.current_time() + pause_s) // POLL_S * POLL_S)
 
 
 async def shrink() -> None:

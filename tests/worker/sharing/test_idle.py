@@ -11,7 +11,7 @@ import trio
 from grid.platform import capacity, resources
 from grid.protocol import limits
 from grid.worker.processes import watch
-from grid.worker.processes.pool import MEMORY_POLL_S, WorkerPool
+from grid.worker.processes.pool import POLL_S, WorkerPool
 from grid.worker.sharing import idle
 from grid.worker.sharing.gpus import Gpus
 from tests.worker.sharing.test_shares import Machine
@@ -96,7 +96,7 @@ async def test_pool_ends_an_idle_worker_and_not_the_largest(
     monkeypatch.setattr(capacity, "memory_bytes", lambda: 100 * GIB)
     pool = WorkerPool()
     pool.children = lambda: children
-    with trio.move_on_after(1.5 * MEMORY_POLL_S):
+    with trio.move_on_after(1.5 * POLL_S):
         await pool._watch_memory(machine.slots.measured)
     assert [child.why for child in children] == ["idle", ""]
 
