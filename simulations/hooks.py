@@ -16,6 +16,7 @@ from grid.peer.router import MessageRouter
 from grid.peer.takeover import input_copies
 from grid.protocol import branches, codec
 from grid.protocol.messages import AnyMessage
+from grid.protocol.signed import Completion, Signed
 from grid.replication.journal.journal import Journal
 from grid.replication.raft import base, log
 from grid.replication.raft.log import Durable
@@ -25,6 +26,7 @@ from grid.replication.replica import Replica
 from grid.replication.state import actors, history
 from grid.replication.state.events import ActorsArchived, Sealed
 from grid.scheduler.actors import record, volumes
+from grid.scheduler.helpers.completions import Completions
 from grid.scheduler.history import fragments, sealer
 from grid.scheduler.replay import sealed_record
 from grid.scheduler.scheduler import Scheduler
@@ -92,6 +94,7 @@ def installed(scene: Scene, checks: Checks) -> Iterator[None]:
     """Install the tracing and checking hooks for the duration of the block."""
     on_message, on_request = MessageRouter.on_message, MessageRouter.on_request
     write_at, hold, sweep = JobOutput.write_at, JobOutput.hold, Scheduler.sweep
+    take = Completions.take
     names: dict[bytes, str] = {}
 
     def name_of(peer: bytes) -> str:
@@ -139,7 +142,14 @@ def installed(scene: Scene, checks: Checks) -> Iterator[None]:
         checks.requeued(self, requeued, now_s)
         return requeued
 
+    def counted_take(self: Completions, peer: PeerId, signed: Signed, *more: Any) -> None:
+        host: Any = here.get()
+        take(self, peer, signed, *more)
+        results = codec.decode(signed.payload, Completion).results
+        scene.meter.result_bytes[host.name] += sum(len(result.inline) for result in results)
+
     replaced: list[tuple[Any, str, Any]] = [
+        (Completions, "take", counted_take),
         (MessageRouter, "on_message", traced_message),
         (MessageRouter, "on_request", traced_request),
         (JobOutput, "write_at", checked_write_at),

@@ -32,6 +32,10 @@ class Meter:
     received_bytes: Counter[str] = field(default_factory=Counter)
     kinds: Counter[tuple[str, str]] = field(default_factory=Counter)
     """The messages that a host has sent or received, by host and type."""
+    kind_bytes: Counter[tuple[str, str]] = field(default_factory=Counter)
+    """The bytes that a host has received, by host and type of message."""
+    result_bytes: Counter[str] = field(default_factory=Counter)
+    """The part of `received_bytes` that is the pickled results of tasks."""
 
     def reset(self) -> None:
         """Set all counts to zero."""
@@ -44,6 +48,7 @@ class Meter:
         self.received[to] += 1
         self.sent_bytes[by] += size
         self.received_bytes[to] += size
+        self.kind_bytes[to, kind] += size
         self.kinds[by, kind] += 1
         self.kinds[to, kind] += 1
 

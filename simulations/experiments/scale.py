@@ -54,6 +54,9 @@ class Figures:
     leader_received: float = 0.0
     leader_sent_bytes: float = 0.0
     leader_received_bytes: float = 0.0
+    leader_result_bytes: float = 0.0
+    leader_overhead_bytes: float = 0.0
+    leader_kind_bytes: dict[str, float] = field(default_factory=dict)
     leader_kinds: dict[str, float] = field(default_factory=dict)
     busy_s: float = math.nan
     job_s: float = 0.0
@@ -194,6 +197,13 @@ def _rates(figures: Figures, this: ScaleWorld) -> None:
         )
         figures.leader_sent_bytes = rate(this.measured.sent_bytes, [leader])
         figures.leader_received_bytes = rate(this.measured.received_bytes, [leader])
+        figures.leader_result_bytes = rate(this.measured.result_bytes, [leader])
+        figures.leader_overhead_bytes = figures.leader_received_bytes - figures.leader_result_bytes
+        figures.leader_kind_bytes = {
+            kind: size / (samples([leader]) * SAMPLE_S)
+            for (name, kind), size in this.measured.kind_bytes.most_common()
+            if name == leader
+        }
         figures.leader_kinds = {
             kind: count / (samples([leader]) * SAMPLE_S)
             for (name, kind), count in this.measured.kinds.most_common()
@@ -229,10 +239,15 @@ def table(found: list[Figures]) -> str:
         "the leader receives, messages/s": "leader_received",
         "the leader sends, bytes/s": "leader_sent_bytes",
         "the leader receives, bytes/s": "leader_received_bytes",
+        "  of which results": "leader_result_bytes",
+        "  of which overhead": "leader_overhead_bytes",
     }
     columns = {text: [getattr(each, name) for each in found] for text, name in rows.items()}
     for kind in list(large.leader_kinds)[:KINDS_SHOWN]:
         columns[f"{kind}/s at the leader"] = [each.leader_kinds.get(kind, 0.0) for each in found]
+    for kind in list(large.leader_kind_bytes)[:KINDS_SHOWN]:
+        sizes = [each.leader_kind_bytes.get(kind, 0.0) for each in found]
+        columns[f"bytes/s of {kind}"] = sizes
     for text, values in columns.items():
         growth = values[-1] / values[0] if values[0] else math.nan
         lines.append(

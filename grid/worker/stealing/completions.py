@@ -47,6 +47,9 @@ RESULTS_MAX: Final = 4_096
 """The maximum number of ranges of results in one batch."""
 FAILURES_MAX: Final = 64
 """The most failed tasks in one batch. The limit is low because each may include a traceback."""
+COLLECTED_MAX: Final = 16
+COLLECTED_BYTES_MAX: Final = 4 << 10
+"""With this many ranges of results, or with one of this size, a batch's own bytes hardly count."""
 TRACED_BYTES_MIN: Final = 16 << 10
 """Smaller batches are left out of the job's trace, since their time says nothing about the link."""
 
@@ -149,6 +152,13 @@ class CompletionQueue:
             bool(self._results or self._failures or self._to_resend)
             and len(self._sent) < UNACKNOWLEDGED_MAX
         )
+
+    @property
+    def is_full(self) -> bool:
+        """True if the next batch should not wait for further results."""
+        if self._failures or self._to_resend or len(self._results) >= COLLECTED_MAX:
+            return True
+        return any(payloads.size_of(each.body) > COLLECTED_BYTES_MAX for each in self._results)
 
     @property
     def settled(self) -> bool:

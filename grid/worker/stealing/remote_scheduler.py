@@ -76,6 +76,10 @@ if TYPE_CHECKING:
 
 RESENT_MAX: Final = 4
 """The most batches of results that are resent at once to a silent leader, oldest first."""
+COLLECTING_SHARE: Final = 0.25
+"""Among many helpers, results are collected for this share of the interval between heartbeats. That
+interval grows with the number of helpers, so the number of the leader's batches stays level.
+"""
 STORED_BLOBS_MAX: Final = 4_096
 """The maximum number of blobs, stored here by tasks, that are reported to a new leader. If there
 are more, only the most recent ones are reported.
@@ -570,6 +574,17 @@ class RemoteScheduler:
             self._send_prints()
             self._post(batch)
             await trio.sleep(limits.COMPLETION_DELAY_S)
+            if self.is_crowded:
+                await self._collect_results()
+
+    async def _collect_results(self) -> None:
+        """Let more results gather while tasks are queued here, so that they share a signature.
+
+        The stage can't end before those tasks, so the pause does not delay its end.
+        """
+        with trio.move_on_after(COLLECTING_SHARE * self._interval_s):
+            while self.runner.queue and self.runner.slots.working and not self.completions.is_full:
+                await self.completions.filled.park()
 
     # ---- the tasks that this peer holds ----
 
