@@ -23,6 +23,7 @@ PROGRAMS = {
     "relays": "benchmarks.relays",
     "sandbox": "benchmarks.sandbox",
     "commands": "benchmarks.commands",
+    "new-values": "benchmarks.new_values",
     "pool": "benchmarks.pool",
     "tracing": "benchmarks.tracing",
     "page": "benchmarks.page",

@@ -56,8 +56,8 @@ def main(arguments: Sequence[str] | None = None) -> None:
         bounds = {name: math.ceil(MARGIN * calls.total()) for name, calls in counts.items()}
         RECORDED.write_text(json.dumps(bounds, indent=2) + "\n")
     bounds = json.loads(RECORDED.read_text())
-    print(f"{'':34}{'calls':>10}{'bound':>8}")
+    print(f"{'':38}{'calls':>10}{'bound':>8}")
     for name, calls in counts.items():
-        print(f"{name:34}{calls.total():10,.2f}{bounds.get(name, 0):8,}")
+        print(f"{name:38}{calls.total():10,.2f}{bounds.get(name, 0):8,}")
         for function, number in calls.most_common(options.top):
             print(f"{number:12.2f}  {function}")

@@ -23,6 +23,8 @@ from typing import Any
 
 GATES = {"next_sample": "script", "increment": "worker"}
 """The role of the process that calls each gate. A gate's first argument names the workload."""
+COMMAND = "grid.api.commands.task.run"
+"""This function is the gate of a worker that runs commands, and its workload has the number 0."""
 MESSAGE_BYTES_MAX = 1 << 17
 INLINED = ("<listcomp>", "<dictcomp>", "<setcomp>")
 """The kinds of code that are called like functions only before Python 3.12."""
@@ -69,18 +71,22 @@ def install(folder: str) -> None:
         connection.connect(os.path.join(folder, "gate"))
         return connection
 
+    def wait_at_gate(role: str, workload: int) -> None:
+        harness().send(b"?")
+        harness().recv(1)
+        harness().send(marshal.dumps((role, workload, calls.counts)))
+        calls.counts = {}
+
     def see(frame: FrameType, event: str, argument: Any) -> None:
         if event != "call":
             return
         code = frame.f_code
         if name := calls.name_of(frame):
             calls.add(name)
-        elif code.co_name in GATES:
-            harness().send(b"?")
-            harness().recv(1)
-            workload = frame.f_locals[code.co_varnames[0]]
-            harness().send(marshal.dumps((GATES[code.co_name], workload, calls.counts)))
-            calls.counts = {}
+        if name == COMMAND:
+            wait_at_gate("worker", 0)
+        elif not name and code.co_name in GATES:
+            wait_at_gate(GATES[code.co_name], frame.f_locals[code.co_varnames[0]])
 
     def start_thread(frame: FrameType, event: str, argument: Any) -> None:
         # This thread works once in each tenth of a second, however many calls there are.

@@ -22,17 +22,17 @@ import sys
 import tempfile
 import time
 from collections import Counter, defaultdict
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 from pathlib import Path
 
 from benchmarks.counts import gates, probe
 from benchmarks.rivals import processes
 from tests import PATIENCE_S, clocks
-from tests.e2e.grids import Grid
+from tests.e2e.grids import Grid, Peer
 
 SAMPLES = 20
-WORKLOADS = ("submit", "map of one item", "Executor.submit")
-SCRIPT = f"""
+SCRIPT = """
 import grid
 
 def increment(x): return x + 1
@@ -41,28 +41,69 @@ def next_sample(workload): pass
 # A worker describes its first tasks for the trace, and later ones only as time passes.
 for number in range(100):
     grid.submit(abs, number).result()
+{workloads}
+for number, call in enumerate(workloads):
+    for sample in range({samples}):
+        next_sample(number)
+        assert call(number) == number + 1
+next_sample(-1)
+"""
+CALLS = ("submit", "map of one item", "Executor.submit")
+CALLS_CODE = """
 executor = grid.Executor(4)
 workloads = (
     lambda x: grid.submit(increment, x).result(),
     lambda x: sum(grid.map(increment, [x])),
     lambda x: executor.submit(increment, x).result(),
 )
-for number, call in enumerate(workloads):
-    for _ in range({SAMPLES}):
-        next_sample(number)
-        assert call(number) == number + 1
-next_sample(-1)
+"""
+NEW_VALUES = tuple(
+    f"map with a new {shape}" for shape in ("partial", "closure", "bound method", "global")
+)
+NEW_VALUES_CODE = """
+import functools
+
+def with_value(value, x): return increment(x)
+def with_global(x): return increment(x) + 0 * sample
+def closure(value): return lambda x: increment(x) + 0 * value
+
+class Model:
+    def __init__(self, value): self.value = value
+    def predict(self, x): return increment(x)
+
+workloads = (
+    lambda x: sum(grid.map(functools.partial(with_value, sample), [x])),
+    lambda x: sum(grid.map(closure(sample), [x])),
+    lambda x: sum(grid.map(Model(sample).predict, [x])),
+    lambda x: sum(grid.map(with_global, [x])),
+)
 """
 POLL_S = 0.0005
 
 
 def count() -> dict[str, Counter[str]]:
     """Return the calls of each function, for each workload and role."""
-    return {name: min(found, key=Counter.total) for name, found in samples().items()}
+    found = samples(CALLS, partial(_submit_script, CALLS_CODE))
+    found |= samples(NEW_VALUES, partial(_submit_script, NEW_VALUES_CODE))
+    found |= samples(["command"], _submit_commands)
+    return {name: min(each, key=Counter.total) for name, each in found.items()}
 
 
-def samples() -> dict[str, list[Counter[str]]]:
-    """Return the counts of all single calls, for each workload and role."""
+def _submit_script(workloads: str, peer: Peer) -> str:
+    return peer.detached(SCRIPT.format(workloads=workloads, samples=SAMPLES))
+
+
+def _submit_commands(peer: Peer) -> str:
+    for number in range(SAMPLES + 1):
+        (peer.folder / f"{number}.txt").write_text("one word")
+    # With a time limit the worker checks after each task, as it does while its clock runs.
+    return peer("submit", "-d", "--task-timeout", "1h", "--each", "*.txt", "--", "wc").out.strip()
+
+
+def samples(
+    workloads: Sequence[str], submit: Callable[[Peer], str]
+) -> dict[str, list[Counter[str]]]:
+    """Return the counts of all single calls of a job, for each workload and role."""
     found: dict[str, list[Counter[str]]] = defaultdict(list)
     current: dict[str, int] = {}
     with (
@@ -76,7 +117,7 @@ def samples() -> dict[str, list[Counter[str]]]:
         launcher = probe.launcher("lockstep", folder, [sys.executable, "-P"])
         grid.wrapper = ["env", "GRID_SANDBOX=off", stopped, *launcher]
         peer = grid.found(slots=1)
-        job = peer.detached(SCRIPT)
+        job = submit(peer)
         for gate in _arrivals(listener):
             if gate is None:
                 raise RuntimeError(f"the script has stopped: {peer('logs', job)}")
@@ -87,8 +128,11 @@ def samples() -> dict[str, list[Counter[str]]]:
                 break
             # A sample reaches from one gate to the next, so both must be in the same workload.
             if current.get(role) == workload:
-                found[f"{WORKLOADS[workload]}: {role}"].append(Counter(counts))
+                found[f"{workloads[workload]}: {role}"].append(Counter(counts))
             current[role] = workload
+            # A job of commands has no last gate in its script.
+            if len(found.get("command: worker", ())) == SAMPLES:
+                break
     return found
 
 
