@@ -53,10 +53,9 @@ def advance(worker: WorkerHandle) -> list[tuple[Bundle, int]]:
     """
     oldest, *later = worker.bundles.values()
     kept, last = worker.recalled
-    if oldest.number > last:
-        if is_overdue(worker):
-            worker.recalled = oldest.number, max(worker.bundles)
-            worker.child.recall(*worker.recalled)
+    if max(worker.bundles) > last and is_overdue(worker):
+        worker.recalled = oldest.number, max(worker.bundles)
+        worker.child.recall(*worker.recalled)
         return []
     begun, index = worker.child.position()
     cuts = []

@@ -155,6 +155,8 @@ async def test_copy_of_a_running_task_comes_last_and_has_its_own_slot(
     await trio.sleep(LATE_S + 0.1)
     job.late(a=[(0, 40)])
     assert job.copies(B, slots=1) == [TaskRange(0, 0, 7), TaskRange(0, 8, 40)]
+    job.claims.grant(B, [(0, 0, 7), (0, 8, 40)], trio.current_time())
+    assert job.copies(B, slots=1) == [], "it would run before the copies that wait there"
     assert job.copies(C, slots=1) == [TaskRange(0, 7, 8)]
 
 

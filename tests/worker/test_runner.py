@@ -528,6 +528,24 @@ async def test_tasks_behind_a_slow_one_are_taken_from_a_worker_that_never_answer
     assert (child.runs[2].lo, child.why) == (run.lo + 41, "")
 
 
+async def test_bundle_sent_after_a_recall_is_recalled_too(
+    autojump_clock: object, make: Make, nursery: trio.Nursery
+) -> None:
+    place = make()
+    known_pace(place, 1e-4)
+    child = await started(place, 10_000)
+    first, second = child.runs
+    # The worker has moved on to a slow task, but its report arrives only after the recall.
+    child.begun, child.cell = second.bundle, (second.lo, 0)
+    nursery.start_soon(place.runner.slots.watch)
+    while child.recalled == (0, 0):  # noqa: ASYNC110
+        await trio.sleep(recall.INTERVAL_S / 10)
+    child.finish(first)
+    await trio.sleep(5 * recall.INTERVAL_S)
+    assert len(child.runs) == 3
+    assert place.runner.queue.ranges() == [TaskRange(0, second.lo + 1, 10_000)]
+
+
 async def test_worker_that_has_begun_nothing_keeps_its_first_task(
     autojump_clock: object, make: Make, nursery: trio.Nursery
 ) -> None:

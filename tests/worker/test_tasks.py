@@ -329,6 +329,13 @@ async def test_first_task_of_the_kept_bundle_runs_despite_a_recall(tasks: Tasks)
     assert tasks.results == {0: 0}
 
 
+async def test_recalled_tasks_do_not_fail_with_their_function(tasks: Tasks) -> None:
+    tasks.child.post(wire.Function(0), b"no pickle")
+    tasks.child.recall(1, 1)
+    await tasks.finish(await tasks.start(range(10)))
+    assert list(tasks.failures) == [0]
+
+
 async def test_last_task_of_a_run_given_back_fails(tasks: Tasks, tmp_path: Path) -> None:
     gate = str(tmp_path / "gate")
 

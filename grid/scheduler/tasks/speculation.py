@@ -108,6 +108,8 @@ class Speculator:
         """The (stage, task, attempt) in each busy worker, as its peer has last reported them."""
         self._begun: dict[int, RangeSet] = {}
         """Those tasks by stage, as of the last sweep that found late tasks."""
+        self._copied: set[PeerId] = set()
+        """The peers whose waiting tasks are being copied. Stealing those too would waste a slot."""
 
     def heard(self, peer: PeerId, running: Sequence[tuple[int, int, int]]) -> None:
         """Note the tasks that a peer's workers are running."""
@@ -119,6 +121,7 @@ class Speculator:
             self._durations[stage] = deque(maxlen=SAMPLES_MAX)
         self._durations[stage].append(elapsed_us / 1e6 / tasks)
         self._since_s.pop((peer, ALL, ALL), None)
+        self._copied.discard(peer)
 
     def sweep(self, now_s: float, arrivals: Sequence[Arrival] = ()) -> bool:
         """Look for late tasks, and return True if there are any. Call this once per heartbeat."""
@@ -133,6 +136,8 @@ class Speculator:
         # queued, and idle peers are referred to it to take them over.
         holdings = [(peer, held) for peer, held in holdings if self._slots_of(peer)]
         self._running = {peer: self._running.get(peer, ()) for peer, _ in holdings}
+        # Tasks that may not be copied can leave a peer only by being stolen.
+        self._copied &= {peer for peer, held in holdings if held.keys() <= stages.keys()}
         holdings.append((self._me, self._runner.held()))
         since_s: dict[tuple[PeerId, int, int], float] = {}
         late: list[Late] = []
@@ -256,6 +261,8 @@ class Speculator:
         Each slot gets one task, or as many short tasks as it can run in two heartbeats.
         """
         free = float(offer.cpus)
+        # A helper also asks for its busy slots, shortly before its queue runs dry.
+        is_idle = self._claims.total(peer) < max(1, self._slots_of(peer))
         found: list[TaskRange] = []
         for waiting in (self._slow, self._late) if peer == self._me else (self._late,):
             rest: list[Late] = []
@@ -263,8 +270,8 @@ class Speculator:
                 cut = lo
                 has_room = free > 0
                 per_slot = max(1.0, 2 * limits.HEARTBEAT_S / self._duration_s(index))
-                if lo in self._begun.get(index, ()):
-                    has_room, per_slot = free >= 1, 1.0
+                if has_begun := lo in self._begun.get(index, ()):
+                    has_room, per_slot = free >= 1 and is_idle, 1.0
                 if (
                     has_room
                     and holder != peer
@@ -273,15 +280,17 @@ class Speculator:
                     cut = min(hi, lo + max(1, int(free * per_slot)))
                     free -= (cut - lo) / per_slot
                     found.append(TaskRange(index, lo, cut))
+                    if waiting is self._late and not has_begun:
+                        self._copied.add(holder)
                 if cut < hi:
                     rest.append((since_s, holder, TaskRange(index, cut, hi)))
             waiting[:] = rest
         return found
 
     def suspect(self, peer: PeerId) -> bool:
-        """Return True if the peer is silent, so that it might not answer a request."""
+        """Return True if the peer is silent, or if its waiting tasks are being copied."""
         silent_s = self._claims.silent_s(peer, trio.current_time())
-        return silent_s > SILENT_HEARTBEATS * self._claims.interval_s
+        return peer in self._copied or silent_s > SILENT_HEARTBEATS * self._claims.interval_s
 
     def typical_s(self, stage: int) -> float:
         """Return the median duration of the stage's tasks, or 0 if no task has finished."""

@@ -167,7 +167,7 @@ class Reporter:
         """End the bundle before task `first`, and return the remaining tasks to the daemon."""
         with self._lock:
             if first < self._hi:
-                self.end = self._hi = first
+                self.end, self._hi = min(self.end, first), first
                 self._session.channel.send(wire.Returned(self._run.bundle, first))
 
     def keep(self, index: int, value: Any) -> None:
@@ -402,7 +402,7 @@ class Reporter:
     def fail_all(self, kind: str, error: BaseException, message: str) -> None:
         """Report every task of the bundle as failed, because the bundle could not be loaded."""
         text = _format(error, error.__traceback__)
-        for index in range(self._run.lo, self._run.hi):
+        for index in range(self._run.lo, self._hi):
             self._fail(
                 index,
                 kind,

@@ -135,6 +135,8 @@ class TaskLoop:
         """Run a bundle that has been claimed, and report each of its tasks once."""
         reporter = self.reporter
         reporter.begin(run)
+        if self._recall[1] >= run.bundle:
+            reporter.give_back(run.lo + 1)
         # Collect output from threads and programs that earlier tasks have left running.
         if not self.prints.is_quiet():
             reporter.take_prints(run.lo)
