@@ -599,16 +599,18 @@ class HostedJobs:
                 if branch.name.hex() == mine or not (mine or alone_in) or not branch.is_shown:
                     return
                 if entry.live:
-                    if alone_in is not None and outlives(entry.standing, alone_in):
-                        await self._withdraw_failure(job, entry)
-                    return
+                    if alone_in is None or not outlives(entry.standing, alone_in):
+                        return
+                    if await self._withdraw_failure(job, entry):
+                        return
+                # A branch that seems live may have ended while this machine was cut off again.
                 if not await self._replace_outcome(job, branch.name):
                     await trio.sleep(backoff.take())
         finally:
             self._replacing.discard(job)
 
-    async def _withdraw_failure(self, job: JobId, entry: Entry) -> None:
-        """Delete a lone failure, if the announced branch still has its leader.
+    async def _withdraw_failure(self, job: JobId, entry: Entry) -> bool:
+        """Delete a lone failure, or return False if the announced branch's leader doesn't answer.
 
         This peer can then become a replica again. The leader repeats its announcement, so nothing
         is lost if the failure has to stay for now.
@@ -616,10 +618,13 @@ class HostedJobs:
         branch, failed = entry.announcement.branch, self.jobs.archived.get(job)
         answer = await self.replicas.survey(entry.leader, Survey(job, branch.name))
         is_unchanged = self.jobs.archived.get(job) is failed and not self.jobs.is_open(job)
-        if answer is not None and answer.led and answer.incarnation and is_unchanged:
+        if answer is None or not answer.led:
+            return False
+        if answer.incarnation and is_unchanged:
             log.warning("job %s has gone on elsewhere, so its failure here is void", job.hex()[:8])
             self.jobs.archived.delete(job)
             self.copy_holder.reopen(job)
+        return True
 
     async def _replace_outcome(self, job: JobId, history: bytes) -> bool:
         """Fetch the outcome of the branch `history` and archive it. Return True on success."""
