@@ -11,14 +11,17 @@ from simulations.scenario import Job
 
 
 @pytest.mark.parametrize(
-    ("owners", "peers"),
+    ("owners", "peers", "seconds"),
     [
-        pytest.param(3, 4, marks=pytest.mark.long),
-        pytest.param(10, 50, marks=[pytest.mark.long, pytest.mark.full, pytest.mark.timeout(3600)]),
+        # In a minute, sixteen slots finish too few tasks of 8 s for the shares to even out.
+        pytest.param(3, 4, 120, marks=pytest.mark.long),
+        pytest.param(
+            10, 50, 60, marks=[pytest.mark.long, pytest.mark.full, pytest.mark.timeout(3600)]
+        ),
     ],
 )
-def test_owners_get_equal_shares_of_a_busy_grid(owners, peers):
-    assert shares.run(owners, peers, 60, seed=1).violations == []
+def test_owners_get_equal_shares_of_a_busy_grid(owners, peers, seconds):
+    assert shares.run(owners, peers, seconds, seed=1).violations == []
 
 
 def durations(jobs, prepare, monkeypatch, peers=3):
