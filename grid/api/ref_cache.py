@@ -95,8 +95,6 @@ class RefCache:
         value. Otherwise the tasks would seem slow and be sent in small batches. Each batch needs
         its own comparison.
         """
-        self.is_warming_up = False
-        """True during a load whose time will be added to `overhead_s`."""
         # The lock is reentrant, because an object's pickling methods may load another stored
         # object.
         self._lock = threading.RLock()
@@ -118,11 +116,7 @@ class RefCache:
             if self._can_reuse(entry):
                 entry.user, entry.used_s = user, time.monotonic()
                 return entry.value
-        self.is_warming_up = entry.loads < 2
-        try:
-            return self._load(entry, user)
-        finally:
-            self.is_warming_up = False
+        return self._load(entry, user)
 
     @property
     def needs_verifying(self) -> bool:

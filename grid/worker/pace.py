@@ -56,7 +56,7 @@ class Pace:
 
     def __init__(self, earlier: Pace | None = None, has_new_values: bool = False) -> None:
         """Start without measurements. `earlier` is the `Pace` of an earlier stage with the same
-        code, if there is one. `has_new_values` means that its function was another all the same.
+        code, if there is one. `has_new_values` means that no stage has had this very function.
         """
         self._share_s_min = NEW_SHARE_S_MIN if has_new_values else SHARE_S_MIN
         self._expected_s: float | None = (
