@@ -49,10 +49,6 @@ CHECK_INTERVAL_NS: Final = 500_000
 suddenly become slow within a group. Finished results don't have to wait for such a group to end,
 because the worker's background thread also sends them.
 """
-TIDY_INTERVAL_NS: Final = 10_000_000
-"""The interval at which the process's settings are compared between groups. Files and output are
-checked after every group, and a patched setter causes a comparison right after its task.
-"""
 GROUP_GROWTH: Final = 4
 GROUP_TASKS_MAX: Final = 1024
 
@@ -206,7 +202,7 @@ class TaskLoop:
         cleanup_reasons, recall, bundle = self._cleanup_reasons, self._recall, run.bundle
         tiny, tiny_types, arguments = reporter.tiny, reporter.tiny_types, iter(items)
         one_at_a_time = run.timed
-        step, tidy_at_ns = 1, 0
+        step = 1
         while not self._must_exit and (group := reporter.take(step)):
             # Write the start time before the index. If the daemon reads between the two writes, it
             # then underestimates the task's age, and never kills a task too early.
@@ -250,12 +246,10 @@ class TaskLoop:
                 reporter.give_back(group.stop)
                 break
             step = 1 if one_at_a_time else _next_step(step, now_ns - began_ns)
-            if now_ns >= tidy_at_ns or not self.prints.installed:
-                tidy_at_ns = now_ns + TIDY_INTERVAL_NS
-                if self._tidy.due:
-                    self._restore_process()
-                    # The next task may change the process too, so check again after a single task.
-                    step, tidy_at_ns = 1, 0
+            if self._tidy.due:
+                self._restore_process()
+                # The next task may change the process too, so check again after a single task.
+                step = 1
             if now_ns >= reporter.flush_at_ns or len(tiny) + step > TINY_MAX:
                 reporter.flush(printed=False)
 

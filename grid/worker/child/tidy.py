@@ -2,8 +2,8 @@
 
 A task may change process-wide settings, such as the recursion limit, timers or `sys.stdout`.
 Checking all of them takes microseconds, while a trivial task takes only a tenth of a microsecond. A
-worker therefore checks after the first and the last task of a bundle, and at intervals in between.
-Once it has found a change, it checks after the next task too.
+worker therefore checks about every half millisecond, which means after every task unless the tasks
+are very short.
 
 Some changes could alter the next task's result, so they can't wait for the next periodic check. The
 functions that make such changes are patched to trigger a check right after the task. If a change
