@@ -75,6 +75,11 @@ class Overseer:
     def __init__(self, nursery: trio.Nursery) -> None:
         self._nursery = nursery
 
+    @property
+    def has_tasks(self) -> bool:
+        """True while the nursery has a task. A nursery without tasks may have closed already."""
+        return bool(self._nursery.child_tasks)
+
     def start_soon(self, function: Callable[..., Awaitable[object]], /, *arguments: object) -> None:
         """Run `function(*arguments)` in a task."""
         self._nursery.start_soon(self._run, function, arguments)

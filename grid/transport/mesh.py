@@ -213,7 +213,7 @@ class Mesh:
     @property
     def running(self) -> Overseer:
         """The nursery for this mesh's tasks. Raises PeerUnreachable unless `run` is running."""
-        if self._nursery is None:
+        if self._nursery is None or not self._nursery.has_tasks:
             raise PeerUnreachable(self.id, "this peer's mesh is not running")
         return self._nursery
 

@@ -722,3 +722,21 @@ async def test_urgent_message_overtakes_the_queues_of_both_sides(
         assert one.mesh.post(two.id, b"second", urgent=True)
         await trio.sleep(0.25)
         assert seen == [bytes(6), b"first", b"second"]
+
+
+async def test_a_stopping_mesh_either_takes_a_task_or_says_that_it_is_not_running(
+    world: World, grid: Grid
+) -> None:
+    # The nursery closes one step before `run` resumes, and trio orders each step's tasks at random.
+    outcomes = set()
+    for steps in [*range(12)] * 10:
+        async with peers(world, grid, 1) as (peer,):
+            peer._scope.cancel()
+            for _ in range(steps):
+                await trio.lowlevel.checkpoint()
+            try:
+                peer.mesh.running.start_soon(trio.lowlevel.checkpoint)
+                outcomes.add("taken")
+            except PeerUnreachable as error:
+                outcomes.add(error.why)
+    assert outcomes == {"taken", "this peer's mesh is not running"}
