@@ -1,4 +1,4 @@
-"""The entry point of the program `grid`.
+"""The program `grid`, which the installed command reaches through `_peergrid_hooks.main`.
 
 `main` finds the command that the user typed and runs it. It turns any exception into a one-line
 message and an exit status.

@@ -66,12 +66,12 @@ def start_peer(
     so it is written to stdin, and the arguments must then end with "-".
     """
     # The child must import this `cli` package, and not a user's module of the same name. We
-    # therefore pass -P, which keeps the working folder off sys.path. The child then appends this
-    # package's parent folder to sys.path.
+    # therefore pass -P, which keeps the working folder off sys.path, and -X peergrid, which puts
+    # PYTHONPATH last (see `_peergrid_hooks`). The child then appends this package's parent folder.
     root = str(Path(__file__).resolve().parents[2])
     program = f"import sys; sys.path.append({root!r}); from cli.main import main; sys.exit(main())"
     process = subprocess.Popen(
-        [sys.executable, "-P", "-c", program, "join", "--json", *arguments],
+        [sys.executable, "-P", "-X", "peergrid", "-c", program, "join", "--json", *arguments],
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
         stderr=log,

@@ -70,7 +70,8 @@ class Embedded(NamedTuple):
 def start() -> Embedded:
     """Start an embedded grid for this process's script. Raises GridError if it doesn't start."""
     ours, theirs = socket.socketpair()
-    command = [_own_python(), "-P", "-m", "grid.peer.embedded", "--fd", str(theirs.fileno())]
+    command = [_own_python(), "-P", "-X", "peergrid", "-m", "grid.peer.embedded"]
+    command += ["--fd", str(theirs.fileno())]
     environment = loader.restarting_environment()
     root = os.path.dirname(os.path.abspath(grid.__path__[0]))
     inherited = environment.get("PYTHONPATH")
