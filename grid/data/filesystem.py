@@ -20,9 +20,8 @@ from fsspec.callbacks import DEFAULT_CALLBACK
 from fsspec.spec import AbstractFileSystem
 from fsspec.utils import stringify_path
 
-from grid.api.remote_files import fs
+from grid.api.extension import fs, has_magic
 from grid.data.open_files import CachedReader, Reader, ReaderForThreads
-from grid.ipc.patterns import has_magic
 
 
 class GridFileSystem(AbstractFileSystem):  # type: ignore[misc]

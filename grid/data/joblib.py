@@ -26,8 +26,8 @@ import joblib
 from joblib.parallel import TASK_ERROR
 
 import grid
-from grid.api.needs import LIBRARIES, need
-from grid.api.settings import threads
+from grid.api.extension import LIBRARIES, need
+from grid.api.extension import overridden as threads_overridden
 from grid.data.sharing import Sharing, load
 
 AHEAD_CALLS = 1024
@@ -53,7 +53,7 @@ def joblib_call(calls: list[tuple[Any, Any, Any]], nested: Any, n_jobs: int | No
 
 def limited_call(thread_count: int, *batch: Any) -> list[Any]:
     """Run `joblib_call` while each numerical library uses `thread_count` threads."""
-    with threads.overridden(thread_count):
+    with threads_overridden(thread_count):
         return joblib_call(*batch)
 
 

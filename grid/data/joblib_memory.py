@@ -8,17 +8,17 @@ from __future__ import annotations
 
 import os
 
-from grid.api import patches
-from grid.api.pickling import paths
+from grid.api.extension import Call, observe
+from grid.api.extension import joined as joined_to_job_folder
 
 
 def install() -> None:
     """Patch `joblib.memory`, which must have been imported."""
-    patches.observe("joblib.memory.get_func_name", after=_without_folder)
+    observe("joblib.memory.get_func_name", after=_without_folder)
 
 
-def _without_folder(call: patches.Call) -> None:
+def _without_folder(call: Call) -> None:
     # joblib replaces the path's separators with dashes, and then splits the name at its dots.
-    if folder := paths.joined("", "").replace(os.sep, "-"):
+    if folder := joined_to_job_folder("", "").replace(os.sep, "-"):
         modules, name = call.result
         call.result = ".".join(modules).replace(folder, "", 1).split("."), name

@@ -13,7 +13,7 @@ from typing import Any
 
 from fsspec.spec import AbstractBufferedFile
 
-from grid.api.remote_files import fs
+from grid.api.extension import fs
 from grid.data.shared_reader import SharedReader
 
 

@@ -46,7 +46,7 @@ def broker(monkeypatch):
     monkeypatch.setattr(kafka, "IDLE_S", PATIENCE_S)
     monkeypatch.setitem(kafka.SETTINGS, "fetch.error.backoff.ms", 10)
     # The stream's tasks run in this process.
-    monkeypatch.setattr(stream, "calls", SimpleNamespace(map=map))
+    monkeypatch.setattr(stream, "grid", SimpleNamespace(map=map))
     with Broker() as broker:
         yield broker
         for url in list(kafka._idle):

@@ -29,8 +29,7 @@ from dask.local import get_async
 from dask.sizeof import sizeof
 
 import grid
-from grid.api.errors import warn
-from grid.api.needs import LIBRARIES, need
+from grid.api.extension import LIBRARIES, need, warn
 from grid.data.dask import settings
 from grid.data.dask.nodes import KeyNumbers, anonymize, function_name
 from grid.data.dask.results import Results

@@ -13,7 +13,7 @@ from typing import Any
 
 from dask import config
 
-from grid.api.pickling.pickler import can_send
+from grid.api.extension import can_send
 
 _LOCAL = ("scheduler", "num-workers", "pool", "cache", "temporary-directory")
 """The settings that concern only the script's process or machine."""

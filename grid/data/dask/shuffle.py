@@ -24,7 +24,7 @@ from typing import Any
 from dask.sizeof import sizeof
 
 import grid
-from grid.api.refs import get_shared
+from grid.api.extension import get_shared
 
 BLOB_BYTES_MIN = 4 << 20
 """The shares of consecutive readers are packed into one blob until it reaches this size.

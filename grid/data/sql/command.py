@@ -8,7 +8,7 @@ from __future__ import annotations
 import sys
 from pathlib import Path
 
-from grid.api.errors import GridError
+from grid import GridError
 from grid.data.sql import query
 
 TERMINAL_ROWS = 100

@@ -5,7 +5,7 @@ from __future__ import annotations
 import difflib
 import re
 
-from grid.api.errors import GridError
+from grid import GridError
 
 CONTEXT_CHARS = 50
 """The number of characters of a long line that are shown on each side of the underlined word."""

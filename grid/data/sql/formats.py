@@ -23,10 +23,9 @@ from typing import IO, Any
 import msgspec
 
 import grid
-from grid.api.remote_files import fs
+from grid.api.extension import fs, plural
 from grid.data.sql.arrow import pa, pc, pq
 from grid.data.sql.parquet import nested, types
-from grid.ipc.phrases import plural
 
 SUFFIXES = {
     **dict.fromkeys((".parquet", ".parq", ".pq"), "parquet"),

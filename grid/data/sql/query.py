@@ -26,8 +26,7 @@ from dataclasses import replace
 from typing import Any
 
 import grid
-from grid.api.needs import SQL_GUARDS, need
-from grid.api.session.current import current, is_embedded
+from grid.api.extension import SQL_GUARDS, current, is_embedded, need
 from grid.data.sql import (
     DATAFUSION,
     PARTITIONS_VARIABLE,

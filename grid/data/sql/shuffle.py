@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 import grid
-from grid.api.session.current import current
+from grid.api.extension import current
 from grid.data.sql.arrow import pa
 
 INLINE_BYTES_MAX = 64 << 10

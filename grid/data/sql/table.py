@@ -9,7 +9,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
-from grid.api.files import File
+from grid import File
 from grid.data.sql.arrow import pa
 
 NULL_PARTITION = "__HIVE_DEFAULT_PARTITION__"

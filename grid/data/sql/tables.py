@@ -15,9 +15,7 @@ from dataclasses import replace
 from typing import Any
 
 import grid
-from grid.api.files import StoredFile
-from grid.api.folders.unsent_messages import is_session
-from grid.api.session.current import current
+from grid.api.extension import StoredFile, current, is_session
 from grid.data.sql import convert, formats
 from grid.data.sql.arrow import pa, pq
 from grid.data.sql.engine import local

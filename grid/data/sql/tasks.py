@@ -13,7 +13,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from grid.api.errors import GridError
+from grid import GridError
 from grid.data.sql import plan, shuffle
 from grid.data.sql.arrow import pa
 from grid.data.sql.engine import catalog, local, messages, resources, session

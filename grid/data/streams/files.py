@@ -30,9 +30,8 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from grid.api.errors import GridError
-from grid.api.folders import sandbox_messages
-from grid.api.session.current import attached
+from grid import GridError
+from grid.api.extension import attached, hidden_path_message, hides
 from grid.data.streams import generations, log_files
 from grid.data.streams.batch import BATCH_BYTES, WAIT_S, Batch, lines_of
 from grid.data.streams.generations import Generation, Holders, Sighting
@@ -126,9 +125,9 @@ def poll(source: str, follow: bool, position: Position | None) -> Batch:
         position is None
         and session is not None
         and session.setup.sandbox
-        and sandbox_messages.hides(source, session.setup.sandbox)
+        and hides(source, session.setup.sandbox)
     ):
-        hidden = sandbox_messages.hidden_path_message(log_files.folder_of(source), session.setup)
+        hidden = hidden_path_message(log_files.folder_of(source), session.setup)
         raise GridError(f"{hidden}; {_TAGS_HINT}")
     return _Poll(source, follow, position).run()
 

@@ -26,16 +26,20 @@ from datetime import datetime, timedelta
 from functools import partial
 from typing import Any, Final
 
-from grid.api import calls
-from grid.api.analysis.loop_state import Forgotten, LoopState
-from grid.api.checkpoints import Loop
-from grid.api.errors import warn
-from grid.api.folders import folder, unsent_messages
-from grid.api.session.current import attached
+import grid
+from grid.api.extension import (
+    Forgotten,
+    Loop,
+    LoopState,
+    attached,
+    is_session,
+    job_copy_root,
+    plural,
+    warn,
+)
 from grid.data.streams import files, kafka, tcp
 from grid.data.streams.batch import Batch
 from grid.data.streams.windowing import OpenWindows, Rules, Window, aggregate, seconds
-from grid.ipc.phrases import plural
 
 CHUNK_RECORDS: Final = 4_000
 """The number of records that one task aggregates, which takes some tens of milliseconds."""
@@ -153,21 +157,21 @@ def _open(source: str, follow: bool, tags: Iterable[str], saved: bool) -> Source
     elif (
         not os.path.isabs(source)
         and (session := attached()) is not None
-        and unsent_messages.is_session(session.setup)
+        and is_session(session.setup)
     ):
         # After `grid.connect`, a relative path names a file on the user's machine, so by default
         # only that machine's peer reads it.
         source, tags = os.path.abspath(source), tuple(tags) or (f"peer:{session.setup.peer[:16]}",)
     elif (
         follow
-        and folder.current is not None
-        and os.path.abspath(source).startswith(folder.current.copy.root)
+        and (copy_root := job_copy_root()) is not None
+        and os.path.abspath(source).startswith(copy_root)
     ):
         raise ValueError(
             f"{source} names the job's own copy of the file, which doesn't grow: "
             "give an absolute path, or pass follow=False"
         )
-    once = calls.options(pure=False, tags=tags)
+    once = grid.options(pure=False, tags=tags)
     return contextlib.nullcontext(
         lambda position: once.submit(read, source, follow, position).result()
     )
@@ -233,7 +237,7 @@ def _advance(progress: _Progress, rules: Rules, batch: Batch, follow: bool) -> N
     ]
     if chunks := [batch.records[partition][at : at + CHUNK_RECORDS] for partition, at in starts]:
         for (partition, _), found in zip(
-            starts, calls.map(partial(aggregate, rules), chunks), strict=True
+            starts, grid.map(partial(aggregate, rules), chunks), strict=True
         ):
             progress.open.add(rules, partition, found)
     progress.position = batch.position

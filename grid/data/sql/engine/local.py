@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import Any, TypeVar
 
 import grid
-from grid.api.remote_files.extents import External, is_at_hand
+from grid.api.extension import External, is_at_hand
 from grid.data.sql.arrow import pa, pq
 from grid.data.sql.engine.resources import prepare_worker
 from grid.data.sql.errors import SqlError

@@ -17,7 +17,7 @@ from dataclasses import replace
 from typing import Any, NamedTuple, TypeVar
 
 import grid
-from grid.api.errors import GridError
+from grid import GridError
 from grid.data.sql import formats, progress
 from grid.data.sql.arrow import pa, pq
 from grid.data.sql.engine import local

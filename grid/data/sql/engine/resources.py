@@ -13,9 +13,7 @@ import os
 import resource
 import sys
 
-from grid.api.session.current import current
-from grid.ipc.wire import RESERVED_BYTES
-from grid.platform import capacity, processes
+from grid.api.extension import RESERVED_BYTES, cpus, current, limit_allocations, memory_bytes
 
 OVERHEAD_BYTES = 150 << 20
 """The part of a task's memory that Python and the libraries themselves occupy."""
@@ -33,7 +31,7 @@ def limit_bytes() -> int:
 @functools.cache
 def _core_bytes() -> int:
     """Return one core's share of the memory. Reading it takes a third of a small task's time."""
-    return capacity.memory_bytes() // capacity.cpus()
+    return memory_bytes() // cpus()
 
 
 def pool_bytes() -> int:
@@ -53,7 +51,7 @@ def prepare_worker() -> None:
     if not session.worker:
         return
     if limit and resource.getrlimit(resource.RLIMIT_DATA)[1] == resource.RLIM_INFINITY:
-        processes.limit_allocations(limit + RESERVED_BYTES)
+        limit_allocations(limit + RESERVED_BYTES)
     if "datafusion" in sys.modules:
         return
     # This is the delay in milliseconds before freed memory is returned to the system. Getting fresh

@@ -13,7 +13,7 @@ from collections.abc import Callable, Collection, Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
-from grid.api.errors import GridError
+from grid import GridError
 from grid.data.sql import text
 from grid.data.sql.engine import messages
 from grid.data.sql.engine.resources import pool_bytes

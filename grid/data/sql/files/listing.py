@@ -19,10 +19,10 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 import grid
-from grid.api.files import StoredFile, script_folder
+from grid.api.extension import StoredFile, matcher, script_folder
+from grid.api.extension import split as split_pattern
 from grid.data.sql import formats
 from grid.data.sql.errors import SqlError
-from grid.ipc import patterns
 
 TYPED = "/./"
 UNFINISHED = "_temporary"
@@ -90,7 +90,7 @@ def _last_partitions(folders: Sequence[str]) -> tuple[str, ...]:
 def data_among(typed: str, pattern: str, files: list[grid.File]) -> list[Found]:
     """Describe the `files` that `pattern` matched, and leave out those that are not data."""
     # With its escaped characters masked, the pattern splits at its first real wildcard.
-    root, rest = patterns.split(re.sub(r"\[[*?[]\]", "_", pattern))
+    root, rest = split_pattern(re.sub(r"\[[*?[]\]", "_", pattern))
     depth, wild = len(_parts(root, script_folder())), _parts(rest, "")
     start = typed.rstrip("/").split("/")
     start = start[: max(0, len(start) - len(wild))]
@@ -110,7 +110,7 @@ def data_among(typed: str, pattern: str, files: list[grid.File]) -> list[Found]:
         Found(file, "/".join([*start, *tail]), (*spelled, *tail[:-1]))
         for file, tail in zip(files, tails, strict=True)
     ]
-    is_match = patterns.matcher("/".join(wild) or "/", whole=True)
+    is_match = matcher("/".join(wild) or "/", whole=True)
     is_bare = not wild or not wild[-1].strip("*")
 
     def is_asked_for(tail: tuple[str, ...]) -> bool:

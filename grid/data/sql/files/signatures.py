@@ -11,7 +11,7 @@ import re
 from typing import IO, Any
 
 import grid
-from grid.api.files import StoredFile
+from grid.api.extension import StoredFile
 from grid.data.sql import formats
 from grid.data.sql.errors import SqlError
 from grid.data.sql.readers import inflated

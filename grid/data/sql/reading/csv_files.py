@@ -12,6 +12,7 @@ import re
 from collections.abc import Iterator, Mapping
 from typing import Any
 
+from grid.api.extension import plural
 from grid.data.sql.arrow import pa, pc
 from grid.data.sql.readers import Chunk, Note, opened
 from grid.data.sql.reading import columns, csv_layout, csv_text
@@ -19,7 +20,6 @@ from grid.data.sql.reading.csv_layout import Layout
 from grid.data.sql.reading.csv_text import Tell, shown
 from grid.data.sql.reading.options import OF_871222D, literal
 from grid.data.sql.reading.schemas import folded
-from grid.ipc.phrases import plural
 
 WARNINGS = {
     "encoding": "is not UTF-8, so it was read as Windows-1252: '{}'. To name its encoding, write "

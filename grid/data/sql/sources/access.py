@@ -10,12 +10,9 @@ from __future__ import annotations
 import importlib.util
 import os
 
-from grid.api.folders.unsent_messages import is_session
-from grid.api.session.current import current
+from grid.api.extension import current, home_folder, is_session, secrets
 from grid.data.sql.errors import SqlError
 from grid.data.sql.sources import places
-from grid.ipc import secrets
-from grid.ipc.control_client import home_folder
 
 
 def machine_tag(machine: str | None) -> str:

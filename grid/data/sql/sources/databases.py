@@ -21,8 +21,7 @@ from collections.abc import Iterator
 from typing import Any, NamedTuple, Protocol
 
 import grid
-from grid.api.folders.sandbox_messages import how_to_share
-from grid.api.session.current import current
+from grid.api.extension import current, how_to_share
 from grid.data.sql import formats
 from grid.data.sql.arrow import pa
 from grid.data.sql.engine import local

@@ -20,10 +20,7 @@ from dataclasses import replace
 from typing import Any, TypeVar
 
 import grid
-from grid.api.files import script_folder
-from grid.api.folders.unsent_messages import is_session
-from grid.api.remote_files import fs
-from grid.api.session.current import current
+from grid.api.extension import NoPeer, current, fs, is_session, script_folder
 from grid.data.sql import errors, text
 from grid.data.sql.engine import local
 from grid.data.sql.errors import SqlError
@@ -45,7 +42,6 @@ from grid.data.sql.sources.remote.tables import open_table
 from grid.data.sql.sources.sqlite import Sqlite
 from grid.data.sql.table import Reader, Table, files_of
 from grid.data.sql.tables import resolve, shared
-from grid.ipc.control_client import NoPeer
 
 T = TypeVar("T")
 

@@ -18,11 +18,10 @@ import urllib.parse
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
-from grid.api.remote_files import fs
+from grid.api.extension import fs, secrets
 from grid.data.sql import formats
 from grid.data.sql.errors import SqlError
 from grid.data.sql.sources import urls
-from grid.ipc import secrets
 
 PACKAGES = {
     "postgresql": ("adbc_driver_postgresql", "adbc-driver-postgresql>=1.13,<2"),

@@ -16,15 +16,13 @@ from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from typing import Any
 
-from grid.api.folders.sandbox_messages import how_to_share
-from grid.api.session.current import current
+from grid.api.extension import current, how_to_share, secrets
 from grid.data.sql.errors import SqlError
 from grid.data.sql.sources import access, libpq, postgres_types
 from grid.data.sql.sources.databases import Layout, Statement, warn
 from grid.data.sql.sources.places import Place
 from grid.data.sql.sources.postgres_types import Declared, Measured
 from grid.data.sql.text import quoted
-from grid.ipc import secrets
 
 DEFAULTS = {"connect_timeout": "15", "application_name": "grid", "keepalives_idle": "60"}
 """The default connection parameters. The timeouts make a query fail instead of hang if the server

@@ -16,8 +16,7 @@ from dataclasses import dataclass
 from typing import Any
 
 import grid
-from grid.api.files import StoredFile
-from grid.api.session.current import current
+from grid.api.extension import StoredFile, current
 from grid.data.sql.arrow import pa
 from grid.data.sql.errors import SqlError
 from grid.data.sql.sources.databases import CELL_CHARS, Column, Layout, Statement, warn

@@ -10,8 +10,8 @@ import os
 import re
 import urllib.parse
 
+from grid.api.extension import secrets
 from grid.data.sql.errors import SqlError
-from grid.ipc import secrets
 
 KINDS = {"s3": "s3", "s3a": "s3", "http": "web", "https": "web"}
 """The kind of place for each scheme."""

@@ -17,11 +17,10 @@ from pathlib import Path
 
 import msgspec
 
-from grid.api.remote_files import fs
+from grid.api.extension import fs, home_folder
 from grid.data.sql import text
 from grid.data.sql.errors import SqlError
 from grid.data.sql.sources import places
-from grid.ipc.control_client import home_folder
 
 FOLDER = "grid://views"
 NAME = re.compile(r"[^\W\d]\w{0,99}")

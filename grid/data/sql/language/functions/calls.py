@@ -13,12 +13,12 @@ from typing import TypeAlias
 
 from sqlglot import exp
 
+from grid.api.extension import series
 from grid.data.sql.errors import SqlError
 from grid.data.sql.language.dialect import build
 from grid.data.sql.language.engine import SCALARS, builtin_functions, hidden, is_a
 from grid.data.sql.language.rules import Context, rule
 from grid.data.sql.language.tree import MODIFIERS, bare_call, is_constant, whole_call
-from grid.ipc.phrases import series
 
 
 @dataclass(frozen=True)

@@ -10,13 +10,11 @@ from dataclasses import dataclass
 from typing import IO
 
 import grid
-from grid.api.files import StoredFile
-from grid.api.remote_files.extents import External
+from grid.api.extension import External, StoredFile, secrets
 from grid.data.sql.errors import SqlError
 from grid.data.sql.sources import access, urls
 from grid.data.sql.sources.places import Place
 from grid.data.sql.sources.remote import s3, web
-from grid.ipc import secrets
 
 RANGE_BYTES_MAX = 32 << 20
 """The most that one request asks for, and so the most that a lost connection wastes."""

@@ -18,11 +18,11 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import IO, Any
 
+from grid.api.extension import secrets
 from grid.data.sql.errors import SqlError
 from grid.data.sql.sources import access
 from grid.data.sql.sources.places import Place
 from grid.data.sql.sources.remote import failures
-from grid.ipc import secrets
 
 CLIENTS_MAX = 16
 """The number of clients that a process keeps, so that its tasks reuse their connections."""

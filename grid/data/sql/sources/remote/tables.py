@@ -14,7 +14,8 @@ import re
 import urllib.parse
 
 import grid
-from grid.api.calls import tagged
+from grid.api.extension import has_magic, matcher, tagged
+from grid.api.extension import split as split_pattern
 from grid.data.sql.errors import SqlError
 from grid.data.sql.files import listing
 from grid.data.sql.sources import access, delta, iceberg, urls
@@ -23,7 +24,6 @@ from grid.data.sql.sources.remote import objects, s3, web
 from grid.data.sql.sources.remote.objects import Object
 from grid.data.sql.table import Reader, Table
 from grid.data.sql.tables import of_files
-from grid.ipc import patterns
 
 OBJECTS_MAX = 200_000
 """The number of objects that are listed for one table. The list is an argument of several tasks."""
@@ -133,9 +133,9 @@ def _list_bucket(place: Place) -> tuple[str, Folder]:
             return "iceberg", files
         if any(path.startswith(_LOG) for path in files):
             return "delta", files
-    if not files and patterns.has_magic(url):
+    if not files and has_magic(url):
         files.pattern = url
-        _add_matches(files, *patterns.split(url))
+        _add_matches(files, *split_pattern(url))
     if not files:
         raise FileNotFoundError(f"no object matches {url}")
     return "files", files
@@ -143,7 +143,7 @@ def _list_bucket(place: Place) -> tuple[str, Folder]:
 
 def _add_matches(files: Folder, folder: str, pattern: str) -> None:
     """Add the objects below `folder` that match `pattern`, unless they are empty or hidden."""
-    matches = patterns.matcher(pattern)
+    matches = matcher(pattern)
     for count, (url, size, version) in enumerate(s3.below(files.place, folder), 1):
         if count > OBJECTS_MAX:
             raise SqlError(f"{folder} has over {OBJECTS_MAX:,} objects. Name a folder within it")

@@ -1,0 +1,137 @@
+"""Declares what `grid.data` may use besides the public API.
+
+SQL, streams, the fsspec filesystem and the backends for joblib and Dask are built on the names that
+scripts use. This module lists the internal names that they also need. They import no other internal
+module, and import-linter checks that. Whoever changes the rest of the code therefore has to keep
+only these names working. They are not public, and may change in any release.
+
+- Each name is imported when it is first asked for. The command line imports parts of `grid.data`,
+  and so does a script that merely imports joblib. Neither should wait for the whole API to load.
+- Pickles never name this module, because workers of earlier releases lack it. They name the module
+  that defines an object. A function that is defined here must not be pickled.
+
+To add a name, put it into its group in `_HOMES`, and into the imports for type checkers.
+"""
+
+from __future__ import annotations
+
+from importlib import import_module
+from typing import TYPE_CHECKING, Any
+
+_HOMES = {
+    # The session is this process's connection to its job. Its `setup` describes the job and the
+    # machine, and its `worker` says whether the process runs tasks.
+    "attached": "grid.api.session.current",
+    "current": "grid.api.session.current",
+    "is_embedded": "grid.api.session.current",
+    "is_session": "grid.api.folders.unsent_messages",
+    # Some tasks can run only on machines that have certain tags, or a feature of a later release.
+    "tagged": "grid.api.calls",
+    "need": "grid.api.needs",
+    "LIBRARIES": "grid.api.needs",
+    "SQL_GUARDS": "grid.api.needs",
+    # Dask sends only those of its settings that can be pickled, and the tasks of a shuffle share
+    # one copy of each stored object.
+    "can_send": "grid.api.pickling.pickler",
+    "get_shared": "grid.api.refs",
+    # A stream saves checkpoints of the user's loop, and finds the variables that they would miss.
+    "Loop": "grid.api.checkpoints",
+    "Forgotten": "grid.api.analysis.loop_state",
+    "LoopState": "grid.api.analysis.loop_state",
+    # The module `fs` reads and writes `grid://`. A stored file consists of extents, which are byte
+    # ranges of blobs or of external objects, such as those in S3.
+    "fs": "grid.api.remote_files",
+    "StoredFile": "grid.api.files",
+    "External": "grid.api.remote_files.extents",
+    "is_at_hand": "grid.api.remote_files.extents",
+    # The patterns that name a table's files follow the rules of `grid.files`.
+    "script_folder": "grid.api.files",
+    "has_magic": "grid.ipc.patterns",
+    "matcher": "grid.ipc.patterns",
+    "split": "grid.ipc.patterns",
+    # The peer's home holds the secrets for databases and buckets. It also holds SQL's views if no
+    # peer runs.
+    "home_folder": "grid.ipc.control_client",
+    "NoPeer": "grid.ipc.control_client",
+    "secrets": "grid.ipc",
+    # DataFusion and joblib's calls must keep within a task's share of the memory and the cores.
+    "cpus": "grid.platform.capacity",
+    "memory_bytes": "grid.platform.capacity",
+    "limit_allocations": "grid.platform.processes",
+    "RESERVED_BYTES": "grid.ipc.wire",
+    "overridden": "grid.api.settings.threads",
+    # A patch of `joblib.Memory` removes the job's folder from the names of cached functions.
+    "observe": "grid.api.patches",
+    "Call": "grid.api.patches",
+    "joined": "grid.api.pickling.paths",
+    # Warnings and errors use the same words as the rest of the grid, also for the sandbox's limits.
+    "warn": "grid.api.errors",
+    "plural": "grid.ipc.phrases",
+    "series": "grid.ipc.phrases",
+    "hides": "grid.api.folders.sandbox_messages",
+    "hidden_path_message": "grid.api.folders.sandbox_messages",
+    "how_to_share": "grid.api.folders.sandbox_messages",
+}
+"""The module or package that has each name. A variable that is rebound can't be listed, because an
+importer would keep its first value. It needs a function, such as `job_copy_root`.
+"""
+
+
+def job_copy_root() -> str | None:
+    """Return the path of this process's copy of the job's folder.
+
+    Return None if the process works in the user's own folder.
+    """
+    from grid.api.folders import folder
+
+    return None if folder.current is None else folder.current.copy.root
+
+
+if TYPE_CHECKING:
+    from grid.api.analysis.loop_state import Forgotten as Forgotten
+    from grid.api.analysis.loop_state import LoopState as LoopState
+    from grid.api.calls import tagged as tagged
+    from grid.api.checkpoints import Loop as Loop
+    from grid.api.errors import warn as warn
+    from grid.api.files import StoredFile as StoredFile
+    from grid.api.files import script_folder as script_folder
+    from grid.api.folders.sandbox_messages import hidden_path_message as hidden_path_message
+    from grid.api.folders.sandbox_messages import hides as hides
+    from grid.api.folders.sandbox_messages import how_to_share as how_to_share
+    from grid.api.folders.unsent_messages import is_session as is_session
+    from grid.api.needs import LIBRARIES as LIBRARIES
+    from grid.api.needs import SQL_GUARDS as SQL_GUARDS
+    from grid.api.needs import need as need
+    from grid.api.patches import Call as Call
+    from grid.api.patches import observe as observe
+    from grid.api.pickling.paths import joined as joined
+    from grid.api.pickling.pickler import can_send as can_send
+    from grid.api.refs import get_shared as get_shared
+    from grid.api.remote_files import fs as fs
+    from grid.api.remote_files.extents import External as External
+    from grid.api.remote_files.extents import is_at_hand as is_at_hand
+    from grid.api.session.current import attached as attached
+    from grid.api.session.current import current as current
+    from grid.api.session.current import is_embedded as is_embedded
+    from grid.api.settings.threads import overridden as overridden
+    from grid.ipc import secrets as secrets
+    from grid.ipc.control_client import NoPeer as NoPeer
+    from grid.ipc.control_client import home_folder as home_folder
+    from grid.ipc.patterns import has_magic as has_magic
+    from grid.ipc.patterns import matcher as matcher
+    from grid.ipc.patterns import split as split
+    from grid.ipc.phrases import plural as plural
+    from grid.ipc.phrases import series as series
+    from grid.ipc.wire import RESERVED_BYTES as RESERVED_BYTES
+    from grid.platform.capacity import cpus as cpus
+    from grid.platform.capacity import memory_bytes as memory_bytes
+    from grid.platform.processes import limit_allocations as limit_allocations
+else:
+    # Type checkers must not see this function, or they would accept any name.
+    def __getattr__(name: str) -> Any:
+        if name not in _HOMES:
+            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        home = import_module(_HOMES[name])
+        if hasattr(home, "__path__"):
+            return import_module(f"{home.__name__}.{name}")
+        return getattr(home, name)
