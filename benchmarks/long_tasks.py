@@ -72,7 +72,8 @@ def main() -> None:
         can_come_back(peers)
         for number in range(arguments.kills):
             lost, calls = kill_one(peers, peers[number % 2], arguments.state_bytes)
-            print(f"{('leader', 'helper')[number % 2]} killed: {lost:.2f} s of work lost")
+            role = "leader" if number % 2 == 0 else "helper"
+            print(f"{role} killed: {lost:.2f} s of work lost")
             lost_s.append(lost)
             calls_s += calls
     figures = {

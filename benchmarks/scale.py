@@ -142,7 +142,9 @@ def table(curve: Curve) -> str:
 
 def shown(value: float) -> str:
     """Format a number, with more decimal places if it is small."""
-    return number(value, 0 if value >= 1000 else 3 if value >= 0.01 else 6)
+    if value >= 1000:
+        return number(value, 0)
+    return number(value, 3 if value >= 0.01 else 6)
 
 
 def plot(curves: Sequence[Curve], path: Path) -> None:

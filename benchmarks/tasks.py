@@ -72,13 +72,12 @@ def peak_mb(pid: int) -> tuple[str, float] | None:
     if not line:
         return None
     text = b" ".join(words).decode(errors="replace")
-    what = (
-        "peer"
-        if "peer.embedded" in text or " join " in text
-        else "child"
-        if "zygote" in text or "-c" in text
-        else "script"
-    )
+    if "peer.embedded" in text or " join " in text:
+        what = "peer"
+    elif "zygote" in text or "-c" in text:
+        what = "child"
+    else:
+        what = "script"
     return what, int(line.split()[1]) / 1000
 
 

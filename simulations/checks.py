@@ -139,9 +139,10 @@ class Checks:
             job.final_s = trio.current_time()
             scene.count("job_s", job.final_s - job.submitted_s)
             scene.count("jobs")
-            if outcome["state"] in (FAILED * job.may_fail, CANCELLED * job.is_cancelled):
-                scene.count(f"{outcome['state']} jobs")
-            elif outcome["state"] != FINISHED or outcome["exit_code"] != 0:
+            state = outcome["state"]
+            if (state == FAILED and job.may_fail) or (state == CANCELLED and job.is_cancelled):
+                scene.count(f"{state} jobs")
+            elif state != FINISHED or outcome["exit_code"] != 0:
                 scene.violation(f"job {job.number} ended as {outcome}")
             elif not job.expected.printed(self._shown.get((job.id, 1), Shown()).whole()):
                 scene.violation(f"job {job.number} ended with output missing")

@@ -256,7 +256,9 @@ async def pipeline(script: Script) -> None:
     """
     width, nodes = 8, []
     for number in range(script.tasks):
-        after = [number - width, number - width - 1][: 1 + (number % 5 == 0)]
+        after = [number - width]
+        if number % 5 == 0:
+            after.append(number - width - 1)
         function = Function("odd" if number % 3 == 0 else "call", script.mean_s)
         nodes.append(Node(function, number * 10**7, tuple(each for each in after if each >= 0)))
     failed = 0

@@ -202,7 +202,8 @@ def main(arguments: list[str]) -> None:
             for title in (name,) if options.no_kill else (name, f"{name}, killed"):
                 ours = on_grid(three, QUERIES[name], options.memory, kill_after_s)
                 print(_line(title, ours, theirs), flush=True)
-                wrong += [title] * (ours.answer != theirs.answer)
+                if ours.answer != theirs.answer:
+                    wrong.append(title)
                 kill_after_s = ours.elapsed_s / 2
     if wrong:
         raise SystemExit(f"these answers differ from DuckDB's: {'; '.join(wrong)}")

@@ -94,7 +94,9 @@ def main() -> int:
                         status = os.waitstatus_to_exitcode(ended[1])
     finally:
         end_all()
-    return 1 if status is None else status if status >= 0 else 128 - status
+    if status is None:
+        return 1
+    return status if status >= 0 else 128 - status
 
 
 if __name__ == "__main__":

@@ -181,7 +181,10 @@ class Roster:
         certain = {each.claim.key for each in uses if signer(each) == inviter}
         winners = certain | {each.claim.key for each in uses[: uses[0].grant.uses]}
         for withdrawal in self.withdrawals(invite, inviter):
-            winners &= {*withdrawal.joined, *(certain if signer(withdrawal) == inviter else ())}
+            spared = set(withdrawal.joined)
+            if signer(withdrawal) == inviter:
+                spared |= certain
+            winners &= spared
         return [each for each in self._uses[invite, terms] if each.claim.key not in winners]
 
     # ---- accepting statements ----

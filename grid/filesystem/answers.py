@@ -84,7 +84,7 @@ def _rows(state: Catalogue, path: str, depth: int, knows_packs: bool) -> Iterato
     if (file := state.table.get(path)) is not None:
         return iter([_row(path, file, state.contents, file.signature)])
     if depth == 0:
-        return iter([Row(path)] * state.table.is_folder(path))
+        return iter([Row(path)] if state.table.is_folder(path) else [])
     entries = state.table.entries(path, shallow=depth > 0)
     # The entries never change, but a blob's record may be gone by the time of a later page.
     blobs = (file.blob for _, entry in entries for file, _, _ in origins(entry))
@@ -144,10 +144,10 @@ def health(
     under_replicated, only_here, lost = 0, 0, set()
     for known, count in counts.items():
         holders = [peer for peer in known if peer in statuses]
-        under_replicated += count * (0 < len(holders) < wanted)
-        only_here += count * (
-            asker in holders and all(peer == asker or statuses[peer].leaving for peer in holders)
-        )
+        if 0 < len(holders) < wanted:
+            under_replicated += count
+        if asker in holders and all(peer == asker or statuses[peer].leaving for peer in holders):
+            only_here += count
         if all(peer in cut_off for peer in holders):
             lost.add(known)
 

@@ -198,9 +198,11 @@ class Catalogue(msgspec.Struct, array_like=True, dict=True):
             return errno.ENOTDIR
         if overwrite:
             return 0
+        if self.table.get(path):
+            return errno.EEXIST
         # An unconfirmed history cannot guarantee that a path is unused, because a rival history may
         # have a file there. The writer must try again later.
-        return errno.EEXIST if self.table.get(path) else errno.EAGAIN if self.awaited else 0
+        return errno.EAGAIN if self.awaited else 0
 
     def _remove(self, remove: Remove) -> Outcome:
         for path in remove.paths:
@@ -219,10 +221,11 @@ class Catalogue(msgspec.Struct, array_like=True, dict=True):
         if not source or not target or target.startswith(source + "/"):
             return Outcome(errno.EINVAL, target)
         fault = self._obstacle(target, rename.overwrite)
-        if not of_file and fault == errno.EISDIR:
-            fault = (
-                errno.EEXIST if not rename.overwrite else 0 if rename.replace else errno.ENOTEMPTY
-            )
+        is_onto_folder = not of_file and fault == errno.EISDIR
+        if is_onto_folder and not rename.overwrite:
+            fault = errno.EEXIST
+        elif is_onto_folder:
+            fault = 0 if rename.replace else errno.ENOTEMPTY
         elif not of_file and table.get(target):
             fault = errno.ENOTDIR
         if fault or any(

@@ -195,16 +195,16 @@ class Table:
         found: dict[str, Entry] = {}
         for key in self._keys[slice(*self._isolate(source))]:
             entry = self._entry(key)
-            found[target + key[len(source) :]] = (
-                replace(entry, dot=dot)
-                if isinstance(entry, File)
-                else Block(
+            new_key = target + key[len(source) :]
+            if isinstance(entry, File):
+                found[new_key] = replace(entry, dot=dot)
+            else:
+                found[new_key] = Block(
                     target + entry.last[len(source) :],
                     entry.longest + len(target.encode()) - len(source.encode()),
                     tuple((replace(file, dot=dot), *sums) for file, *sums in entry.origins),  # type: ignore[misc]
                     entry.columns,
                 )
-            )
         return found
 
     def close(self) -> None:
@@ -283,7 +283,7 @@ def cost(key: str, entry: Entry | None = None) -> int:
     """Estimate how many bytes an entry, or else a file at `key`, adds to a snapshot."""
     if isinstance(entry, Block):
         return 2 * entry.longest + FILE_BYTES * len(entry.origins) + len(entry.columns)
-    return FILE_BYTES + len(key.encode()) + SIGNATURE_BYTES_MAX * is_view(key)
+    return FILE_BYTES + len(key.encode()) + (SIGNATURE_BYTES_MAX if is_view(key) else 0)
 
 
 def files_of(key: str, entry: Entry) -> Sequence[tuple[str, File]]:

@@ -148,9 +148,8 @@ class GrantTable:
                     *passed.parts(link.signer, stage, lo, hi),
                 ]
                 parts = [(lo, hi)] if is_root(link, stage) else held
-                (self if link.grant.to == peer else passed).add(
-                    link.grant.to, ((stage, *part) for part in parts)
-                )
+                table = self if link.grant.to == peer else passed
+                table.add(link.grant.to, ((stage, *part) for part in parts))
 
     def forget(self, is_over: Callable[[int], bool]) -> None:
         """Remove each stage if `is_over(stage)` returns True."""

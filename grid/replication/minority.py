@@ -41,6 +41,11 @@ IN_DOUBT: Final = "in-doubt"
 """The key of a note that is not empty while failed tasks are in doubt."""
 
 
+def _paired(group: tuple[bytes, ...], detached: bytes) -> tuple[bytes, ...]:
+    """Return the group, with the detached machine added if it has only one member."""
+    return (*group, detached) if len(group) == 1 else group
+
+
 def unmet(replica: Replica, joined: Collection[bytes]) -> Groups:
     """Return the groups that the history has left behind, and whose majority is not in `joined`."""
     state = replica.job_state
@@ -50,7 +55,7 @@ def unmet(replica: Replica, joined: Collection[bytes]) -> Groups:
     if detached := state.notes.get(DETACHED):
         if not groups and len(replica.voters) == 1:
             groups = (replica.voters,)
-        groups = tuple((*group, detached) if len(group) == 1 else group for group in groups)
+        groups = tuple(_paired(group, detached) for group in groups)
     return distinct(group for group in groups if not is_met(group, joined, replica.revoked()))
 
 

@@ -66,7 +66,9 @@ def _decoded(info: bytes) -> _Info:
 def tenure(info: bytes) -> Tenure:
     """Return the tenure in a hello's `info` field. A peer that states none is steady."""
     found = _decoded(info)
-    return Tenure.BORROWED if found.is_borrowed else Tenure.DESK if found.is_desk else Tenure.STEADY
+    if found.is_borrowed:
+        return Tenure.BORROWED
+    return Tenure.DESK if found.is_desk else Tenure.STEADY
 
 
 def policy(info: bytes) -> Policy:

@@ -117,10 +117,9 @@ class Checkpoints(Extension):
         data = self._place.data
         self._loop += 1
         self._stages = self._scheduler.ledger.opened.copy()
-        self._blobs = [
-            *data.store.pinned_by(data.owner),
-            *(self._copies.watched() if self._copies is not None else ()),
-        ]
+        self._blobs = list(data.store.pinned_by(data.owner))
+        if self._copies is not None:
+            self._blobs += self._copies.watched()
         return wire.Reply(request)
 
     async def _checkpoint(self, message: wire.Checkpoint, body: bytes) -> None:

@@ -156,11 +156,12 @@ class Machines:
             gpus = round(sum((each.gpus for each in held.values()), 0.0), 6)
             memory_bytes = sum(each.memory_bytes for each in held.values())
             held_s = max(each.held_s for each in held.values())
-            amounts = [plural(slots, "slot")] * (slots > 0)
+            amounts = [plural(slots, "slot")] if slots > 0 else []
             amounts += map(in_words, _parts(Resources(1, memory_bytes, gpus)))
+            up_to = "up to " if slots > 1 else ""
             text = (
                 f"{self._title(job)} has held {series(amounts)} on {self.names(list(held))} for "
-                f"{'up to ' * (slots > 1)}{format_duration(int(held_s))}"
+                f"{up_to}{format_duration(int(held_s))}"
             )
             owner = next(iter(held.values())).owner.hex()
             holding = Holding(job.hex(), owner, slots, gpus, memory_bytes, self.now_s - held_s)

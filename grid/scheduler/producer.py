@@ -449,16 +449,22 @@ def merged(
     The calls that a task makes (`nested`) don't get the job's GPUs by default. The task keeps its
     own GPUs while it waits for them, so they might never find one free.
     """
-    gpus = options.gpus if options.gpus is not None else 0.0 if nested else defaults.gpus
+    gpus = options.gpus
+    if gpus is None:
+        gpus = 0.0 if nested else defaults.gpus
+    retries = defaults.retries if options.retries is None else max(0, options.retries)
+    timeout_s = defaults.task_timeout_s
+    if options.task_timeout_s is not None:
+        timeout_s = max(0.0, options.task_timeout_s)
+    cpus = defaults.cpus if options.cpus is None else max(1, options.cpus)
+    memory_bytes = defaults.memory_bytes
+    if options.memory_bytes is not None:
+        memory_bytes = max(0, options.memory_bytes)
     return StageOptions(
-        retries=defaults.retries if options.retries is None else max(0, options.retries),
-        task_timeout_s=defaults.task_timeout_s
-        if options.task_timeout_s is None
-        else max(0.0, options.task_timeout_s),
-        cpus=defaults.cpus if options.cpus is None else max(1, options.cpus),
-        memory_bytes=defaults.memory_bytes
-        if options.memory_bytes is None
-        else max(0, options.memory_bytes),
+        retries=retries,
+        task_timeout_s=timeout_s,
+        cpus=cpus,
+        memory_bytes=memory_bytes,
         tags=tuple(sorted({*defaults.tags, *options.tags})),
         pure=options.pure,
         gpus=min(gpus, float(gpus_max)) if gpus > 0 else 0.0,

@@ -488,7 +488,7 @@ class EventRecorder(Recorder):
         ):
             return
         if is_file:
-            self.spread(blob, size, [peer] * (peer != self._me))
+            self.spread(blob, size, [] if peer == self._me else [peer])
         elif peer == self._me:
             self._kept(blob, size, math.inf, [])
         if is_file or self._blob_count < BLOBS_NAMED_MAX:

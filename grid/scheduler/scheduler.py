@@ -204,11 +204,13 @@ class Scheduler(Dispatcher):
                 busy.add(stage.index)
         idle = [stage for stage in ledger.finished if stage.index not in busy]
         # Stages with failures have their own allowance, so that successes don't displace them.
-        groups: tuple[list[int], list[int]] = [], []
+        succeeded: list[int] = []
+        failed: list[int] = []
         for stage in idle:
             if stage.index in ledger.opened:
-                groups[stage.failed > 0].append(stage.index)
-        kept = {index for group in groups for index in group[-limits.FINISHED_STAGES_KEPT :]}
+                group = failed if stage.failed > 0 else succeeded
+                group.append(stage.index)
+        kept = {*succeeded[-limits.FINISHED_STAGES_KEPT :], *failed[-limits.FINISHED_STAGES_KEPT :]}
         over = [
             stage.index
             for stage in idle

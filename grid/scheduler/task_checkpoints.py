@@ -227,7 +227,7 @@ class TaskCheckpoints(Extension):
             # A replay may group submitted calls into other segments.
             with contextlib.suppress(items.NotItemsError, IndexError):
                 arguments = items.split(payloads.read(held.body))[request.index - segment.first][0]
-        return blake3(function + arguments * may_differ).digest()
+        return blake3(function + arguments if may_differ else function).digest()
 
     def _lineage(self, key: Key) -> Lineage | None:
         """Return the lineage of a task, or None if the script has made the call itself."""

@@ -297,6 +297,9 @@ class JobOutput:
             if print_at >= 0
             else ([], print_at)
         )
+        has_all_out = out_at + len(out) >= (self.stdout.length if out_at >= 0 else -1)
+        has_all_err = err_at + len(err) >= (self.stderr.length if err_at >= 0 else -1)
+        has_all_prints = print_at < 0 or next_print >= self.prints.next
         answer = Poll(
             version=self.version,
             state=self.state,
@@ -306,10 +309,7 @@ class JobOutput:
                 (stage, index, fd, peer.hex(), len(data)) for peer, stage, index, fd, data in lines
             ],
             print_next=next_print,
-            final=self.state in FINAL
-            and out_at + len(out) >= (self.stdout.length if out_at >= 0 else -1)
-            and err_at + len(err) >= (self.stderr.length if err_at >= 0 else -1)
-            and (print_at < 0 or next_print >= self.prints.next),
+            final=self.state in FINAL and has_all_out and has_all_err and has_all_prints,
         )
         if self.outcome is not None:
             answer.exit_code, answer.error = self.outcome.exit_code, self.outcome.error

@@ -127,7 +127,10 @@ def checks(text: str | None, offered: tuple[str, ...] | None = None) -> list[Che
             "so these GPUs may be missing",
             "nvidia-smi",
         )
-    named = (f"{each} ({card.name})" if (card := card_of(each)) else each for each in devices)
+    named = []
+    for each in devices:
+        card = card_of(each)
+        named.append(f"{each} ({card.name})" if card else each)
     return line(True, f"offers {', '.join(named)}")
 
 

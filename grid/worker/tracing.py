@@ -196,4 +196,6 @@ def headline(failure: wire.Failed) -> str:
 
 
 def _limited(number: int) -> int:
-    return number if 0 <= number <= NUMBER_MAX else NUMBER_MAX * (number > 0)
+    if 0 <= number <= NUMBER_MAX:
+        return number
+    return NUMBER_MAX if number > 0 else 0

@@ -404,6 +404,10 @@ class _Builder:
             script = spec.script
         else:
             script = str(below(self._code, spec.script))
+        workdir = spec.in_place.path if spec.in_place else str(below(self._code, spec.cwd))
+        unsent = ""
+        if spec.unsent:
+            unsent = str(await data.lend(await data.path(spec.unsent.id, spec.unsent.size)))
         return wire.Setup(
             role="worker",
             job=self._job.hex(),
@@ -412,13 +416,11 @@ class _Builder:
             seed=spec.seed,
             script=script,
             argv=spec.argv,
-            workdir=spec.in_place.path if spec.in_place else str(below(self._code, spec.cwd)),
+            workdir=workdir,
             spool=str(self.spool.exchange.folder),
             inputs=str(data.inputs.folder) if data.inputs else "",
             unsent_folders=spec.left,
-            unsent=str(await data.lend(await data.path(spec.unsent.id, spec.unsent.size)))
-            if spec.unsent
-            else "",
+            unsent=unsent,
             env=variables,
             sealed=tuple(sealed),
             traces=True,
@@ -569,7 +571,9 @@ def _exposure(spec: JobSpec, sandbox_spec: SandboxSpec | None) -> int:
     """Return the flags for what a job's tasks can reach on this machine, outside the job."""
     if sandbox_spec is None:
         return book.UNSANDBOXED
-    return book.SHARED * bool(sandbox_spec.sandbox.shares) | book.NETWORK * spec.options.network
+    shared = book.SHARED if sandbox_spec.sandbox.shares else 0
+    network = book.NETWORK if spec.options.network else 0
+    return shared | network
 
 
 async def _give_up(error: Exception) -> None:

@@ -162,7 +162,7 @@ class _Worker:
     def _pack(self, run: wire.Run, values: list[Any]) -> bytes:
         if self.setup.verify:
             return result_hashes.join(
-                [pickle.dumps(value, 5) for value in values], PROBED * run.probe
+                [pickle.dumps(value, 5) for value in values], PROBED if run.probe else 0
             )
         return b"".join(bytes(part) for part in serialize.dump_results(values))
 

@@ -80,7 +80,10 @@ class Seen:
             len(peer.mesh._remotes.addresses) + len(peer.mesh._remotes) + len(peer.board)
         )
         leads = any(lead.output.outcome is None for lead in peer.jobs.led.values())
-        self.role = max(self.role, 2 if leads else 1 if peer.replicas.all() else 0)
+        if leads:
+            self.role = max(self.role, 2)
+        elif peer.replicas.all():
+            self.role = max(self.role, 1)
 
 
 class ScaleWorld(world.World):

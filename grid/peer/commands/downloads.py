@@ -182,7 +182,8 @@ class Download:
             )
         except BlobUnavailable:
             # Only the final request reports these, and it names a bounded number of blobs.
-            self._lost += [blob] * (not spare_bytes)
+            if not spare_bytes:
+                self._lost.append(blob)
         except (StoreFull, OSError, ValueError) as error:
             log.debug("blob %s was not downloaded into %s: %s", blob[:12], self._folder, error)
             self._is_full |= isinstance(error, StoreFull) or (

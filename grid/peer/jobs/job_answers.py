@@ -208,10 +208,10 @@ class JobAnswers:
         first.
         """
         archive = self.jobs.archived
-        wanted = dict.fromkeys(
-            archive.matching(question.match, MATCHES_MAX) if question.match else ()
-        )
-        known = self.jobs.known([*wanted, *(archive.newest(LISTED_MAX) if question.older else ())])
+        matches = archive.matching(question.match, MATCHES_MAX) if question.match else ()
+        wanted = dict.fromkeys(matches)
+        newest = archive.newest(LISTED_MAX) if question.older else ()
+        known = self.jobs.known([*wanted, *newest])
         rows, room = [], LIST_BYTES_MAX
         for job in sorted(
             known, key=lambda job: job not in wanted and known[job].state in (*FINAL, REMOVED)

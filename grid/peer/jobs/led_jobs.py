@@ -159,8 +159,9 @@ class LedJobs:
         needs = NeedGate(run, self.access, self.outgoing, nursery)
         run.scheduler.recorder.gate = needs.allows
         members = self.verification.members(run.spec)
+        may_lead = run.replica.leads if run.replica is not None else (lambda: True)
         policy = HelperPolicy(
-            may_lead=run.replica.leads if run.replica is not None else (lambda: True),
+            may_lead=may_lead,
             is_barred=members.is_barred,
             lacks_feature=needs.lacks,
             need=needs.ask,

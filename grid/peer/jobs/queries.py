@@ -181,7 +181,8 @@ class JobQueries:
         jobs = self.local.jobs
         entry, hosted = jobs.board.get(job), jobs.hosted.get(job)
         voters = hosted.replica.voters if hosted is not None and hosted.replica is not None else ()
-        found = dict.fromkeys((*voters, *(entry.holders if entry is not None else ())))
+        holders = entry.holders if entry is not None else ()
+        found = dict.fromkeys((*voters, *holders))
         return [PeerId(peer) for peer in found if peer != jobs.me]
 
     def just_started(self) -> bool:

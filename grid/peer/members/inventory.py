@@ -275,12 +275,13 @@ def add_resources(row: Machine, account: Occupancy | None) -> None:
 
 
 def _devices(ids: Iterable[str]) -> tuple[Device, ...]:
-    return tuple(
-        Device(each, card.name[:TEXT_CHARS_MAX], card.memory_bytes)
-        if (card := card_of(each))
-        else Device(each)
-        for each in ids
-    )
+    devices = []
+    for each in ids:
+        if card := card_of(each):
+            devices.append(Device(each, card.name[:TEXT_CHARS_MAX], card.memory_bytes))
+        else:
+            devices.append(Device(each))
+    return tuple(devices)
 
 
 def _holder(runner: Runner, slots: Slots) -> Holder:
@@ -288,12 +289,13 @@ def _holder(runner: Runner, slots: Slots) -> Holder:
     used, demands = runner.in_use, runner.demands()
     largest = min(max((each.needs.cpus for each in demands), default=0), slots.total)
     is_awaited = largest > slots.free > 0 and not slots.spare
+    queued = sum(each.tasks for each in demands)
     return Holder(
         *runner.party,
         slots=used.cpus,
         memory_bytes=used.memory_bytes,
         gpus=used.gpus,
         held_s=runner.held_s,
-        queued=sum(each.tasks for each in demands),
+        queued=queued,
         awaited_slots=largest if is_awaited else 0,
     )

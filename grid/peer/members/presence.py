@@ -174,7 +174,8 @@ class Presence:
         name, state = entry.spec.name, entry.announcement.state
         shown = self._jobs.describe(job)
         if state != FINISHED or not shown.ended_s:
-            return f"{name} {'was ' * (state == CANCELLED)}{state}{self._progress(job)}"
+            ended = f"was {state}" if state == CANCELLED else state
+            return f"{name} {ended}{self._progress(job)}"
         tasks = sum(stage.done for stage in shown.stages)
         took_s = shown.ended_s - shown.submitted_s
         return f"{name} finished in {took_s:.0f} s: {plural(tasks, 'task')}"

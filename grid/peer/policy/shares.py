@@ -46,7 +46,7 @@ def parse_shares(texts: Iterable[str]) -> tuple[str, ...]:
                 f"sharing {path} would defeat the sandbox",
                 "name the folders that jobs need",
             )
-        shares.append(path + ":rw" * text.endswith(":rw"))
+        shares.append(f"{path}:rw" if text.endswith(":rw") else path)
     return tuple(shares)
 
 

@@ -135,9 +135,9 @@ class TrustList:
         """A phrase for messages that says whose jobs this machine trusts."""
         if ALL in self.names:
             return "the jobs of all members"
-        return "only its own jobs" + f" and those of {', '.join(self.names.values())}" * bool(
-            self.names
-        )
+        if self.names:
+            return f"only its own jobs and those of {', '.join(self.names.values())}"
+        return "only its own jobs"
 
     @property
     def warning(self) -> str:

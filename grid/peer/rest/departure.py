@@ -79,7 +79,9 @@ class Departure:
         log.warning("this machine leaves the grid, because it was only borrowed")
         rest(Reason("it is leaving"))
         with trio.move_on_after(min(FILES_S, max(CHECK_S, (self.until_s - self.wall_s()) / 2))):
-            copied_s = trio.current_time() + BLOBS_S * (self.hurry.is_set() and has_jobs())
+            copied_s = trio.current_time()
+            if self.hurry.is_set() and has_jobs():
+                copied_s += BLOBS_S
             await leave_files(_note, False)
             await trio.sleep_until(copied_s)
         await leave_jobs(_note, False)

@@ -61,14 +61,14 @@ def in_manifests(old: Path | None, new: Path | None) -> tuple[bool, bool]:
     Return whether a file was edited or removed, and whether one was added. Raises OSError or
     ValueError.
     """
-    before, after = (
-        {
-            name: (file.size, file.digest)
-            for name, file in (Manifest.read(path).files if path else {}).items()
-        }
-        for path in (old, new)
-    )
+    before, after = _sizes_and_digests(old), _sizes_and_digests(new)
     return not before.items() <= after.items(), not after.keys() <= before.keys()
+
+
+def _sizes_and_digests(manifest: Path | None) -> dict[str, object]:
+    if manifest is None:
+        return {}
+    return {name: (file.size, file.digest) for name, file in Manifest.read(manifest).files.items()}
 
 
 def in_locks(old: Path | None, new: Path | None) -> bool:

@@ -162,16 +162,12 @@ class Accounts:
             if peer_id(key) not in self.members.out
         }
         names |= {peer: each.name for peer, each in ledgers.items() if each.entries}
-        missing = [
-            Uncounted(
-                peer.hex(),
-                name or peer.hex()[:8],
-                "outdated" if peer in outdated else "silent",
-                ledgers[peer].at_s if peer in ledgers else None,
-            )
-            for peer, name in sorted(names.items(), key=lambda pair: pair[::-1])
-            if peer not in answers
-        ]
+        missing = []
+        for peer, name in sorted(names.items(), key=lambda pair: pair[::-1]):
+            if peer not in answers:
+                why = "outdated" if peer in outdated else "silent"
+                at_s = ledgers[peer].at_s if peer in ledgers else None
+                missing.append(Uncounted(peer.hex(), name or peer.hex()[:8], why, at_s))
         rows = _by_owner(ledgers.values())
         for row in rows:
             row.owner_label = self.profile.jobs.owners.label(row.owner, row.owner_name)

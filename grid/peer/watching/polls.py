@@ -84,15 +84,14 @@ class Polls:
                 nursery.start_soon(ask, job)
             accounts = await self.inventory.survey(REQUESTS_PER_S)
         loaded = {peer.hex(): each for peer, each in accounts.items() if each and each.load}
-        return Pulse(
-            {peer: MachineLoad(**asdict(each.load)) for peer, each in loaded.items() if each.load},
-            {
-                peer: MachineChange(SlotUse(0 if each.rests_because else each.slots, each.busy))
-                for peer, each in loaded.items()
-            },
-            rows,
-            self.is_paused(),
-        )
+        loads = {
+            peer: MachineLoad(**asdict(each.load)) for peer, each in loaded.items() if each.load
+        }
+        changes = {
+            peer: MachineChange(SlotUse(0 if each.rests_because else each.slots, each.busy))
+            for peer, each in loaded.items()
+        }
+        return Pulse(loads, changes, rows, self.is_paused())
 
     async def tail(self, call: Call) -> Tail:
         """Return the last "size" bytes of a job's "stream" (stdout or stderr), and their offset.

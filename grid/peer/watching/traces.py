@@ -84,12 +84,10 @@ class _Sources(NamedTuple):
     @classmethod
     def of(cls, shown: Description) -> _Sources:
         """Return the sources that a job's description names."""
-        return cls(
-            PeerId(bytes.fromhex(shown.leader)) if shown.leader else None,
-            [PeerId(bytes.fromhex(peer)) for peer in shown.replicas],
-            [PeerId(bytes.fromhex(peer)) for peer in shown.peers],
-            shown.state in FINAL,
-        )
+        leader = PeerId(bytes.fromhex(shown.leader)) if shown.leader else None
+        replicas = [PeerId(bytes.fromhex(peer)) for peer in shown.replicas]
+        peers = [PeerId(bytes.fromhex(peer)) for peer in shown.peers]
+        return cls(leader, replicas, peers, shown.state in FINAL)
 
 
 @dataclass

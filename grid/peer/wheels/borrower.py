@@ -127,12 +127,13 @@ class Borrower:
         pins = await trio.to_thread.run_sync(list, filter(target.needs, pins))
         wanted = {pin: Wanted.of(pin) for pin in pins if pin.version}
         await trio.Path(folder).mkdir(exist_ok=True)
+        # If the index lacks one package, it can still supply the others.
+        suppliers = self._members() if index.is_suspect else [self.services.me, *self._members()]
         search = await self._search(
             list(wanted.values()),
             target,
             lambda path, name: shutil.copyfile(path, folder / name),
-            # If the index lacks one package, it can still supply the others.
-            self._members() if index.is_suspect else [self.services.me, *self._members()],
+            suppliers,
         )
         found = [pin for pin, each in wanted.items() if each.key not in search.missing]
         if rest := [pin for pin in pins if pin not in found]:
@@ -159,11 +160,10 @@ class Borrower:
         else:
             wanted = own_package.wanted(me, submitter, self.job)
             members = self._members(self._may_vouch)
+        target = await Target.of(python, site.parent)
+        suppliers = [*members, me] if self.supplier.index.is_suspect else [me, *members]
         search = await self._search(
-            [wanted],
-            await Target.of(python, site.parent),
-            lambda path, name: own_package.unpack(path, site),
-            [*members, me] if self.supplier.index.is_suspect else [me, *members],
+            [wanted], target, lambda path, name: own_package.unpack(path, site), suppliers
         )
         if search.missing:
             rule = (

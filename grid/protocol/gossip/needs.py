@@ -65,4 +65,5 @@ class NeedTable:
 def in_words(names: Iterable[str]) -> str:
     """Return a phrase such as "the feature 'actors'" or "the features 'actors', 'priorities'"."""
     quoted = [repr(name) for name in names]
-    return f"the feature{'s' * (len(quoted) > 1)} {', '.join(quoted)}"
+    noun = "features" if len(quoted) > 1 else "feature"
+    return f"the {noun} {', '.join(quoted)}"

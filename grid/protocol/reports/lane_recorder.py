@@ -117,7 +117,7 @@ class LaneRecorder:
         self.begin(kind, peer)
         try:
             yield
-            moved = size * is_first
+            moved = size if is_first else 0
         finally:
             self._blobs.discard(blob)
             self.end(kind, peer, moved)

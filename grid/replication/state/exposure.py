@@ -69,4 +69,6 @@ def _key(peer: bytes, flag: int) -> str:
 
 
 def _stage(note: bytes | None, default: int) -> int:
-    return default if note is None else int(note[:18]) if note.isdigit() else 0
+    if note is None:
+        return default
+    return int(note[:18]) if note.isdigit() else 0

@@ -50,20 +50,20 @@ class Fragment(msgspec.Struct, array_like=True, frozen=True, gc=False):
         """Return this fragment without the tasks that a newer place has declared again."""
         if not newer.touches(self.lo, self.hi):
             return self
+        segments = [
+            replace(piece, lo=lo, hi=hi)
+            for piece in self.segments
+            for lo, hi in newer.gaps(piece.lo, piece.hi)
+        ]
+        results = []
+        for done in self.results:
+            for lo, hi in newer.gaps(done.lo, done.hi):
+                turn = done.turn + lo - done.lo if done.turn >= 0 else -1
+                results.append(done._replace(lo=lo, hi=hi, turn=turn))
+        failures = [failure for failure in self.failures if failure.index not in newer]
+        cancelled = [gap for tasks in self.cancelled for gap in newer.gaps(*tasks)]
         return replace(
-            self,
-            segments=[
-                replace(piece, lo=lo, hi=hi)
-                for piece in self.segments
-                for lo, hi in newer.gaps(piece.lo, piece.hi)
-            ],
-            results=[
-                done._replace(lo=lo, hi=hi, turn=done.turn + lo - done.lo if done.turn >= 0 else -1)
-                for done in self.results
-                for lo, hi in newer.gaps(done.lo, done.hi)
-            ],
-            failures=[failure for failure in self.failures if failure.index not in newer],
-            cancelled=[gap for tasks in self.cancelled for gap in newer.gaps(*tasks)],
+            self, segments=segments, results=results, failures=failures, cancelled=cancelled
         )
 
     def add_to(self, record: StageRecord) -> None:

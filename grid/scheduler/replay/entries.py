@@ -69,10 +69,10 @@ def known_count(record: StageRecord) -> int:
 
 def pieces(record: StageRecord, lo: int = 0, hi: int = limits.TASKS_MAX) -> list[Piece]:
     """Return the segments that overlap [lo, hi), including the remains of replaced segments."""
-    return [
-        *record.segments.of(lo, hi),
-        *(record.left_segments.of(lo, hi) if record.left_segments is not None else ()),
-    ]
+    found = [*record.segments.of(lo, hi)]
+    if record.left_segments is not None:
+        found += record.left_segments.of(lo, hi)
+    return found
 
 
 def entries(record: StageRecord, lo: int = 0, hi: int = limits.TASKS_MAX) -> list[Entry]:

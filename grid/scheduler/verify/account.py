@@ -184,7 +184,9 @@ class Account:
                 f"Earlier results from that machine were used unchecked. {again}"
             )
             return
-        before = "; some of its earlier results were used unchecked" * ((peer,) in self._relied)
+        before = ""
+        if (peer,) in self._relied:
+            before = "; some of its earlier results were used unchecked"
         text = (
             f"{what}, {why}. The differing result isn't used, "
             f"and that machine's next results are all checked{before}"

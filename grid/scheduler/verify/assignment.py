@@ -75,7 +75,7 @@ class Assignment:
         if not self.verifier.counts(peer):
             return 0
         if self.verifier.why_own(self._scheduler.ledger.stage(stage)):
-            return limits.TASKS_MAX * self.verifier.is_own(peer)
+            return limits.TASKS_MAX if self.verifier.is_own(peer) else 0
         return self._validator.room(peer, stage, slots)
 
     def _choose_here(self, stage: int, count: int) -> Range | None:

@@ -95,11 +95,8 @@ def explain(right: bytes, other: bytes) -> str:
     pairs = [(a, b) for a, b in zip(ours, theirs, strict=True) if a != b]
     if all(_is_close(a, b) for a, b in pairs):
         return ROUNDING
-    floats = (
-        (_FLOAT, *_BYTES)
-        if any(code in _TEXT and text in _FLOAT_TYPES for code, text in ours)
-        else (_FLOAT,)
-    )
+    names_float_type = any(code in _TEXT and text in _FLOAT_TYPES for code, text in ours)
+    floats = (_FLOAT, *_BYTES) if names_float_type else (_FLOAT,)
     alike = all(
         code == other and code in floats and len(a) == len(b) for (code, a), (other, b) in pairs
     )

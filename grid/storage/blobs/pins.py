@@ -71,7 +71,12 @@ class Pins:
         have lost their last pin.
         """
         pins = self._owners.get(owner, {})
-        dropped = list(pins) if blob is None else [blob] if blob in pins else []
+        if blob is None:
+            dropped = list(pins)
+        elif blob in pins:
+            dropped = [blob]
+        else:
+            dropped = []
         freed = []
         for each in dropped:
             self.bytes_of[owner] -= pins.pop(each)

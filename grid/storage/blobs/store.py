@@ -139,12 +139,10 @@ class BlobStore:
         size = total_bytes(buffers)
         if size <= SMALL_BYTES_MAX and not durable:
             return self.put_now(buffers, owner)
-        if blob is None:
-            blob = (
-                BlobId(await self.disk.run(blob_id, *buffers))
-                if size > CHUNK_BYTES
-                else blob_id(*buffers)
-            )
+        if blob is None and size > CHUNK_BYTES:
+            blob = BlobId(await self.disk.run(blob_id, *buffers))
+        elif blob is None:
+            blob = blob_id(*buffers)
         synced = False
         if not await self.intact(blob):
             temp = self._layout.temp()

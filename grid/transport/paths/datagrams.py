@@ -45,7 +45,8 @@ class Datagrams:
 
     def carriers(self, peer: PeerId) -> list[PeerId]:
         """Return the members whose links can carry a datagram to `peer`, best first."""
-        return [peer] * (peer in self._routes.links) + self._routes.relays_to(peer)
+        direct = [peer] if peer in self._routes.links else []
+        return direct + self._routes.relays_to(peer)
 
     def send(self, peer: PeerId, data: bytes, attempt: int) -> None:
         """Send a datagram to `peer`, if there is a route. Attempts take the routes in turn."""

@@ -234,7 +234,10 @@ def _fields(value: Any) -> list[Part] | None:
     """Return the fields of a record, such as a dataclass, or None if the value is no record."""
     kind = type(value)
     if kind is range or kind is slice:
-        return _unlabelled([value.start, value.stop, value.step][: 2 + (value.step != 1)])
+        bounds = [value.start, value.stop]
+        if value.step != 1:
+            bounds.append(value.step)
+        return _unlabelled(bounds)
     if issubclass(kind, tuple) and (names := getattr(kind, "_fields", None)):
         pairs = zip(names[: ITEMS_MAX + 1], tuple.__iter__(value), strict=False)
         return [(f"{name}=", each) for name, each in pairs]

@@ -112,10 +112,10 @@ class Probe:
             # `NUMERIC` marks arithmetic that can round differently on different processors. The
             # operators of numpy don't appear as calls. If numpy has been imported, we therefore
             # assume that the task used them.
-            self.reads |= NUMERIC * ("numpy" in sys.modules)
-            self.reads |= LOCAL * any(
-                _state(code, names) != state for code, (names, state) in self._globals.items()
-            )
+            if "numpy" in sys.modules:
+                self.reads |= NUMERIC
+            if any(_state(code, names) != state for code, (names, state) in self._globals.items()):
+                self.reads |= LOCAL
             self._globals.clear()
 
     @staticmethod
@@ -149,9 +149,14 @@ class Probe:
         elif name == FORWARDER_NAME and frame.f_locals["function"] == os.stat:
             self._see_path(next(iter(frame.f_locals["args"]), None))
         elif name == "__getitem__" and frame.f_globals is vars(os):
-            self.reads |= LOCAL * str(frame.f_locals.get("key")).endswith(_VARIABLES)
-        elif name == "seed" and frame.f_globals.get("__name__") == "random":
-            self.reads |= CHANCE * (frame.f_locals.get("a") is None)
+            if str(frame.f_locals.get("key")).endswith(_VARIABLES):
+                self.reads |= LOCAL
+        elif (
+            name == "seed"
+            and frame.f_globals.get("__name__") == "random"
+            and frame.f_locals.get("a") is None
+        ):
+            self.reads |= CHANCE
         if (
             "/python3." in code.co_filename
             or code.co_name == "<module>"
@@ -160,7 +165,8 @@ class Probe:
         ):
             return
         self._globals[code] = frame.f_globals, _state(code, frame.f_globals)
-        self.reads |= CLOCK * (not _NOW.isdisjoint((*code.co_names, *code.co_consts)))
+        if not _NOW.isdisjoint((*code.co_names, *code.co_consts)):
+            self.reads |= CLOCK
 
     def _see(self, frame: FrameType, event: str, function: Any) -> None:
         caller: FrameType | None = frame

@@ -423,11 +423,8 @@ class Reporter:
     ) -> None:
         with self._lock:
             self.flush()
-            files = (
-                [change for found in self._attached(index + 1).values() for change in found]
-                if self._files
-                else []
-            )
+            attached = self._attached(index + 1) if self._files else {}
+            files = [change for found in attached.values() for change in found]
             if changes.size_of(files) > FAILED_BYTES_MAX:
                 files = [
                     self._stored(change) if change.kind == changes.PRINTED else change

@@ -61,20 +61,15 @@ class WorkerStartError(PeerError):
 
 def command(environment: Environment, control_fd: int) -> list[str]:
     """Return the command line that starts a zygote (see `child/bootstrap.py`)."""
-    return [
-        environment.python,
-        *environment.flags,
-        *("-S", "-s", "-P", "-X", "utf8"),
-        str(BOOTSTRAP),
-        f"control={control_fd}",
-        *(
-            ("" if name == "grid" else "fallback=") + f"{name}={folder.parent}"
-            for name, folder in libraries().items()
-        ),
-        *(f"path={entry}" for entry in environment.path),
-        *(f"site={folder}" for folder in environment.sites),
-        f"prefix={environment.prefix}",
-    ]
+    argv = [environment.python, *environment.flags, "-S", "-s", "-P", "-X", "utf8"]
+    argv += [str(BOOTSTRAP), f"control={control_fd}"]
+    for name, folder in libraries().items():
+        prefix = "" if name == "grid" else "fallback="
+        argv.append(f"{prefix}{name}={folder.parent}")
+    argv += [f"path={entry}" for entry in environment.path]
+    argv += [f"site={folder}" for folder in environment.sites]
+    argv.append(f"prefix={environment.prefix}")
+    return argv
 
 
 class ForkServer:

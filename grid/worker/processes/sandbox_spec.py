@@ -113,16 +113,18 @@ class SandboxSpec:
             imported = [environment.prefix] if environment.prefix else []
         imported += [environment.conda.path] if environment.conda else []
         readable = [path for path in (*imported, *self.readable) if not visible.is_personal(path)]
+        protected = [*libraries().values(), *_linked_libraries()]
+        home_links = home.links(environment.conda.path) if environment.conda else None
         return self.sandbox.command(
             argv,
             self.folder,
             readable=readable,
-            protected=[*libraries().values(), *_linked_libraries()],
+            protected=protected,
             writable=writable,
             programs=programs,
             network=self.network,
             gpu=self.gpu,
             temporary=temporary,
             pid_max=self.limits.pid_max if self.limits else 0,
-            home_links=home.links(environment.conda.path) if environment.conda else None,
+            home_links=home_links,
         )

@@ -160,10 +160,9 @@ class Sandbox:
         mounts = [
             mount for mount in self._mounts if mount.path != "/etc/hosts" or "hosts" not in settings
         ]
-        mounts += [
-            *self._private(folder, settings),
-            *show([folder, *protected, *(visible.NETWORK if network else ())]),
-        ]
+        mounts += self._private(folder, settings)
+        network_files = visible.NETWORK if network else ()
+        mounts += show([folder, *protected, *network_files])
         mounts += show(
             dict.fromkeys(path for program in programs for path in visible.program(program))
         )
@@ -180,19 +179,17 @@ class Sandbox:
             if not any(_is_in_the_way(mount, link) for mount in mounts):
                 mounts.append(Mount(link, Kind.LINK, target))
         layout = plan_mounts(mounts)
-        devices = [*visible.DEVICES, *gpus] if os.geteuid() == 0 else []
+        devices: list[str] = []
+        if os.geteuid() == 0:
+            devices = [*visible.DEVICES, *gpus]
         fd = anonymous_file("seccomp")
         try:
             shares = any(mount.kind is Kind.WRITABLE for mount in self._mounts)
             os.pwrite(fd, seccomp.program(os.uname().machine, shares), 0)
-            options = [
-                *ISOLATION,
-                *(["--share-net"] if network else []),
-                "--seccomp",
-                str(fd),
-                "--chdir",
-                "/",
-            ]
+            options = [*ISOLATION]
+            if network:
+                options.append("--share-net")
+            options += ["--seccomp", str(fd), "--chdir", "/"]
             options += [*_dev(gpus), *_proc(bool(gpus)), *layout.options, "--remount-ro", "/dev"]
             private = tuple(path for path in layout.private if path != TMPDIR)
             facades = tuple(

@@ -114,9 +114,10 @@ class Channels(msgspec.Struct):
         is_url = name.startswith(("http://", "https://"))
         if _NAME.fullmatch(name) or (is_url and anywhere):
             return name if is_url else self._url(name)
+        or_trust = ", or type there: grid trust PEER" if is_url else ""
         raise EnvironmentFailed(
             f"{CANT_BUILD}the conda channel {name:.200} is not one of this machine's: add its URL "
-            "to `channels` in ~/.condarc there" + ", or type there: grid trust PEER" * is_url
+            f"to `channels` in ~/.condarc there{or_trust}"
         )
 
     def variables(self) -> dict[str, str]:

@@ -98,8 +98,9 @@ async def solve(
     )
     baseline["__glibc"] = str(min(map(rattler.Version, (GLIBC, own.get("__glibc", GLIBC)))))
     baseline |= {name: own[name] for name in own if name.startswith("__cuda")}
-    systems = [baseline] * platform.startswith("linux")
-    systems += [baseline | own] * (platform == str(rattler.Subdir.current()))
+    systems = [baseline] if platform.startswith("linux") else []
+    if platform == str(rattler.Subdir.current()):
+        systems.append(baseline | own)
     gateway = rattler.Gateway(Path(cache), client=_client(checks_tls))
     while True:
         try:
