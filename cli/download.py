@@ -196,8 +196,11 @@ def _fetch(
         hint = f"fetch the files with: grid result {job[:8]} -o DIR, or continue: {staging.resume}"
         raise Failure("output", message, hint, status=GRID_FAILED) from None
     except ControlError as error:
-        first = error.hint or ("make room or choose another folder" * (error.code == "disk"))
-        hint = f"{first}. " * bool(first) + f"To continue the download: {staging.resume}"
+        hint = f"To continue the download: {staging.resume}"
+        if error.hint:
+            hint = f"{error.hint}. {hint}"
+        elif error.code == "disk":
+            hint = f"make room or choose another folder. {hint}"
         raise ControlError(error.code, error.message, hint) from None
     except (ValueError, OverflowError, RecursionError) as error:
         raise _damaged(error) from None
@@ -208,7 +211,8 @@ def _fetch(
         where = " in this folder" if here else f" in {into}"
         console.say_line(files_line(download.written, download.size, where))
     if download.lost:
-        lost = f"file{'s' * (len(download.lost) > 1)} {listed(list(map(repr, download.lost)))}"
+        noun = "files" if len(download.lost) > 1 else "file"
+        lost = f"{noun} {listed(list(map(repr, download.lost)))}"
         message = f"no machine that can be reached has an intact copy of the {lost}"
         hint = (
             f"submit the job again, or start the grid's other machines and type: {staging.resume}"

@@ -143,4 +143,6 @@ def _value(parameter: Parameter, words: list[Any]) -> Any:
         for word, number in zip(words, values, strict=True)
     ):
         raise ValueError(f"{words} are not plain numbers in the range of {parameter.name}")
-    return (values if parameter.is_list else values[-1]) if values else parameter.default
+    if not values:
+        return parameter.default
+    return values if parameter.is_list else values[-1]

@@ -169,7 +169,9 @@ def _update(home: Home, options: JoinOptions, release: str) -> str:
     # If the peer can't start with these settings, it returns to its earlier ones by itself.
     if not is_set:
         _grid(sys.executable, env, "set", *as_arguments(JoinOptions(**_saved(options))))
-    return "upgraded" if not is_current else "current" if is_set else "changed"
+    if not is_current:
+        return "upgraded"
+    return "current" if is_set else "changed"
 
 
 def _saved(options: JoinOptions) -> dict[str, Any]:

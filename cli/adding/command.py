@@ -89,8 +89,10 @@ def add(flags: AddFlags) -> None:
     rollout, failed = Rollout(settings, terms, flags.python, flags.home), []
     for number, host in enumerate(hosts, 1):
         console.say(f"{host} ({number} of {len(hosts)})", "dim")
-        _report(result := rollout.add(host))
-        failed += [host] * (result.problem is not None)
+        result = rollout.add(host)
+        _report(result)
+        if result.problem is not None:
+            failed.append(host)
     if failed:
         console.say(f"{len(failed)} of {len(hosts)} failed: {' '.join(failed)}", "red")
         raise Exit(FAILED)

@@ -88,9 +88,10 @@ def archive(abi: str, python: str, machine: str, glibc: str) -> bytes:
         # The packages of conda and of distributions link to libraries outside of site-packages.
         and all((each.read_text("INSTALLER") or "").strip() in ("uv", "pip") for each in others)
     )
+    shipped = [own, *others] if fits else [own]
     files = {
         str(file): Path(str(file.locate()))
-        for each in ((own, *others) if fits else (own,))
+        for each in shipped
         for file in each.files or ()
         # Wheels keep their shared libraries in folders such as `.libs`.
         if not LEFT_OUT.fullmatch(str(file)) or ".libs" in file.parts
@@ -124,7 +125,13 @@ def _target(abi: str, machine: str, glibc: str) -> str:
     if not glibc:
         return f"{processor}-unknown-linux-musl" if triplet else f"{processor}-unknown"
     minor = int(glibc.partition(".")[2] or 0)
-    return f"{processor}-manylinux_2_{min(minor, 40) if minor >= 31 else 28 if minor >= 28 else 17}"
+    if minor >= 31:
+        supported = min(minor, 40)
+    elif minor >= 28:
+        supported = 28
+    else:
+        supported = 17
+    return f"{processor}-manylinux_2_{supported}"
 
 
 def _download(folder: Path, python: str, target: str) -> dict[str, Path]:

@@ -83,7 +83,9 @@ def converse(host: str, python: str | None, answer: Callable[[str, Any], bytes])
     """
     may_ask = any(map(os.isatty, (0, 1, 2))) or "SSH_ASKPASS" in os.environ
     connect_s = CONNECT_ASKED_S if may_ask else CONNECT_S
-    options = (*OPTIONS, f"ConnectTimeout={connect_s}", *["BatchMode=yes"] * (not may_ask))
+    options = [*OPTIONS, f"ConnectTimeout={connect_s}"]
+    if not may_ask:
+        options.append("BatchMode=yes")
     words = ["ssh", "-T", *(f"-o{each}" for each in options), "--", host, remote_command(python)]
     # Unlike pipes, sockets have timeouts. Each direction needs its own, because `ssh` makes its
     # stdout non-blocking, which would break a wrapper script that reads the same socket. Stderr is

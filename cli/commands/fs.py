@@ -124,11 +124,12 @@ def ls(
         if not has_magic(url):
             raise
         tops = matches(fs_link.SCHEME + fs.normal(url)).items()
-        found = [
-            info
-            for top, files in tops
-            for info in (files if recursive or files[0].path == top else [fs.Info(top)])
-        ]
+        found = []
+        for top, files in tops:
+            if recursive or files[0].path == top:
+                found += files
+            else:
+                found.append(fs.Info(top))
     if json:
         console.record(Entries([_entry(info) for info in found]))
     elif not found and stale:
@@ -138,7 +139,7 @@ def ls(
     elif long:
         console.lines(table(("path", "size", "copies", "written"), map(_cells, found)))
     else:
-        console.data("\n".join(clean(info.url) + "/" * info.is_dir for info in found))
+        console.data("\n".join(clean(info.url) + ("/" if info.is_dir else "") for info in found))
 
 
 def _entry(info: fs.Info) -> Entry:

@@ -271,7 +271,10 @@ def get(
 
     DEST defaults to the current folder.
     """
-    *urls, dest = [*paths, "."] if fs.is_url(paths[-1]) or len(paths) == 1 else paths
+    if fs.is_url(paths[-1]) or len(paths) == 1:
+        urls, dest = paths, "."
+    else:
+        urls, dest = paths[:-1], paths[-1]
     files: dict[Path, fs.Info] = {}
     for url in urls:
         for top, found in matches(url).items():

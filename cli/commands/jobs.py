@@ -88,6 +88,14 @@ def _properties(job: Description) -> list[Line]:
     # continue in two places. Each continuation is called a branch, and `conflicts` lists the
     # branches other than the one shown.
     others = [f"{each.state} on {name_in(job, each.leader)}" for each in job.conflicts or ()]
+    uncopied = outcomes = ""
+    if job.uncopied_bytes:
+        uncopied = f"{format_size(job.uncopied_bytes)}, which so far only one machine has"
+    if others:
+        outcomes = (
+            f"{len(others) + 1}, since the job continued in two places. "
+            f"The other outcome: {listed(others)}"
+        )
     fields = {
         "job": job.name,
         "id": job.id,
@@ -106,27 +114,22 @@ def _properties(job: Description) -> list[Line]:
         "priority": str(job.priority or ""),
         "gpus": f"{job.gpus:g} per task" if job.gpus else "",
         "verify": checks_of(job),
-        "not copied": f"{format_size(job.uncopied_bytes)}, which so far only one machine has"
-        if job.uncopied_bytes
-        else "",
+        "not copied": uncopied,
         "files": _files(job),
         "kept until": _kept_until(job),
         # A branch id's first 16 characters give the point at which the branch began. Branches may
         # share that point, so the part after these characters is shown.
         "branch": short(job.branch[16:]) if job.branch and others else "",
         "recovered": RECOVERED if job.recovered and job.state != "cancelled" else "",
-        "outcomes": f"{len(others) + 1}, since the job continued in two places. "
-        f"The other outcome: {listed(others)}"
-        if others
-        else "",
+        "outcomes": outcomes,
     }
     if job.state not in LIVE_STATES:
         fields["ran on"] = fields.pop("runs on")
-    rows: list[list[str | Cell]] = [
-        [("" if number else title, "dim"), line]
-        for title, value in fields.items()
-        for number, line in enumerate(value.splitlines())
-    ]
+    rows: list[list[str | Cell]] = []
+    for title, value in fields.items():
+        for number, line in enumerate(value.splitlines()):
+            label = title if number == 0 else ""
+            rows.append([(label, "dim"), line])
     return table(["", ""], rows)[1:]
 
 
@@ -150,7 +153,10 @@ def _keepers(job: Description) -> str:
     if job.kept_on is UNSET:
         return ", ".join(name_in(job, peer) for peer in job.replicas)
     names = ", ".join(sorted(name_in(job, peer) for peer in job.kept_on))
-    former = dict.fromkeys([*job.replicas, *(job.peers if job.unreachable_files else ())])
+    candidates = list(job.replicas)
+    if job.unreachable_files:
+        candidates += job.peers
+    former = dict.fromkeys(candidates)
     if others := [name_in(job, peer) for peer in former if peer not in job.kept_on]:
         return f"{names}\nformerly {listed(others, MACHINES_SHOWN_MAX)}".strip()
     return names

@@ -198,7 +198,7 @@ def _list_invites() -> None:
     rows = [
         [
             short(each.id),
-            each.role + ", same owner" * each.same_owner,
+            f"{each.role}, same owner" if each.same_owner else each.role,
             f"{len(each.used_by)}/{each.uses}",
             format_duration(max(0, int(each.expires_at_s - time.time()))),
             clean(", ".join(each.used_by)),
@@ -281,10 +281,11 @@ def revoke(
 
 
 def _machines(machines: list[Member]) -> str:
-    return listed(
-        [f"{clean(each.name)} ({short(each.id)}{', admin' * each.admin})" for each in machines],
-        NAMED_MAX,
-    )
+    names = []
+    for each in machines:
+        admin = ", admin" if each.admin else ""
+        names.append(f"{clean(each.name)} ({short(each.id)}{admin})")
+    return listed(names, NAMED_MAX)
 
 
 def _confirmations(count: int | UnsetType) -> str:
@@ -352,11 +353,12 @@ def leave(
                 console.say(typed(Note, data).text, "dim")
     wait_until_free(home)
     had_service = service.remove(home)
-    back = (
-        "To come back, ask for an invite"
-        if forget
-        else f"To come back: grid join {'--service' if had_service else '-d'}"
-    )
+    if forget:
+        back = "To come back, ask for an invite"
+    elif had_service:
+        back = "To come back: grid join --service"
+    else:
+        back = "To come back: grid join -d"
     _report_left(forget, back)
 
 

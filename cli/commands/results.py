@@ -245,7 +245,7 @@ def report_end(client: Client, job: str, outcome: Ending, *, output: bool = Fals
 def end_line(name: str, outcome: Ending, shown: Description) -> Line:
     """Return the line that says how a job ended."""
     took = time_taken(shown)
-    after = f" after {took}" * bool(took), ""
+    after = (f" after {took}" if took else "", "")
     if outcome.state == "cancelled":
         return [(f"{name} was cancelled", "yellow"), after]
     if outcome.signal:
@@ -260,8 +260,10 @@ def end_line(name: str, outcome: Ending, shown: Description) -> Line:
     )
     if failed := sum(stage.failed for stage in shown.stages):
         did += f"{';' if did else ':'} {plural(failed, 'task')} failed"
-    did += f"; {checks_of(shown)}" * bool(shown.verify)
-    return [(f"{name} finished", "green"), (f" in {took}" * bool(took) + did, "")]
+    if shown.verify:
+        did += f"; {checks_of(shown)}"
+    duration = f" in {took}" if took else ""
+    return [(f"{name} finished", "green"), (duration + did, "")]
 
 
 def time_taken(job: Description) -> str:

@@ -64,7 +64,8 @@ def run(
         given = filter(None, [os.environ.get("PYTHONPATH")])
         os.environ["PYTHONPATH"] = os.pathsep.join([*given, *folders])
     sys.stdout.flush()
-    os.execv(python, [python, *["-m"] * module, str(script), *(arguments or [])])
+    target = ["-m", str(script)] if module else [str(script)]
+    os.execv(python, [python, *target, *(arguments or [])])
 
 
 def python_for(script: Path, texts: Sequence[str]) -> str:

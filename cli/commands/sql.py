@@ -178,7 +178,9 @@ def _format(form: Format | None, output: str | None) -> str:
     if output is None:
         if form in (Format.parquet, Format.xlsx) and is_terminal(sys.stdout):
             raise UsageError(f"{form} is binary and can't be shown on a terminal", "add -o FILE")
-        return form.value if form else "preview" if is_terminal(sys.stdout) else "csv"
+        if form:
+            return form.value
+        return "preview" if is_terminal(sys.stdout) else "csv"
     if os.path.isdir(output) or output.endswith("/"):
         raise UsageError(
             f"{output} is a folder", f"name a file: -o {os.path.join(output, 'result.parquet')}"

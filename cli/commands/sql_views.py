@@ -138,10 +138,8 @@ def _define(kept: Views, name: str, query: str, given: list[str]) -> None:
         console.record(_record(name, made))
     else:
         where = "This machine is not on a grid, so only this machine" if kept.folder else "The grid"
-        console.say(
-            f"{where} keeps the {'new ' * (before is not None)}view {name}. Try: "
-            f'grid sql "SELECT * FROM {name}"'
-        )
+        what = "view" if before is None else "new view"
+        console.say(f'{where} keeps the {what} {name}. Try: grid sql "SELECT * FROM {name}"')
 
 
 def _copy(name: str, tables: Tables) -> str:

@@ -88,9 +88,10 @@ def show(answer: dict[str, Any]) -> None:
         console.lines(overview(found, width, height - 2))
     else:
         jobs = in_order(found.jobs)
-        console.lines(
-            [*plain_jobs(jobs), [], *plain_machines(found)] if jobs else plain_machines(found)
-        )
+        if jobs:
+            console.lines([*plain_jobs(jobs), [], *plain_machines(found)])
+        else:
+            console.lines(plain_machines(found))
         if found.alone:
             console.say(f"warning: {alone_warning(found.alone)}. See: grid doctor", "yellow")
 

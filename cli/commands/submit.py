@@ -159,7 +159,8 @@ def _job_of(flags: SubmitFlags, options: dict[str, Any], line: Sequence[str]) ->
     from cli.submitting import slurm_scripts
 
     # `flags.script` can't serve as the first word, because a Path drops the "./" of "./program".
-    before, *words = line[-1 - bool(flags.script) - len(flags.arguments or ()) :]
+    count = len(flags.arguments or ()) + (1 if flags.script else 0)
+    before, *words = line[-count - 1 :]
     job = Job(
         flags.script or Path(),
         words[1:],
@@ -235,7 +236,7 @@ def _submit(job: Job, local: int | None, notify: str | None) -> int:
                 return _run(replace(job, on_accepted=on_accepted), home, client, staging)
     from cli.peer_process.local import LocalGrid
 
-    shares = [f"{os.getcwd()}:rw"] * job.in_place
+    shares = [f"{os.getcwd()}:rw"] if job.in_place else []
     with LocalGrid(local, shares) as grid, staging_folder(grid.staging) as staging:
         # The script is packed while the first peer is starting, to save time.
         submission = pack_job(job, staging)
@@ -350,7 +351,9 @@ def _report_detached(job: Job, accepted: Accepted, warning: str) -> None:
     id_, copies = accepted.job, accepted.copies
     if console.json:
         console.record(Submitted(id_, accepted.can_close))
-        for note in [f"warning: {warning}"] * bool(warning) + job.notes:
+        if warning:
+            console.say(f"warning: {warning}", "yellow")
+        for note in job.notes:
             if note.startswith("warning:"):
                 console.say(note, "yellow")
         return

@@ -37,10 +37,10 @@ def warning_lines(status: Status, width: int, room: int) -> list[Line]:
     for peer in status.peers:
         if why := peer.unreachable_because:
             by_reason.setdefault(why, []).append(peer.name)
-    texts = [
-        f"can't reach {', '.join(names[:NAMED_MAX])}{', …' * (len(names) > NAMED_MAX)}: {why}"
-        for why, names in by_reason.items()
-    ]
+    texts = []
+    for why, names in by_reason.items():
+        more = ", …" if len(names) > NAMED_MAX else ""
+        texts.append(f"can't reach {', '.join(names[:NAMED_MAX])}{more}: {why}")
     if status.alone:
         texts = [alone_warning(status.alone)]
     if not texts:

@@ -28,14 +28,14 @@ def columns(peers: Sequence[Machine], *, models: bool, chars_max: int) -> dict[s
         "gpus": [_gpus(peer, models) for peer in peers],
         "tags": [",".join(map(quoted_tag, peer.tags or ())) for peer in peers],
     }
-    return {
-        title: [
-            UNKNOWN if _is_unknown(peer) else fit(clean(cell), chars_max)
-            for peer, cell in zip(peers, cells, strict=True)
-        ]
-        for title, cells in found.items()
-        if any(cells)
-    }
+    shown = {}
+    for title, cells in found.items():
+        if any(cells):
+            shown[title] = [
+                UNKNOWN if _is_unknown(peer) else fit(clean(cell), chars_max)
+                for peer, cell in zip(peers, cells, strict=True)
+            ]
+    return shown
 
 
 def quoted_tag(tag: str) -> str:

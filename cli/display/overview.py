@@ -110,11 +110,11 @@ def _head(peers: Sequence[Machine], jobs: Sequence[JobRow], rate: float | None) 
         words.append(f"{plural(running, 'job')} running")
     if rate:
         words.append(f"{format_rate(rate)} tasks/s")
-    return [
-        (plural(len(alive), "machine"), "bold"),
-        *[(f"   {unreachable} unreachable", "red")] * (unreachable > 0),
-        (f"   {'   '.join(words)}", ""),
-    ]
+    line: Line = [(plural(len(alive), "machine"), "bold")]
+    if unreachable:
+        line.append((f"   {unreachable} unreachable", "red"))
+    line.append((f"   {'   '.join(words)}", ""))
+    return line
 
 
 def _updates(updates: Sequence[Update], width: int, room: int) -> list[Line]:
@@ -168,31 +168,24 @@ def plain_machines(status: Status) -> list[Line]:
     """Return a table with one untruncated line per machine, suitable for `grep` and `awk`."""
     jobs, peers = status.jobs, status.peers
     offered = offers.columns(peers, models=True, chars_max=CELL_CHARS_MAX)
-    return table(
+    titles = ["machine", "id", "state", "cores", "address", "owner", "role", "version", "link"]
+    rows = [
         [
-            *("machine", "id", "state", "cores", "address", "owner", "role", "version", "link"),
-            *offered,
-            "note",
-        ],
-        [
-            [
-                peer.name + " (this)" * (peer.id == status.me),
-                short(peer.id),
-                peer.state,
-                "{}/{}".format(*_cores(peer)),
-                peer.address,
-                owner,
-                peer.role,
-                peer.version,
-                peer.link or "",
-                *cells,
-                _whole_note(peer, jobs),
-            ]
-            for peer, owner, *cells in zip(
-                peers, owner_names(peers), *offered.values(), strict=True
-            )
-        ],
-    )
+            f"{peer.name} (this)" if peer.id == status.me else peer.name,
+            short(peer.id),
+            peer.state,
+            "{}/{}".format(*_cores(peer)),
+            peer.address,
+            owner,
+            peer.role,
+            peer.version,
+            peer.link or "",
+            *cells,
+            _whole_note(peer, jobs),
+        ]
+        for peer, owner, *cells in zip(peers, owner_names(peers), *offered.values(), strict=True)
+    ]
+    return table([*titles, *offered, "note"], rows)
 
 
 # ---- jobs ----
@@ -232,7 +225,12 @@ def job_lines(
             row["id"] = id_, "dim"
         if wide or not ids:
             row[""] = (bar(1, 1, BAR_CHARS) if whole else bar(done, total, BAR_CHARS)), style
-        row["done"] = "" if not total else f"{done:,}" if whole else f"{done:,}/{total:,}"
+        if not total:
+            row["done"] = ""
+        elif whole:
+            row["done"] = f"{done:,}"
+        else:
+            row["done"] = f"{done:,}/{total:,}"
         row["left"] = _left(job)
         if wide:
             row |= {
@@ -331,7 +329,10 @@ def _machines(
     the rest are arranged in columns.
     """
     names = short_names([peer.name or short(peer.id) for peer in peers])
-    names = [name + " (this)" * (peer.id == own) for name, peer in zip(names, peers, strict=True)]
+    names = [
+        f"{name} (this)" if peer.id == own else name
+        for name, peer in zip(names, peers, strict=True)
+    ]
     rows = [(name, peer, _note(peer, jobs)) for name, peer in zip(names, peers, strict=True)]
     if len(rows) < height:
         return _machine_table(rows, width, height)
@@ -342,7 +343,8 @@ def _machines(
     cores_width = max(len(_cores_of(peer)) for _, peer, _ in others)
     # If the machines don't fit with bars, try again without them.
     for bar_width in (4, 0):
-        cell_width = names_width + 1 + (bar_width + 1) * (bar_width > 0) + cores_width + 3
+        bar_and_space = bar_width + 1 if bar_width else 0
+        cell_width = names_width + 1 + bar_and_space + cores_width + 3
         across = max((width + 3) // cell_width, 1)
         down = -(-len(others) // across)
         if down <= height - len(lines):
@@ -356,12 +358,10 @@ def _machines(
             line.append((set_cell_size(name, names_width + 1), "" if busy or bar_width else "dim"))
             if bar_width:
                 line.append((f"{bar(busy, total, bar_width)} ", "green"))
-            line.append(
-                (
-                    f"{_cores_of(peer):<{cores_width}}   ",
-                    "" if bar_width else "green" if busy else "dim",
-                )
-            )
+                style = ""
+            else:
+                style = "green" if busy else "dim"
+            line.append((f"{_cores_of(peer):<{cores_width}}   ", style))
         lines.append(fit_line(line, width))
     if (left := len(others) - down * across) > 0:
         lines.append([(f"and {plural(left, 'more machine')}: grid status | less", "dim")])
@@ -375,43 +375,30 @@ def _machine_table(
     follow it, as far as they fit into `height` lines.
     """
     wide, peers = width >= WIDE, [peer for _, peer, _ in rows]
-    offered = offers.columns(peers, models=wide, chars_max=OFFER_CHARS_MAX * (1 + wide))
+    chars_max = 2 * OFFER_CHARS_MAX if wide else OFFER_CHARS_MAX
+    offered = offers.columns(peers, models=wide, chars_max=chars_max)
     if width < NARROW:
         offered.pop("memory", None)
     # A link is nearly always direct, so its column is the first to give way to GPUs and tags.
     has_room = width >= NARROW and not {"gpus", "tags"}.intersection(offered)
     has_links = has_room and any(peer.link for peer in peers)
-    lines = table(
-        [
-            *("machine", "cores", ""),
-            *offered,
-            *(["address", "owner", "role"] if wide else []),
-            *["link"] * has_links,
-            "",
-        ],
-        [
-            [
-                name,
-                (bar(*_cores(peer), BAR_CHARS), "green") if _cores(peer)[1] else "",
-                _cores_of(peer),
-                *cells,
-                *(
-                    [
-                        peer.address,
-                        fit(owner, OWNER_CHARS_MAX),
-                        peer.role,
-                    ]
-                    if wide
-                    else []
-                ),
-                *_link_and_note(peer, note, has_links),
-            ]
-            for (name, peer, note), owner, *cells in zip(
-                rows, owner_names(peers), *offered.values(), strict=True
-            )
-        ],
-        width,
-    )
+    titles = ["machine", "cores", "", *offered]
+    if wide:
+        titles += ["address", "owner", "role"]
+    if has_links:
+        titles.append("link")
+    body = []
+    for (name, peer, note), owner, *cells in zip(
+        rows, owner_names(peers), *offered.values(), strict=True
+    ):
+        busy, total = _cores(peer)
+        load: str | Cell = (bar(busy, total, BAR_CHARS), "green") if total else ""
+        row: list[str | Cell] = [name, load, _cores_of(peer), *cells]
+        if wide:
+            row += [peer.address, fit(owner, OWNER_CHARS_MAX), peer.role]
+        row += _link_and_note(peer, note, has_links)
+        body.append(row)
+    lines = table([*titles, ""], body, width)
     cut: dict[str, list[str]] = {}
     for (name, peer, _), line in zip(rows, lines[1:], strict=True):
         reason = one_line(peer.idle_because)

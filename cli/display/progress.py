@@ -129,7 +129,7 @@ class Progress:
         done, total, failed = stage.done, stage.total, stage.failed
         started_s, before = self._began[stage.index]
         elapsed_s = now_s - started_s
-        where = [f"on {plural(self._machines, 'machine')}"] * bool(self._machines)
+        where = [f"on {plural(self._machines, 'machine')}"] if self._machines else []
         name = stage.name or "tasks"
         if sum(each.name == stage.name for each in self._stages) > 1:
             name += f" (stage {stage.index})"

@@ -68,7 +68,8 @@ class Screen:
         elif command in ("B", "E"):
             down = min(count or 1, 1_000)
             self.rows += down
-            return "\x1bD" * down + "\r" * (command == "E")
+            carriage_return = "\r" if command == "E" else ""
+            return "\x1bD" * down + carriage_return
         elif command not in ("C", "D", "G", "K") and not (command == "J" and numbers in ("", "0")):
             return ""
         return f"\x1b[{numbers}{command}"
@@ -78,7 +79,9 @@ class Screen:
 
         After this call, the job can't redraw the lines that it has written so far.
         """
-        undo = "\x1b[0m" * self._coloured + "\x1b[?25h" * self._cursor_hidden
+        undo = "\x1b[0m" if self._coloured else ""
+        if self._cursor_hidden:
+            undo += "\x1b[?25h"
         self.rows, self._coloured, self._cursor_hidden = 0, False, False
         return undo
 

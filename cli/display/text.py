@@ -38,7 +38,8 @@ def clean(text: str) -> str:
     plain = _ESCAPES.sub("", text)
     if plain.isprintable():
         return plain
-    return "".join(char if char.isprintable() else " " if char == "\t" else "�" for char in plain)
+    spaced = plain.replace("\t", " ")
+    return "".join(char if char.isprintable() else "�" for char in spaced)
 
 
 def one_line(text: str) -> str:
@@ -105,6 +106,12 @@ def _cut(line: Line, start: int, end: int) -> Line:
     return cells
 
 
+def _clean_cell(cell: str | Cell) -> Cell:
+    if isinstance(cell, str):
+        return clean(cell), ""
+    return clean(cell[0]), cell[1]
+
+
 def table(
     titles: Sequence[str], rows: Iterable[Sequence[str | Cell]], width: int = 0
 ) -> list[Line]:
@@ -113,10 +120,7 @@ def table(
     If the table is wider than `width`, its first and last columns are shrunk. A `width` of 0 means
     no limit.
     """
-    cells = [
-        [(clean(cell), "") if isinstance(cell, str) else (clean(cell[0]), cell[1]) for cell in row]
-        for row in rows
-    ]
+    cells = [[_clean_cell(cell) for cell in row] for row in rows]
     cells.insert(0, [(title, "title") for title in titles])
     widths = [
         min(max(cell_len(row[index][0]) for row in cells), CELL_CHARS_MAX)

@@ -115,7 +115,9 @@ def checked_advertised(texts: list[str]) -> tuple[str, ...]:
 
 
 def checked_size_or_zero(text: str | None) -> int | None:
-    return 0 if text == "0" else parse_size(text) if text else None
+    if text == "0":
+        return 0
+    return parse_size(text) if text else None
 
 
 def checked_memory(text: str, *, refuses: bool) -> int:
@@ -247,5 +249,6 @@ def as_arguments(options: JoinOptions) -> list[str]:
     pairs += [(option, value) for option, given in lists.items() for value in given or ()]
     words = [word for pair in pairs for word in pair]
     words += [on if value else off for (on, off), value in switches.items() if value is not None]
-    words += ["--wait"] * options.wait
+    if options.wait:
+        words.append("--wait")
     return [*words, "-"] if options.invite else words

@@ -95,15 +95,12 @@ class LocalGrid:
         return self._root / f"{index}.log"
 
     def _start(self, index: int, invite: str = "") -> None:
-        arguments = [
-            *("--throwaway", "--allow-network"),
-            *("--home", str(self._root / str(index))),
-            *("--listen", "127.0.0.1:0"),
-            *("--slots", str(self._slots)),
-            *("--name", f"local-{index}"),
-            *(f"--share={share}" for share in self._shares),
-            *(["-"] if invite else []),
-        ]
+        arguments = ["--throwaway", "--allow-network", "--home", str(self._root / str(index))]
+        arguments += ["--listen", "127.0.0.1:0", "--slots", str(self._slots)]
+        arguments += ["--name", f"local-{index}"]
+        arguments += [f"--share={share}" for share in self._shares]
+        if invite:
+            arguments.append("-")
         # Ctrl-C is deferred until the process is in `_processes`, because `_stop` would otherwise
         # not know of the process and would leave it running.
         with self._log(index).open("wb") as log, interrupted_later():

@@ -85,9 +85,10 @@ def _announce(reason: str, addresses: list[Address], until_expiry: bool) -> None
         offered = [format_address(address) for address in addresses]
         console.record(WaitingToJoin("waiting", reason, offered))
         return
-    first, *others = (
+    typed = [
         host if port == DEFAULT_PORT else format_address((host, port)) for host, port in addresses
-    )
+    ]
+    first, *others = typed
     how_long = "until the invite expires" if until_expiry else "for ten minutes"
     console.say(f"{reason[0].upper()}{clean(reason[1:])}.")
     console.say(f"Waiting {how_long} (Ctrl-C stops). On the machine that made the invite, type:")

@@ -116,5 +116,6 @@ def _other_options(options: Sequence[str]) -> tuple[list[str], list[str]]:
             variable, _, text = value.partition("=")
             is_secret = len(text) > SHOWN_CHARS_MAX
             others += name, variable if is_secret else value
-            hidden += [variable] * is_secret
+            if is_secret:
+                hidden.append(variable)
     return others, hidden

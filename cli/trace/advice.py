@@ -317,7 +317,12 @@ def _link_advice(job: _Job, peers: list[str], spans: _Transfers) -> Advice:
     }
     leader = max((peer for peer in leads if leads[peer]), key=leads.__getitem__, default=None)
     is_download = spans[0][1].kind == kinds.DOWNLOAD
-    receivers = peers if is_download else [leader] if leader else []
+    if is_download:
+        receivers = peers
+    elif leader:
+        receivers = [leader]
+    else:
+        receivers = []
     senders = [
         peer for peer in dict.fromkeys(starmap(_sender, spans)) if peer not in ("", *receivers)
     ]

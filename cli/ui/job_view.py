@@ -29,23 +29,26 @@ def job_view(trace: JobTrace) -> dict[str, object]:
     for task in trace.tasks():
         by_state.setdefault(task.state, []).append(task)
     by_state.get(DONE, []).sort(key=lambda task: -task.seconds)
+    cause = {"code": found.code, "peer": found.peer, "task": found.task} if found else {}
+    # Without advice, no machine was slow enough to matter, and the search is costly.
+    slow = slow_machines(trace) if found else ()
+    slow_rows = [
+        {key: getattr(each, key) for key in ("peer", "function", "task_s", "others_s")}
+        for each in slow
+    ]
+    grown = [each._asdict() for each in growths(trace, SHARE_MIN)]
+    shown_tasks = [task for tasks in by_state.values() for task in tasks[:TASKS_MAX]]
     return {
         "job": msgspec.to_builtins(trace.job),
         "advice": found.text if found else "",
-        "cause": {"code": found.code, "peer": found.peer, "task": found.task} if found else {},
+        "cause": cause,
         "missing": trace.missing_text(),
         "seconds": trace.seconds,
         "stale_s": STALE_S,
-        "growths": [each._asdict() for each in growths(trace, SHARE_MIN)],
-        "slow_machines": [
-            {key: getattr(each, key) for key in ("peer", "function", "task_s", "others_s")}
-            # Without advice, no machine was slow enough to matter, and the search is costly.
-            for each in (slow_machines(trace) if found else ())
-        ],
+        "growths": grown,
+        "slow_machines": slow_rows,
         "lanes": [_lane(each, names) for each in trace.lanes],
-        "tasks": [
-            msgspec.to_builtins(task) for tasks in by_state.values() for task in tasks[:TASKS_MAX]
-        ],
+        "tasks": msgspec.to_builtins(shown_tasks),
     }
 
 

@@ -320,9 +320,8 @@ class Executor(concurrent.futures.Executor):
         if cancel_futures:
             # Without `max_workers` we don't know which calls are running. The grid can run
             # `slots()` calls at once, so we assume that this many of the oldest calls are running.
-            for future in (
-                futures if self._limit is not None else futures[slots() :] if futures else ()
-            ):
+            running = slots() if self._limit is None and futures else 0
+            for future in futures[running:]:
                 future.cancel()
             for stage in stages:
                 stage.cancel("the executor was shut down")

@@ -302,8 +302,10 @@ class Pool:
         function = self._wrap(func, for_chunks=size > 1)
 
         def start(chunk: list[Any], on_settled: Callable[[Future[Any]], None]) -> Future[Any]:
-            call = ((zip(chunk), bound, keywords), {}) if size > 1 else ((*bound, *chunk), keywords)
-            return self._executor._start(function, *call, None, on_settled)
+            if size > 1:
+                args = zip(chunk), bound, keywords
+                return self._executor._start(function, args, {}, None, on_settled)
+            return self._executor._start(function, (*bound, *chunk), keywords, None, on_settled)
 
         ahead = AHEAD_PER_PROCESS * self._limit if self._limit else AHEAD_MAX
         iterator = IMapIterator(start, iterable, size, is_ordered, ahead)

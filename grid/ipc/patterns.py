@@ -99,7 +99,10 @@ def split(pattern: str) -> tuple[str, str]:
     """Split a pattern into the folder before the first wildcard, and the rest."""
     parts = pattern.split("/")
     count = next((at for at, part in enumerate(parts) if has_magic(part)), len(parts))
-    return "/".join(parts[:count]) or "/" * bool(count), "/".join(parts[count:])
+    folder = "/".join(parts[:count])
+    if count and not folder:
+        folder = "/"
+    return folder, "/".join(parts[count:])
 
 
 def is_hidden(path: str, is_file: bool) -> bool:

@@ -43,7 +43,8 @@ def bar(part: float, whole: float, width: int) -> str:
 
 def plural(count: float, word: str) -> str:
     """Format a count with its noun, as in "1 task", "4,000 tasks" or "0.5 GPUs"."""
-    return f"{count:{',' if isinstance(count, int) else 'g'}} {word}{'s' * (count != 1)}"
+    number = f"{count:,}" if isinstance(count, int) else f"{count:g}"
+    return f"{number} {word}" if count == 1 else f"{number} {word}s"
 
 
 def format_size(size: float) -> str:

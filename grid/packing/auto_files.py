@@ -360,9 +360,9 @@ class FileCollector:
         For a pattern in a subfolder, the group is the whole subfolder, and its fallback holds only
         the matching files.
         """
-        label = os.path.relpath(path.removesuffix("**"), self.cwd).replace(
-            UNKNOWN, "*"
-        ) + "/" * path.endswith("/**")
+        label = os.path.relpath(path.removesuffix("**"), self.cwd).replace(UNKNOWN, "*")
+        if path.endswith("/**"):
+            label += "/"
         head = fixed_prefix(path)
         if head != path:
             exact = Group(
@@ -468,7 +468,8 @@ class FileCollector:
                 new = [path for path in pick.files or () if path not in taken]
                 size = sum(os.path.getsize(path) for path in new)
                 if pick.files is not None and size <= room and len(chosen) + len(new) <= FILES_MAX:
-                    included += [pick] if new else []
+                    if new:
+                        included.append(pick)
                     room -= size
                     taken.update(dict.fromkeys(new))
                     chosen += new

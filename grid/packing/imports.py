@@ -165,7 +165,8 @@ class _Walk:
     def run(self, tree: ast.Module, module: Runnable | None) -> Imports:
         """Return the modules that are reachable from the script, whose syntax tree is `tree`."""
         found, script = self._found, self._collector.script
-        self._queue = [(script, tree, (module and module.package) or "")]
+        package = module.package if module else None
+        self._queue = [(script, tree, package or "")]
         if module is not None:
             self._import(module.name, f"-m {module.name}")
         self._follow_required()
@@ -268,7 +269,8 @@ class _Walk:
         if self._is_for_path(top):
             self._optional[top] = by_name or self._optional.get(top, False)
         for known, place in self._found.places:
-            self._later += [file for file, _ in _local(place, name)] if known == top else []
+            if known == top:
+                self._later += [file for file, _ in _local(place, name)]
 
     def _follow_optional(self) -> None:
         while True:
@@ -375,10 +377,10 @@ def parse(path: Path) -> tuple[str, ast.Module]:
             text = file.read()
         return text, ast.parse(text, str(path))
     except SyntaxError as error:
-        hint = "if it isn't Python, name its interpreter: grid submit -- PROGRAM FILE"
-        raise PackError(
-            f"{path}:{error.lineno or 1}: syntax error: {error.msg}", hint * (path.suffix != ".py")
-        ) from None
+        hint = ""
+        if path.suffix != ".py":
+            hint = "if it isn't Python, name its interpreter: grid submit -- PROGRAM FILE"
+        raise PackError(f"{path}:{error.lineno or 1}: syntax error: {error.msg}", hint) from None
     except (ValueError, RecursionError) as error:  # UnicodeDecodeError, null bytes
         raise PackError(f"{path} is not Python source: {error}") from None
     except OSError as error:
@@ -442,7 +444,9 @@ def _from(node: ast.ImportFrom, package: str) -> Iterator[str]:
     else:
         parts = package.split(".") if package else []
         parts = parts[: len(parts) - (node.level - 1)]
-        base = ".".join([*parts, *([node.module] if node.module else [])])
+        if node.module:
+            parts.append(node.module)
+        base = ".".join(parts)
         if not base:
             return
     yield base

@@ -83,7 +83,7 @@ def pack(
     real = path.resolve() if module is None else module.file
     collector = FileCollector(Path.cwd(), real, module.name if module else "")
     found = imports.walk(tree, collector, declared_by(header, options), module)
-    code = [*found.files] if is_installed else [real, *found.files]
+    code = list(found.files) if is_installed else [real, *found.files]
     args = list(args)
     for word in args:
         collector.take_argument(word)

@@ -207,8 +207,10 @@ class _Reader:
             for node in ast.walk(tree)
             if isinstance(node, ast.Constant) and isinstance(node.value, str)
         ]
-        reads = not ENVIRONMENT.isdisjoint(last_name(node) for node in ast.walk(tree))
-        for pattern in (SHELL_VARIABLE, re.compile(r"\w+"))[: 1 + reads]:
+        searched = [SHELL_VARIABLE]
+        if not ENVIRONMENT.isdisjoint(last_name(node) for node in ast.walk(tree)):
+            searched.append(re.compile(r"\w+"))
+        for pattern in searched:
             self._finder.variables.update(
                 dict.fromkeys(name for text in texts for name in pattern.findall(text))
             )
@@ -363,9 +365,9 @@ class _Reader:
             start = start or [
                 self._values(word.value, depth) for word in call.keywords if word.arg == "root_dir"
             ]
-            return self._joined(
-                [(self._here,), *start, *([("**",)] if name == "rglob" else []), *arguments[:1]]
-            )
+            if name == "rglob":
+                start.append(("**",))
+            return self._joined([(self._here,), *start, *arguments[:1]])
         if name == "dirname" and arguments:
             return map(_parent, arguments[0])
         if name in PATH_PRESERVING:
@@ -485,19 +487,19 @@ class _Reader:
             self._finder.take(".env", self._path.parent)
         target = self._written(call, name, receiver)
         if name in ASKING:
-            looked_at = self._values(
-                receiver
-                if receiver is not None and self._is_partly_known(receiver)
-                else call.args[0]
-                if call.args
-                else None
-            )
-            if not name.endswith("file") and [
-                text
-                for text in looked_at
-                if UNKNOWN not in text and self._finder.take_folder(text, self._path.parent)
-            ]:
-                return []
+            if receiver is not None and self._is_partly_known(receiver):
+                looked_at = self._values(receiver)
+            else:
+                looked_at = self._values(call.args[0] if call.args else None)
+            if not name.endswith("file"):
+                # Every folder must be taken, so the search doesn't stop at the first.
+                are_taken = [
+                    self._finder.take_folder(text, self._path.parent)
+                    for text in looked_at
+                    if UNKNOWN not in text
+                ]
+                if any(are_taken):
+                    return []
             composed = [
                 text for text in looked_at if UNKNOWN in text and text.strip(UNKNOWN + "/.")
             ]
@@ -512,11 +514,8 @@ class _Reader:
                 text if name in ("makedirs", "mkdir", "rmtree") else _parent(text),
                 self._path.parent,
             )
-        return [
-            part
-            for part in (*([receiver] if receiver is not None else []), *call.args, *call.keywords)
-            if part is not target
-        ]
+        parts: list[ast.AST | None] = [receiver, *call.args, *call.keywords]
+        return [part for part in parts if part is not None and part is not target]
 
     def _written(self, call: ast.Call, name: str, receiver: ast.expr | None) -> ast.expr | None:
         """Return the expression for the path that the call only writes to, or None."""
@@ -531,7 +530,9 @@ class _Reader:
                 return None
         elif name not in WRITING and not name.startswith(("to_", "write_")):
             return None
-        return receiver if is_method else call.args[0] if call.args else None
+        if is_method:
+            return receiver
+        return call.args[0] if call.args else None
 
     def _add_search(self, node: ast.expr) -> None:
         parts = node.elts if isinstance(node, ast.List | ast.Tuple) else [node]
@@ -551,11 +552,9 @@ def _combinations(parts: list[tuple[str, ...]]) -> Iterable[tuple[str, ...]]:
     combinations, each part with several values is replaced by `UNKNOWN`.
     """
     count = math.prod(map(len, parts))
-    return (
-        product(*parts)
-        if count <= VALUES_MAX
-        else product(*(part if len(part) == 1 else (UNKNOWN,) for part in parts))
-    )
+    if count > VALUES_MAX:
+        parts = [part if len(part) == 1 else (UNKNOWN,) for part in parts]
+    return product(*parts)
 
 
 def _parent(text: str, ups: int = 1) -> str:

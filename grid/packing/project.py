@@ -122,9 +122,10 @@ def environments(project: Project | None) -> list[PythonEnvironment]:
     owners = project.owners if project else {0, os.getuid()}
     near = (folder / ".venv" for folder in _upwards(project.root if project else Path.cwd()))
     prefixes += [prefix for prefix in near if _owner(prefix) in owners][:1]
+    prefixes.append(own.prefix)
     found = (
         own if prefix.resolve() == own.prefix.resolve() else _environment(prefix)
-        for prefix in (*prefixes, own.prefix)
+        for prefix in prefixes
     )
     return list(dict.fromkeys(filter(None, found)))
 

@@ -111,7 +111,8 @@ def needs_of_script(options: Mapping[str, Any], shipment: Shipment) -> list[str]
     Even `--gpus 0` counts. It is for jobs whose tasks call `grid.options(gpus=1)`, which an earlier
     release would reject before the call could declare its need.
     """
-    return [features.GPUS] * ("gpus" in options) + shipment.needs
+    needs = [features.GPUS] if "gpus" in options else []
+    return needs + shipment.needs
 
 
 def assemble(

@@ -196,8 +196,10 @@ def _install(connection: socket.socket, kind: str, flags: int) -> bool:
         b"".join(struct.pack("=HBBI", *each) for each in instructions)
     )
     program = struct.pack("HP", len(instructions), ctypes.addressof(code))
-    # `_WAIT_KILLABLE` keeps signals from interrupting a call once the fork server has received it.
-    flags |= _NEW_LISTENER | _SPEC_ALLOW | _WAIT_KILLABLE * (_VERSION >= (5, 19))
+    flags |= _NEW_LISTENER | _SPEC_ALLOW
+    if _VERSION >= (5, 19):
+        # This keeps signals from interrupting a call once the fork server has received it.
+        flags |= _WAIT_KILLABLE
     numbers = map(ctypes.c_long, (ABI.seccomp, _SET_MODE_FILTER, flags))
     install = functools.partial(ctypes.PyDLL(None).syscall, *numbers)
     # Another thread that opened a file while holding the GIL would wait forever if the listener had

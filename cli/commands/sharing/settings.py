@@ -247,7 +247,8 @@ def _show(offer: Offer, before: JoinOptions, options: JoinOptions) -> None:
         "gpus": ",".join(offer.gpus) or "none",
         "tags": " ".join(map(quoted_tag, offer.tags)) or "none",
         "until": in_words(offer.until_s, time.time()) if offer.until_s else "off",
-    } | {name: SETTINGS[name].show(value) for name, value in offer.settings.items()}
+    }
+    values |= {name: SETTINGS[name].show(value) for name, value in offer.settings.items()}
     console.lines([[(f"{name:15}", "dim"), (clean(text), "")] for name, text in values.items()])
     old, new = _comparable(before), _comparable(options)
     if changed := [name for name in new if new[name] != old[name]]:

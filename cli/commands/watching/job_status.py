@@ -73,7 +73,7 @@ def _live_lines(shown: Description, explanation: Explanation) -> Iterator[Line]:
     yield [
         (f"{shown.name} ({short(shown.id)}) is {shown.state}", "cyan"),
         (f", submitted {format_age(shown.submitted_s)}", ""),
-        (shown.progress and f": {shown.progress}", ""),
+        (f": {shown.progress}" if shown.progress else "", ""),
     ]
     # A reason without tasks concerns a machine or the whole job, which is the greater surprise.
     reasons = sorted(explanation.reasons, key=lambda reason: reason.tasks > 0)

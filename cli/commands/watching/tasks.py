@@ -52,7 +52,12 @@ def tasks(
         trace = TraceReader(full).read(client)
         if not running:
             _ask_for_errors(client, trace)
-    state = FAILED if failed else RUNNING if running else ""
+    if failed:
+        state = FAILED
+    elif running:
+        state = RUNNING
+    else:
+        state = ""
     rows = [row for row in trace.tasks() if state in ("", row.state)]
     if slowest:
         rows.sort(key=lambda row: -row.seconds)
@@ -110,17 +115,14 @@ def _summary(error: str) -> str:
 
 def task_lines(rows: list[TaskRun], width: int) -> list[Line]:
     """Return the table, with each task's error below its row. A `width` of 0 means no limit."""
-    cells: list[list[str | Cell]] = [
-        [
-            task_name(row),
-            (row.state, _STYLES.get(row.state, "")),
-            fit(row.machine, MACHINE_WIDTH_MAX) if width else row.machine,
-            format_duration(row.seconds) if row.peer else "",
-            format_size(row.peak_bytes) if row.peak_bytes else "",
-            one_line(row.function + row.arguments),
-        ]
-        for row in rows
-    ]
+    cells: list[list[str | Cell]] = []
+    for row in rows:
+        state = row.state, _STYLES.get(row.state, "")
+        machine = fit(row.machine, MACHINE_WIDTH_MAX) if width else row.machine
+        took = format_duration(row.seconds) if row.peer else ""
+        memory = format_size(row.peak_bytes) if row.peak_bytes else ""
+        call = one_line(row.function + row.arguments)
+        cells.append([task_name(row), state, machine, took, memory, call])
     titles, *body = table(["task", "state", "machine", "time", "memory", "call"], cells)
     lines = [titles]
     for row, line in zip(rows, body, strict=True):

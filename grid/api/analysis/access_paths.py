@@ -118,7 +118,9 @@ class AccessPaths:
             return parent.target, parent if hasattr(parent, "body") else self.parents[parent]
         name = _called_name(parent)
         if name in ("enumerate", "zip") and node in parent.args:
-            index = parent.args.index(node) + (name == "enumerate")
+            index = parent.args.index(node)
+            if name == "enumerate":
+                index += 1
             match self._loop_over(parent):
                 case ast.Tuple(targets), loop if index < len(targets):
                     return targets[index], loop

@@ -236,7 +236,7 @@ class _Scope:
         is_function = isinstance(node, _SCOPES)
         self.name = getattr(node, "name", "<lambda>") if is_function else "<module>"
         decorators = getattr(node, "decorator_list", ())
-        self.line = getattr([*decorators, node][0], "lineno", 1)
+        self.line = getattr(decorators[0] if decorators else node, "lineno", 1)
         self.loops: list[tuple[Span, Span]] = []
         """The start and end of each loop, and the start and end of its iterable. The iterable is
         evaluated only once, so its reads do not repeat.
@@ -273,9 +273,9 @@ class _Scope:
                 in_both = self._bound(each.body) & self._bound(each.orelse)
                 self._bindings += [(name, end_of(each), _inside(each)) for name in in_both]
         local -= outer
+        in_order = sorted(reads, key=lambda read: read[2])
         self.reads = [
-            (f"{name}@" if name in local else name, path, at)
-            for name, path, at in sorted(reads, key=lambda read: read[2])
+            (f"{name}@" if name in local else name, path, at) for name, path, at in in_order
         ]
         """The name, the access path and the position of each read, in the order of the source."""
 

@@ -188,7 +188,11 @@ def _is_tensor(part: Any) -> bool:
 
 def keys_of(parts: Iterable[Any]) -> set[int]:
     """Return the numbers by which `is_among` recognises these objects, and views of them."""
-    return {key if whole else id(part) for part in parts for key, whole in [memory_of(part)]}
+    keys = set()
+    for part in parts:
+        key, whole = memory_of(part)
+        keys.add(key if whole else id(part))
+    return keys
 
 
 def is_among(part: Any, keys: set[int]) -> bool:
@@ -222,8 +226,9 @@ class Watch:
         self._comparisons = [
             _Budgeted(lambda value: self._sampled(value) != sampled),
             _Budgeted(lambda value: any(original.changed() for original in originals)),
-            *([_Budgeted(lambda value: self._whole(value) != whole)] if whole else []),
         ]
+        if whole:
+            self._comparisons.append(_Budgeted(lambda value: self._whole(value) != whole))
 
     def changed(self, value: Any) -> bool:
         """Return True if `value`, the variable's present value, differs from its first one."""

@@ -109,7 +109,8 @@ def _find_loop(place: tuple[int, int], is_stream: bool, *trees: ast.Module) -> L
         if isinstance(node, _FUNCTIONS) and start_of(node.body[0]) <= place < end_of(node)
     ]
     # The search is breadth-first, and goes on in the functions that save checkpoints themselves.
-    pending: list[tuple[Any, list[ast.stmt]]] = [([trees[0], *around][-1], [])]
+    innermost = around[-1] if around else trees[0]
+    pending: list[tuple[Any, list[ast.stmt]]] = [(innermost, [])]
     for scope, earlier in pending:
         statements = list(_statements_from(scope, (0, 0) if earlier else place, program))
         for at, each in enumerate(statements[:1] if is_stream else statements):
@@ -175,8 +176,9 @@ def _uses(node: ast.AST) -> list[Use]:
         case ast.For():
             children[:2] = node.iter, node.target
     # Definitions, parameters, imports and patterns bind a name without an `ast.Name`.
-    name = not isinstance(node, ast.expr | ast.keyword) and name_of(node)
-    return [*([Use((name,), binds=True)] if name else []), *uses(*children)]
+    if not isinstance(node, ast.expr | ast.keyword) and (name := name_of(node)):
+        return [Use((name,), binds=True), *uses(*children)]
+    return uses(*children)
 
 
 def _without(found: list[Use], own: list[Use]) -> list[Use]:

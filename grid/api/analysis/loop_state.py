@@ -249,7 +249,8 @@ class _Scope:
         # An object from before `resume` keeps its old parts, but a later one gets restored parts.
         rebound = {".".join(path) for path in self._rebound}
         in_place = [each for each in reloaded if each.name not in rebound]
-        for_old = keys_of([*_global_generators(), *([resumed] if self._is_stream else [])])
+        streams = [resumed] if self._is_stream else []
+        for_old = keys_of([*_global_generators(), *streams])
         for_old |= keys_of(walker.parts(self._values(in_place), _restores_its_parts))
         for_new = for_old | keys_of(walker.parts(resumed))
         for_new |= keys_of(walker.parts(self._values(reloaded), _restores_its_parts))

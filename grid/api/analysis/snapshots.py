@@ -119,9 +119,13 @@ def parts_at(value: Any, step: Any) -> Collection[Any] | None:
     if issubclass(kind, dict):
         if step in (".items", ".keys", ".values"):
             return [list(getattr(dict, name)(value))]
-        return list(value) if step == ITEMS else value.values() if sort != "." else None
+        if step == ITEMS:
+            return list(value)
+        return value.values() if sort != "." else None
     if issubclass(kind, list | tuple | deque) and sort != ".":
-        return value if step in (ITEMS, ANY) else [*value][step:][:1] if not sort else None
+        if not sort:
+            return [*value][step:][:1]
+        return value if step in (ITEMS, ANY) else None
     if sort == "." and is_record(kind) and name in (attributes := attributes_of(value)):
         return [attributes[name]]
     return None

@@ -82,7 +82,10 @@ class Call(NamedTuple):
 
 def first_line(settings: Settings, pace: Pace) -> str:
     """Return the first line of a plan."""
-    return json.dumps([*settings, *(pace if any(pace) else ())]) + "\n"
+    fields: list[object] = list(settings)
+    if any(pace):
+        fields += pace
+    return json.dumps(fields) + "\n"
 
 
 def read_first_line(line: str) -> tuple[Settings, Pace]:

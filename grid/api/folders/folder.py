@@ -487,7 +487,12 @@ class Folder:
             else:
                 del self._layered[name]
                 first = self.copy.first.get(name)
-                kind = REMOVED if first is None else FOLDER if first.is_folder else WHOLE
+                if first is None:
+                    kind = REMOVED
+                elif first.is_folder:
+                    kind = FOLDER
+                else:
+                    kind = WHOLE
             # `_restore` needs only the type of each name, so a placeholder state is enough. It
             # removes everything except folders, and recreates the names that are in `_base`.
             self._base[name] = State(stat.S_IFDIR if kind == FOLDER else stat.S_IFREG)

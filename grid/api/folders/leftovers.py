@@ -233,7 +233,7 @@ class Leftovers:
         considered.
         """
         with self._lock:
-            start = below and f"{below}/"
+            start = f"{below}/" if below else ""
             names = (
                 [below]
                 if below in self._copies
@@ -410,7 +410,7 @@ def _copy_out(found: dict[str, list[str]], workdir: str) -> None:
     # A job's own file may be called NAME.~1~. In reverse order, that file gets its name before the
     # copies of NAME can take it.
     for name, paths in sorted(shown.items(), reverse=True):
-        names = (name + f".~{number}~" * bool(number) for number in itertools.count())
+        names = (f"{name}.~{number}~" if number else name for number in itertools.count())
         for path in paths:
             taken.add(free := next(each for each in names if each not in taken))
             target = changes.path_of(workdir, free)

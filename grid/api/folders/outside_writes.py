@@ -181,7 +181,10 @@ class Outside:
 
     def left(self) -> list[str]:
         """Return the names of the files that would be delivered if the script ended now."""
-        return [*self.own(), *(self._leftovers.names() if self._leftovers else ())]
+        names = list(self.own())
+        if self._leftovers:
+            names += self._leftovers.names()
+        return names
 
     def deliver_leftovers(self) -> None:
         """Copy the files from all private folders into the working folder, as the script ends.
@@ -196,13 +199,9 @@ class Outside:
     def own(self) -> dict[str, str]:
         """Return the files to deliver from this process's own sandbox, as a map of name to path."""
         private, leftovers = self._private, self._leftovers
-        own = (
-            {}
-            if private is None
-            else {
-                private.name(path): path for root in private.roots for path in private.files(root)
-            }
-        )
+        if private is None:
+            return {}
+        own = {private.name(path): path for root in private.roots for path in private.files(root)}
         return {
             name: path
             for name, path in own.items()

@@ -65,11 +65,12 @@ class _Snapshot:
             if isinstance(value, type)
         ]
         known = before if before is not None and before.same_definitions(self) else None
-        self._used: set[str] = (
-            mentioned(code for value in self.definitions.values() for code in _codes(value, 0))
-            if known is None
-            else known._used
-        )
+        self._used: set[str]
+        if known is None:
+            codes = (code for value in self.definitions.values() for code in _codes(value, 0))
+            self._used = mentioned(codes)
+        else:
+            self._used = known._used
         used = self._used
         looks_names_up = not used.isdisjoint({*main_module.LOOKUPS, main_module.SUBCLASSES})
         others = {

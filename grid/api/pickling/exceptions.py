@@ -125,7 +125,9 @@ def _place(trace: types.TracebackType, with_names: bool) -> Place:
         itertools.islice(code.co_positions(), trace.tb_lasti // 2, None), (None,) * 4
     )
     line = trace.tb_lineno or 1
-    names: set[str] = {*frame.f_locals, *frame.f_globals} if with_names else set()
+    names: set[str] = set()
+    if with_names:
+        names = {*frame.f_locals, *frame.f_globals}
     if end is None or column is None or end_column is None or (line, column) > (end, end_column):
         end, column, end_column = line, -1, -1
     where = line, end, column, end_column

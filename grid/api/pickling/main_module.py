@@ -190,9 +190,8 @@ class TaskMain(types.ModuleType):
         if name in values:
             return values[name]
         why = (self.missing or {}).get(name, "")
-        raise AttributeError(
-            f"module '__main__' has no attribute {name!r} in this task{why and ': '}{why}"
-        )
+        message = f"module '__main__' has no attribute {name!r} in this task"
+        raise AttributeError(f"{message}: {why}" if why else message)
 
     def complete(self) -> None:
         """Load the rest of the script's globals, once. Failures are recorded in `missing` instead

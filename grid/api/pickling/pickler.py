@@ -123,7 +123,10 @@ def _reduce_code(code: types.CodeType) -> Any:
     # Pickle writes a shared object only once. Two fields may share one tuple in this process. In a
     # process that unpickled the code, the same fields may have separate tuples. Copying the tuples
     # gives the same bytes in both cases.
-    copied = [(*part,) if type(part) is tuple else part for part in parts]
+    copied = list(parts)
+    for at, part in enumerate(parts):
+        if type(part) is tuple:
+            copied[at] = (*part,)
     # Field 10 is `co_filename`, through which tracebacks and `inspect` find the source.
     copied[10] = _file_of(code)
     return make, tuple(copied)

@@ -260,7 +260,13 @@ class Segment(NamedTuple):
             return function
         if self.kind == MANY:
             return lambda item: function(*item)
-        return lambda item: function(*item[0], **item[1]) if item[1] else function(*item[0])
+
+        def call(item: Any) -> Any:
+            if item[1]:
+                return function(*item[0], **item[1])
+            return function(*item[0])
+
+        return call
 
 
 def read_tables(

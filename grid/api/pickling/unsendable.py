@@ -178,7 +178,7 @@ def _parts(value: Any, place: str) -> Iterator[tuple[str, Any]]:
         yield from _parts(value.func, place)
     elif type(value).__name__ == "Fixed":
         # A pool has wrapped the user's function.
-        yield from _parts((*value.args, value.func)[0], place)
+        yield from _parts(value.args[0] if value.args else value.func, place)
     elif isinstance(value, functools.partial):
         yield getattr(value.func, "__name__", "its function"), value.func
         yield from (

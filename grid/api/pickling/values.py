@@ -141,10 +141,15 @@ class Pickled:
     def freeze(self) -> None:
         """Copy the parts and buffers that may share memory with the original object."""
         self.parts = [part if type(part) is bytes else bytes(part) for part in self.parts]
-        self.buffers = [
-            memoryview((bytes if view.readonly else bytearray)(view)) if view.nbytes else view
-            for view in self.buffers
-        ]
+        copies: list[memoryview] = []
+        for view in self.buffers:
+            if not view.nbytes:
+                copies.append(view)
+            elif view.readonly:
+                copies.append(memoryview(bytes(view)))
+            else:
+                copies.append(memoryview(bytearray(view)))
+        self.buffers = copies
 
 
 def is_large(value: Any) -> bool:

@@ -83,7 +83,12 @@ class Judge:
             source = next(iter(free) if is_vouched else same, None)
             if source is not None:
                 free.remove(source)
-        doubt = "" if source else book.FUNCTION if free else book.NEW
+        if source:
+            doubt = ""
+        elif free:
+            doubt = book.FUNCTION
+        else:
+            doubt = book.NEW
         return Pairing(self, described, source, doubt, is_vouched)
 
 
@@ -108,10 +113,9 @@ class Pairing:
         for outline in described.settings:
             if outline.codes or not outline.is_whole or judge.sources.follow(Reach([outline])):
                 self._reach.add_outline(outline)
+        pieces = source.arguments if source else ()
         self._before = {
-            piece.first: data
-            for piece in (source.arguments if source else ())
-            if (data := judge.fetch(piece.data)) is not None
+            piece.first: data for piece in pieces if (data := judge.fetch(piece.data)) is not None
         }
         """The earlier stage's segments of arguments, by their first task."""
         self._keys: dict[int, Hashable] = {}

@@ -290,7 +290,8 @@ class Process:
         self._table[name], self._versions[name] = setting, 0
         self._base[name] = self._target[name] = setting.read()
         self._version += 1
-        self._sampled += [name] * setting.sampled
+        if setting.sampled:
+            self._sampled.append(name)
         self._setters.update(dict.fromkeys(setting.setters, name))
         self._modules = 0
         self._watch()

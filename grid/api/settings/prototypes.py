@@ -126,13 +126,12 @@ def _follow(value: Any, steps: tuple[Step, ...]) -> Any:
     """Return the object to which `steps` lead, or None if this process has nothing there."""
     try:
         for how, key in steps:
-            value = (
-                getattr(value, key)
-                if how == "attribute"
-                else value[key]
-                if how == "item"
-                else value()
-            )
+            if how == "attribute":
+                value = getattr(value, key)
+            elif how == "item":
+                value = value[key]
+            else:
+                value = value()
     except (AttributeError, LookupError, OSError, TypeError):
         return None
     return value

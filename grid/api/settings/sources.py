@@ -227,14 +227,15 @@ class Sources:
 
 def _homes(module: types.ModuleType) -> set[str]:
     """Return the names of the modules from which the values of `module` come."""
-    return {
-        value.__name__
-        if type(value) is types.ModuleType
-        else (
-            value if issubclass(type(value), (type, types.FunctionType)) else type(value)
-        ).__module__
-        for value in vars(module).values()
-    }
+    homes = set()
+    for value in vars(module).values():
+        if type(value) is types.ModuleType:
+            homes.add(value.__name__)
+        elif issubclass(type(value), (type, types.FunctionType)):
+            homes.add(value.__module__)
+        else:
+            homes.add(type(value).__module__)
+    return homes
 
 
 SOURCES = Sources()

@@ -178,10 +178,9 @@ def _pack_environment(value: Environment, base: Environment) -> Any:
             # Rejoin the parts if none is a portable path. The text may contain the value of one of
             # the job's secret environment variables. The pickler keeps such a value out of pickles,
             # but only if the value is not split between parts (see `paths.set_sealed`).
-            parts = [
-                ["".join(each)] if all(type(part) is str for part in each) else each
-                for each in parts
-            ]
+            for at, each in enumerate(parts):
+                if all(type(part) is str for part in each):
+                    parts[at] = ["".join(each)]
             packed[name] = parts if key in value else None
     return packed
 
@@ -226,7 +225,13 @@ def _pack_path(value: list[str], base: list[str]) -> Any:
 
 
 def _unpack_path(packed: list[str | None], base: list[str]) -> list[str]:
-    return [entry for part in packed for entry in (base if part is None else [part])]
+    entries = []
+    for part in packed:
+        if part is None:
+            entries += base
+        else:
+            entries.append(part)
+    return entries
 
 
 def _apply_arguments(value: list[str]) -> None:
@@ -304,10 +309,11 @@ def _unpack_filters(packed: list[Any], _base: Any) -> list[Any]:
         # If a category can't be imported here, no task can issue it, so its filter isn't needed.
         with contextlib.suppress(ImportError, AttributeError):
             filters.append(pickle.loads(entry) if isinstance(entry, bytes) else entry)
-    return [
-        (action, text, _ByName.of(kind) if kind.__module__ == "__main__" else kind, *place)
-        for action, text, kind, *place in filters
-    ]
+    unpacked = []
+    for action, text, kind, *place in filters:
+        category = _ByName.of(kind) if kind.__module__ == "__main__" else kind
+        unpacked.append((action, text, category, *place))
+    return unpacked
 
 
 class _ByName(type):

@@ -78,7 +78,9 @@ class Meter:
             words = [*progress_words(self.done, self.total), f"stopped after {took}"]
         else:
             words = progress_words(self.done, self.total, self.done / max(elapsed_s, LONG_S))
-        self.words = "  ".join(words + [f"{self.failed:,} failed"] * (self.failed > 0))
+        if self.failed:
+            words.append(f"{self.failed:,} failed")
+        self.words = "  ".join(words)
         if is_complete or has_ended:
             self.stage = None
 
@@ -88,7 +90,8 @@ class Meter:
     def as_html(self) -> str:
         # A progress element without a value is animated, which suits a map of unknown length.
         is_endless = self.total is None and self.stage is not None
-        value = "" if is_endless else f' value="{self.done if self.total else 0}"'
+        done = self.done if self.total else 0
+        value = "" if is_endless else f' value="{done}"'
         element = f'<progress max="{self.total or 1}"{value}></progress>'
         return f"{html.escape(self.name)}  {element}  {self.words}"
 
@@ -134,7 +137,7 @@ class Display:
             self._earlier += 1
         shown = self.meters[:LINES_MAX]
         others = self._earlier + len(self.meters) - len(shown)
-        more = [f"and {plural(others, 'other map')}"] * (others > 0)
+        more = [f"and {plural(others, 'other map')}"] if others > 0 else []
         text = "\n".join([*map(Meter.as_text, shown), *more])
         if text != self._text:
             lines = "\n".join([*map(Meter.as_html, shown), *more])

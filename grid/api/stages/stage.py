@@ -174,7 +174,9 @@ class Stage(open_stages.Stage):
         )
         parts = [*chain.from_iterable(buffers)]
         common = self._function_refs
-        refs = tuple((*common, *each) for each in named) if common or any(named) else ()
+        refs: tuple[tuple[Any, ...], ...] = ()
+        if common or any(named):
+            refs = tuple((*common, *each) for each in named)
         reads = (*self._reads, *self._input_reads[:PAGE_INPUT_READS_MAX])
         self._reads, self._input_reads = [], []
         first = self.flushed

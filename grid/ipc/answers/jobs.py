@@ -196,7 +196,9 @@ class Description(Struct):
         """A phrase such as "7 of 10 tasks done, 1 failed", or "" for a job without tasks."""
         total, done = sum(s.total for s in self.stages), sum(s.done for s in self.stages)
         failed = sum(stage.failed for stage in self.stages)
-        text = f"{done:,} of {plural(total, 'task')} done" + f", {failed:,} failed" * (failed > 0)
+        text = f"{done:,} of {plural(total, 'task')} done"
+        if failed > 0:
+            text += f", {failed:,} failed"
         return text if total else ""
 
 

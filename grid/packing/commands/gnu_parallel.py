@@ -80,13 +80,18 @@ def warnings(words: list[str], command: Command | None) -> list[str]:
         return []
     has_items = command is not None and command.items is not None
     known = {f"^{re.escape(word)}$": text for word, text in SOURCES.items()}
-    known |= PLACEHOLDERS if has_items else NO_ITEMS if command else {}
-    known |= COLUMNS if command and has_items and command.headings is None else {}
-    found = [
-        f"warning: {match[0]} reaches the command as plain text: {text}"
-        for pattern, text in known.items()
-        for match in [*filter(None, (re.search(pattern, word) for word in words))][:1]
-    ]
+    if has_items:
+        known |= PLACEHOLDERS
+    elif command:
+        known |= NO_ITEMS
+    if command and has_items and command.headings is None:
+        known |= COLUMNS
+    found = []
+    for pattern, text in known.items():
+        for word in words:
+            if match := re.search(pattern, word):
+                found.append(f"warning: {match[0]} reaches the command as plain text: {text}")
+                break
     if has_items and " " in words[0] and not os.path.exists(words[0]):
         found.append(
             "warning: the command is one word, and no shell splits it: "

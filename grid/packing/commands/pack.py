@@ -102,7 +102,8 @@ def pack_command(
     template = Template(program.words, command.headings, command.named)
     varies = template.varies if has_items else lambda word: False
     scripts = _collect(command, collector, varies)
-    scripts += [row[0] for row in command.items or ()] if command.lines_file else []
+    if command.lines_file:
+        scripts += [row[0] for row in command.items or ()]
     notes += _about_conda("\n".join(scripts), features.CONDA in shipment.needs)
     if code:
         misplaced = [word for word in program.words if word in option_names]
@@ -181,8 +182,10 @@ def write_plan(
     lines = [plan.first_line(settings, pace), *map(plan.line_of, calls)]
     borders.write_aligned(staging / "plan", lines, lines)
     needs = [features.COMMANDS]
-    needs += [features.COMMAND_OPTIONS] * (any(pace) or any(call.slurm for call in calls))
-    needs += [features.SLURM_SIGNAL] * any(call.has_notice for call in calls)
+    if any(pace) or any(call.slurm for call in calls):
+        needs.append(features.COMMAND_OPTIONS)
+    if any(call.has_notice for call in calls):
+        needs.append(features.SLURM_SIGNAL)
     return files, needs
 
 
@@ -432,7 +435,8 @@ class _OwnFiles:
             path = os.path.normpath(word)
             if os.path.isabs(path) or patterns.is_hidden(path, os.path.isfile(path)):
                 barred = self._absolute if os.path.isabs(path) else self._hidden
-                barred += [path] if not barred and os.path.exists(path) else []
+                if not barred and os.path.exists(path):
+                    barred.append(path)
                 continue
             is_folder = os.path.isdir(path)
             folder = path if is_folder else os.path.dirname(path)
@@ -463,9 +467,9 @@ class _OwnFiles:
 
         `hidden` lists further dotfiles, and `arguments` are checked for further absolute paths.
         """
-        for path in [*self._hidden, *map(os.path.relpath, hidden)][:1]:
+        if dotfiles := [*self._hidden, *map(os.path.relpath, hidden)]:
             self._notes.append(
-                f"not sent because its name begins with a dot: {path}: "
+                f"not sent because its name begins with a dot: {dotfiles[0]}: "
                 "copy it to another name to have it sent"
             )
         typed = [
@@ -474,8 +478,8 @@ class _OwnFiles:
             if word.startswith("/") and not word.startswith(auto_files.SYSTEMS)
             if word.strip("/") and os.path.exists(word)
         ]
-        for path in [*self._absolute, *typed][:1]:
+        if absolute := [*self._absolute, *typed]:
             self._notes.append(
-                f"not sent because its path is absolute: {path}: "
+                f"not sent because its path is absolute: {absolute[0]}: "
                 "use a relative path, unless each machine shares it (grid set --share)"
             )

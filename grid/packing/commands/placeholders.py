@@ -112,12 +112,12 @@ class Template:
 
     def paths(self, row: Row, number: int) -> list[str]:
         """Return `own_paths`, with their placeholders filled in for one item."""
-        # The folder of an item holds the other items, which this command should not get.
-        return [
-            filled + "/." * path.rstrip("/").endswith("//}")
-            for path in self.own_paths
-            for filled in self._filled(path, row, number)
-        ]
+        paths = []
+        for path in self.own_paths:
+            # The folder of an item holds the other items, which this command should not get.
+            suffix = "/." if path.rstrip("/").endswith("//}") else ""
+            paths += [filled + suffix for filled in self._filled(path, row, number)]
+        return paths
 
     def _filled(self, word: str, row: Row, number: int) -> list[str]:
         """Replace a word's placeholders. A word such as `{}` becomes one word for each column."""

@@ -69,7 +69,8 @@ class InPlacePacker:
         real = path.resolve() if module is None else module.file
         collector = FileCollector(Path.cwd(), real, module.name if module else "")
         found = imports.walk(tree, collector, declared_by(header, options), module)
-        code = [*found.files] if module and module.package is None else [real, *found.files]
+        is_installed = module is not None and module.package is None
+        code = list(found.files) if is_installed else [real, *found.files]
         wanted = wanted_by(path, header, options, found, implied.requirements(code))
         wanted.typed, wanted.runs_script = collector.typed if module else "", True
         shipment = pack_packages(wanted, self.staging, peers_index=self.peers_index)

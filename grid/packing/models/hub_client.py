@@ -55,11 +55,14 @@ def list_files(model: str, revision: str) -> dict[str, Any]:
             temporary = reference.with_name(f"{reference.name}.{os.getpid()}.tmp")
             temporary.write_text(str(info.sha))
             temporary.replace(reference)
-    return {
-        "commit": info.sha,
-        "names": [file.rfilename for file in info.siblings or ()],
-        "restriction": "private" if info.private else "gated" if info.gated else "",
-    }
+    names = [file.rfilename for file in info.siblings or ()]
+    if info.private:
+        restriction = "private"
+    elif info.gated:
+        restriction = "gated"
+    else:
+        restriction = ""
+    return {"commit": info.sha, "names": names, "restriction": restriction}
 
 
 def download(model: str, commit: str, name: str) -> str:

@@ -171,7 +171,12 @@ def _location(paths: Iterable[Path]) -> Location:
     own, is_installed = [], False
     for path in filter(os.path.exists, paths):
         stem = path.name.partition(".")[0]
-        place = path if path.is_dir() else path.parent if stem == "__init__" else path.parent / stem
+        if path.is_dir():
+            place = path
+        elif stem == "__init__":
+            place = path.parent
+        else:
+            place = path.parent / stem
         if is_peergrid(place.parent) and place.name in OWN_PACKAGES:
             continue
         if _is_installed(place):

@@ -129,8 +129,11 @@ def _entry_points(table: dict[str, Any]) -> str:
     """Return the entry points of a `[project]` table in the format of `entry_points.txt`."""
     more = table.get("entry-points")
     groups = {"console_scripts": table.get("scripts"), "gui_scripts": table.get("gui-scripts")}
-    return "".join(
-        f"[{group}]\n" + "".join(f"{name} = {value}\n" for name, value in points.items())
-        for group, points in (groups | (more if isinstance(more, dict) else {})).items()
-        if isinstance(points, dict)
-    )
+    if isinstance(more, dict):
+        groups |= more
+    lines = []
+    for group, points in groups.items():
+        if isinstance(points, dict):
+            lines.append(f"[{group}]\n")
+            lines += [f"{name} = {value}\n" for name, value in points.items()]
+    return "".join(lines)

@@ -151,7 +151,9 @@ class _Chooser:
             raise PackError(
                 f"{wanted.script} requires Python {requires}, but {files} has {solved.python}"
             )
-        named = [*self._declared, *wanted.implied, *[MSGSPEC] * wanted.runs_script]
+        named = [*self._declared, *wanted.implied]
+        if wanted.runs_script:
+            named.append(MSGSPEC)
         resolver.python = solved.python.rpartition(".")[0]
         if not named and not self._files:
             return Choice(resolver)
@@ -194,8 +196,9 @@ class _Chooser:
         resolver.settings = self._settings()
         packages = self._add_named(self._pins()) if is_named else []
         if self._files and not header.exists:
-            for environment in [*filter(_is_chosen, self._environments)][:1]:
-                packages = self._as_installed(packages, environment)
+            chosen = list(filter(_is_chosen, self._environments))
+            if chosen:
+                packages = self._as_installed(packages, chosen[0])
         absent, is_certain = self._absent_from_named(packages)
         # If the job may well run as it is, only an import that is sure to fail adds packages.
         may_run = not is_certain and absent.keys().isdisjoint(wanted.eager)

@@ -176,9 +176,10 @@ def solve(declared: Declared, resolver: Resolver, runs_script: bool) -> Solved:
                 try:
                     records = attempt([f"python[version='{SCRIPTS_PYTHON}', build='^.*[^t]$']"])
                 except PackError:
+                    suffix = "t" if _is_free_threaded(records) else ""
                     raise PackError(
-                        f"{declared.names} has Python {_python(records)}"
-                        f"{'t' * _is_free_threaded(records)}, but a script needs 3.11 to 3.14",
+                        f"{declared.names} has Python {_python(records)}{suffix}, "
+                        "but a script needs 3.11 to 3.14",
                         "a script that doesn't import grid can run as a command: "
                         "grid submit -r FILE -- python SCRIPT",
                     ) from None
@@ -223,7 +224,9 @@ def _records(
     limits: list[str],
 ) -> list[_Record]:
     """Solve for one platform, or return the cached solution. Raises PackError."""
-    entries = [*declared.channels, *channels.channels * ("nodefaults" not in declared.channels)]
+    entries = list(declared.channels)
+    if "nodefaults" not in declared.channels:
+        entries += channels.channels
     urls = [url for entry in entries for url in channels.urls(entry)]
     urls = urls or channels.urls(USUAL_CHANNEL)
     specs = []

@@ -78,7 +78,8 @@ class Installed:
     def has_other_commit(self, package: Package) -> bool:
         """Return whether a package from Git is installed from the same branch at another commit."""
         each, wanted = self.distributions.get(package.name), package.entry.get("vcs", {})
-        found = json.loads((each and each.read_text("direct_url.json")) or "{}").get("vcs_info")
+        origin = each.read_text("direct_url.json") if each else None
+        found = json.loads(origin or "{}").get("vcs_info")
         return bool(wanted and found) and (
             found.get("requested_revision") == wanted.get("requested-revision")
             and found.get("commit_id") != wanted["commit-id"]

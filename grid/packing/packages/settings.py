@@ -58,8 +58,10 @@ def combined(
         if not NOT_INHERITED.fullmatch(name) or (header is None and name in LIMITS)
     }
     for name, value in _absolute(header or {}, folder).items():
-        both_lists = isinstance(value, list) and isinstance(found.get(name), list)
-        found[name] = [*value, *found[name]] if both_lists else value
+        if isinstance(value, list) and isinstance(found.get(name), list):
+            found[name] = value + found[name]
+        else:
+            found[name] = value
     if isinstance(indexes := found.get("index"), list):
         found["index"] = without_repeats(indexes)
     if isinstance(pip := found.get("pip"), dict):
@@ -88,14 +90,17 @@ def sources_of(project: Project | None) -> dict[str, list[dict[str, Any]]]:
     Entries that refer to the project's workspace, extras or groups are left out.
     """
     found = of_project(project).get("sources")
-    return {
-        canonicalize_name(name): [
+    if not isinstance(found, dict):
+        return {}
+    sources: dict[str, list[dict[str, Any]]] = {}
+    for name, value in found.items():
+        entries = value if isinstance(value, list) else [value]
+        sources[canonicalize_name(name)] = [
             entry
-            for entry in (value if isinstance(value, list) else [value])
+            for entry in entries
             if isinstance(entry, dict) and not entry.keys() & {"workspace", "extra", "group"}
         ]
-        for name, value in (found.items() if isinstance(found, dict) else ())
-    }
+    return sources
 
 
 def workspace(project: Project) -> Project:

@@ -71,7 +71,10 @@ def of_project(
             return export(*chosen, "--locked")
         # The settings may demand another version of uv, and an outdated lock may lack the extras.
         frozen = export("--frozen", "--no-config")
-        return unlocked(frozen, *chosen, *(() if options else dev)) if main.name else frozen
+        if not main.name:
+            return frozen
+        selected = chosen if options else chosen + dev
+        return unlocked(frozen, *selected)
 
     def unreadable() -> list[Package]:
         read_toml(project.root / PYPROJECT)
@@ -80,7 +83,8 @@ def of_project(
     main = declaring(project)
     lock = settings.workspace(main).root / "uv.lock"
     groups = main.pyproject.get("dependency-groups") or ()
-    chosen, dev = _options_for(main, names), ["--group=dev"] * ("dev" in groups)
+    chosen = _options_for(main, names)
+    dev = ["--group=dev"] if "dev" in groups else []
     # `uv run` also installs the tools for development, but few scripts need them.
     if PYPROJECT in main.files and main.pyproject and lock.is_file():
         yield Source(lock, partial(locked, "--no-default-groups"))
@@ -110,7 +114,8 @@ def _options_for(project: Project, names: Collection[str]) -> list[str]:
         ("--extra", table.get("optional-dependencies")),
         ("--group", project.pyproject.get("dependency-groups")),
     ):
-        lists += [(option, *item) for item in found.items()] if isinstance(found, dict) else []
+        if isinstance(found, dict):
+            lists += [(option, *item) for item in found.items()]
     left, options = {*names}, []
     for option, name, texts in lists:
         listed = {name_of(str(text)) for text in texts} if isinstance(texts, list) else set()

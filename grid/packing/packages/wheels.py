@@ -53,7 +53,8 @@ def unpacked(resolver: Resolver, packages: Collection[Package], *options: str) -
         words += ["--target", f"{folder}/links", "-r", str(pinned.write(packages, folder))]
         for package in packages:
             # uv would build a folder again only if its pyproject.toml had changed.
-            words += ["--reinstall-package", package.name] * (package.folder is not None)
+            if package.folder is not None:
+                words += ["--reinstall-package", package.name]
         try:
             with without_leftovers([each.folder for each in packages if each.folder]):
                 _install(resolver, words, folder)

@@ -57,7 +57,7 @@ class Arrivals:
         If `root` corresponds to a subfolder of the tasks' folder, `below` is that subfolder's name.
         """
         self.root = root
-        self.below = below and f"{below}/"
+        self.below = f"{below}/" if below else ""
         self.made: dict[str, State | None] = {}
         """The state of each name right after a task's change was applied to it."""
         self.lock = threading.Lock()

@@ -81,11 +81,14 @@ def find(
     # Any text file that the script names may be a list of inputs, or another shell script.
     readable = [p for p in paths if not p.endswith(".py") and not is_hidden(p, is_file=True)]
     lists = "\n".join(map(text_of, readable))
-    listed = dict.fromkeys([*re.split("[\t\n,]", lists), *paths_in(lists)] if lists else ())
+    listed: dict[str, None] = {}
+    if lists:
+        listed = dict.fromkeys([*re.split("[\t\n,]", lists), *paths_in(lists)])
     entries = sorted({os.path.normpath(os.path.join(directory, entry)) for entry in listed})
     entries = [path for path in entries if not os.path.isabs(path) and os.path.exists(path)]
     paths += python_files.used_by_shell([*paths, *entries], f"{text}\n{lists}", directory)
-    paths += python_files.used_by(program.file, directory) if program.is_python else []
+    if program.is_python:
+        paths += python_files.used_by(program.file, directory)
     # `pack` sends the small files that the script names, but would leave out the large ones.
     large = [p for p in paths if os.path.isfile(p) and os.path.getsize(p) > TEXT_BYTES_MAX]
     files = {

@@ -92,7 +92,9 @@ def as_batch(
         else:
             batch = batch._replace(notice=asked["signal"])
     # The run reads its stdin and the files that it appends to, so these are inputs too.
-    read = [batch.input, *[batch.output, batch.error] * batch.appends]
+    read = [batch.input]
+    if batch.appends:
+        read += [batch.output, batch.error]
     symbols = {"%a": INDEX, "%x": variables["SLURM_JOB_NAME"]}
     words = [
         formats.SYMBOL.sub(lambda match: symbols.get(match[0], UNKNOWN), each) for each in read
@@ -105,7 +107,7 @@ def as_batch(
         )
 
     def adjust(call: Call) -> Call:
-        argv = [*program.interpreter, *program.words] if has_own_array else [*call.argv]
+        argv = [*program.interpreter, *program.words] if has_own_array else list(call.argv)
         if batch.directory != ".":
             argv[len(program.interpreter)] = f"./{os.path.relpath(program.file, batch.directory)}"
         return call._replace(argv=argv, slurm=batch)

@@ -90,7 +90,10 @@ def request(
         "CPUS_PER_TASK": per_task,
         "GPUS_ON_NODE": math.ceil(gpus) or None,
     }
-    for key in ("ntasks-per-node", "cpus-per-gpu", *[name] * (gpus > 0 and name != "gres")):
+    echoed = ["ntasks-per-node", "cpus-per-gpu"]
+    if gpus > 0 and name != "gres":
+        echoed.append(name)
+    for key in echoed:
         variables[key.upper().replace("-", "_")] = asked.get(key)
     if "memory" in given:
         variables["MEM_PER_NODE"] = given["memory"] // MIB
