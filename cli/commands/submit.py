@@ -125,8 +125,6 @@ class Job:
     """The jobs for which this one waits."""
     typed: Sequence[str] = ()
     """The words of the command line, after `grid`."""
-    on_accepted: Callable[[str], None] = lambda id_: None
-    """A function that gets the job's id before the user does."""
 
     def remember(self, home: Home, id_: str) -> None:
         """Save the command line, so that it can be offered again if the job fails."""
@@ -233,7 +231,7 @@ def _submit(job: Job, local: int | None, notify: str | None) -> int:
                 notifying(notify, job.called, home.path, throwaway=False) as on_accepted,
                 staging_folder(home.staging) as staging,
             ):
-                return _run(replace(job, on_accepted=on_accepted), home, client, staging)
+                return _run(job, home, client, staging, on_accepted)
     from cli.peer_process.local import LocalGrid
 
     shares = [f"{os.getcwd()}:rw"] if job.in_place else []
@@ -247,11 +245,13 @@ def _submit(job: Job, local: int | None, notify: str | None) -> int:
             Client.open(grid.home) as client,
             notifying(notify, job.called, grid.home, throwaway=True) as on_accepted,
         ):
-            job = replace(job, on_accepted=on_accepted)
-            return _follow(job, grid.home, client, submission, throwaway=True)
+            return _follow(job, grid.home, client, submission, on_accepted, throwaway=True)
 
 
-def _run(job: Job, home: Home, client: Client, staging: Path) -> int:
+def _run(
+    job: Job, home: Home, client: Client, staging: Path, on_accepted: Callable[[str], None]
+) -> int:
+    """Submit the job to this machine's peer. `on_accepted` gets its id before the user does."""
     earlier = job.reuse is not None and resolve_job(home, client, job.reuse, own=True)
     if job.after:
         after = steps.resolve(home, client, job.after, job.in_place)
@@ -267,8 +267,8 @@ def _run(job: Job, home: Home, client: Client, staging: Path) -> int:
         submission |= {"reuse": earlier, "kept": list(job.kept), "needs": needs}
     console.busy(f"Handing {job.called} to the grid")
     if job.detach:
-        return _detached(job, home, _request(client, submission, detach=True))
-    return _follow(job, home.path, client, submission, home=home)
+        return _detached(job, home, _request(client, submission, detach=True), on_accepted)
+    return _follow(job, home.path, client, submission, on_accepted, home=home)
 
 
 def _peers_index(client: Client) -> str:
@@ -297,7 +297,7 @@ def _request(client: Client, submission: Any, *, detach: bool) -> Stream:
     return client.stream("submit", submission=submission, detach=detach, **newer)
 
 
-def _detached(job: Job, home: Home, stream: Stream) -> int:
+def _detached(job: Job, home: Home, stream: Stream, on_accepted: Callable[[str], None]) -> int:
     """Show the progress of `--detach`, and return the exit status once the job is accepted.
 
     The peer accepts the job as soon as this machine can be switched off. If the peer can't ensure
@@ -311,7 +311,7 @@ def _detached(job: Job, home: Home, stream: Stream) -> int:
             if name == "submitted":
                 console.busy(f"Copying {job.called} to other machines")
                 submitted = typed(Accepted, data).job
-                job.on_accepted(submitted)
+                on_accepted(submitted)
                 home.remember_job(submitted)
                 folders.remember(home, submitted)
                 job.remember(home, submitted)
@@ -392,6 +392,7 @@ def _follow(
     path: Path,
     client: Client,
     submission: Any,
+    on_accepted: Callable[[str], None],
     *,
     throwaway: bool = False,
     home: Home | None = None,
@@ -403,7 +404,7 @@ def _follow(
     output = Path(chosen) if chosen else None
 
     def accepted(id_: str) -> None:
-        job.on_accepted(id_)
+        on_accepted(id_)
         if is_terminal(sys.stderr):
             console.say_line(
                 [

@@ -41,7 +41,7 @@ def for_people(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def detached(job: Job, home: Any, events: Iterator[Event]) -> int:
-    return _detached(job, home, cast(Any, events))
+    return _detached(job, home, cast(Any, events), on_accepted=lambda id_: None)
 
 
 def test_id_alone_is_on_stdout_and_what_it_is_worth_on_stderr(

@@ -26,9 +26,14 @@ class ClassTable:
     If the values are arguments, `script` describes the `__main__` module that the receiving tasks
     will have. If the values are results, `script` is None, because the receiver already has the
     script's definitions.
+
+    With `capture`, the table detects changes in its classes. `capture` takes a class and returns a
+    snapshot of the class. The snapshot must have a `changed(class_)` method.
     """
 
-    def __init__(self, script: main_module.Script | None = None) -> None:
+    def __init__(
+        self, script: main_module.Script | None = None, capture: Callable[[type], Any] | None = None
+    ) -> None:
         self._script = script
         self._keys: dict[type, bytes] = {}
         self._rows: dict[bytes, tuple[str, bytes]] = {}
@@ -42,16 +47,8 @@ class ClassTable:
         does too, and one of its objects could be an exception. `pickle_value` therefore skips the
         fastest pickler, which would lose parts of an exception.
         """
-        self._capture: Callable[[type], Any] | None = None
-        self._watched: list[tuple[type, Any]] = []
-
-    def watch(self, capture: Callable[[type], Any]) -> None:
-        """Start to detect changes in the classes that are added to the table after this call.
-
-        `capture` takes a class and returns a snapshot of the class. The snapshot must have a
-        `changed(class_)` method.
-        """
         self._capture = capture
+        self._watched: list[tuple[type, Any]] = []
 
     def changed(self) -> bool:
         """Return True if a watched class has changed since it was added to the table."""

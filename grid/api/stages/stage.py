@@ -72,6 +72,7 @@ class Stage(open_stages.Stage):
         ordered: bool,
         options: wire.Options,
         kind: int,
+        capture: Callable[[type], Any] | None = None,
     ) -> None:
         """Send `function` to the peer and announce the stage.
 
@@ -81,7 +82,8 @@ class Stage(open_stages.Stage):
         changes.
 
         `ordered` asks for results in the order of the tasks. `kind` is a constant of
-        `segment_format` that says how the arguments are packed.
+        `segment_format` that says how the arguments are packed. `capture` is passed to the
+        stage's `ClassTable`.
         """
         if options.gpus:
             need(GPUS)
@@ -99,7 +101,7 @@ class Stage(open_stages.Stage):
         """True while the peer has asked for a pause in sending."""
         self.over = False
         """True once the stage has finished, failed or been cancelled."""
-        self.classes = ClassTable(script)
+        self.classes = ClassTable(script, capture)
         self._lock = RLock()
         self.changed = Condition()
         self._writer = serialize.SegmentWriter(kind, self.classes)

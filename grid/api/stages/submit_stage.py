@@ -80,8 +80,8 @@ class SubmitStage(Stage):
             False,
             options,
             segment_format.CALL,
+            capture=Captures,
         )
-        self.classes.watch(Captures)
         self._first_at = 0.0
         session.flusher.start()
 
