@@ -36,6 +36,8 @@ OUTCOMES: Final = {
 class AddFlags(SettingFlags, frozen=True):
     """The command line of `grid add`."""
 
+    until: Annotated[str | None, Option(metavar="TIME", hidden=True)] = None
+    """The help leaves out this option of `grid join`, because `add` always refuses it."""
     hosts: Annotated[
         list[str] | None,
         Argument(

@@ -70,7 +70,8 @@ def _checks() -> Iterator[Check]:
         yield Check(
             "platform",
             None,
-            f"POSIX fallbacks are in use because {reason}: see docs/operate/peer.md",
+            f"POSIX fallbacks are in use because {reason}: "
+            "jobs still run, but they may be slower and have no sandbox",
         )
     yield _uv()
     try:

@@ -138,7 +138,8 @@ def expand(spec: str, base: Path, notes: list[str]) -> Iterator[str]:
     elif os.path.isfile(target):
         if patterns.is_hidden(os.path.basename(target), is_file=True):
             raise PackError(
-                f"{spec} is a dotfile, and no dotfiles but Zarr's metadata are sent with a job",
+                f"{spec} can't be sent, because the file's own name begins with a dot "
+                "and it isn't Zarr's metadata",
                 "copy it to a name that doesn't start with a dot",
             )
         yield target

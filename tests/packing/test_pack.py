@@ -359,7 +359,7 @@ def test_inputs_relative_to_where_the_user_stands(
         ("nothing.txt", "no file matches --file nothing.txt"),
         ("*.nothing", "no file matches"),
         ("empty", "no file matches"),
-        (".env", "is a dotfile"),
+        (".env", "own name begins with a dot"),
         ("pipe", "is not a regular file"),
         ("gone", "is a broken link"),
     ],

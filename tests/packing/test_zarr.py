@@ -74,7 +74,7 @@ def test_folder_with_the_name_of_metadata_is_no_item() -> None:
 
 
 def test_other_dotfile_is_refused(desk: Path) -> None:
-    assert "no dotfiles but Zarr's" in str(refused(desk, "", files=["sea.zarr/.zarray.old"]))
+    assert "isn't Zarr's metadata" in str(refused(desk, "", files=["sea.zarr/.zarray.old"]))
 
 
 def test_metadata_is_no_data_for_tasks_or_queries(

@@ -94,12 +94,17 @@ def is_session(setup: wire.Setup) -> bool:
 
 def _not_sent(path: str, setup: wire.Setup) -> str:
     """Return the rest of a sentence that begins with `path`, such as "was not sent with ..."."""
-    if patterns.is_hidden(path, is_file=True):
+    if patterns.is_hidden(os.path.basename(path), is_file=True):
         return "was not sent with the job: files whose names begin with a dot stay on your machine"
     if is_session(setup):
         return (
             f"is not on peer {setup.name}: grid.connect() doesn't send your files, "
             "so pass their contents to the tasks"
+        )
+    if patterns.is_hidden(path, is_file=True):
+        return (
+            "was not sent with the job: the files in a folder whose name begins with a dot "
+            "are sent only if you name them, or that folder, with --file"
         )
     script = shlex.quote(os.path.relpath(setup.script, setup.workdir))
     if spec := getattr(sys.modules.get("__main__"), "__spec__", None):
@@ -183,7 +188,7 @@ def _note(error: BaseException, setup: wire.Setup) -> str:
     note = f"{path} {_not_sent(path, setup)}"
     return (
         f"{note}; if the script writes it: close it before the call"
-        if setup.role == "worker" and "--file" in note
+        if setup.role == "worker" and "grid submit --file" in note
         else note
     )
 

@@ -41,6 +41,11 @@ OPEN = "; if the script writes it: close it before the call"
             ".env was not sent with the job: "
             "files whose names begin with a dot stay on your machine",
         ),
+        (
+            lambda: os.stat(".aws/config"),
+            ".aws/config was not sent with the job: the files in a folder whose name begins with a"
+            " dot are sent only if you name them, or that folder, with --file",
+        ),
         (chained, f"my data.csv {UNSENT} 'my data.csv' job.py{OPEN}"),
         (
             lambda: os.stat("/nowhere/a.csv"),
