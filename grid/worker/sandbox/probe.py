@@ -31,7 +31,7 @@ APPARMOR_SWITCH: Final = "kernel.apparmor_restrict_unprivileged_userns"
 PROFILE: Final = "/etc/apparmor.d/bwrap-userns-restrict"
 OPTIONAL_PROFILE: Final = "/usr/share/apparmor/extra-profiles/bwrap-userns-restrict"
 SYSCTL_FILE: Final = "/etc/sysctl.d/99-userns.conf"
-AFTERWARDS: Final = "(then restart the peer; other ways: docs/use/sandbox.md)"
+AFTERWARDS: Final = "(then restart the peer: grid set --restart)"
 SWITCHES: Final = (
     ("kernel.unprivileged_userns_clone", "0", "1"),
     ("user.max_user_namespaces", "0", "10000"),
@@ -133,7 +133,11 @@ def _hint() -> str:
                 f"allow user namespaces: echo {name}={allows} | sudo tee -a {SYSCTL_FILE} "
                 f"&& sudo sysctl -p {SYSCTL_FILE} {AFTERWARDS}"
             )
-    return "bubblewrap needs user namespaces; for containers see docs/use/sandbox.md"
+    return (
+        "bubblewrap needs user namespaces; in Docker, pass --init, and --security-opt with each of "
+        "seccomp=unconfined, apparmor=unconfined and systempaths=unconfined "
+        "(this weakens the container)"
+    )
 
 
 def _setting(name: str) -> str:
