@@ -120,7 +120,8 @@ class Node:
         self._info = info
         self.info_for: Callable[[PeerId], bytes | None] = lambda asker: None
         """A function that chooses this peer's description for one requester. It takes the
-        requester's id. If it returns None, `info` is used.
+        requester's id. If it returns None, `info` is used. The node's owner assigns it, because
+        the choice may depend on parts that are built on the node.
         """
         self._tuning = tuning or Tuning()
         self._saved = SavedContacts(state_path)

@@ -190,9 +190,9 @@ class Host(Machine):
             mains,
             lambda: self.slow,
             lambda error: self.setting.violation(f"a child on {self.name} broke", error),
+            self._before,
+            self._check_gpus,
         )
-        self._pool.before = self._before
-        self._pool.leased = self._check_gpus
         return self._pool
 
     def _check_gpus(self) -> None:

@@ -84,7 +84,7 @@ class Setting:
         self.points: dict[str, int] = {}
         self.dies_at: Callable[[Any, str], bool] = lambda host, point: False
         """A hook that is called at each named crash point. It returns True if it has crashed the
-        host.
+        host. A fault in `faults.py` assigns it.
         """
         self.nursery: trio.Nursery
 

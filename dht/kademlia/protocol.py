@@ -138,6 +138,7 @@ class Protocol(KademliaProtocol):  # type: ignore[misc]
         self.attention = trio.Event()
         # The time at which a contact was last removed for not answering.
         self.lost_s = float("-inf")
+        # `upkeep.py` assigns this, because the upkeep is built on the protocol.
         self.on_kept: Callable[[bytes], None] = lambda key: None
 
     def __getattr__(self, name: str) -> NoReturn:

@@ -121,7 +121,15 @@ async def _serve(
     slots = await _start_slots(nursery)
     spool = payloads.Spool(folder / "spool")
     spool.folder.mkdir()
-    data = JobData(job, store)
+
+    async def count_slots() -> tuple[int, str]:
+        return slots.total, ""
+
+    def gpu_variables(leased: tuple[str, ...], _asked: bool) -> dict[str, str]:
+        # Tasks that ask for no GPU keep the script's own variables, as its subprocesses would.
+        return gpu_devices.variables(slots.gpus, leased, False) if leased else {}
+
+    data = JobData(job, store, count_slots=count_slots)
     data.exchange = spool.exchange
     setup = _setup(job, origin, options, spool)
     scheduler = Scheduler(
@@ -138,21 +146,13 @@ async def _serve(
         origin["python"], origin["path"], origin["prefix"], origin["flags"], origin["started_with"]
     )
     try:
-        processes = await slots.pool.open_job(setup=setup, environment=environment)
+        processes = await slots.pool.open_job(
+            setup=setup, environment=environment, gpu_variables=gpu_variables
+        )
     except WorkerStartError as error:
         with contextlib.suppress(ChildGone):
             driver.post(wire.Broken(str(error)))
         return
-
-    # Tasks that ask for no GPU keep the script's own variables, as its subprocesses would.
-    processes.gpu_variables = lambda leased, _asked: (
-        gpu_devices.variables(slots.gpus, leased, False) if leased else {}
-    )
-
-    async def count_slots() -> tuple[int, str]:
-        return slots.total, ""
-
-    data.count_slots = count_slots
 
     fetch = functools.partial(fetch_segment, data)
     runner = scheduler.runner = OnlyRunner(

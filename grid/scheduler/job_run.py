@@ -495,11 +495,14 @@ class JobRun:
             try:
                 if spec.gpus:
                     await self.find_gpus()
-                data = JobData(self.job, self._services.store, self._services.fetcher, self.find)
+                services = self._services
+                data = JobData(
+                    self.job, services.store, services.fetcher, self.find, services.count_slots
+                )
                 async with open_workspace(
                     self.job,
                     spec,
-                    self._services,
+                    services,
                     scheduler,
                     data,
                     self.epoch,
@@ -576,10 +579,9 @@ class JobRun:
             self._services.store,
             place.spool,
             copies.made if copies is not None else None,
+            copies.spread if copies is not None else None,
         )
         place.data.stored = partial(recorder.stored, self._services.me)
-        if copies is not None:
-            recorder.spread = copies.spread
         nursery.start_soon(recorder.run)
         leaders = recorder.succeed(first_leader(self.spec), self.epoch)
         recorder.exposure.begin(self.epoch, replica.job_state.notes)

@@ -61,11 +61,13 @@ class Producer(StageOwner):
         nested: bool,
         replayer: Replayer | None = None,
         actors: Actors | None = None,
+        end: Callable[[str], None] = lambda why: None,
     ) -> None:
         """`nested` is True if the process is a task, and False if it is the script.
 
         `replayer` is given during a replay, when the script runs again after a change of leader. It
-        supplies the results that the job's log has recorded.
+        supplies the results that the job's log has recorded. `end` kills the process, if it is a
+        worker.
         """
         self._scheduler = scheduler
         self._post = post
@@ -88,7 +90,7 @@ class Producer(StageOwner):
         self._result_bytes = 0
         self.closed = False
         self._actors = actors or Actors(scheduler)
-        self.link = Link(post, scheduler.me)
+        self.link = Link(post, scheduler.me, end)
         """The process, as the job's actors know it."""
         if not nested:
             self._actors.script = self.link
@@ -460,12 +462,13 @@ def merged(
     memory_bytes = defaults.memory_bytes
     if options.memory_bytes is not None:
         memory_bytes = max(0, options.memory_bytes)
+    tags = tuple(sorted({*defaults.tags, *options.tags}))
     return StageOptions(
         retries=retries,
         task_timeout_s=timeout_s,
         cpus=cpus,
         memory_bytes=memory_bytes,
-        tags=tuple(sorted({*defaults.tags, *options.tags})),
+        tags=tags,
         pure=options.pure,
         gpus=min(gpus, float(gpus_max)) if gpus > 0 else 0.0,
     )

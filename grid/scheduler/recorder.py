@@ -160,7 +160,10 @@ class Recorder:
     """True if events are really recorded, in which case the caller must hash the segments."""
 
     gate: Callable[[str, bool], Awaitable[bool]] | None = None
-    """The peer's implementation of `allows`. It is None if no other peer takes part."""
+    """The peer's implementation of `allows`. It is None if no other peer takes part.
+
+    The peer assigns it when it connects the running job to its helpers (see `led_jobs.py`).
+    """
 
     async def allows(self, feature: str, is_urgent: bool = False) -> bool:
         """Return True if the job may use a feature that it could also do without.
@@ -276,24 +279,30 @@ class EventRecorder(Recorder):
         store: BlobStore,
         spool: payloads.Spool,
         kept: Kept | None = None,
+        spread: Callable[[bytes, int, list[PeerId]], None] | None = None,
     ) -> None:
-        """`kept` is called for each blob that the log refers to, so that it can be replicated."""
+        """`kept` is called for each blob that the log refers to, so that it can be replicated.
+
+        `spread` gets copies made of a task's file (see `CopyManager.spread`).
+        """
         self.owner = owner_of(job)
         self.length = dict(replica.job_state.output_length)
         """The number of bytes recorded for stdout (key 1) and stderr (key 2)."""
         self.lost = False
         """True once this peer has lost the leadership."""
         self.keep: Callable[[dict[bytes, int]], Awaitable[None]] | None = None
-        """A function that gets the blobs of actors onto the replicas."""
+        """A function that gets the blobs of actors onto the replicas.
+
+        `ActorKeeping` assigns it, because that extension is built on this recorder.
+        """
         self.files = [each for each in replica.job_state.blobs() if each.is_file]
         """The large files of the finished tasks, in the order in which they were recorded."""
-        self.spread: Callable[[bytes, int, list[PeerId]], None] = lambda blob, size, holders: None
-        """A function that gets copies made of a task's file (see `CopyManager.spread`)."""
         self._me = me
         self._replica = replica
         self._store = store
         self._spool = spool
         self._kept = kept or (lambda blob, size, made_s, holders: None)
+        self._spread = spread or (lambda blob, size, holders: None)
         self._queue: deque[JobEvent | _Unstored | _Unhashed | _Uncopied] = deque()
         """The events that wait for their bytes to be stored or hashed, and all behind them."""
         self._blobs: dict[int, dict[int, list[Stored]]] = {}
@@ -488,7 +497,7 @@ class EventRecorder(Recorder):
         ):
             return
         if is_file:
-            self.spread(blob, size, [] if peer == self._me else [peer])
+            self._spread(blob, size, [] if peer == self._me else [peer])
         elif peer == self._me:
             self._kept(blob, size, math.inf, [])
         if is_file or self._blob_count < BLOBS_NAMED_MAX:

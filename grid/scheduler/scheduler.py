@@ -73,12 +73,18 @@ class Scheduler(Dispatcher):
         """A function that lists the unfinished tasks held back by the replayer.
 
         The replayer answers a restarted script's calls from the job's log. Tasks can still be held
-        back after `self.replayer` is cleared, so we store this function separately.
+        back after `self.replayer` is cleared, so `start_replay` stores this function separately.
         """
         self.exposure: Callable[[], int] = int
-        """A function that returns what this machine's tasks could reach (`JobData.exposure`)."""
+        """A function that returns what this machine's tasks could reach (`JobData.exposure`).
+
+        `JobRun` assigns it once the workspace, which needs this scheduler, is open.
+        """
         self.excuses: Callable[[wire.Failed], bool] = lambda failure: False
-        """A function that returns True if a helper's failure doesn't count. The task runs again."""
+        """A function that returns True if a helper's failure doesn't count. The task runs again.
+
+        The extension in `task_checkpoints.py`, which is built on this scheduler, assigns it.
+        """
         self._printed = printed
         self._children: dict[WorkerHandle | tuple[PeerId, int], Producer] = {}
         """The producer of each task that makes calls. See `relay_from` for the keys."""
@@ -288,9 +294,8 @@ class Scheduler(Dispatcher):
         producer = self._children.get(key)
         if producer is None:
             producer = self._children[key] = Producer(
-                self, post, nested=True, replayer=self.replayer, actors=self.actors
+                self, post, nested=True, replayer=self.replayer, actors=self.actors, end=end
             )
-            producer.link.end = end
             if isinstance(key, tuple):
                 producer.link.peer = key[0]
         producer.handle(message, body)

@@ -128,7 +128,10 @@ class JobData:
         store: BlobStore,
         fetcher: Fetcher | None = None,
         find: FindHolders = no_holders,
+        count_slots: Callable[[], Awaitable[tuple[int, str]]] | None = None,
+        recover: Callable[[Task | None, bytes], Awaitable[None]] | None = None,
     ) -> None:
+        """`count_slots` returns the grid's slots, and a warning if the number may be too low."""
         self.job = job
         self.owner = job.hex()
         self.is_closed = False
@@ -141,12 +144,14 @@ class JobData:
         self.stored: Callable[[Task, bytes, int, bool], None] = lambda *stored: None
         """A callback for when a task stores a blob. It runs before the task learns the name, and
         gets the task, the blob, its size, and whether it is one of the task's output files.
+        `JobRun` assigns it on the leader, and `RemoteScheduler` on a helper.
         """
         self.files_waiting = 0
         """The number of finished output files that wait for room on this disk."""
-        self.recover: Callable[[Task | None, bytes], Awaitable[None]] = _give_up
+        self.recover = recover or _give_up
         """A callback that tries to restore a blob that no peer could provide. It receives the
-        requesting task, or None for the driver. The download is then tried once more.
+        requesting task, or None for the driver. The download is then tried once more. On the
+        leader, `JobRun` assigns it, because its `LostBlobs` is built on this object.
         """
         self.loans: Loans | None = None
         """The hard links through which a sandboxed job reads blobs. This is None if the job has no
@@ -158,12 +163,14 @@ class JobData:
         self.discarded: Callable[[dict[bytes, list[Task]]], list[bytes]] = list
         """A callback for blobs that the script has freed with `grid.discard`. It receives a map
         from each blob to the tasks that stored the blob. It returns the blobs that can safely be
-        deleted.
+        deleted. `JobRun` assigns it once the job's helpers are connected.
         """
-        self.count_slots: Callable[[], Awaitable[tuple[int, str]]] = _one
-        """A callback that returns the grid's slots, and a warning if the number may be too low."""
+        self._count_slots = count_slots or _one
         self.files: Callable[[bytes], Awaitable[str]] | None = None
-        """A callback that answers requests about the grid's shared file system (`grid://`)."""
+        """A callback that answers requests about the grid's shared file system (`grid://`).
+
+        `open_workspace` assigns it, because the answers use the workspace's spool and loans.
+        """
         self.quota: Quota | None = None
         """The job's storage limit, or None if the job has the blob store to itself."""
         self.lane = LaneRecorder(time.time)
@@ -404,7 +411,7 @@ class JobData:
                     self.exposure |= GRID_FILES
                     reply = wire.Reply(id_, text=await self.files(data))
                 case wire.CountSlots(id_):
-                    count, warning = await self.count_slots()
+                    count, warning = await self._count_slots()
                     reply = wire.Reply(id_, text=str(count), warning=warning)
         # No error in a job's request may stop the peer, so every error is sent to the process.
         except Exception as error:

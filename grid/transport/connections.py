@@ -67,8 +67,13 @@ class Connections:
             self.lose(remote, remote.link, "replaced by a newer connection")
         if remote.dial is not None and not channel.initiator:
             remote.dial.scope.cancel()
-        link = Link(channel, partial(self._answer, remote), REQUESTS_RUNNING_MAX, first)
-        link.kept = lambda: remote.kept
+        link = Link(
+            channel,
+            partial(self._answer, remote),
+            REQUESTS_RUNNING_MAX,
+            first,
+            kept=lambda: remote.kept,
+        )
         remote.link, remote.protocol = link, None
         remote.forget_failures()
         remote.unreported_links.append(link)

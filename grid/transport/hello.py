@@ -146,7 +146,10 @@ class Credentials:
     started_s: float = 0.0
     claim: Claim | None = None
     statements_for: Callable[[Chain], bytes] = field(default=lambda chain: b"")
-    """A function that returns the `Verdict.statements` to send to the holder of a chain."""
+    """A function that returns the `Verdict.statements` to send to the holder of a chain.
+
+    `peer/members/members.py` assigns it and `refused_with`, because that part is built on the mesh.
+    """
     refused_with: Callable[[bytes], object] = field(default=lambda statements: None)
     """A function that receives the `Verdict.statements` when another peer refuses this one."""
     static: bytes = field(init=False, repr=False)

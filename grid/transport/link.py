@@ -79,12 +79,17 @@ class Link:
     """
 
     def __init__(
-        self, channel: SecureChannel, answer: Answer, at_once: int, first: bytes | None = None
+        self,
+        channel: SecureChannel,
+        answer: Answer,
+        at_once: int,
+        first: bytes | None = None,
+        kept: Callable[[], bool] = lambda: False,
     ) -> None:
         """Create a link that answers up to `at_once` requests concurrently by calling `answer`.
 
         `first` is a record to send before any frame. The accepting side uses it for the last
-        message of the handshake.
+        message of the handshake. `kept` returns whether this side wants a permanent connection.
         """
         self.channel = channel
         """The current connection. It changes when the link moves."""
@@ -100,10 +105,7 @@ class Link:
         """The time at which a frame other than a ping or a `PATH_NOTE` was last sent or
         received.
         """
-        self.kept: Callable[[], bool] = lambda: False
-        """A function that returns whether this side wants a permanent connection. The link's owner
-        sets it.
-        """
+        self.kept = kept
         self.kept_there = False
         """True if the other side's last ping said that it wants a permanent connection."""
         self.finishing = False

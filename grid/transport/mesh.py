@@ -104,14 +104,17 @@ class Mesh:
         self.counters: Counter[str] = Counter()
         """The counts of dials, connections, handler exceptions and failed handshakes by kind."""
         self.on_incompatible: Callable[[PeerId, int], None] = lambda peer, protocol: None
-        """A callback for a dialled peer that turns out to speak another version of the protocol."""
+        """A callback for a dialled peer that turns out to speak another version of the protocol.
+
+        `peer/members/releases.py`, which is built on the mesh, assigns it and the next callback.
+        """
         self.on_incompatible_caller: Callable[[str, int], None] = lambda host, protocol: None
         """A callback for an incoming connection with another version of the protocol. Only the host
         is known, because the handshake ends before the peer identifies itself.
         """
         self.on_route: Callable[[bytes, Address], None] = lambda key, address: None
         """A callback for a member to which a new route has appeared. It gets the member's public
-        key and likely address.
+        key and likely address. The peer assigns it once it has the DHT, which is built on the mesh.
         """
         self._membership = membership
         self._network = network

@@ -49,7 +49,10 @@ class OutgoingQueue:
         self.name = name
         """A function that returns a machine's name for a message to the user."""
         self.divert: Callable[[PeerId, Message], Iterable[Message]] = lambda peer, each: (each,)
-        """A hook that gets each message when its turn has come, and returns what to send for it."""
+        """A hook that gets each message when its turn has come, and returns what to send for it.
+
+        `peer/jobs/hubs.py` assigns it, because the hubs themselves send through this queue.
+        """
         self._mesh = mesh
         self._nursery = nursery
         self._lost = lost

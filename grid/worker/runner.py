@@ -73,11 +73,13 @@ class TaskRunner:
         fetch: Callable[[HeldSegment], Awaitable[None]],
         requests: ServeRequest,
         party: Party,
+        stores_results: Callable[[], bool] = bool,
     ) -> None:
         """Create a runner with an empty queue and no workers.
 
         `fetch` downloads a segment and leaves its `body` None if that fails. `requests` answers the
-        requests that tasks send to this peer, such as storing a blob.
+        requests that tasks send to this peer, such as storing a blob. `stores_results` returns the
+        current value for `wire.Run.stores_results`.
         """
         self.slots = slots
         self.party = party
@@ -93,8 +95,7 @@ class TaskRunner:
         """True in a job of shell commands. A task's attempt then counts only its failures, because
         a command compares that number with its retries.
         """
-        self.stores_results: Callable[[], bool] = bool
-        """A function that returns the current value for `wire.Run.stores_results`."""
+        self._stores_results = stores_results
         self.checkpoints = CheckpointCourier(spool, nursery)
         self.room = OutputRoom(slots.fill)
         self.spool = spool
@@ -487,7 +488,7 @@ class TaskRunner:
         checks_late = stage.options.pure and not self.supervisor.was_tainted
         if not worker.bundles:
             worker.busy_since_s = trio.current_time()
-        threads, stores = self.slots.threads * cpus, self.stores_results()
+        threads, stores = self.slots.threads * cpus, self._stores_results()
         worker.run(bundle, stage, held, self.spool, cpus, threads, checks_late, stores)
         if work.hi - work.lo > 1 or len(worker.bundles) > 1:
             self.slots.batched.set()

@@ -103,6 +103,7 @@ class WorkerSupervisor:
         self.blame_machine: Callable[[str], Exception | None] = lambda failure: None
         """A function that returns an error if this machine is the cause of a task's failure, given
         the failure's text. The job then ends on this machine, and the task runs on another one.
+        Whoever has opened the workspace assigns it, if the job can go on elsewhere.
         """
         self._runner = runner
         self._nursery = nursery

@@ -455,15 +455,22 @@ class _Builder:
 
     async def start_processes(self, setup: wire.Setup, environment: Environment) -> JobProcesses:
         """Start the job's fork server, and check that the program of its commands exists."""
-        services = self._services
+        services, all_see_gpus = self._services, self._all_see_gpus
+
+        # The callback must not refer to `self`. It outlives the job, and would keep the job's data
+        # in memory.
+        def gpu_variables(leased: tuple[str, ...], asked: bool) -> dict[str, str]:
+            return gpu_devices.variables(services.slots.gpus, leased, asked or all_see_gpus)
+
         self._processes = await services.slots.pool.open_job(
             setup=setup,
             environment=environment,
             memory_bytes_max=services.worker_bytes_max or None,
             # The limits may have changed while the job's packages were being installed.
             sandbox_spec=self._sandbox_spec
-            and replace(self._sandbox_spec, gpu=self._all_see_gpus, limits=services.limits),
+            and replace(self._sandbox_spec, gpu=all_see_gpus, limits=services.limits),
             spare=self._spare,
+            gpu_variables=gpu_variables,
         )
         if features.COMMANDS in self._spec.needs:
             await self._processes.require(self._spec.argv)
@@ -478,8 +485,11 @@ class _Builder:
             data.files = partial(services.files, self._job, self.spool.exchange)
             if self._loans is not None:
                 data.files = partial(self._loans.answer, data.files)
-        if services.count_slots is not None:
-            data.count_slots = services.count_slots
+        stores_results: Callable[[], bool] = bool
+        # The leader must compare verified results, and can't restart a connected process in order
+        # to compute a lost one again.
+        if not spec.options.verify and not _is_connected(spec):
+            stores_results = partial(_needs_futures, services, spec)
         runner = self._runner = TaskRunner(
             services.slots,
             processes,
@@ -489,21 +499,12 @@ class _Builder:
             partial(fetch_segment, data),
             data.serve,
             Party.of(self._job, spec),
+            stores_results,
         )
         runner.tracer.open(data.lane)
         runner.is_exclusive = spec.in_place is not None
         runner.runs_commands = features.COMMANDS in spec.needs
-        # The leader must compare verified results, and can't restart a connected process in order
-        # to compute a lost one again.
-        if not spec.options.verify and not _is_connected(spec):
-            runner.stores_results = lambda: features.FUTURES in services.needs(spec)
-        # The callback must not refer to `self`. It outlives the job, and would keep the job's data
-        # in memory.
-        all_see_gpus = self._all_see_gpus
-        runner.separates_gpu_tasks = not all_see_gpus
-        processes.gpu_variables = lambda leased, asked: gpu_devices.variables(
-            services.slots.gpus, leased, asked or all_see_gpus
-        )
+        runner.separates_gpu_tasks = not self._all_see_gpus
         processes.free_idle = partial(idle.free, runner.workers)
         processes.on_exceeded = lambda error: nursery.start_soon(_give_up, error)
         if self.placeholders is not None:
@@ -565,6 +566,10 @@ def _check_accepted(spec: JobSpec, services: Services, caller: Caller | None) ->
 def _is_connected(spec: JobSpec) -> bool:
     """Return True for the job of a `grid.connect` session."""
     return os.path.basename(spec.script) == "session"
+
+
+def _needs_futures(services: Services, spec: JobSpec) -> bool:
+    return features.FUTURES in services.needs(spec)
 
 
 def _exposure(spec: JobSpec, sandbox_spec: SandboxSpec | None) -> int:

@@ -259,9 +259,15 @@ class _Driver:
     """Implements the `Script` interface by sending the program's calls to the peer."""
 
     def __init__(
-        self, child: SimChild, setup: wire.Setup, nursery: trio.Nursery, tasks: int, mean_s: float
+        self,
+        child: SimChild,
+        setup: wire.Setup,
+        nursery: trio.Nursery,
+        tasks: int,
+        mean_s: float,
+        got: Callable[[bool], None] | None,
     ) -> None:
-        self.got: Callable[[bool], None] | None = None
+        self.got = got
         self.tasks = tasks
         self.mean_s = mean_s
         self._nursery = nursery
@@ -412,8 +418,7 @@ async def driver(
     """
     program, tasks, mean_s = json.loads(_read(setup.script))
     async with trio.open_nursery() as nursery:
-        script = _Driver(child, setup, nursery, tasks, mean_s)
-        script.got = got
+        script = _Driver(child, setup, nursery, tasks, mean_s, got)
 
         def take(message: Any, body: bytes) -> None:
             script.session.take(message, body)

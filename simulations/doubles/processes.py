@@ -46,7 +46,13 @@ class SimChild:
     The class has many attributes because it holds both ends of each pipe.
     """
 
-    def __init__(self, role: str, rng: random.Random, slowness: Callable[[], float]) -> None:
+    def __init__(
+        self,
+        role: str,
+        rng: random.Random,
+        slowness: Callable[[], float],
+        broken: Callable[[Exception], None],
+    ) -> None:
         self.role = role
         self.job = ""
         """The id of the child's job, in hex."""
@@ -70,7 +76,7 @@ class SimChild:
         self.closed = False
         self.stdout = self.stderr = -1
         self.inbox: Callable[[Any, bytes], None] = self._early
-        self.broken: Callable[[Exception], None] = lambda error: None
+        self.broken = broken
         self.paused = False
         self._waiting: list[tuple[Any, bytes]] = []
         self._said: deque[tuple[Any, bytes]] = deque()
@@ -272,8 +278,8 @@ class SimProcesses:
     async def _start(self, role: str, setup: wire.Setup, stdout: int, stderr: int) -> SimChild:
         pool = self._pool
         pool.before(role)
-        child = SimChild(role, random.Random(pool.rng.random()), pool.slowness)
-        child.stdout, child.stderr, child.broken = stdout, stderr, pool.broken
+        child = SimChild(role, random.Random(pool.rng.random()), pool.slowness, pool.broken)
+        child.stdout, child.stderr = stdout, stderr
         try:
             await trio.sleep(pool.rng.uniform(*START_S))
             if self._closed:
@@ -323,15 +329,17 @@ class SimPool:
         mains: Mapping[str, Main],
         slowness: Callable[[], float],
         broken: Callable[[Exception], None],
+        before: Callable[[str], None],
+        leased: Callable[[], None],
     ) -> None:
         self.broken = broken
         self.rng = rng
         self.mains = mains
         self.slowness = slowness
         self.started = 0
-        self.before: Callable[[str], None] = lambda step: None
+        self.before = before
         """A hook before the steps "workspace", "worker" and "driver". It raises if one fails."""
-        self.leased: Callable[[], None] = lambda: None
+        self.leased = leased
         """Called when a worker with GPUs has started."""
         self._jobs: list[SimProcesses] = []
         self._nursery: trio.Nursery | None = None
@@ -360,6 +368,7 @@ class SimPool:
         memory_bytes_max: int | None = None,
         sandbox_spec: None = None,
         spare: None = None,
+        gpu_variables: object = None,
     ) -> SimProcesses:
         """See `WorkerPool.open_job`."""
         if self._nursery is None:

@@ -149,6 +149,7 @@ class Session:
         """The number of stages that a resumed script has not opened again."""
         self.functions: dict[bytes, int] = {}
         self.on_other: Callable[[Any], None] = lambda message: None
+        """The handler of all other messages. `actors.py`, built on the session, assigns it."""
         self.text = ""
         """The text of the latest reply."""
         self._replies: list[wire.Reply | None] = []

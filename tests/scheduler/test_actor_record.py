@@ -36,7 +36,9 @@ class Job:
         self.ledger, self.script = Ledger(), Link(lambda *_: None, b"")
         recorder = Recorder()
         recorder.keeps = has_log
-        self.record = record.Record(SimpleNamespace(recorder=recorder), self.work)
+        self.record = record.Record(
+            SimpleNamespace(recorder=recorder), self.work, trio.lowlevel.checkpoint
+        )
         self.table = self.record.table
         self.record.add(ActorCreated(b"a", 0, "A", b"", b"", (), StageOptions(), True, b""))
 

@@ -56,6 +56,7 @@ class World:
         self.store = BlobStore(folder / "blobs", 1 << 30)
         self.slots = Slots(cast(Any, None), 0)
         services = SimpleNamespace(
+            count_slots=None,
             me=THIEF.id,
             name="",
             store=self.store,

@@ -57,7 +57,10 @@ class Profile:
     hosts: Callable[[], list[str]] = field(default=list)
     """A function that returns this machine's own IP addresses, best first."""
     seen_hosts: Callable[[], list[str]] = field(default=list)
-    """A function that returns the addresses from which members see this machine through a NAT."""
+    """A function that returns the addresses from which members see this machine through a NAT.
+
+    `network/listening.py` assigns it once it has the mesh, which is built on this profile.
+    """
     leaving: bool = False
     idle_because: Callable[[], str] = field(default=lambda: "")
     metrics: Metrics = field(default_factory=Metrics)

@@ -196,7 +196,7 @@ class Readiness:
             others = self.connected() if is_pack else ()
             return [peer for peer in dict.fromkeys([*known, *others]) if peer != services.me]
 
-        data = JobData(job, services.store, services.fetcher, holders)
+        data = JobData(job, services.store, services.fetcher, holders, services.count_slots)
         # This peer might be running tasks of the job in another workspace. Files are pinned
         # (protected from eviction) under an owner's name, and are released by that name. The trial
         # uses a name of its own, so that closing its workspace doesn't release the other

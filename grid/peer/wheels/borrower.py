@@ -161,7 +161,9 @@ class Borrower:
             wanted = own_package.wanted(me, submitter, self.job)
             members = self._members(self._may_vouch)
         target = await Target.of(python, site.parent)
-        suppliers = [*members, me] if self.supplier.index.is_suspect else [me, *members]
+        suppliers = [me, *members]
+        if self.supplier.index.is_suspect:
+            suppliers = [*members, me]
         search = await self._search(
             [wanted], target, lambda path, name: own_package.unpack(path, site), suppliers
         )

@@ -45,7 +45,10 @@ class LaneRecorder:
     def __init__(self, wall_s: Callable[[], float]) -> None:
         """`wall_s` returns the Unix time. Unlike a monotonic clock, that includes a suspension."""
         self.running: Callable[[], list[Task]] = list
-        """A function that returns the job's tasks that are running on this machine."""
+        """A function that returns the job's tasks that are running on this machine.
+
+        `WorkerTracer` assigns it for as long as it records into this lane.
+        """
         self._wall_s = wall_s
         self._began_s = wall_s()
         self._now_us = 0

@@ -55,18 +55,34 @@ log = logging.getLogger(__name__)
 
 
 class Record:
-    """The leader's own table of one job. `open_work` says which callers are running."""
+    """The leader's own table of one job."""
 
-    def __init__(self, scheduler: Dispatcher, open_work: Callable[[], OpenWork]) -> None:
+    def __init__(
+        self,
+        scheduler: Dispatcher,
+        open_work: Callable[[], OpenWork],
+        delivered: Callable[[], Awaitable[None]],
+    ) -> None:
+        """`open_work` says which callers are running. `delivered` waits until few answers are
+        queued for callers on other peers.
+        """
         self.table = ActorTable()
         self.committed: Callable[[], ActorTable] = lambda: self.table
-        """A function that returns the replica's table. Only that one has the answers' turns."""
+        """A function that returns the replica's table. Only that one has the answers' turns.
+
+        `ActorKeeping` assigns it if the job has a log.
+        """
         self.archive = Archive(lambda: self.table.volumes)
         self.hold: Callable[[bytes], bool] = lambda blob: True
-        """A function that keeps `grid.discard` from deleting a blob, unless that is too late."""
+        """A function that keeps `grid.discard` from deleting a blob, unless that is too late.
+
+        `ActorKeeping` supplies it through `begin`, once the job's workspace is open.
+        """
         self.caught_up: Callable[[], None] = lambda: None
-        self.delivered: Callable[[], Awaitable[None]] = trio.lowlevel.checkpoint
-        """A function that waits until few answers are queued for callers on other peers."""
+        """Called when a backlog may have ended. `Actors` assigns it, because the `Hosts` that it
+        wakes are built on this record.
+        """
+        self._delivered = delivered
         self._scheduler = scheduler
         self._open_work = open_work
         self._nursery: trio.Nursery | None = None
@@ -159,7 +175,7 @@ class Record:
         with contextlib.suppress(NotLeadingError):
             while (steps := self._lag_steps) > 0.5:
                 await self._scheduler.recorder.flushed()
-                await self.delivered()
+                await self._delivered()
                 self._lag_steps -= steps
                 self.caught_up()
             self._is_flushing = False

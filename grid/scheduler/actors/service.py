@@ -64,8 +64,12 @@ class Actors:
         self.exist = False
         """True if the job has actors, or may have had some under an earlier leader."""
         self.fail_job: Callable[[str], None] = lambda why: None
+        """A function that ends the job. `ActorKeeping` assigns it if the job has a run."""
         self.unsent: Callable[[bytes], int] = lambda peer: 0
-        """A function that returns the number of messages that are queued for a peer."""
+        """A function that returns the number of messages that are queued for a peer.
+
+        `RemoteCalls` assigns it when the job's helpers are connected to the scheduler.
+        """
         self.script: Link | None = None
         self.script_replay: ScriptReplay | None = None
         self._scheduler = scheduler
@@ -77,10 +81,12 @@ class Actors:
         """True if an actor's queued tasks have got no slot between the last two sweeps."""
         self.waits = Waits()
         self.record = Record(
-            scheduler, lambda: OpenWork(scheduler.ledger, self.hosts.stages, self._links)
+            scheduler,
+            lambda: OpenWork(scheduler.ledger, self.hosts.stages, self._links),
+            self._delivered,
         )
         self.hosts = Hosts(scheduler, self)
-        self.record.caught_up, self.record.delivered = self.hosts.feed, self._delivered
+        self.record.caught_up = self.hosts.feed
 
     @property
     def table(self) -> ActorTable:

@@ -37,7 +37,10 @@ class Datagrams:
     def __init__(self, me: PeerId, routes: Routes, relays: Callable[[], bool]) -> None:
         """`relays` returns whether this peer forwards traffic for others."""
         self.receive: Callable[[bytes, Tunnelled], bytes | None] = lambda data, origin: None
-        """The DHT's handler. It returns the datagram to send back, if any."""
+        """The DHT's handler. It returns the datagram to send back, if any.
+
+        The peer assigns it once it has the DHT, which is built on the mesh.
+        """
         self._me = me
         self._routes = routes
         self._relays = relays

@@ -31,7 +31,9 @@ class OpenFiles:
         checking it before they call `flush`.
         """
         self.running: Callable[[], object] = lambda: None
-        """A function that identifies the running task."""
+        """A function that identifies the running task. `tasks.py` assigns it once the session
+        exists, because watching begins before that.
+        """
         self.spool = "\0"
         """The folder with the grid's own files, which `of_task` leaves out."""
         self._task: object = None

@@ -51,7 +51,7 @@ class Prints:
     """The captured output of one worker.
 
     `send` sends a message to the daemon, and `running` returns the current task. `wrote` is called
-    when a task may have written to stdout.
+    when a task may have written to stdout, and `touched` when it closes one of the streams.
     """
 
     def __init__(
@@ -59,11 +59,13 @@ class Prints:
         send: Callable[[wire.Print, bytes], None],
         running: Callable[[], Tag],
         wrote: Callable[[], None],
+        touched: Callable[[], None],
         setup: wire.Setup,
     ) -> None:
         self._send = send
         self._running = running
         self._wrote = wrote
+        self._touched = touched
         self._logged = setup.logged
         # The lock is reentrant, because a finalizer that prints may run while we hold it.
         self._lock = threading.RLock()
@@ -85,8 +87,6 @@ class Prints:
         """The number of stdout bytes that the daemon has got, but `take` has not returned yet."""
         self._seen = 0
         """The value of `size` at the previous call of `tick`."""
-        self.touched: Callable[[], None] = lambda: None
-        """A callback for when a task closes `sys.stdout` or `sys.stderr`."""
         path = os.path.join(setup.spool, f"stdout-{os.getpid()}-{time.monotonic_ns()}")
         self._file = os.open(
             path, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_APPEND | os.O_CLOEXEC, 0o600
@@ -113,7 +113,7 @@ class Prints:
     def closed(self) -> None:
         """Record that a task has closed one of the streams, so that `install` replaces them."""
         self._out = None
-        self.touched()
+        self._touched()
 
     def _stream(self, fd: int) -> io.TextIOWrapper:
         encoding = os.environ.get("PYTHONIOENCODING", "").partition(":")[0] or "utf-8"

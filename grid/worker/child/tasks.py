@@ -97,10 +97,15 @@ class TaskLoop:
         self._attempt: WorkerAttempt | None = None
         self._is_probed = False
         self.session.attempt = self._running_attempt
+
+        def touched() -> None:
+            self._cleanup_reasons.append("its process")
+
         self.prints = Prints(
             channel.send,
             lambda: self.session.task,
             lambda: self._cleanup_reasons.append("its prints"),
+            touched,
             setup,
         )
         self.prints.install()
@@ -114,7 +119,7 @@ class TaskLoop:
         self.stopwatch = Stopwatch(cell, channel.send if setup.traces else None)
         self.session.trace_failure = self.stopwatch.fails
         self.reporter = _reporter_for(setup)(self.session, self.prints, self._files, self.stopwatch)
-        self._tidy = Tidy(self.prints, lambda: self._cleanup_reasons.append("its process"))
+        self._tidy = Tidy(self.prints, touched)
         cache.reuses, cache.running_task = True, lambda: (cell[2], cell[0])
         SETUPS.running_task = lambda: self.session.task
         self._seeder.watch(lambda: self._seeder.of(self.session.seed_stage, self.session.task[1]))

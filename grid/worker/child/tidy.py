@@ -59,7 +59,6 @@ class Tidy:
     def __init__(self, prints: Prints, touched: Callable[[], None]) -> None:
         """Install hooks that call `touched` whenever a task may have changed the process."""
         self._prints = prints
-        prints.touched = touched
         PROCESS.add(
             "timers",
             Setting(_timers, _set_timers, ("signal.alarm", "signal.setitimer"), pack=_nothing),

@@ -65,7 +65,10 @@ class ChildChannel:
         if cell is None:
             self._stderr_closed.set()
         self.printed: Callable[[wire.Print, bytes], None] = lambda message, data: None
-        """A callback for the output that C code and subprocesses write to the child's stderr."""
+        """A callback for the output that C code and subprocesses write to the child's stderr.
+
+        `JobProcesses` assigns one for the handshake, and `WorkerSupervisor` then replaces it.
+        """
         self._out: deque[memoryview] = deque()
         self._out_waiting = trio.Event()
         self._cell = cell

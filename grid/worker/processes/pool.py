@@ -63,6 +63,11 @@ RELIEF_S: Final = 1.0
 FILLS_MAX: Final = 1 << 14
 """The limit on a job's threads that wait for placeholders. Beyond it, its processes are killed."""
 
+GpuVariables = Callable[[tuple[str, ...], bool], dict[str, str]]
+"""Returns the variables which assign GPUs to a new process. It takes the process's leased devices,
+and whether the process is for tasks that have asked for a GPU.
+"""
+
 
 class WorkerPool:
     """The owner of all jobs' processes on this machine."""
@@ -105,6 +110,7 @@ class WorkerPool:
         memory_bytes_max: int | None = None,
         sandbox_spec: SandboxSpec | None = None,
         spare: ForkServer | None = None,
+        gpu_variables: GpuVariables = lambda leased, asked: {},
     ) -> JobProcesses:
         """Start a job's fork server, and return the object that starts the job's processes.
 
@@ -128,7 +134,9 @@ class WorkerPool:
             spare.close()
             await spare.gone.wait()
             spare = None
-        job = JobProcesses(self, setup, environment, memory_bytes_max or 0, sandbox_spec, spare)
+        job = JobProcesses(
+            self, setup, environment, memory_bytes_max or 0, sandbox_spec, spare, gpu_variables
+        )
         self._jobs.add(job)
         # Enforce the limits from the start, because a job's packages can run code while its fork
         # server is starting.
@@ -243,6 +251,7 @@ class JobProcesses:
         memory_bytes_max: int,
         sandbox_spec: SandboxSpec | None,
         spare: ForkServer | None,
+        gpu_variables: GpuVariables,
     ) -> None:
         self._sandbox_spec = sandbox_spec
         self._spare = spare
@@ -252,18 +261,21 @@ class JobProcesses:
         self._opened: list[Child] = []
         self._pool = pool
         self._setup = setup
+        self._gpu_variables = gpu_variables
         self.on_exceeded: Callable[[LimitError], None] = lambda error: None
-        """Called when the job is killed for exceeding a limit. No process starts after that."""
-        self.gpu_variables: Callable[[tuple[str, ...], bool], dict[str, str]] = lambda *_: {}
-        """A callback that returns the variables which assign GPUs to a new process. It takes the
-        process's leased devices, and whether the process is for tasks that have asked for a GPU.
+        """Called when the job is killed for exceeding a limit. No process starts after that.
+
+        `open_workspace` assigns it, and the leader's `JobRun` replaces it.
         """
         self.free_idle: Callable[[int], bool] = lambda size: False
         """A callback that ends the job's idle workers to free this many bytes. It returns True if
-        they held enough.
+        they held enough. `open_workspace` assigns it, because the runner is built on this object.
         """
         self.fill: Callable[[Path, bool], Awaitable[None]] | None = None
-        """A callback that fills a placeholder, or closes the workspace (see `Filler.fill`)."""
+        """A callback that fills a placeholder, or closes the workspace (see `Filler.fill`).
+
+        `open_workspace` assigns it, because the filler needs the runner.
+        """
         self._fills = 0
         self._expiry: orders.Expire | None = None
         self._exceeded = ""
@@ -450,7 +462,7 @@ class JobProcesses:
         gpu: bool = False,
         devices: tuple[str, ...] = (),
     ) -> Child:
-        setup = msgspec.structs.replace(setup, pinned=self.gpu_variables(devices, gpu))
+        setup = msgspec.structs.replace(setup, pinned=self._gpu_variables(devices, gpu))
         server = await self._ready_server(gpu and self._sandbox_spec is not None)
         assert self._nursery is not None, f"a {role} was started before its job was opened"
         self._roots += 1

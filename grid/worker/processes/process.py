@@ -62,6 +62,7 @@ class Child(ChildChannel):
         """This is None for a process of the user's own, which the pool has not started."""
         self._stack_lock = trio.Lock()
         self._kill: Callable[[], None] = lambda: None
+        """A function that kills the process. `on_fork` assigns it once the process exists."""
 
     def rss_bytes(self) -> int:
         """Measure the resident memory of the process and its descendants, without mapped files."""

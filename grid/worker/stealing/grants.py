@@ -94,18 +94,17 @@ class Granter:
         declare: Callable[[int], Signed],
         declared: Callable[[int], bool] = lambda stage: True,
         choose: Choose = lambda thief, steal: ([], 0.0),
+        chain: Callable[[list[TaskRange]], tuple[Signed, ...]] = lambda works: (),
     ) -> None:
         """Grant tasks from `runner`'s queue, in the leadership term `epoch`.
 
         `declare(stage)` returns a stage's signed declaration. `declared(stage)` returns True if a
-        declaration signed by the current leader is available.
+        declaration signed by the current leader is available. `chain(works)` returns the grants
+        through which this peer got those tasks. The leader has none.
         """
         self.epoch = epoch
         self._choose = choose
-        self.chain: Callable[[list[TaskRange]], tuple[Signed, ...]] = lambda works: ()
-        """A hook that returns the grants through which this peer got the given tasks. The leader's
-        hook returns none.
-        """
+        self._chain = chain
         self._runner = runner
         self._data = data
         self._identity = identity
@@ -140,7 +139,7 @@ class Granter:
         self._last += 1
         number = self._last
         self._given[number] = _PendingGrant(works, thief, trio.current_time())
-        chain = () if steal.bare else self.chain(works)
+        chain = () if steal.bare else self._chain(works)
         if not grant_chain.fits(chain):
             self._return(number)
             return None

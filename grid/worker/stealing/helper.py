@@ -632,14 +632,21 @@ class Helper:
                 if peer != services.me
             ]
 
-        data = JobData(job, services.store, services.fetcher, find)
-        data.recover = recover
+        data = JobData(job, services.store, services.fetcher, find, services.count_slots, recover)
         leader, branch, epoch = helped.leader, helped.branch, helped.epoch
         verified = bool(entry.spec.options.verify)
         remote = RemoteScheduler(
-            job, epoch, leader, data, self._identity, services.me, self._outgoing, branch, verified
+            job,
+            epoch,
+            leader,
+            data,
+            self._identity,
+            services.me,
+            self._outgoing,
+            branch,
+            verified,
+            self._lacks,
         )
-        remote.lacks = self._lacks
         inherited = await self._inherited(job, entry, leader)
         async with (
             trio.open_nursery() as nursery,

@@ -104,7 +104,9 @@ class RemoteScheduler:
         outgoing: OutgoingQueue,
         branch: bytes = b"",
         verified: bool = False,
+        lacks: Callable[[PeerId, str], bool] = lambda peer, feature: False,
     ) -> None:
+        """`lacks` returns True if a peer's release is too old for a protocol feature."""
         # With `--verify`, only the leader assigns tasks, so helpers don't steal from each other.
         self._verified = verified
         self.job = job
@@ -114,8 +116,7 @@ class RemoteScheduler:
         self.heard_s = trio.current_time()
         """The time of the leader's last message, on trio's clock."""
         self.completions = CompletionQueue(job, epoch, data, identity, verified)
-        self.lacks: Callable[[PeerId, str], bool] = lambda peer, feature: False
-        """A function that returns True if a peer's release is too old for a protocol feature."""
+        self._lacks = lacks
         self._data = data
         data.stored = self._stored
         self._identity = identity
@@ -139,9 +140,14 @@ class RemoteScheduler:
         )
         declared = intake.declarations.__contains__
         self.granter = Granter(
-            runner, self._data, self._identity, self.epoch, intake.declaration, declared
+            runner,
+            self._data,
+            self._identity,
+            self.epoch,
+            intake.declaration,
+            declared,
+            chain=intake.chains.behind,
         )
-        self.granter.chain = intake.chains.behind
         runner.room.data = self._data
         runner.checkpoints.connect(self._data, self._about_checkpoint)
 
@@ -340,7 +346,7 @@ class RemoteScheduler:
 
     def relay(self, worker: WorkerHandle, message: wire.Message, body: Payload) -> None:
         """Forward a worker's message about its nested calls to the leader."""
-        if isinstance(message, wire.Need) and self.lacks(self.leader, features.NEEDS):
+        if isinstance(message, wire.Need) and self._lacks(self.leader, features.NEEDS):
             feature = in_words([message.feature])
             error = f"the machine that leads the job lacks {feature}: update peergrid there"
             worker.post(wire.Reply(message.id, error))
@@ -352,7 +358,7 @@ class RemoteScheduler:
 
     def _about_checkpoint(self, request: TaskResume | TaskCheckpoint) -> None:
         """Send the leader a request about a task's checkpoint."""
-        if self.lacks(self.leader, features.TASK_CHECKPOINTS):
+        if self._lacks(self.leader, features.TASK_CHECKPOINTS):
             why = "the machine that leads the job is of an earlier release; update peergrid there"
             self.runner.checkpoints.answer(TaskSaved(self.job, request.id, warning=why))
         elif isinstance(request, TaskCheckpoint):

@@ -269,13 +269,13 @@ def test_job_with_too_many_busy_threads_gets_the_lowest_priority(
 
 
 async def test_job_has_only_so_many_requests_open(tmp_path: Path) -> None:
-    data, answered, replies = JobData(Mock(), BlobStore(tmp_path, 0)), trio.Event(), list[Any]()
+    answered, replies = trio.Event(), list[Any]()
 
     async def count_slots() -> tuple[int, str]:
         await answered.wait()
         return 7, ""
 
-    data.count_slots = count_slots
+    data = JobData(Mock(), BlobStore(tmp_path, 0), count_slots=count_slots)
     async with trio.open_nursery() as nursery:
         for number in range(REQUESTS_MAX + 1):
             nursery.start_soon(data.serve, replies.append, wire.CountSlots(number), b"")
