@@ -5,6 +5,9 @@ Each integration imports its library only when it is used, so a job needs only t
 integrations that it uses. The peer is the grid's daemon on this machine, and a blob is an
 immutable file that the grid stores under the hash of its content.
 
+Of the rest of the project, this package imports only the public names of `grid` and the internal
+ones that `grid.api.extension` declares. import-linter checks that.
+
 - `sql/` runs SQL queries with DataFusion (`grid.sql`).
 - `streams/` aggregates event streams in time windows (`grid.windows`).
 - `dask/` is a scheduler for Dask (`grid.dask`), and `joblib.py` is a backend for joblib.
