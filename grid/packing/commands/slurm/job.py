@@ -107,7 +107,9 @@ def as_batch(
         )
 
     def adjust(call: Call) -> Call:
-        argv = [*program.interpreter, *program.words] if has_own_array else list(call.argv)
+        argv = list(call.argv)
+        if has_own_array:
+            argv = [*program.interpreter, *program.words]
         if batch.directory != ".":
             argv[len(program.interpreter)] = f"./{os.path.relpath(program.file, batch.directory)}"
         return call._replace(argv=argv, slurm=batch)
