@@ -7,6 +7,9 @@ exclude_docs: |
   *.py
   *.txt
   __pycache__/
+# The design pages are for contributors, who reach them from ARCHITECTURE.md.
+not_in_nav: |
+  /design/
 validation:
   omitted_files: warn
   absolute_links: warn
@@ -47,20 +50,17 @@ nav:
   - Running jobs:
       - use/jobs.md
       - use/files.md
+      - use/packages.md
       - use/watching.md
       - use/commands.md
       - use/slurm.md
       - use/steps.md
       - use/in-place.md
-      - use/projects.md
-      - use/conda.md
-      - use/notify.md
       - use/failures.md
       - use/long-tasks.md
       - use/reuse.md
-      - use/sharing.md
       - use/gpus.md
-      - use/models.md
+      - use/sharing.md
       - use/sandbox.md
       - use/verification.md
   - Writing scripts:
@@ -68,8 +68,6 @@ nav:
       - use/pipelines.md
       - use/actors.md
       - use/pools.md
-      - use/changed-objects.md
-      - use/files-between-tasks.md
       - use/libraries.md
       - use/from-ray.md
   - Working with data:
@@ -86,37 +84,17 @@ nav:
       - operate/members.md
       - operate/networks.md
       - operate/borrowed.md
-      - use/desks.md
-      - use/accounts.md
   - Reference:
       - reference/troubleshooting.md
+      - reference/differences.md
+      - reference/details.md
       - reference/limits.md
-      - reference/file-details.md
       - reference/commands.md
       - reference/api.md
       - reference/json.md
       - reference/settings.md
       - reference/metrics.md
       - reference/home.md
-      - reference/patches.md
+      - reference/releases.md
       - reference/performance.md
       - reference/glossary.md
-  - Design notes:
-      - design/invariants.md
-      - design/glossary.md
-      - design/network.md
-      - design/replication.md
-      - design/scheduling.md
-      - design/scripts.md
-      - design/files.md
-      - design/pipelines.md
-      - design/call-path.md
-      - design/dependent-calls.md
-      - design/actors.md
-      - design/task-checkpoints.md
-      - design/reuse.md
-      - design/history.md
-      - design/trace.md
-      - design/processes.md
-      - design/data.md
-      - design/sql.md

@@ -84,10 +84,10 @@ def replaced(found: dict[str, list[str]], script: Path) -> set[str]:
 
 
 def documented(*places: str) -> set[str]:
-    """Return the functions that docs/reference/patches.md lists under these headings."""
+    """Return the functions that docs/reference/differences.md lists under these headings."""
     sections = dict(
         part.split("\n", 1)
-        for part in (ROOT / "docs/reference/patches.md").read_text().split("\n### ")[1:]
+        for part in (ROOT / "docs/reference/differences.md").read_text().split("\n### ")[1:]
     )
     rows = [
         line

@@ -1,4 +1,4 @@
-"""Checks that the tests which SECURITY.md cites still exist."""
+"""Checks that the tests which the threat model cites still exist."""
 
 import re
 from pathlib import Path
@@ -7,6 +7,6 @@ ROOT = Path(__file__).parents[2]
 
 
 def test_each_test_that_it_names_exists() -> None:
-    named = re.findall(r"`(tests/\S+)::(\w+)`", (ROOT / "SECURITY.md").read_text())
+    named = re.findall(r"`(tests/\S+)::(\w+)`", (ROOT / "docs/design/threat-model.md").read_text())
     assert named
     assert [name for path, name in named if f"def {name}(" not in (ROOT / path).read_text()] == []

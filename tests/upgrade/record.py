@@ -24,7 +24,7 @@ from tests.upgrade.releases import FIRST, SECOND, probe, python_of
 
 NOT_KEPT_FROM_FIRST = (
     # The second release changed the meaning of these arguments, and the new meaning stays. See
-    # docs/operate/upgrade.md.
+    # docs/reference/releases.md.
     "grid.File(",
     "grid.File requires",
     "trust: trusted[]",
