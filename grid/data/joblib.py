@@ -199,11 +199,10 @@ class _Run:
                 calls = [tuple(map(self._sharing.share, call)) for call in batch.items]
                 args = calls, batch._backend, batch._n_jobs
                 # Without a number of threads, the call is one that peers of every release can run.
-                future = (
-                    self._calls.submit(limited_call, int(self._thread_count), *args)
-                    if self._thread_count
-                    else self._calls.submit(joblib_call, *args)
-                )
+                if self._thread_count:
+                    future = self._calls.submit(limited_call, int(self._thread_count), *args)
+                else:
+                    future = self._calls.submit(joblib_call, *args)
             # This may be the callback thread, so pass the error to the script through a future.
             except Exception as error:
                 future = Future()

@@ -120,11 +120,8 @@ class Sharing:
             return value
         if depth < DEPTH_MAX and is_collection(value):
             items = map_values(lambda item: self.share(item, depth + 1), value)
-            return (
-                Parts(items)
-                if any(map(is_placeholder, items.values() if kind is dict else items))
-                else value
-            )
+            shared = items.values() if kind is dict else items
+            return Parts(items) if any(map(is_placeholder, shared)) else value
         if key in self._large:
             self._large.move_to_end(key)
             return self._large[key][1]

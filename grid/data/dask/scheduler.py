@@ -170,11 +170,10 @@ class _Run:
                 inputs = Parts([self._sharing.share(data[name]) for name in number.keys])
                 args = self._number(key), sent, inputs, key not in self._read_whole
                 # Without settings, the call is one that peers of every release can run.
-                future = (
-                    self._calls.submit(configured_task, self._settings, *args)
-                    if self._settings.items
-                    else self._calls.submit(dask_task, *args)
-                )
+                if self._settings.items:
+                    future = self._calls.submit(configured_task, self._settings, *args)
+                else:
+                    future = self._calls.submit(dask_task, *args)
         self.running[future] = None
         return _PoolFuture(key, future, self.running)
 

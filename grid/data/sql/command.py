@@ -29,7 +29,8 @@ def main(text: str, tables: dict[str, list[str]], form: str, path: str) -> int:
             Path(path).write_text(query.explain(text, **sources) + "\n", "utf-8")
         elif form == "preview":
             result = query.sql(text, **sources)
-            more = " To see all rows, use --format table or -o FILE" * (len(result) > TERMINAL_ROWS)
+            is_cut = len(result) > TERMINAL_ROWS
+            more = " To see all rows, use --format table or -o FILE" if is_cut else ""
             Path(path).write_text(f"{result.preview(TERMINAL_ROWS)}{more}\n", "utf-8")
         else:
             query.sql(text, **sources).write(path, form)

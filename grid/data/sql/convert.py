@@ -184,7 +184,11 @@ def _by_file(
     found = []
     own: dict[str, Evidence] = {}
     for chunks, result in zip(shares, results, strict=True):
-        files = [own := (own if chunk.start else {}) for chunk in chunks]
+        files = []
+        for chunk in chunks:
+            if not chunk.start:  # A new file begins.
+                own = {}
+            files.append(own)
         for name, known in _respelled(result, names):
             for file, part in zip(files, known.by_chunk, strict=False):
                 if part.kinds:

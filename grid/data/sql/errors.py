@@ -24,7 +24,7 @@ def at(message: str, text: str, start: int, end: int) -> SqlError:
     """Return an error that quotes a line of the query `text` and underlines `text[start:end]`."""
     before, after = text[:start].rpartition("\n")[2], text[start:].partition("\n")[0]
     number = text.count("\n", 0, start) + 1
-    shown = "…" * (len(before) > CONTEXT_CHARS) + before[-CONTEXT_CHARS:]
+    shown = "…" + before[-CONTEXT_CHARS:] if len(before) > CONTEXT_CHARS else before
     lead = f"  line {number}: {shown}".replace("\t", " ")
     width = max(1, min(end - start, len(after)))
     return SqlError(
@@ -61,8 +61,7 @@ def _advice(word: str, columns: list[str]) -> str:
         return f". Did you mean {spelled[close[0]]}?"
     if word.lower() == "filename":
         return ". To add it, write read_csv(PATH, filename = true), or read_parquet likewise"
-    return (
-        f". There are: {', '.join(columns[:COLUMNS_SHOWN])}{', …' * (len(columns) > COLUMNS_SHOWN)}"
-        if columns
-        else ""
-    )
+    if not columns:
+        return ""
+    more = ", …" if len(columns) > COLUMNS_SHOWN else ""
+    return f". There are: {', '.join(columns[:COLUMNS_SHOWN])}{more}"

@@ -311,14 +311,14 @@ def _shown_rows(batches: Iterable[Any]) -> Iterator[tuple[str, ...]]:
 
 def _shown(text: str | None) -> str:
     """Return a cell's text with control characters escaped, so that it is safe to print."""
-    return "NULL" if text is None else text if text.isprintable() else repr(text)[1:-1]
+    if text is None:
+        return "NULL"
+    return text if text.isprintable() else repr(text)[1:-1]
 
 
 def _width(text: str) -> int:
     """Return the number of terminal columns that `text` occupies."""
     if text.isascii():
         return len(text)
-    return sum(
-        0 if unicodedata.combining(char) else 1 + (unicodedata.east_asian_width(char) in "WF")
-        for char in text
-    )
+    spacing = (char for char in text if not unicodedata.combining(char))
+    return sum(2 if unicodedata.east_asian_width(char) in "WF" else 1 for char in spacing)

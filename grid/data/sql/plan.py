@@ -159,11 +159,9 @@ class Node:
     @property
     def kinds(self) -> set[Kind]:
         """The kinds of all operators in this subtree, ignoring runtime filters."""
-        return (
-            self.inputs[1].kinds
-            if self.is_runtime_filter
-            else {self.kind}.union(*(node.kinds for node in self.inputs))
-        )
+        if self.is_runtime_filter:
+            return self.inputs[1].kinds
+        return {self.kind}.union(*(node.kinds for node in self.inputs))
 
     @property
     def join_type(self) -> int:

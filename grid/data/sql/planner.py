@@ -121,14 +121,14 @@ def _sizes(size: int, partitions: int, frugal: bool) -> dict[str, object]:
     pool, slots = resources.pool_bytes(), partitions or grid.slots()
     rounds = 1 if partitions else max(1, math.ceil(size / min(pool, PARTITION_BYTES) / slots))
     broadcast = 0 if frugal else min(BROADCAST_BYTES_MAX, pool // 16)
+    target = slots * rounds * (FRUGAL_FACTOR if frugal else 1)
+    settings: dict[str, object] = {}
     # DataFusion doesn't split a file that has fewer rows than a batch. To honour an explicit number
     # of partitions for a tiny table, make the batches tiny too.
-    is_forced = partitions and size < SPLIT_BYTES_MIN
-    return {
-        **({"execution.batch_size": 16} if is_forced else {}),
-        "execution.target_partitions": min(
-            PARTITIONS_MAX, slots * rounds * (FRUGAL_FACTOR if frugal else 1)
-        ),
+    if partitions and size < SPLIT_BYTES_MIN:
+        settings["execution.batch_size"] = 16
+    return settings | {
+        "execution.target_partitions": min(PARTITIONS_MAX, target),
         "optimizer.repartition_file_min_size": 1 if partitions else SPLIT_BYTES_MIN,
         "optimizer.hash_join_single_partition_threshold": broadcast,
         "optimizer.hash_join_single_partition_threshold_rows": broadcast // ROW_BYTES,
@@ -255,11 +255,10 @@ def _describe(context: Any, number: int, stage: Stage) -> str:
         if node.inputs and node.inputs[0].stage is not None:
             yield f"{indent}Output of stage {node.inputs[0].stage + 1}"
             return
-        yield (
-            indent
-            + "Runtime filter (applied only if the join has few keys): " * node.is_runtime_filter
-            + (node.text or text)
-        )
+        line = node.text or text
+        if node.is_runtime_filter:
+            line = f"Runtime filter (applied only if the join has few keys): {line}"
+        yield indent + line
         for below, its in zip(node.inputs, loaded.children(), strict=True):
             # When DataFusion loads a union, it may wrap an input in a projection that makes its
             # columns nullable. Skip that projection.

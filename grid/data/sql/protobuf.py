@@ -50,7 +50,8 @@ def every(message: bytes, *numbers: int) -> list[Any]:
 
 def get(message: bytes, number: int, default: Any = 0) -> Any:
     """Return the last value of the field `number`, or `default` if the field is absent."""
-    return [default, *every(message, number)][-1]
+    values = every(message, number)
+    return values[-1] if values else default
 
 
 def packed(message: bytes, number: int) -> list[int]:

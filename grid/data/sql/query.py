@@ -195,10 +195,9 @@ def explain(text: str, /, **tables: Any) -> str:
         for name, table in found.items()
         if table.asked
     ]
-    note = (
-        "\nWithout a grid or a memory limit, the threads of one task run all of this."
-        * _suits_threads(found)
-    )
+    note = ""
+    if _suits_threads(found):
+        note = "\nWithout a grid or a memory limit, the threads of one task run all of this."
     plan = refit.retried(lambda: _plan(text, found, explain=True), found)
     return "".join(asked) + plan.text + note
 

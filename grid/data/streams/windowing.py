@@ -114,12 +114,14 @@ def aggregate(rules: Rules, records: list[bytes]) -> Partial:
             raise
         for number in range(first, last + 1):
             if rules.end_s(number) <= found.latest_s - rules.lateness_s:
-                found.late += number == first
+                if number == first:
+                    found.late += 1
             elif (cell := cells.get((number, key))) is None:
                 cells[number, key] = Cell(1, int(number == first), value)
             else:
                 cell.count += 1
-                cell.firsts += number == first
+                if number == first:
+                    cell.firsts += 1
                 cell.value = rules.reduce(cell.value, value)
         found.latest_s = max(found.latest_s, at_s)
     return found

@@ -69,7 +69,9 @@ def register(
     queries = queries_of(query, tables)
     summed = {name for each in queries for name in text.summed(each)}
     named = list(map(text.columns, queries))
-    read = {name for each in named for name in each} if all(named) else set()
+    read: set[str] = set()
+    if all(named):
+        read = {name for each in named for name in each}
     bounds: Counter[str] = Counter()
     misleads = False
     layouts: dict[str, layout.Layout] = {}
@@ -250,18 +252,17 @@ def _scan(
     from datafusion import column, functions, literal
 
     texts = {each.name for each in schema if uses_views and each.type == pa.string()} - {*absent}
-    scanned = pa.schema(
-        pa.field(absent[each.name], each.type)
-        if each.name in absent
-        else each.with_type(pa.string_view())
-        if each.name in texts
-        else each
-        for each in schema
-        if each.name not in keys
-    )
+
+    def as_scanned(field: Any) -> Any:
+        if field.name in absent:
+            return pa.field(absent[field.name], field.type)
+        return field.with_type(pa.string_view()) if field.name in texts else field
+
+    scanned = pa.schema(as_scanned(each) for each in schema if each.name not in keys)
+    partition_columns = [(key, pa.string()) for each in keys.values() for key in each]
     frame = session.read_parquet(
         f"{root}/",
-        table_partition_cols=[(key, pa.string()) for each in keys.values() for key in each],
+        table_partition_cols=partition_columns,
         schema=None if is_plain and not texts else scanned,
     )
     if not keys and not absent and not texts:

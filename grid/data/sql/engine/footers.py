@@ -33,11 +33,13 @@ def sum_bounds(footer: Any, names: Collection[str]) -> dict[str, int]:
 
     The `names` must be in lower case.
     """
+    if not names:
+        return {}
     return {
         column.path: sum(
             max(-each.min, each.max) * each.num_values for each in _statistics(footer, index)
         )
-        for index, column in enumerate(footer.schema if names else ())
+        for index, column in enumerate(footer.schema)
         if column.path.lower() in names
         and column.physical_type == "INT64"
         and column.logical_type.type in ("NONE", "INT")
@@ -67,9 +69,11 @@ def has_partial_statistics(footer: Any, names: Collection[str]) -> bool:
     for those of the whole file (apache/datafusion#25226). `names` is as for `has_constant_floats`.
     """
     groups = [each for each in map(footer.row_group, range(footer.num_row_groups)) if each.num_rows]
+    if len(groups) < 2:
+        return False
     return any(
         len({_known(group.column(index)) for group in groups} - {None}) > 1
-        for index, column in enumerate(footer.schema if groups[1:] else ())
+        for index, column in enumerate(footer.schema)
         if not names or column.path.partition(".")[0].lower() in names
     )
 

@@ -89,12 +89,10 @@ def of_table(
             if not (table.mixes and is_flat):
                 layout.conflicts.add(name)
         is_checked = table.is_rewritable and not is_declared
-        unfit = [
-            at
-            for each in variants
-            if name not in table.partitions
-            for at in _unfit(each, name, kind, footer if is_checked else None)
-        ]
+        unfit: list[int] = []
+        if name not in table.partitions:
+            for variant in variants:
+                unfit += _unfit(variant, name, kind, footer if is_checked else None)
         if unfit and (table.is_rewritable or not is_declared):
             layout.unfit[name] = unfit
         if is_declared:

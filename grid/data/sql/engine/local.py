@@ -74,13 +74,18 @@ def call_each(download: Callable[..., T], calls: Sequence[tuple[Any, ...]]) -> l
     """
     threads = ThreadPoolExecutor(DOWNLOADS_MAX)
     try:
-        futures = [
-            threads.submit(download, *each) if is_external(each[0]) else None for each in calls
-        ]
-        return [
-            future.result() if future else download(*each)
-            for each, future in zip(calls, futures, strict=True)
-        ]
+        futures = {
+            at: threads.submit(download, *each)
+            for at, each in enumerate(calls)
+            if is_external(each[0])
+        }
+        results = []
+        for at, each in enumerate(calls):
+            if at in futures:
+                results.append(futures[at].result())
+            else:
+                results.append(download(*each))
+        return results
     finally:
         threads.shutdown(cancel_futures=True)
 
@@ -136,7 +141,8 @@ def _needed(footer: Any, size: int, span: tuple[int, int], scan: str) -> Iterato
         chunks = list(map(group.column, range(group.num_columns)))
         starts = [chunk.dictionary_page_offset or chunk.data_page_offset for chunk in chunks]
         is_read = span[0] <= starts[0] < span[1] and rows_left > 0
-        rows_left -= group.num_rows * is_read
+        if is_read:
+            rows_left -= group.num_rows
         for chunk, start in zip(chunks, starts, strict=True):
             end = start + chunk.total_compressed_size
             tail = max(tail, end)

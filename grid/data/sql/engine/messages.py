@@ -175,7 +175,7 @@ def _tidied(message: str) -> str:
         for pattern, name in _TYPES.items():
             parts[at] = re.sub(rf"\b{pattern}(?!\w)", name, parts[at])
     message = "".join(parts).rstrip(" :,")
-    return message[:MESSAGE_CHARS_MAX] + "…" * (len(message) > MESSAGE_CHARS_MAX)
+    return message[:MESSAGE_CHARS_MAX] + "…" if len(message) > MESSAGE_CHARS_MAX else message
 
 
 def _syntax_error(said: str, line: str | None, column: str | None, text: str) -> SqlError:

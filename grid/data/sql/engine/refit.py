@@ -163,12 +163,13 @@ def _conformed(array: Any, stored: Any, target: Any) -> Any:
             )
         )
         members = nested.members(target)
-        parts = [
-            _conformed(*own[each.name], each.type)
-            if each.name in own
-            else _conformed(pa.nulls(len(array)), pa.null(), each.type)
-            for each in members
-        ]
+        parts = []
+        for member in members:
+            if member.name in own:
+                part, part_type = own[member.name]
+            else:
+                part, part_type = pa.nulls(len(array)), pa.null()
+            parts.append(_conformed(part, part_type, member.type))
         array = nested.with_parts(array, parts, [each.name for each in members])
     elif types.is_interval(stored) and array.type != pa.string():
         array = types.interval_texts(array)

@@ -19,7 +19,7 @@ def notes(kind: str, files: Iterable[tuple[str, Iterable[str]]]) -> Iterator[Not
     """
     distinct = {tuple(names): file for file, names in reversed([*files])}
     # Names match in any case, and except in Parquet also whatever their spaces.
-    gap = " " * (kind == "parquet")
+    gap = " " if kind == "parquet" else ""
     forms = [
         (file, {gap.join(n.lower().split()): n for n in names})
         for names, file in distinct.items()
@@ -30,13 +30,14 @@ def notes(kind: str, files: Iterable[tuple[str, Iterable[str]]]) -> Iterator[Not
         for file, own in (each for each in forms if key not in each[1]):
             extra = next((name for other, name in own.items() if other not in names), "")
             if extra or kind != "json":
+                instead = f". It has the column {extra}, which that file lacks" if extra else ""
                 yield Note(
                     f"column {names[key]}",
                     file,
                     f"lacks the column {names[key]} of {owner}, so that is null in its rows"
-                    f"{f'. It has the column {extra}, which that file lacks' * bool(extra)}. Make "
-                    f"the columns agree, or write read_{_READERS.get(kind, kind)}(…, "
-                    "union_by_name = true) if they are meant to differ",
+                    f"{instead}. Make the columns agree, or write "
+                    f"read_{_READERS.get(kind, kind)}(…, union_by_name = true) "
+                    "if they are meant to differ",
                 )
                 break
 

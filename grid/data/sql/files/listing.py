@@ -146,7 +146,7 @@ def data_among(typed: str, pattern: str, files: list[grid.File]) -> list[Found]:
         elif is_alike and file.suffix and file.size and UNFINISHED not in tail:
             skipped.append(each)
     if data and skipped:
-        others = f" and {len(skipped) - 1:,} more" * (len(skipped) > 1)
+        others = f" and {len(skipped) - 1:,} more" if len(skipped) > 1 else ""
         print(
             f"warning: {typed} is read without {skipped[0].path}{others}, because such a name "
             "usually marks a file that is not data. To read all, use a pattern such as "

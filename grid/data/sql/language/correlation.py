@@ -64,7 +64,8 @@ def _look_up(node: exp.Expr, query: exp.Expr) -> exp.Expr | None:
     """Turn a subquery that picks one row into an aggregate, which DataFusion requires it to be."""
     limit = query.args.get("limit")
     is_first = limit is not None and limit.expression == exp.Literal.number(1)
-    if not is_plain(query, "order", *["limit"] * is_first) or len(query.expressions) != 1:
+    clauses = ["order", "limit"] if is_first else ["order"]
+    if not is_plain(query, *clauses) or len(query.expressions) != 1:
         return None
     assert isinstance(query, exp.Select)
     (item,) = query.expressions

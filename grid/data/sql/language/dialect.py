@@ -132,11 +132,12 @@ class Writer(Generator):
         return f"{self.sql(expression, 'this')}[{self.expressions(expression, flat=True)}]"
 
     def struct_sql(self, expression: exp.Struct) -> str:
-        members = (
-            f"{self.sql(exp.Literal.string(key.name) if isinstance(key, exp.Identifier) else key)}"
-            f": {self.sql(value)}"
-            for key, value in ((each.this, each.expression) for each in expression.expressions)
-        )
+        members = []
+        for member in expression.expressions:
+            key, value = member.this, member.expression
+            if isinstance(key, exp.Identifier):
+                key = exp.Literal.string(key.name)
+            members.append(f"{self.sql(key)}: {self.sql(value)}")
         return "{" + ", ".join(members) + "}"
 
     def dpipe_sql(self, expression: exp.DPipe) -> str:

@@ -172,13 +172,17 @@ def is_a(node: exp.Expr, *families: str) -> bool:
     for all list types.
     """
     kind = type_of(node)
+    if kind is None:
+        return False
+    if pa.types.is_dictionary(kind):
+        kind = kind.value_type
     groups = {
         "text": ("string", "large_string", "string_view"),
         "any_list": ("list", "large_list", "fixed_size_list"),
         "number": ("integer", "floating", "decimal"),
     }
-    return kind is not None and any(
-        getattr(pa.types, f"is_{name}")(kind.value_type if pa.types.is_dictionary(kind) else kind)
+    return any(
+        getattr(pa.types, f"is_{name}")(kind)
         for family in families
         for name in groups.get(family, (family,))
     )

@@ -128,7 +128,9 @@ class FromClauses:
             self._resolver.expression(node, Scope(scope), ctes)
             alone = node.copy()
             alone.parent = node.parent
-            fields, names = self._resolver.ask(alone, ctes), names or [node.name] * bool(node.name)
+            fields = self._resolver.ask(alone, ctes)
+            if not names and node.name:
+                names = [node.name]
         if (fields := self._resolver.renamed(node, fields)) is None:
             scope.is_known = False
             return
@@ -175,6 +177,9 @@ class FromClauses:
 
     def tidied(self, name: str) -> str:
         """Remove the names of tables from the name of a column, as in `sum(sales.csv.price)`."""
-        for table in [*self._generated, *(self._paths if re.search(r"[( \[]", name) else ())]:
+        tables = list(self._generated)
+        if re.search(r"[( \[]", name):
+            tables += self._paths
+        for table in tables:
             name = re.sub(rf"(?<![\w./]){re.escape(table)}\.(?=\w)", "", name)
         return name

@@ -242,12 +242,13 @@ class Resolver:
                         column.set("this", identifier(names[fields.index(column.meta["field"])]))
         # DataFusion calls a second `id` in a named subquery `id:1`.
         is_named = isinstance(holder, exp.CTE) or bool(node.parent and node.parent.alias)
+        separator = ":" if is_named else "_"
         seen: set[str] = set()
         for name, each in zip(names, fields, strict=True):
             assert each.item is not None
-            each.name = (
-                unused(name, [*names, *seen], ":" if is_named else "_") if name in seen else name
-            )
+            if name in seen:
+                name = unused(name, [*names, *seen], separator)
+            each.name = name
             each.item = exp.Alias(this=each.item.unalias(), alias=identifier(each.name))
             seen.add(each.name)
         node.set("expressions", [each.item for each in fields])
@@ -353,11 +354,11 @@ def _prefers_alias(node: exp.Column, clause: exp.Expr, column: Field, depth: int
             else key
             for key in keys
         ]
-        return not any(
-            each.meta.get("field") is column
-            for key in keys
-            for each in (key.walk() if not isinstance(key, exp.Func) else [key])
-        )
+        for key in keys:
+            parts = [key] if isinstance(key, exp.Func) else key.walk()
+            if any(each.meta.get("field") is column for each in parts):
+                return False
+        return True
     return isinstance(clause, exp.Order | exp.Distinct) or (
         depth > 0 and isinstance(clause, exp.Group | exp.Qualify)
     )

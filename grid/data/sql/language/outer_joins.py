@@ -78,7 +78,9 @@ def _padded_keys(node: exp.Expr, context: Context) -> None:
         if field.is_padded and field.table:
             _copy(field)
         else:
-            waiting += [*field.inputs, *(_fields(field.item) if field.item else ())]
+            waiting += field.inputs
+            if field.item:
+                waiting += _fields(field.item)
 
 
 @rule(exp.Select)

@@ -173,7 +173,8 @@ def _check_depth(node: exp.Expr, depth: int, nesting: int, ctes: dict[str, int])
     `depth` and `nesting` count the nodes and the SELECTs above. `ctes` has the length of the chain
     for each WITH table that has been visited.
     """
-    nesting += isinstance(node, exp.Select)
+    if isinstance(node, exp.Select):
+        nesting += 1
     if depth > DEPTH_MAX:
         raise _too_deep(DEPTH_MAX, "levels of operators")
     if nesting > SUBQUERIES_MAX:
@@ -182,7 +183,8 @@ def _check_depth(node: exp.Expr, depth: int, nesting: int, ctes: dict[str, int])
     for child in sorted(node.iter_expressions(), key=lambda each: not isinstance(each, exp.With)):
         below = _check_depth(child, depth + 1, nesting, ctes)
         steps = steps if isinstance(child, exp.With) else max(steps, below)
-    steps += isinstance(node, exp.Select)
+    if isinstance(node, exp.Select):
+        steps += 1
     if steps > STEPS_MAX:
         raise _too_deep(STEPS_MAX, "queries that each read the previous one")
     if isinstance(node, exp.CTE):

@@ -91,7 +91,9 @@ def _alone(cte: exp.Expr, text: str) -> str:
     node: exp.Expr | None = cte
     while node is not None:
         if isinstance(node, exp.CTE):
-            clause, visible = node.parent, node.index + (node is cte)  # type: ignore[operator]
+            assert node.index is not None
+            clause = node.parent
+            visible = node.index + 1 if node is cte else node.index
         else:
             # The WITH clause that we come from has been added already.
             clause = node.args.get("with_")

@@ -86,7 +86,9 @@ class Checker:
                 if table and table not in self._views and not is_constant:
                     found += self._sample(table, node.name)
                 viewed = named(node.name, self._views.get(table, ()))
-                parts = [node.item] if node.item else [*node.inputs, *viewed]
+                parts: list[exp.Expr | Field] = [*node.inputs, *viewed]
+                if node.item:
+                    parts = [node.item]
                 waiting += [each for each in parts if each not in waiting]
             elif node.is_string:
                 found.append(node.name)

@@ -60,7 +60,7 @@ def _parsed(text: str) -> Any:
     try:
         return json.loads(text)
     except (ValueError, RecursionError):
-        shown = text[:SHOWN_CHARS] + "…" * (len(text) > SHOWN_CHARS)
+        shown = text[:SHOWN_CHARS] + "…" if len(text) > SHOWN_CHARS else text
         raise SqlError(
             f"the text {shown!r} is not JSON. Write try_cast(x AS JSON) to make such values null"
         ) from None
@@ -132,7 +132,13 @@ def _functions() -> list[Any]:
     def by_row(name: str, function: Callable[..., Any], inputs: list[Any], output: Any) -> Any:
         def on_batch(*columns: Any) -> Any:
             rows = zip(*(column.to_pylist() for column in columns), strict=True)
-            return pa.array([None if None in row else function(*row) for row in rows], output)
+            results: list[Any] = []
+            for row in rows:
+                if None in row:
+                    results.append(None)
+                else:
+                    results.append(function(*row))
+            return pa.array(results, output)
 
         return udf(on_batch, inputs, output, "immutable", name)
 

@@ -16,7 +16,9 @@ def shape(kind: Any) -> str:
     """Return "struct", "list" or "map" for a nested type, and "" for a leaf."""
     if pa.types.is_list(kind) or pa.types.is_large_list(kind) or pa.types.is_fixed_size_list(kind):
         return "list"
-    return "struct" if pa.types.is_struct(kind) else "map" if pa.types.is_map(kind) else ""
+    if pa.types.is_struct(kind):
+        return "struct"
+    return "map" if pa.types.is_map(kind) else ""
 
 
 def members(kind: Any) -> list[Any]:

@@ -240,9 +240,16 @@ def interval_texts(array: Any) -> Any:
 
     def text(at: int) -> str:
         values = layout.unpack_from(data, (array.offset + at) * width)
-        months, days, ticks = (*[0] * (width == 8), *values, 0, 0)[:3]
+        if width == 4:
+            months, days, ticks = values[0], 0, 0
+        elif width == 8:
+            months, days, ticks = 0, values[0], values[1]
+        else:
+            months, days, ticks = values
         seconds = f"{Decimal(ticks * (1 if width == 16 else 10**6)).scaleb(-9):f}".rstrip("0")
-        return f"{months} months {days} days {seconds}{'0' * seconds.endswith('.')} seconds"
+        if seconds.endswith("."):
+            seconds += "0"
+        return f"{months} months {days} days {seconds} seconds"
 
     is_valid = array.is_valid().to_pylist()
     return pa.array([text(at) if valid else None for at, valid in enumerate(is_valid)], pa.string())

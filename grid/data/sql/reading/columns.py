@@ -58,7 +58,12 @@ def guessed(name: str, only_times: bool = False, has_floats: bool = False) -> An
     other rows have such values. `has_floats` says that some values were stored as floats, so their
     points are decimal points.
     """
-    guess = "times" if only_times else "floats" if has_floats else "all"
+    if only_times:
+        guess = "times"
+    elif has_floats:
+        guess = "floats"
+    else:
+        guess = "all"
     return pa.field(name, pa.string(), metadata={"guess": guess})
 
 

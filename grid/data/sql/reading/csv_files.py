@@ -94,7 +94,7 @@ def blocks(chunk: Chunk, data: Any, schema: Any) -> Iterator[Any]:
     yield from notes()
     guessed = {
         "header": bool(layout.header),
-        "delim": layout.syntax.delim + " " * layout.is_padded,
+        "delim": layout.syntax.delim + (" " if layout.is_padded else ""),
         "skip": layout.skip,
         "quote": layout.syntax.quote,
         "escape": layout.syntax.escape or layout.syntax.quote,
@@ -149,7 +149,10 @@ def _check_joined(block: bytes, rows: int, layout: Layout, tell: Tell) -> None:
     if b'"' not in block:
         return
     line_end = b"\n" if b"\n" in block else b"\r"
-    if csv_text.positions(block, line_end).true_count + (not block.endswith(line_end)) <= rows:
+    line_count = csv_text.positions(block, line_end).true_count
+    if not block.endswith(line_end):
+        line_count += 1
+    if line_count <= rows:
         return
     # Such a value holds at least as many delimiters as a row. Arrow can count up to 1000.
     value = rf"Q(?:(?:[^QD]|QQ)*D){{{min(gaps, 1000)}}}"

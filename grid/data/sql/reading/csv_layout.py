@@ -69,7 +69,9 @@ def guess(
     declared = re.match(rb"(?:sep=([\t -~])(?:\r\n?|\n))?[\r\n]*", sample)
     assert declared
     sample, skipped = sample[declared.end() :], len(declared[0].splitlines())
-    delim = options.get("delim") or (declared[1] or b"").decode() or "\t" * (kind == "tsv")
+    delim = options.get("delim") or (declared[1] or b"").decode()
+    if not delim and kind == "tsv":
+        delim = "\t"
     is_padded = len(delim) == 2 and delim[1] == " " != delim[0]
     syntax = _syntax(sample, delim[0] if is_padded else delim, options)
     texts, rows = _rows(sample, syntax)
@@ -113,7 +115,12 @@ def guess(
         first = [*first, ""]
     if len(given) > len(first) and not options.get("null_padding"):
         raise ValueError(f"{len(given)} columns are named, but it has {len(first)}: {shown(text)}")
-    own = first if has_header else known if len(known) == len(first) else [""] * len(first)
+    if has_header:
+        own = first
+    elif len(known) == len(first):
+        own = list(known)
+    else:
+        own = [""] * len(first)
     own = [*given, *own[len(given) :]]
     unnamed = len([*itertools.takewhile(lambda name: not name, own[:0:-1])])
     if "delim" not in options and not verbatim and syntax.delim.encode() + b" " in text:
@@ -200,7 +207,7 @@ def _syntax(sample: bytes, delim: str, options: Mapping[str, Any]) -> Syntax:
     if escape is None and b'\\"' in sample and not options.get("verbatim"):
         kinds = set()
         csv_text.repaired(sample, syntax, lambda kind, text: kinds.add(kind), is_last=True)
-        syntax = syntax._replace(escape="\\" * ("escape" in kinds))
+        syntax = syntax._replace(escape="\\" if "escape" in kinds else "")
     return syntax
 
 

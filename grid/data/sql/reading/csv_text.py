@@ -66,7 +66,7 @@ class Syntax(NamedTuple):
 def shown(text: bytes | str) -> str:
     """Return the start of `text` in a form that is safe to print."""
     text = text[: SHOWN_CHARS * 4].decode(errors="replace") if isinstance(text, bytes) else text
-    short = text[:SHOWN_CHARS] + "…" * (len(text) > SHOWN_CHARS)
+    short = text[:SHOWN_CHARS] + "…" if len(text) > SHOWN_CHARS else text
     return "".join(char if char.isprintable() else repr(char)[1:-1] for char in short)
 
 
@@ -241,7 +241,9 @@ def _has_standard_quotes(block: bytes, syntax: Syntax) -> bool:
         found = shifted.filter(mask)
         return bytes(found.buffers()[1][: len(found)])
 
-    before = b"\n" * is_quote[0].as_py() + neighbours(codes[:-1], is_quote[1:])
+    # A quote at the start of the block follows the end of the previous line.
+    before = b"\n" if is_quote[0].as_py() else b""
+    before += neighbours(codes[:-1], is_quote[1:])
     after = neighbours(codes[1:], is_quote[:-1])
     allowed = f"{syntax.delim}{syntax.quote}\r\n".encode()
     return len(after) % 2 == 0 and not (before[::2] + after[1::2]).translate(None, allowed)

@@ -47,9 +47,10 @@ def blocks(chunk: Chunk, data: Any, schema: Any) -> Iterator[Any]:
             f"read_xlsx(…, sheet = {literal(other)})"
         )
     used = [at for at, column in enumerate(zip(*rows, strict=True)) if any(map(_is_set, column))]
-    rows = [[row[at] if _is_set(row[at]) else None for at in used] for row in rows]
+    rows = [_picked(row, used) for row in rows]
     start, names, has_header = _layout(rows, options, top, said)
-    header, body = rows[start : start + has_header], rows[start + has_header :]
+    body_start = start + 1 if has_header else start
+    header, body = rows[start:body_start], rows[body_start:]
     body = [row for row in body if row.count(None) < len(row)]
     if header and len(used) > 1 and header[0] in body:
         said["repeated"] = csv_files.WARNINGS["repeated"]
@@ -166,10 +167,7 @@ def _layout(
     start = next((at for at, row in enumerate(rows) if row.count(None) < len(row)), None)
     if start is None:
         return 0, [], False
-    sample = [
-        ["" if cell is None else _text(cell).strip() for cell in row]
-        for row in rows[start : start + csv_layout.SAMPLE_ROWS]
-    ]
+    sample = [_stripped(row) for row in rows[start : start + csv_layout.SAMPLE_ROWS]]
     if "skip" not in options and "range" not in options:
         title = _title_above_gap(sample) or csv_layout.title_rows(
             sample, options.get("header", True)
@@ -190,7 +188,7 @@ def _layout(
                 f"{'the header' if has_header else 'data'}. To say whether it is a header, write "
                 "read_xlsx(…, header = true) or header = false"
             )
-    names = [" ".join(name.split()) * has_header for name in first]
+    names = [" ".join(name.split()) if has_header else "" for name in first]
     return start, csv_layout.unique(names), bool(has_header)
 
 
@@ -226,10 +224,21 @@ def _is_whole(cell: Any) -> bool:
     return isinstance(cell, float) and cell.is_integer() and abs(cell) <= 1 << 53
 
 
+def _picked(row: list[Any], used: list[int]) -> list[Any]:
+    """Return the cells of `row` in the columns `used`, with None for those that are not set."""
+    return [row[at] if _is_set(row[at]) else None for at in used]
+
+
+def _stripped(row: list[Any]) -> list[str]:
+    """Return the text of each cell of `row`, without the spaces around it."""
+    return ["" if cell is None else _text(cell).strip() for cell in row]
+
+
 def _text(cell: Any) -> str:
     if isinstance(cell, bool):
         return str(cell).lower()
     if isinstance(cell, datetime.timedelta):
         minutes, seconds = divmod(abs(cell).total_seconds(), 60)
-        return f"{'-' * (cell.days < 0)}{minutes // 60:.0f}:{minutes % 60:02.0f}:{seconds:02g}"
+        sign = "-" if cell.days < 0 else ""
+        return f"{sign}{minutes // 60:.0f}:{minutes % 60:02.0f}:{seconds:02g}"
     return str(int(cell) if _is_whole(cell) else cell)

@@ -91,7 +91,7 @@ def warnings(notes: Sequence[Note]) -> Iterator[Remark]:
     """Yield one warning for each kind of note, however many files have it."""
     for kind in dict.fromkeys(note.kind for note in notes if note.kind != "layout"):
         first, *others = (note for note in notes if note.kind == kind)
-        more = " (like other files)" * any(note.file != first.file for note in others)
+        more = " (like other files)" if any(note.file != first.file for note in others) else ""
         # A kind such as "column price" concerns only the queries that use that column.
         yield Remark(f"{first.file}{more} {first.text}", "used", kind.partition(" ")[2])
 
@@ -204,8 +204,10 @@ def _doubt(
         other = "" if known.has_year_last else times.year_first(example.text, notation.order)
         # Versions and part numbers look like this. Of such dates, only 25.12.23 is common.
         is_code = re.fullmatch(r"\d\d[-.]\d\d[-.]\d\d", example.text) and pattern != "%d.%m.%y"
-        choice = f", or dateformat = {literal(other)} if the year comes first" * bool(other)
-        return bool(other or is_code) * (
+        if not other and not is_code:
+            return ""
+        choice = f", or dateformat = {literal(other)} if the year comes first" if other else ""
+        return (
             f"the column {column}, with {_quoted(example)}, was read as dates. {keep}, and "
             f"otherwise dateformat = {literal(pattern)}{choice}"
         )
@@ -252,7 +254,7 @@ def _kept(column: str, known: Evidence, function: str) -> str:
     cell = known.culprit or known.example
     if cell is None or known.is_quoted or not known.resembles_values:
         return ""
-    guessed = notations.DATES + notations.NUMBERS * known.has_unquoted
+    guessed = notations.DATES + (notations.NUMBERS if known.has_unquoted else ())
     if not (found := notations.parsed(pa.array([cell.text]), guessed)):
         return ""
     kind = next(iter(found.values())).type
@@ -288,7 +290,9 @@ def _reason(column: str, known: Evidence, function: str) -> str:
         doubt = f"day and month can't be told apart in {_quoted(example)}"
         return f"{doubt}. Write {choices}"
     culprit = culprit or example
-    has = f"it has {_quoted(culprit)}" + f" beside {_quoted(example)}" * (example != culprit)
+    has = f"it has {_quoted(culprit)}"
+    if example != culprit:
+        has += f" beside {_quoted(example)}"
     if re.fullmatch(r"[-+]?\d+", culprit.text) and not times.resembles(example.text):
         return f"{has}, which a number would not keep as it is. For numbers, write {typed}"
     if times.resembles(culprit.text):

@@ -57,11 +57,10 @@ def _ends(rows: Any, count: int) -> Any:
 def notes(chunk: Chunk, rows: Any, length: int) -> list[Note]:
     """Return the warnings about `chunk`, which has `length` rows and the `ends` `rows`."""
     most = min(END_ROWS, max(END_CELLS // rows.num_columns, 4 * GLANCE_ROWS))
-    for count in (GLANCE_ROWS, most)[chunk.model is None and not chunk.start :]:
-        cells = [
-            ["" if cell is None else str(cell).strip() for cell in column.to_pylist()]
-            for column in _ends(rows, count).columns
-        ]
+    skips_glance = chunk.model is None and not chunk.start
+    counts = [most] if skips_glance else [GLANCE_ROWS, most]
+    for count in counts:
+        cells = [_stripped(column) for column in _ends(rows, count).columns]
         is_whole = length <= 2 * count and not chunk.first_line and chunk.rows is None
         found = {
             "be a further header": next(_headers(rows.column_names, cells, not chunk.start), None),
@@ -80,6 +79,11 @@ def notes(chunk: Chunk, rows: Any, length: int) -> list[Note]:
         for what, at in found.items()
         if at is not None
     ]
+
+
+def _stripped(column: Any) -> list[str]:
+    """Return the text of each cell of `column`, without the spaces around it."""
+    return ["" if cell is None else str(cell).strip() for cell in column.to_pylist()]
 
 
 def _headers(names: list[str], cells: Columns, is_start: bool) -> Iterator[int]:
@@ -193,7 +197,7 @@ def _subtotals(column: list[int]) -> dict[int, float]:
         for count, at in enumerate(at for at in order if column[at]):
             if start := starts.get(running - column[at]):
                 is_sum = count - start[0] > 1 and abs(column[at]) >= least
-                found = start[1] + [at] * is_sum
+                found = [*start[1], at] if is_sum else start[1]
                 starts[running + column[at]] = count + 1, found
                 # Two groups suffice only if nothing but a grand total follows.
                 if len(found) >= (2 if abs(at - order[-1]) <= 1 else 4):

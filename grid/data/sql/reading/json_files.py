@@ -80,7 +80,7 @@ def blocks(chunk: Chunk, data: Any, schema: Any) -> Iterator[Any]:
             raise CutInQuotes from None
         raise
     if not chunk.start:
-        named = f", encoding = {literal(encoding)}" * bool(encoding)
+        named = f", encoding = {literal(encoding)}" if encoding else ""
         yield Note("layout", chunk.file.name, f"format = '{parser.scanner.form}'{named}")
 
 
@@ -118,7 +118,8 @@ class _Parser:
 
     def _kept(self, names: list[str]) -> list[str]:
         wanted = [name for name in names if not self._wanted or folded(name) in self._wanted]
-        return self._names or wanted or names[: not self._is_final]
+        fallback = [] if self._is_final else names[:1]
+        return self._names or wanted or fallback
 
     def _is_typed(self, name: str) -> bool:
         """Return whether the user has chosen the column's type. It is then parsed from text."""

@@ -67,7 +67,8 @@ class Scanner:
             return
         text, at = "".join(self._held), 0
         while (at := _GAP.match(text, at).end()) < len(text):  # type: ignore[union-attr]
-            if text[at] == "[]"[self._in_array]:
+            bracket = "]" if self._in_array else "["
+            if text[at] == bracket:
                 self._in_array, self.form, at = not self._in_array, "array", at + 1
                 continue
             try:
@@ -95,7 +96,7 @@ class Scanner:
         if is_last and self._in_array:
             raise ValueError("its array is never closed, so the file may have been cut off")
         self.line += text.count("\n", 0, at)
-        self._held = [text[at:]] * (at < len(text))
+        self._held = [text[at:]] if at < len(text) else []
 
     def _object(self, pairs: list[tuple[str, Any]]) -> dict[str, Any]:
         found = dict(pairs)
@@ -107,11 +108,11 @@ class Scanner:
         first, line = (self.line + text.count("\n", 0, end) for end in (row, at))
         start = max(text.rfind("\n", 0, at) + 1, at - 40)
         excerpt = shown(text[start : at + 80].partition("\n")[0])
-        within = f", in the row that begins in line {first}," * (first != line)
-        remedy = ", or write read_json(…, ignore_errors = true) to leave out such lines"
-        return ValueError(
-            f"line {line}{within} {fault}: {excerpt}. Correct it{remedy * (not self._in_array)}"
-        )
+        within = f", in the row that begins in line {first}," if first != line else ""
+        remedy = "Correct it"
+        if not self._in_array:
+            remedy += ", or write read_json(…, ignore_errors = true) to leave out such lines"
+        return ValueError(f"line {line}{within} {fault}: {excerpt}. {remedy}")
 
 
 def members(objects: Sequence[Any], names: Sequence[str] = ()) -> dict[str, list[Any]]:

@@ -129,27 +129,27 @@ class _Reader:
                 table = self._typed(run[0]._replace(rows=pa.concat_tables(b.rows for b in run)))
                 if self.evidence == before[0]:
                     self._review(run)
-                    yield from [table] * self.is_whole
+                    if self.is_whole:
+                        yield table
                     continue
                 self.evidence, self.readings, self.is_whole = before
             for block in run:
                 table = self._typed(block)
                 self._review([block])
-                yield from [table] * self.is_whole
+                if self.is_whole:
+                    yield table
 
     def outcome(self) -> dict[str, Evidence]:
         """Return the evidence of all blocks, with that of each chunk and a sample of the cells."""
         chunks, nothing = range(len(self._chunks)), Evidence()
-        return {
-            name: replace(
-                known,
-                by_chunk=tuple(self._own.get((name, at), nothing) for at in chunks),
-                cells=columns.sampled(self._cells[name], known, self._rules(name))
-                if name in self._cells
-                else (),
-            )
-            for name, known in self.evidence.items()
-        }
+        found = {}
+        for name, known in self.evidence.items():
+            by_chunk = tuple(self._own.get((name, at), nothing) for at in chunks)
+            cells: tuple[str, ...] = ()
+            if name in self._cells:
+                cells = columns.sampled(self._cells[name], known, self._rules(name))
+            found[name] = replace(known, by_chunk=by_chunk, cells=cells)
+        return found
 
     def _review(self, run: list[_Block]) -> None:
         """Gather what the evidence of the whole share hides about blocks that it includes."""

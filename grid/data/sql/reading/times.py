@@ -74,10 +74,14 @@ def pattern_of(text: str, order: str) -> str:
     """Return the `strptime` format of the day in `text`, or "" if it has none in that order."""
     if not (found := _DAY.match(text)) or not (roles := _roles(found, order)):
         return ""
-    codes = [
-        "%Y" if len(part) == 4 and role == "y" else f"%{role}" if part.isdigit() else "%b"
-        for role, part in zip(roles, found.group(2, 4, 6), strict=True)
-    ]
+    codes = []
+    for role, part in zip(roles, found.group(2, 4, 6), strict=True):
+        if len(part) == 4 and role == "y":
+            codes.append("%Y")
+        elif part.isdigit():
+            codes.append(f"%{role}")
+        else:
+            codes.append("%b")
     return codes[0] + found[3] + codes[1] + found[5] + codes[2]
 
 
@@ -114,7 +118,9 @@ def _roles(found: re.Match[str], order: str) -> str:
     if not first.isdigit():
         return "mdy" if _month(first) and second.isdigit() else ""
     if not second.isdigit():
-        return "" if not _month(second) else "ymd" if len(first) == 4 else "dmy"
+        if not _month(second):
+            return ""
+        return "ymd" if len(first) == 4 else "dmy"
     # Values such as 1.2.10 and 2024.1.3 are versions or codes, rather than dates.
     is_code = gap != "/" and len(third) != 4 and min(map(len, (first, second, third))) < 2
     if gap != other_gap or gap == " " or (is_code and (gap == "." or len(first) != 4)):
@@ -139,7 +145,9 @@ def _iso_day(text: str, order: str, pattern: str) -> str:
     year, month, day = (found.group(2, 4, 6)[roles.index(role)] for role in "ymd")
     if len(year) not in (2, 4) or len(day) > 2:
         raise ValueError(text)
-    century = 0 if len(year) == 4 else 2000 if year < "69" else 1900
+    century = 0
+    if len(year) == 2:
+        century = 2000 if year < "69" else 1900
     number = int(month) if month.isdigit() else _month(month)
     return datetime.date(century + int(year), number, int(day)).isoformat()
 
@@ -152,7 +160,11 @@ def _iso_start(text: str, order: str, pattern: str) -> str:
         return _iso_day(text, order, pattern)
     if not (found := _UP_TO_HOUR.fullmatch(text)) or (mark != "h" and int(found[2]) > 12):
         raise ValueError(text)
-    hour = int(found[2]) if mark == "h" else int(found[2]) % 12 + 12 * (mark == "p")
+    hour = int(found[2])
+    if mark != "h":
+        hour %= 12
+    if mark == "p":
+        hour += 12
     return f"{_iso_day(found[1], order, pattern)} {hour:02}" if found[1] else f"{hour:02}"
 
 

@@ -127,7 +127,9 @@ def _cursor(database: Database) -> Iterator[Any]:
         said = re.sub(r"^.*?\bPGRES_\w+\]: (ERROR|FATAL): ", "", said)
         # If libpq can't parse a URL, its error quotes the URL, including the password.
         said = re.sub(r"password=[^&\s]*", "…", said)
-        how = ". Type: grid secret NAME, and end the URL with ?secret=NAME" * ("password" in said)
+        how = ""
+        if "password" in said:
+            how = ". Type: grid secret NAME, and end the URL with ?secret=NAME"
         if "no such collation" in said:
             how = ". Only the file's own program has it. Read the tables behind the view instead"
         if (sandbox_info := current().setup.sandbox) is not None and (

@@ -135,9 +135,10 @@ def _named(query: str, given: Mapping[str, Any]) -> dict[str, tuple[str, Any, Re
     for key, paths, reader in text.sources(query):
         sources = [given.get(path, path) for path in paths]
         if len(sources) > 1:
-            sources = [
-                [one for each in sources for one in (each if isinstance(each, list) else [each])]
-            ]
+            merged = []
+            for source in sources:
+                merged += source if isinstance(source, list) else [source]
+            sources = [merged]
         found[key] = ", ".join(paths), sources[0], reader
     return found
 

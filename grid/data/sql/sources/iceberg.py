@@ -243,14 +243,8 @@ def _snapshot_id(place: Place, metadata: Any) -> int | None:
     """Return the id of the snapshot that `place` asks for, or None for the latest."""
     wanted = place.number
     if place.as_of_ms is not None:
-        wanted = [
-            -1,
-            *(
-                each.snapshot_id
-                for each in metadata.snapshot_log
-                if each.timestamp_ms <= place.as_of_ms
-            ),
-        ][-1]
+        earlier = [each for each in metadata.snapshot_log if each.timestamp_ms <= place.as_of_ms]
+        wanted = earlier[-1].snapshot_id if earlier else -1
     if wanted is not None and metadata.snapshot_by_id(wanted) is None:
         latest = ", ".join(str(each.snapshot_id) for each in metadata.snapshots[-3:])
         raise ValueError(f"the table has no such snapshot (latest snapshots: {latest or 'none'})")

@@ -54,11 +54,11 @@ class Place:
         if self.kind == "postgresql":
             options = urllib.parse.urlencode(self.options, quote_via=urllib.parse.quote)
             table = urllib.parse.quote(self.table, safe="")
-            return f"{self.path}/{table}{'?' * bool(options)}{options}"
+            return f"{self.path}/{table}?{options}" if options else f"{self.path}/{table}"
         if self.is_remote:
             options = urllib.parse.urlencode(self.options, safe=":/", quote_via=urllib.parse.quote)
             mark = "&" if self.kind == "web" and "?" in self.path else "?"
-            return f"{self.path}{mark * bool(options)}{options}"
+            return f"{self.path}{mark}{options}" if options else self.path
         if self.kind == "sqlite":
             return f"sqlite://{self.path}/{self.table}"
         return "/".join(filter(None, (self.path, self.table))) + "".join(

@@ -126,9 +126,10 @@ class Postgres:
             if self.used is None or each.name.lower() in self.used
         }
         aggregates = [sql for survey in surveys.values() for sql in survey.values()]
-        cursor.execute(
-            f"SELECT {', '.join([*aggregates, _ENCODING])}" + f" FROM {name} t" * bool(aggregates)
-        )
+        query = f"SELECT {', '.join([*aggregates, _ENCODING])}"
+        if aggregates:
+            query += f" FROM {name} t"
+        cursor.execute(query)
         results = iter(cursor.fetchall()[0])
         columns, why_text = {}, {}
         for each in declared:
@@ -161,7 +162,8 @@ class Postgres:
         return self.encoding == "UTF8" or value.isascii()
 
     def string(self, value: str) -> str:
-        return "E" * ("\\" in value) + "'" + value.replace("\\", "\\\\").replace("'", "''") + "'"
+        escaped = value.replace("\\", "\\\\").replace("'", "''")
+        return f"E'{escaped}'" if "\\" in value else f"'{escaped}'"
 
     def batches(self, cursor: Any, statement: Statement) -> Iterator[Any]:
         cursor.execute(statement.text)

@@ -127,7 +127,7 @@ def column(declared: Declared, measured: Measured, knows_digits: bool, table: st
         "timestamp": pa.timestamp("us"),
         "timestamp with time zone": pa.timestamp("us", "UTC"),
     }
-    each = "[]" * declared.is_array
+    each = "[]" if declared.is_array else ""
     # The database driver doesn't know arrays of domains, so every array is cast to its base type.
     selected, compared = f"{name}::{base}[]" if each and base in kinds else name, name
     if base in kinds:
@@ -153,7 +153,9 @@ def column(declared: Declared, measured: Measured, knows_digits: bool, table: st
         return Column(kind, selected, compared)
     for _ in range(measured.depth_max):
         kind = pa.list_(kind)
-    return Column(kind, selected + f", array_dims({name})" * (measured.depth_max > 1))
+    if measured.depth_max > 1:
+        selected += f", array_dims({name})"
+    return Column(kind, selected)
 
 
 def _numeric(declared: Declared, measured: Measured | None, table: str) -> Any:

@@ -107,7 +107,8 @@ class Sqlite:
         ((encoding,),) = rows("PRAGMA encoding")
         # SQLite refuses to pass on a column whose collation only the file's own program has.
         schema = rows("SELECT CAST(sql AS text) FROM sqlite_master WHERE sql LIKE '%collate%'")
-        collation = " COLLATE BINARY" * any(_CUSTOM_COLLATION.search(sql) for (sql,) in schema)
+        has_own_collation = any(_CUSTOM_COLLATION.search(sql) for (sql,) in schema)
+        collation = " COLLATE BINARY" if has_own_collation else ""
 
         def cell(name: str, condition: str) -> str:
             """Return the start of the first value in the column `name` that meets `condition`."""

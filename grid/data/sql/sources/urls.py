@@ -79,7 +79,9 @@ def _s3(text: str) -> tuple[str, dict[str, str]]:
     region = options["region"] = options.get("region") or _setting("region") or "us-east-1"
     if not re.fullmatch(r"[\w-]+", region, re.ASCII):
         raise SqlError(f"{region} is not a region. Write, for example, eu-west-1")
-    amazon = f"https://s3.{region}.amazonaws.com{'.cn' * region.startswith('cn-')}"
+    amazon = f"https://s3.{region}.amazonaws.com"
+    if region.startswith("cn-"):
+        amazon += ".cn"
     options["endpoint"] = (options.get("endpoint") or _setting("endpoint") or amazon).rstrip("/")
     refuse_credential(options["endpoint"])
     _check_host(options["endpoint"], "the S3 endpoint")
@@ -98,11 +100,13 @@ def for_submission() -> dict[str, str]:
     Without it, the script would read Amazon's bucket of the same name. The job's record must not
     hold a credential, so an endpoint that has one is replaced by one that `split` refuses likewise.
     """
-    return {
-        names[-1]: "https://withheld@invalid" if _CREDENTIAL.search(value) else value
-        for key, names in _VARIABLES.items()
-        if (value := _setting(key))
-    }
+    environment = {}
+    for key, names in _VARIABLES.items():
+        if value := _setting(key):
+            if _CREDENTIAL.search(value):
+                value = "https://withheld@invalid"
+            environment[names[-1]] = value
+    return environment
 
 
 def _web(text: str) -> tuple[str, dict[str, str]]:
@@ -111,7 +115,8 @@ def _web(text: str) -> tuple[str, dict[str, str]]:
     _check_host(address, "the URL")
     ours = [each for each in query.split("&") if each.startswith(("secret=", f"{MACHINE}="))]
     rest = "&".join(each for each in query.split("&") if each not in ours)
-    return address + "?" * bool(rest) + rest, options_of(ours)
+    url = f"{address}?{rest}" if rest else address
+    return url, options_of(ours)
 
 
 def options_of(parameters: list[str]) -> dict[str, str]:

@@ -56,7 +56,8 @@ def _sum(call: Call) -> exp.Expr | None:
     value.replace(cast(value.copy(), "DECIMAL(28, 0)"))
     # The column may have been renamed, but its input has the name that it has in the table.
     field = value.meta.get("field") if isinstance(value, exp.Column) else None
-    names = {each.name for each in (field, *field.inputs)} if field else set()
+    origins = [field, *field.inputs] if field else []
+    names = {each.name for each in origins}
     is_huge = not names.isdisjoint(call.context.huge or ())
     return None if is_huge else cast(call.whole, kind)
 

@@ -73,7 +73,9 @@ def _followed(call: Call, value: exp.Expr, steps: tuple[str | int, ...]) -> exp.
         elif isinstance(step, str) and is_a(value, "map"):
             value = build("map_extract($1, $2)[1]", value, str(step))
         elif index is not None and is_a(value, "any_list"):
-            value = build("array_element($1, $2)", value, index + (index >= 0))
+            # A path counts from 0 and SQL from 1, but both call the last element -1.
+            position = index + 1 if index >= 0 else index
+            value = build("array_element($1, $2)", value, position)
         elif is_a(value, "text"):
             # A member whose type varies between rows is read as text, which may be JSON.
             raise call.error(

@@ -102,7 +102,9 @@ def _stored(url: str, response: Any) -> grid.File:
     """Store a response's whole body on the grid."""
     name = posixpath.basename(urllib.parse.urlsplit(url).path).strip(".")[-100:] or "download"
     # Object stores send a file compressed if it was uploaded that way, whatever we ask for.
-    path = grid.scratch(name + ".gz" * (_is_gzipped(response) and not formats.codec_of(name)))
+    if _is_gzipped(response) and not formats.codec_of(name):
+        name += ".gz"
+    path = grid.scratch(name)
     with path.open("wb") as out:
         _copy(url, response, out)
     return grid.store(path, move=True)

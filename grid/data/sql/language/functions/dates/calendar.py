@@ -214,8 +214,13 @@ def _time_bucket(call: Call) -> exp.Expr | None:
     if count <= 0:
         raise call.error("the width of time_bucket must be a constant such as INTERVAL '5 minutes'")
     value = moment(call, value)
-    # DuckDB counts from a Monday, so that weeks begin on Mondays.
-    default = "1970-01-01" if is_builtin else "2000-01-01" if unit in MONTHS else "2000-01-03"
+    if is_builtin:
+        default = "1970-01-01"
+    elif unit in MONTHS:
+        default = "2000-01-01"
+    else:
+        # DuckDB counts from a Monday, so that weeks begin on Mondays.
+        default = "2000-01-03"
     origin = rest[0] if rest else exp.Literal.string(default)
     if is_a(origin, "interval"):
         raise call.error(f"the third argument of {call.name} must be the start of some bucket")

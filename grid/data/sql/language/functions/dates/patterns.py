@@ -199,6 +199,7 @@ def read(text: exp.Expr, pieces: Sequence[Piece], is_day: bool = False) -> tuple
         raise PatternError("".join(each.chrono for each in pieces))
     if is_day:
         fields.pop("offset", None)
-    regex = rf"(?i)^\s*{regex}{'(?:[ T].*)?' * is_day}\s*$"
+        regex += "(?:[ T].*)?"
+    regex = rf"(?i)^\s*{regex}\s*$"
     iso = _ISO.format_map(_DEFAULTS | fields)
     return build(iso, text.copy(), regex), build(f"{match} IS NOT NULL", text.copy(), regex)

@@ -254,7 +254,7 @@ def _cast(node: exp.Expr, context: Context) -> exp.Expr | None:
     is_near = is_constant(value) and not is_far_date(value)
     node.set("this", value)
     digits = 9 if is_near or unit_of(value) == "ns" else 6
-    kind.meta["text"] = f"TIMESTAMP{'TZ' * is_instant}({digits})"
+    kind.meta["text"] = f"TIMESTAMPTZ({digits})" if is_instant else f"TIMESTAMP({digits})"
     node.meta["was_nanoseconds"] = True
     return None
 
