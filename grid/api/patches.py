@@ -3,7 +3,7 @@
 Scripts and tasks should behave as if they ran in one process. The grid must therefore notice when
 they call certain functions, such as `os.chdir` or `open`. It wraps those functions.
 
-The page docs/reference/patches.md lists the patches and their reasons. A test compares that list
+The page docs/reference/differences.md lists the patches and their reasons. A test compares it
 with the patches in real processes. No other module assigns to a function of the standard library or
 of a package.
 

@@ -44,7 +44,7 @@ class Usage(Struct):
     """The answer to "usage"."""
 
     since_s: float
-    """The start of the period, [rounded down](../use/accounts.md)."""
+    """The start of the period, [rounded down](details.md#hours-in-grid-usage)."""
     owners: list[OwnerUsage]
     """The owners who have given or used anything, with the heaviest user first."""
     missing: list[Uncounted]
