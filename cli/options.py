@@ -18,7 +18,7 @@ from grid.ipc.answers.values import NAME_CHARS_MAX
 from grid.ipc.control_client import Client, ControlError, typed
 from grid.peer.home import Home
 
-Record = TypeVar("Record")
+Answer = TypeVar("Answer")
 
 
 def requirements_option(panel: str | None = None) -> Any:
@@ -98,7 +98,7 @@ def call_peer(method: str, **params: Any) -> Any:
         return client.call(method, **params)
 
 
-def unless_json(kind: type[Record], answer: Any) -> Record:
+def unless_json(kind: type[Answer], answer: Any) -> Answer:
     """Return the peer's answer as a `kind`. With `--json`, print it instead and end the command."""
     if console.json:
         console.record(answer)

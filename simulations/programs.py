@@ -389,7 +389,7 @@ async def tickets(script: Script) -> None:
 
 
 async def optimiser(script: Script) -> None:
-    """Make a long history without checkpoints: many small maps, futures and calls to an actor.
+    """Make a long log without checkpoints: many small maps, futures and calls to an actor.
 
     Each round's arguments depend on all earlier results, so a replay that supplies one wrong result
     changes every later line. The first map is read only at the end, so it stays open throughout.

@@ -50,7 +50,7 @@ class Violation(Exception):
 
 
 @dataclass(slots=True)
-class History:
+class HashedLog:
     """One log as hashes. `chain[i]` covers entry `base + i` and all entries before it."""
 
     base: int = 0
@@ -62,7 +62,7 @@ class History:
         return self.base + len(self.chain) - 1
 
     def at(self, index: int) -> bytes | None:
-        """Return the hash of the log up to `index`, or None if this history lacks that entry."""
+        """Return the hash of the log up to `index`, or None if this log lacks that entry."""
         return self.chain[index - self.base] if self.base <= index <= self.last else None
 
 
@@ -82,7 +82,7 @@ class Checker:
         self._committed_in: dict[int, int] = {}  # term → how far its leader committed
         self._known: dict[tuple[int, int], bytes] = {}  # (index, term) → identity: Log Matching
         self._votes: dict[tuple[NodeId, int], NodeId] = {}
-        self._disks: dict[NodeId, History] = {}
+        self._disks: dict[NodeId, HashedLog] = {}
         self._hard: dict[NodeId, HardState] = {}
         self._applied: dict[NodeId, int] = {}
         self._seen: dict[NodeId, tuple[int, int]] = {}  # (term, commit) of the running process
@@ -91,7 +91,7 @@ class Checker:
 
     def started(self, node: NodeId, durable: Durable) -> None:
         """Record that a member's process has started with the stored state `durable`."""
-        disk = self._disks.setdefault(node, History())
+        disk = self._disks.setdefault(node, HashedLog())
         if disk.last != durable.last_index or self._hard.get(node, HardState()) != durable.hard:
             raise Violation(
                 f"journal: {node} restarts without what it wrote: {durable.hard}, {durable.last_index} entries"
@@ -198,14 +198,14 @@ class Checker:
             )
 
     def _commit(self, raft: RaftBase, entries: tuple[Entry, ...]) -> None:
-        history, applied = self._disks[raft.node], self._applied.get(raft.node)
+        hashed, applied = self._disks[raft.node], self._applied.get(raft.node)
         if applied is not None and entries[0].index != applied + 1:
             raise Violation(
                 f"State Machine Safety: {raft!r} applies entry {entries[0].index} after {applied}"
             )
         last = self._applied[raft.node] = entries[-1].index
         for entry in entries:
-            identity = history.at(entry.index)
+            identity = hashed.at(entry.index)
             if identity is None:
                 raise Violation(
                     f"durability: {raft!r} applies entry {entry.index}, which its disk lacks"
@@ -229,10 +229,10 @@ class Checker:
 
     def _holds(self, node: NodeId, index: int) -> bool:
         """Return whether the committed log up to index is on the node's disk."""
-        history = self._disks.get(node)
-        if history is None or index > history.last:
+        hashed = self._disks.get(node)
+        if hashed is None or index > hashed.last:
             return False
-        return index < history.base or history.at(index) == self._committed[index]
+        return index < hashed.base or hashed.at(index) == self._committed[index]
 
     def _snapshot(self, node: NodeId, snapshot: Snapshot) -> None:
         if snapshot.index > max(self.committed_last, 1):
@@ -241,7 +241,7 @@ class Checker:
             )
         self._applied[node] = snapshot.index
 
-    # ---- histories ----
+    # ---- logs ----
 
     def _on_disk(self, node: NodeId, record: Record) -> None:
         if isinstance(record, HardState):
@@ -252,29 +252,29 @@ class Checker:
                 raise Violation(f"one vote a term: {node} goes from {before} to {record}")
             self._hard[node] = record
         else:
-            self._extend(self._disks.setdefault(node, History()), record)
+            self._extend(self._disks.setdefault(node, HashedLog()), record)
 
-    def _extend(self, history: History, record: Appended | Snapshot) -> None:
-        """Add one record to `history`, and check Log Matching for the new entries."""
+    def _extend(self, hashed: HashedLog, record: Appended | Snapshot) -> None:
+        """Add one record to `hashed`, and check Log Matching for the new entries."""
         if isinstance(record, Snapshot):
             identity = self._known.setdefault(
                 (record.index, record.term), b"snapshot %d" % record.index
             )
-            if history.at(record.index) != identity:
-                history.base, history.chain = record.index, [identity]
+            if hashed.at(record.index) != identity:
+                hashed.base, hashed.chain = record.index, [identity]
             return
         first = record.entries[0].index
-        before = history.at(first - 1)
+        before = hashed.at(first - 1)
         if before is None:
             raise Violation(f"Log Matching: a gap before entry {first}")
-        del history.chain[first - history.base :]
+        del hashed.chain[first - hashed.base :]
         for entry in record.entries:
             before = _link(before, entry)
             if self._known.setdefault((entry.index, entry.term), before) != before:
                 raise Violation(
                     f"Log Matching: two logs differ up to entry {entry.index} of term {entry.term}"
                 )
-            history.chain.append(before)
+            hashed.chain.append(before)
 
 
 def matching(logs: Iterable[RaftBase]) -> None:

@@ -92,8 +92,8 @@ class Scenario(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     - `leaderships_max` limits the number of leaders in a world. It is for faults that may be
       mistaken for a failure at first, but to which the peers must adapt.
     - `ends_despite_faults` means that the jobs must become final within `faults_s`.
-    - `small_volumes` moves a job's history to disk after a few calls, in small pieces. A short
-      world then meets what a real job meets after hours.
+    - `small_volumes` moves a job's finished work to disk after a few calls, in small pieces. A
+      short world then meets what a real job meets after hours.
     - `plain_links` leaves out handshakes, encryption and pings, which large worlds can't afford.
     - `site` puts hosts behind NATs, and `without_udp` has the numbers of hosts that can't use UDP.
       Both need `dht`, because the directory knows nothing of tunnels.

@@ -186,14 +186,14 @@ class World(Scene):
         host = self.hosts[spec.submitter] if spec.submitter >= 0 else self.rng.choice(self.hosts)
         await self.until(lambda: host.up and host.ready.is_set(), math.inf)
         job = SimJob(number, spec, expected, host)
-        archive = self.folder / f"job{number}.tar"
-        _pack(archive, json.dumps([spec.program, spec.tasks, spec.mean_s]).encode())
+        tarball = self.folder / f"job{number}.tar"
+        _pack(tarball, json.dumps([spec.program, spec.tasks, spec.mean_s]).encode())
         submission = {
             "name": f"job{number}",
             "script": "job.py",
             "argv": [],
             "env": {"TOKEN": "a peer without the job's key can't run it"},
-            "code": str(archive),
+            "code": str(tarball),
             "python": python_minor(),
             "options": {
                 "replicas": spec.replicas,

@@ -45,7 +45,7 @@ def ask(step: str, **facts: object) -> Any:
 
 
 def install(folder: Path, packed: bytes) -> None:
-    """Create a virtual environment from the result of `release.archive`. Raises OSError."""
+    """Create a virtual environment from the result of `release.tarball`. Raises OSError."""
     folder.parent.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(dir=folder.parent, prefix=".") as temporary:
         new = Path(temporary, "new")

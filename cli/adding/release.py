@@ -74,7 +74,7 @@ def identity() -> tuple[str, float]:
 
 
 @functools.lru_cache(maxsize=4)
-def archive(abi: str, python: str, machine: str, glibc: str) -> bytes:
+def tarball(abi: str, python: str, machine: str, glibc: str) -> bytes:
     """Return a compressed tar file of site-packages for a host's Python, with uv as `bin/uv`.
 
     `glibc` is a version such as "2.36", or "" for another C library. Raises ControlError.

@@ -122,9 +122,9 @@ class Rollout:
                 answer = self._orders["release"]
             case "size":
                 console.say("  installing", "dim")
-                answer = len(release.archive(**facts))
+                answer = len(release.tarball(**facts))
             case "archive":
-                return release.archive(**facts)
+                return release.tarball(**facts)
             case "note":
                 result.notes.append(facts["text"])
                 return b""

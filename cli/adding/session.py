@@ -145,7 +145,7 @@ def _exchange(
                 incoming.settimeout(SILENT_S)
                 outgoing.sendall(f"{Path(bootstrap.__file__).read_text('utf-8')!a}\n".encode())
             elif step:
-                # The timeout of `sendall` would cover a whole archive, however slow the link is.
+                # The timeout of `sendall` would cover a whole tarball, however slow the link is.
                 left = memoryview(answer(step, facts))
                 while left:
                     left = left[outgoing.send(left) :]

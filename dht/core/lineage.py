@@ -43,7 +43,7 @@ class Machine:
 
 
 @dataclass
-class Plan:
+class RevocationEffect:
     """The effect of a revocation on members other than its target."""
 
     going: list[bytes]
@@ -83,7 +83,7 @@ def plan(
     target: bytes,
     spared: Collection[bytes],
     with_invited: bool,
-) -> Plan:
+) -> RevocationEffect:
     """Return the effect of revoking the key `target`. The keys in `spared` always stay.
 
     If `with_invited` is true, all machines that joined through `target` are removed too. Otherwise
@@ -115,7 +115,7 @@ def plan(
     kept = [
         chain[-1].subject for key in (*spared, *sorted(concerned - going)) for chain in valid[key]
     ]
-    return Plan(
+    return RevocationEffect(
         [key for key in sorted(going) if valid[key]],
         [key for key in sorted(below - going) if valid[key]],
         list(dict.fromkeys(kept)),

@@ -61,7 +61,7 @@ def store(path: str | os.PathLike[str], *, move: bool = False) -> File:
     # Never remove a `grid.File`, because other tasks may read the same path.
     move = move and not isinstance(path, File)
     spooled = session.requests.spool_path()
-    # A placeholder has no content to move, and a file with other names may still change.
+    # A stub has no content to move, and a file with other names may still change.
     is_movable = status.st_nlink == 1 and large_files.content_of(source) is None
     renamed = move and is_movable and not os.path.islink(source) and _rename(source, spooled)
     try:

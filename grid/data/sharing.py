@@ -1,8 +1,8 @@
 """Stores a large argument only once, even if many of Dask's or joblib's tasks receive it.
 
 These libraries often pass the same array or model to many calls. In the script, `Sharing.share`
-stores such a value on the grid with `grid.put` and returns a small placeholder to send instead. In
-the task, `load` turns the placeholder back into the value.
+stores such a value on the grid with `grid.put` and returns a small proxy to send instead. In
+the task, `load` turns the proxy back into the value.
 
 - A script that is restarted after a failure can reuse the results of its earlier calls only if it
   makes exactly the same calls. The decision to store a value therefore depends only on the value,
@@ -50,9 +50,9 @@ _SMALL = frozenset({int, float, bool, complex, type(None), slice, range})
 
 @dataclass(frozen=True, slots=True)
 class Stored:
-    """A placeholder for a value that we stored on the grid.
+    """A proxy for a value that we stored on the grid.
 
-    The wrapper distinguishes our references from a user's own `grid.Ref`, which `load` leaves
+    The wrapper distinguishes our proxies from a user's own `grid.Ref`, which `load` leaves
     alone.
     """
 
@@ -61,7 +61,7 @@ class Stored:
 
 @dataclass(frozen=True, slots=True)
 class Parts:
-    """A placeholder for a list, tuple or dict whose items may be placeholders themselves."""
+    """A proxy for a list, tuple or dict whose items may be proxies themselves."""
 
     items: Any
 
@@ -78,12 +78,12 @@ def is_collection(value: Any) -> bool:
     return type(value) in (list, tuple, dict) and len(value) <= ITEMS_MAX
 
 
-def is_placeholder(value: Any) -> bool:
+def is_proxy(value: Any) -> bool:
     return type(value) is Stored or type(value) is Parts
 
 
 def load(value: Any) -> Any:
-    """Return the value behind a placeholder. Any other value is returned unchanged.
+    """Return the value behind a proxy. Any other value is returned unchanged.
 
     Raises GridError if no machine has a copy of a stored value any more.
     """
@@ -93,7 +93,7 @@ def load(value: Any) -> Any:
 
 
 class Sharing:
-    """Replaces the large values of one computation with placeholders.
+    """Replaces the large values of one computation with proxies.
 
     Values are remembered by identity, so that each is pickled and stored only once. They must
     therefore not be modified during the computation. This class is not thread-safe.
@@ -105,8 +105,7 @@ class Sharing:
         self._bytes = 0
 
     def share(self, value: Any, depth: int = 0) -> Any:
-        """Return a placeholder if `value` is large or contains large values, or else `value`
-        itself.
+        """Return a proxy if `value` is large or contains large values, or else `value` itself.
 
         Exceptions from `grid.put` propagate.
         """
@@ -114,14 +113,14 @@ class Sharing:
         if (
             kind in _SMALL
             or (kind is str and len(value) < LARGE_BYTES)
-            or is_placeholder(value)
+            or is_proxy(value)
             or key in self._small
         ):
             return value
         if depth < DEPTH_MAX and is_collection(value):
             items = map_values(lambda item: self.share(item, depth + 1), value)
             shared = items.values() if kind is dict else items
-            return Parts(items) if any(map(is_placeholder, shared)) else value
+            return Parts(items) if any(map(is_proxy, shared)) else value
         if key in self._large:
             self._large.move_to_end(key)
             return self._large[key][1]

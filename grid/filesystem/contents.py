@@ -29,7 +29,7 @@ from grid.filesystem.holdings import LEASE_S, TRUST_S
 from grid.filesystem.messages import Check
 from grid.filesystem.node import FileNode
 from grid.filesystem.peers import ANSWER_S, NoAnswer, each
-from grid.filesystem.plan import COPIES, Plan
+from grid.filesystem.plan import COPIES, PlacementPlan
 from grid.filesystem.repair import hold
 from grid.replication.replica import boot_time_s
 from grid.storage.blobs.blob import CHUNK_BYTES, BlobId, BlobUnavailable
@@ -119,7 +119,7 @@ class Contents:
         machine. If no other connected machine stores files, a copy on this machine is enough.
         """
         peers = self._node.peers
-        plan = Plan(statuses := await peers.recent())
+        plan = PlacementPlan(statuses := await peers.recent())
         earlier = {blob: plan.kept(content) for blob, content in contents.items()}
         contents |= {blob: Content(blob, content.size) for blob, content in contents.items()}
         tried: dict[BlobId, list[PeerId]] = {blob: [] for blob in contents}

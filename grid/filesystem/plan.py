@@ -1,9 +1,9 @@
 """Decides which peers should hold copies of the contents of `grid://` files.
 
-`grid://` is the file system that the grid's machines share. A `Plan` starts from the status of
-every peer that answers, and collects the copies that each peer should fetch or drop. `repair.py`
-makes a plan in each round of repairs, and `contents.py` makes one to place new files. This module
-does no I/O.
+`grid://` is the file system that the grid's machines share. A `PlacementPlan` starts from the
+status of every peer that answers, and collects the copies that each peer should fetch or drop.
+`repair.py` makes a plan in each round of repairs, and `contents.py` makes one to place new files.
+This module does no I/O.
 
 - Each file's content should have three copies. If fewer than three peers store files, each of them
   should have a copy. A peer with a copy is called a holder.
@@ -39,7 +39,7 @@ difference is not worth the traffic.
 """
 
 
-class Plan:
+class PlacementPlan:
     """The copies that each peer should fetch (`fetch`) and delete (`drop`)."""
 
     def __init__(self, statuses: Mapping[PeerId, Status]) -> None:

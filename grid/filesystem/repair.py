@@ -31,7 +31,7 @@ from grid.filesystem.events import Collected, Content, Placed
 from grid.filesystem.group import Group
 from grid.filesystem.messages import BLOBS_MAX, Hold, Inventory, Release, Status
 from grid.filesystem.peers import ANSWER_S, NoAnswer, Peers, each
-from grid.filesystem.plan import Plan
+from grid.filesystem.plan import PlacementPlan
 from grid.filesystem.replica import CatalogueReplica
 from grid.storage.blobs.blob import BlobId
 from grid.storage.blobs.transfer import READ_S_PER_BYTE
@@ -116,7 +116,7 @@ class Repair:
         if situation == self._settled:
             return False
         known = await self._reconcile_holders(before, statuses)
-        plan = Plan(known)
+        plan = PlacementPlan(known)
         named = sorted(
             (state.contents[blob] for blob in state.links),
             key=lambda content: len(plan.kept(content)),
@@ -201,7 +201,9 @@ class Repair:
             self._inventories[peer] = version, dict.fromkeys(held)
         return self._inventories[peer][1]
 
-    async def _free(self, plan: Plan, statuses: dict[PeerId, Status], now_s: float) -> None:
+    async def _free(
+        self, plan: PlacementPlan, statuses: dict[PeerId, Status], now_s: float
+    ) -> None:
         """Have peers delete surplus copies, garbage and orphans.
 
         All peers are told to delete a garbage blob, not only its recorded holders, because a peer

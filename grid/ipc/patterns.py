@@ -25,7 +25,7 @@ inputs with it. An input above this size is stored by itself.
 SMALL_INPUTS_BYTES_MAX = 64 << 20
 """Inputs up to this total go to every machine. Larger ones go only where they are kept or read."""
 STDLIB = "{stdlib}"
-"""A placeholder for the folder of Python's standard library. It begins a pattern."""
+"""A token that stands for the folder of Python's standard library. It begins a pattern."""
 MODELS = "@/.models/"
 """The beginning of the names of models' files in a manifest (see `grid.worker.model_cache`)."""
 COMMAND_FILES = "@/files/"

@@ -6,11 +6,11 @@ reruns the script and reuses the recorded results of tasks whose arguments match
 cheapest when the segments have identical bytes, which requires identical boundaries.
 
 Before the rerun, the peer saves the earlier boundaries to a file with `write`. It sends the file's
-path to the script's process (in `wire.Setup.replay`). That process reads the file with `Record`.
-The file has one entry for each `grid.map` of the earlier run. In the rerun, each map takes the next
-unused entry that has its function name and its `ordered` flag. The entries are only hints: a wrong
-or damaged one changes no result, but finished tasks may run again. Calls made with `grid.submit`
-are matched one by one, and have no entries.
+path to the script's process (in `wire.Setup.replay`). That process reads the file with
+`RecordedHints`. The file has one entry for each `grid.map` of the earlier run. In the rerun, each
+map takes the next unused entry that has its function name and its `ordered` flag. The entries are
+only hints: a wrong or damaged one changes no result, but finished tasks may run again. Calls made
+with `grid.submit` are matched one by one, and have no entries.
 
 The entries are in the order in which the script started its maps. A long job has millions, so they
 are written and read in batches. A batch is its size in eight bytes, followed by a msgpack list of
@@ -51,7 +51,7 @@ def write(path: str | os.PathLike[str], stages: Iterable[StageCuts]) -> None:
             file.write(len(data).to_bytes(8) + data)
 
 
-class Record:
+class RecordedHints:
     """The hints that were read from the file at `path`.
 
     There are no hints if `path` is "" or the file can't be read.

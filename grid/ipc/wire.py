@@ -280,13 +280,13 @@ class Setup(ToChild, tag=1, frozen=True):
     fills_placeholders: bool = False
     """True if the peer can fetch files on demand (see `grid.platform.placeholders`)."""
     defers_inputs: bool = False
-    """True if the job's input files begin as placeholders."""
+    """True if the job's input files begin as stubs."""
     limits_calls: bool = False
     """True if the peer enforces `Options.limit` for this job's driver."""
     counts_commands: bool = False
     """True if the peer understands `CommandCounts`."""
     placeholders: str = ""
-    """The folder of the job's table of placeholders, or "" if the child may create none."""
+    """The folder of the job's table of stubs, or "" if the child may create none."""
     script_copy_bytes: int = 1 << 30
     """The size of the copies of input files for which this machine has room in the script."""
     worker_copy_bytes: int = 1 << 30

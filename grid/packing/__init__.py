@@ -1,6 +1,6 @@
 """Collects everything that a script or a notebook needs in order to run on other machines.
 
-Packing produces an archive of the user's modules and of the files that they mention, a lock file
+Packing produces a tarball of the user's modules and of the files that they mention, a lock file
 that pins the packages to install, and bundles of the input files. `grid submit` packs a script in
 the command's own process. For a process that calls `grid.connect()`, such as a notebook, the peer
 (this machine's daemon) does the packing.
@@ -11,7 +11,7 @@ the command's own process. For a process that calls `grid.connect()`, such as a 
 - `submission.py` defines the result, and `checks.py` warns of what the job will not get.
 - `imports.py` finds the local modules that a script imports, and the foreign ones.
 - `own_code/` finds the user's modules that don't lie beside the script, and the module of `-m`.
-- `job_path.py` adds the files to the archive by which a job's processes find those modules.
+- `job_path.py` adds the files to the tarball by which a job's processes find those modules.
 - `path_literals.py` finds the strings in a module that may be paths.
 - `auto_files.py` turns those strings into the files to send.
 - `libraries.py` finds the shared libraries that compiled files need.
@@ -24,6 +24,6 @@ the command's own process. For a process that calls `grid.connect()`, such as a 
 - `implied.py` adds the packages that `grid.sql` needs.
 - `project.py` finds the script's project and the user's environments.
 - `packages/` chooses the job's packages, and packs those that other machines can't download.
-- `archive.py` writes the archive.
+- `archive.py` writes the tarball.
 - `locale.py` records the user's language, time zone and umask.
 """

@@ -1,12 +1,12 @@
-"""Writes a job's archive, the tar file that every machine unpacks before it runs the job's code.
+"""Writes a job's tarball, which every machine unpacks before it runs the job's code.
 
-A script's archive is a snapshot of part of the user's disk. We find the deepest folder that
-contains the script, the working folder and all packed files. That folder's parent is the archive's
+A script's tarball is a snapshot of part of the user's disk. We find the deepest folder that
+contains the script, the working folder and all packed files. That folder's parent is the tarball's
 root. Relative paths and folder names are therefore the same on every machine as on the user's
 machine.
 
 Files keep their modes and modification times, and symbolic links are followed. The same files
-always give the same archive, byte for byte.
+always give the same tarball, byte for byte.
 """
 
 from __future__ import annotations
@@ -22,15 +22,15 @@ from grid.ipc.errors import PackError
 from grid.ipc.patterns import RECOVERY_KEY
 
 BYTES_MAX = 64 << 20
-"""The maximum total size of the files in an archive. The limit exists because every machine must
-unpack the archive before its first task. Most data goes into packs instead (see `inputs.bulky`).
+"""The maximum total size of the files in a tarball. The limit exists because every machine must
+unpack the tarball before its first task. Most data goes into packs instead (see `inputs.bulky`).
 """
 _HEADER = re.compile(r"# /// script\r?\n(#.*\n)*?# ///\r?(?=\n|\Z)")
 _URL = re.compile(r"""(?<=://)[^\s"']+""")
 
 
 class FolderSnapshot:
-    """The files and folders that go into a script's archive."""
+    """The files and folders that go into a script's tarball."""
 
     def __init__(
         self,
@@ -40,10 +40,9 @@ class FolderSnapshot:
         left: list[str],
         has_steps: bool = False,
     ) -> None:
-        """Describe an archive that contains `files`. All paths are absolute, except those in
-        `left`.
+        """Describe a tarball that contains `files`. All paths are absolute, except those in `left`.
 
-        The archive's root lies above all the paths in `folders`. The first of those paths must be
+        The tarball's root lies above all the paths in `folders`. The first of those paths must be
         the working folder. The working folder and the folders in `empty` are created even if no
         packed file lies in them. If the job `has_steps`, the root is that of the whole disk, since
         the files that it will inherit may lie anywhere.
@@ -58,18 +57,18 @@ class FolderSnapshot:
         folder.
         """
         self.substitutes: dict[str, Path] = {}
-        """Maps names in the archive to files that are packed under them, in place of any others."""
+        """Maps names in the tarball to files that are packed under them, in place of any others."""
         self.folders = {folders[0], *empty}
-        """The folders that have entries of their own in the archive."""
+        """The folders that have entries of their own in the tarball."""
 
     def name(self, path: Path) -> str:
-        """Return the name that the absolute `path` has in the archive."""
+        """Return the name that the absolute `path` has in the tarball."""
         return "" if path == self.root else path.relative_to(self.root).as_posix()
 
     def hide_header_urls(self, script: Path, staging: Path) -> None:
         """Pack the script without the URLs in its header, which may contain passwords.
 
-        Only the submitter needs them, whereas every member can read the archive.
+        Only the submitter needs them, whereas every member can read the tarball.
         """
         # Latin-1 keeps every byte as it is.
         text = script.read_bytes().decode("latin-1") if script in self.files else ""
@@ -81,7 +80,7 @@ class FolderSnapshot:
             shutil.copystat(script, copy)
 
     def write(self, path: Path) -> None:
-        """Write the archive to `path`. Raises PackError if a file can't be packed."""
+        """Write the tarball to `path`. Raises PackError if a file can't be packed."""
         folders = [self.name(folder) for folder in sorted(self.folders - {self.root})]
         files = {self.name(file): file for file in sorted(self.files)}
         try:
@@ -106,14 +105,14 @@ def refuse_key(fd: int, path: str | Path) -> None:
 def write(path: Path, folders: Iterable[str], files: Mapping[str, Path]) -> None:
     """Write a tar file at `path` with these empty folders and files, in the given order.
 
-    `files` maps each name in the archive to the file to read. Raises OSError, or PackError if one
+    `files` maps each name in the tarball to the file to read. Raises OSError, or PackError if one
     of the files is a recovery key.
     """
-    with tarfile.open(path, "w", format=tarfile.PAX_FORMAT) as archive:
+    with tarfile.open(path, "w", format=tarfile.PAX_FORMAT) as tarball:
         for name in folders:
             info = tarfile.TarInfo(name)
             info.type, info.mode = tarfile.DIRTYPE, 0o755
-            archive.addfile(info)
+            tarball.addfile(info)
         for name, source in files.items():
             with source.open("rb") as file:
                 refuse_key(file.fileno(), source)
@@ -122,7 +121,7 @@ def write(path: Path, folders: Iterable[str], files: Mapping[str, Path]) -> None
                 info.size = status.st_size
                 info.mode = status.st_mode & 0o777
                 info.mtime = status.st_mtime
-                archive.addfile(info, file)
+                tarball.addfile(info, file)
 
 
 def fit(sizes: Mapping[str, int], room: int) -> tuple[list[str], int]:

@@ -2,7 +2,7 @@
 
 During `grid submit`, `path_literals.py` extracts the strings in the source that may be paths.
 `FileCollector` checks these strings, and the script's arguments, against the disk. It then chooses
-as many of the matching files as fit into the job's archive. For example, `open("data/a.csv")` sends
+as many of the matching files as fit into the job's tarball. For example, `open("data/a.csv")` sends
 that file, and `glob("data/*.csv")` sends the folder `data`. If that folder is too large, only its
 CSV files are sent.
 

@@ -63,10 +63,10 @@ class Copies:
             if path not in self.superseded
         }
 
-    def into_archive(self, snapshot: FolderSnapshot) -> dict[str, int]:
-        """Replace the originals in an archive, and return the sizes of those that left it.
+    def into_tarball(self, snapshot: FolderSnapshot) -> dict[str, int]:
+        """Replace the originals in a tarball, and return the sizes of those that left it.
 
-        A log can be far larger than its database. If a copy has outgrown the archive in that way,
+        A log can be far larger than its database. If a copy has outgrown the tarball in that way,
         the caller must add the original's path to the input files.
         """
         snapshot.files -= {*map(Path, self.superseded)}

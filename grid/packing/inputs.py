@@ -21,7 +21,7 @@ from grid.packing import archive, libraries
 CODE = frozenset({".py", ".pyi", ".so", ".pyd"})
 """The suffixes of code files. Every other file in a local package counts as data."""
 MEMBER_BYTES = 2048
-"""The space that the headers and the padding of a small file take in the archive."""
+"""The space that the headers and the padding of a small file take in the tarball."""
 FILES_MAX = 1 << 21
 NOTES_MAX = 5
 """The number of skipped files that are reported by name."""
@@ -87,9 +87,9 @@ def has_place(name: str) -> bool:
 
 
 def bulky(sizes: Mapping[str, int], folder: Path) -> set[str]:
-    """Return those of the files in `sizes` that belong in packs, even if the archive has room.
+    """Return those of the files in `sizes` that belong in packs, even if the tarball has room.
 
-    The archive is read and sent whole whenever anything in it changes, so it takes only code and
+    The tarball is read and sent whole whenever anything in it changes, so it takes only code and
     about one pack of data. Files of one kind stay together, or else adding one would push another
     out. A kind is a suffix and a subfolder of `folder`. Small settings beside a large data set thus
     still reach every machine with the script.

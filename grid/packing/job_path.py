@@ -1,7 +1,7 @@
-"""Adds the files to a job's archive by which its processes find the user's own code.
+"""Adds the files to a job's tarball by which its processes find the user's own code.
 
 The code keeps its position relative to the script, so that paths built from `__file__` hold. The
-archive names the folders to import from (see `grid.worker.child.import_path`). A peer of an earlier
+tarball names the folders to import from (see `grid.worker.child.import_path`). A peer of an earlier
 release would ignore them, and might import a package of the same name. Such a job therefore needs
 the feature `IMPORT_PATH`. A job whose modules all lie beside its script needs nothing.
 """
@@ -20,7 +20,7 @@ from grid.protocol import features
 from grid.worker.child.import_path import DESCRIPTION
 
 SITE: Final = ".grid/site"
-"""The folder in the archive for generated metadata and modules. It is on the job's import path."""
+"""The folder in the tarball for generated metadata and modules. It is on the job's import path."""
 RENAMED: Final = """\
 __path__ = [__import__("os").path.normpath({folder})]
 if __import__("os").path.exists(__path__[0] + "/__init__.py"):
@@ -60,7 +60,7 @@ def add(
     for number, (name, text) in enumerate(texts.items()):
         file = snapshot.substitutes[name] = staging / f"generated-{number}"
         file.write_text(text, "utf-8")
-        # The same code must give the same archive.
+        # The same code must give the same tarball.
         file.chmod(0o644)
         os.utime(file, (0, 0))
     return [features.IMPORT_PATH] if is_needed else []

@@ -100,7 +100,7 @@ def _candidates(name: str, folders: Iterable[_Place], needer: Path, cwd: Path) -
     for path, travels in places:
         header = _header(path) if os.path.isfile(path) else b""
         if header.startswith(executables.ELF) and executables.platform_of(header) == platform:
-            # The archive has no symbolic links, so ".." after one would lead elsewhere in it.
+            # The tarball has no symbolic links, so ".." after one would lead elsewhere in it.
             plain = os.path.normpath(path)
             is_plain = os.path.exists(plain) and os.path.samefile(path, plain)
             yield _Place(plain, travels) if is_plain else _Place(os.path.realpath(path), False)
@@ -131,7 +131,7 @@ def neighbours(
     compiled = [*filter(is_compiled, sorted(sent))]
     found, stranded = _search(compiled, cwd)
     notes += [_warning(path, needer, cwd) for path, needer in stranded.items()]
-    # The archive turns links into copies, and the loader keeps separate variables for each copy.
+    # The tarball turns links into copies, and the loader keeps separate variables for each copy.
     needed_as = {os.path.realpath(path): path for path in found}
     for path in compiled:
         other = needed_as.get(os.path.realpath(path), path)

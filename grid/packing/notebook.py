@@ -8,7 +8,7 @@ code in two ways:
 
 - Distributions that came from a package index are pinned to their installed versions in a lock
   file, and the other machines install them.
-- Everything else is sent as files in an archive. That covers modules next to the notebook, editable
+- Everything else is sent as files in a tarball. That covers modules next to the notebook, editable
   installs, and packages that were installed from this disk.
 """
 
@@ -30,8 +30,7 @@ from packaging.utils import canonicalize_name
 
 from grid.api.pickling.module_origin import is_installed
 from grid.ipc.errors import PackError
-from grid.packing import archive as pack_archive
-from grid.packing import imports, libraries
+from grid.packing import archive, imports, libraries
 from grid.packing.own_code.import_path import is_peergrid
 from grid.packing.packages import pinned
 from grid.packing.packages.resolver import Request, Resolver
@@ -39,7 +38,7 @@ from grid.worker.processes.environment import REFUSED
 from grid.worker.processes.indexes import without_credentials
 
 FOLDER = "session"
-"""The name of the folder in the archive that holds the modules."""
+"""The name of the folder in the tarball that holds the modules."""
 UNKNOWN_MAX = 8
 """The maximum number of attempts to resolve the lock file. A failed attempt can show that the
 package index lacks some distributions. The next attempt omits those.
@@ -54,8 +53,8 @@ _INSTALLED = re.compile(r"(site|dist)-packages$")
 _STANDARD = re.compile(r"(/python\d(\.\d+|\d+\.zip)|/lib-dynload)$")
 
 
-def pack(path: Sequence[str], python: str, archive: Path, *, alone: bool) -> tuple[str, list[str]]:
-    """Write a process's modules to `archive`, and return its lock file and notes for the user.
+def pack(path: Sequence[str], python: str, tarball: Path, *, alone: bool) -> tuple[str, list[str]]:
+    """Write a process's modules to `tarball`, and return its lock file and notes for the user.
 
     `path` is the process's `sys.path`, and `python` is its Python version (major.minor). If `alone`
     is true, the grid has no other machine, so no time is spent on resolving packages. The lock file
@@ -76,7 +75,7 @@ def pack(path: Sequence[str], python: str, archive: Path, *, alone: bool) -> tup
     for distribution in own:
         _add_distribution(modules, distribution)
     _add_libraries(modules, notes)
-    _write(modules, archive, notes)
+    _write(modules, tarball, notes)
     return lock, notes
 
 
@@ -257,10 +256,10 @@ def _add_libraries(modules: dict[str, Path], notes: list[str]) -> None:
                 notes.append(f"{library} is not sent to other peers: it lies outside {folder}")
 
 
-def _write(modules: dict[str, Path], archive: Path, notes: list[str]) -> None:
-    """Write the archive. If there is not enough room, the largest files are left out."""
+def _write(modules: dict[str, Path], tarball: Path, notes: list[str]) -> None:
+    """Write the tarball. If there is not enough room, the largest files are left out."""
     sizes = {name: path.stat().st_size for name, path in modules.items()}
-    taken, _ = pack_archive.fit(sizes, pack_archive.BYTES_MAX)
+    taken, _ = archive.fit(sizes, archive.BYTES_MAX)
     if omitted := sizes.keys() - taken:
         path = modules[min(omitted, key=lambda name: (sizes[name], name))]
         notes.append(
@@ -268,4 +267,4 @@ def _write(modules: dict[str, Path], archive: Path, notes: list[str]) -> None:
             f"so {path} and all larger files are not sent to other peers"
         )
     files = {f"{FOLDER}/{name}": modules[name] for name in sorted(taken)}
-    pack_archive.write(archive, [FOLDER], files)
+    archive.write(tarball, [FOLDER], files)

@@ -1,6 +1,6 @@
 """Packs a script into a submission, which holds everything that its job needs on other machines.
 
-`grid submit` calls `pack` in the command's own process. The archive and the input files are written
+`grid submit` calls `pack` in the command's own process. The tarball and the input files are written
 to a staging folder. The peer takes the files from there when it accepts the job.
 
 This module guarantees three things:
@@ -41,7 +41,7 @@ from grid.packing.packages.choose import declared_by
 from grid.packing.packages.shipment import pack_packages
 from grid.packing.staging import Recipient, stage
 from grid.packing.submission import (
-    ARCHIVE,
+    TARBALL,
     Submission,
     assemble,
     merge_options,
@@ -107,14 +107,14 @@ def pack(
 
     snapshot, large, oversized = _snapshot(collector, code, placed, notes, "after" in merged)
     copies = databases.Copies([*map(str, snapshot.files), *large, *input_files.values()], staging)
-    large |= copies.into_archive(snapshot)
+    large |= copies.into_tarball(snapshot)
     apart = [*large, *copies.superseded]
     unsent_list = unsent.write(snapshot, staging, collector.bases, apart, oversized=oversized)
     if shipment.lock:
         checks.check_sidecars([*map(str, snapshot.files), *large], notes)
     needs = needs_of_script(merged, shipment) + job_path.add(snapshot, collector, found, staging)
     snapshot.hide_header_urls(real, staging)
-    snapshot.write(staging / ARCHIVE)
+    snapshot.write(staging / TARBALL)
     name = str(merged.get("name") or collector.module or path.name)
     submission = dataclasses.replace(
         assemble(name, snapshot.name(real), args, merged, shipment, staging),
@@ -183,15 +183,15 @@ def _snapshot(
     notes: list[str],
     has_steps: bool,
 ) -> tuple[archive.FolderSnapshot, dict[str, int], set[str]]:
-    """Choose the files for the archive, and add notes about the choice.
+    """Choose the files for the tarball, and add notes about the choice.
 
     The second result has the sizes of the files that go into packs instead (see `inputs.bulky`).
     The third has the files and folders that are too large to send.
 
-    The code must fit into the archive, or PackError is raised. The remaining room goes first to the
+    The code must fit into the tarball, or PackError is raised. The remaining room goes first to the
     input files in `placed`, then to the data files of local packages, and then to the files that
     the source mentions. PackError is also raised if the script lists a folder that is too large for
-    the archive. The script would otherwise silently give a wrong result.
+    the tarball. The script would otherwise silently give a wrong result.
     """
     code = {path for path in modules if path.suffix in inputs.CODE or path == collector.script}
     room = archive.BYTES_MAX - sum(path.stat().st_size for path in code)
@@ -275,7 +275,7 @@ def _must_lay_out(collector: FileCollector, large: Mapping[str, int]) -> bool:
     """Return whether the `large` files must be at their paths before a task starts.
 
     That is so if the script might open one directly, whereas `grid.files` downloads on demand. Data
-    that would fit into the archive is on every machine, however the script names it.
+    that would fit into the tarball is on every machine, however the script names it.
     """
     if sum(large.values()) <= archive.BYTES_MAX:
         return bool(large)

@@ -254,7 +254,7 @@ class _Reader:
         if node is None or depth > DEPTH_MAX:
             return (UNKNOWN,)
         if node not in self._known:
-            # This placeholder ends the recursion in an assignment such as `path = path + "/x"`.
+            # This dummy entry ends the recursion in an assignment such as `path = path + "/x"`.
             self._known[node] = (UNKNOWN,)
             found = tuple(dict.fromkeys(self._evaluate(node, depth + 1)))
             self._known[node] = found if 0 < len(found) <= VALUES_MAX else (UNKNOWN,)

@@ -14,8 +14,8 @@ from grid.packing.packages.shipment import Shipment
 from grid.protocol import features
 from grid.protocol.job import InPlace
 
-ARCHIVE = "code.tar"
-"""The name of the job's archive in the staging folder."""
+TARBALL = "code.tar"
+"""The name of the job's tarball in the staging folder."""
 NOT_PASSED_ON = ("name", "env", "files", "with", "requirements")
 """The options that packing consumes, or that have a field of their own in `Submission`."""
 
@@ -29,10 +29,10 @@ class Submission:
 
     name: str
     script: str
-    """The script's path within the archive."""
+    """The script's path within the tarball."""
     argv: list[str]
     code: str
-    """The path of the tar archive with the script, its modules and the files that they mention."""
+    """The path of the tarball with the script, its modules and the files that they mention."""
     python: str
     """The minor version of Python, such as "3.11"."""
     lock: str | None = None
@@ -51,7 +51,7 @@ class Submission:
     notes: list[str] = dataclasses.field(default_factory=list)
     """Messages to show to the user, for example about files that were not sent."""
     cwd: str = ""
-    """The script's working folder, as a path within the archive."""
+    """The script's working folder, as a path within the tarball."""
     left: list[str] = dataclasses.field(default_factory=list)
     """Folders that the script may read but that were too large to send, relative to `cwd`."""
     unsent: str | None = None
@@ -128,7 +128,7 @@ def assemble(
         name=name,
         script=script,
         argv=argv,
-        code=str(staging / ARCHIVE),
+        code=str(staging / TARBALL),
         python=shipment.python,
         lock=shipment.lock,
         wheels=shipment.wheels,

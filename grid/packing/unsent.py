@@ -6,8 +6,8 @@ carries the names of such files. Names that begin with a dot are never listed, a
 virtual environments and peers' homes.
 
 The list covers all that lies below the base folders, such as the working folder. It also covers the
-entries of any other folder that the job's copy has, except for the archive's root. It is a JSON
-list of paths in the archive:
+entries of any other folder that the job's copy has, except for the tarball's root. It is a JSON
+list of paths in the tarball:
 
     "desk/a.csv"    This file or folder is not sent.
     "desk/data/"    Any path that the job lacks in this folder may exist on the user's machine.
@@ -61,7 +61,7 @@ def write(
     """Write the list into `staging`, and return its path, or None if everything is sent.
 
     The empty folders below `bases` are added to `snapshot` instead of the list. The job gets
-    `files` and `folders` apart from the archive. `oversized` are the files and folders that are too
+    `files` and `folders` apart from the tarball. `oversized` are the files and folders that are too
     large to send. All paths are absolute.
     """
     sent = {*map(str, snapshot.files), *files}

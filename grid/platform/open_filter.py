@@ -11,9 +11,9 @@ round trip to another process, and a signal can interrupt it, so a filter matche
 - A program may act on the absence of a file that was not sent, or that another task has written.
   Every filter therefore also matches all lookups by other programs. Those of the job's own Python
   processes are told apart by the address of the calling code, and are not paused.
-- A placeholder must be filled before anything reads it (see `grid.platform.placeholders`). The
-  *wide* filter also matches every call that reaches a file's content by its path. A process gets it
-  only with its first placeholder.
+- A stub must be filled before anything reads it (see `grid.platform.placeholders`). The *wide*
+  filter also matches every call that reaches a file's content by its path. A process gets it only
+  with its first stub.
 
 A process installs a filter, which its threads and all programs that it starts inherit. It passes
 the filter's listener, a file descriptor, to the fork server (`grid.platform.open_monitor`). The
@@ -82,8 +82,8 @@ class Watched(NamedTuple):
     """The folder below `root` to which the names of input files are relative."""
     inputs: str = ""
     """The folder with the input files that the job's processes on this machine share."""
-    placeholders: str = ""
-    """The folder of the job's `placeholders.Table`, or "" if this machine has no placeholders."""
+    stubs: str = ""
+    """The folder of the job's `placeholders.Table`, or "" if this machine has no stubs."""
     copy_bytes_max: int = 0
     """The size of the inputs that a task reads from copies of its own, before it shares them."""
 

@@ -2,13 +2,13 @@
 
 - A call that says how a file in the job's folder is used is written to its process's log (see
   `grid.platform.open_log`), and continues.
-- A call that opens a placeholder waits until the daemon has filled the file. If the monitor can't
-  find out which file a call means, the call fails, so a placeholder is never read as zeros.
+- A call that opens a stub waits until the daemon has filled the file. If the monitor can't find out
+  which file a call means, the call fails, so a stub is never read as zeros.
 - A task that reads more inputs than it may copy gets the machine's shared, read-only files in place
-  of its placeholders. The workers of a machine then need no copies of a large input.
+  of its stubs. The workers of a machine then need no copies of a large input.
 - A call that reads one of those shared files gets a descriptor that was opened and checked here.
-  The daemon turns such files back into placeholders when it needs room. If the call merely
-  continued, that could happen between the check and the kernel's own lookup of the path.
+  The daemon turns such files back into stubs when it needs room. If the call merely continued, that
+  could happen between the check and the kernel's own lookup of the path.
 
 The fork server serves all of a job's processes on this machine, so nothing here may block.
 """
@@ -29,7 +29,7 @@ from grid.platform.open_log import Entry
 from grid.platform.paused_call import LIST, OPEN, PATH_BYTES_MAX, REMOVE, USE, PausedCall
 
 FILLS_PER_CALL_MAX: Final = 100
-"""A call fails if its file is still a placeholder after this many answers from the daemon. It
+"""A call fails if its file is still a stub after this many answers from the daemon. It
 needs more than one only if the file is renamed or evicted in the meantime.
 """
 LOGGED_MAX: Final = 100_000
@@ -45,7 +45,7 @@ _WRITING: Final = os.O_WRONLY | os.O_RDWR | os.O_TRUNC
 class OpenMonitor:
     """Handles the paused calls of the fork server's children, whose ids are in `children`.
 
-    `ask` sends the daemon a number, a placeholder's path, and True if the file must keep its inode.
+    `ask` sends the daemon a number, a stub's path, and True if the file must keep its inode.
     """
 
     def __init__(
@@ -117,7 +117,7 @@ class OpenMonitor:
         try:
             missing = process.answer(call)
         except (OSError, OverflowError) as error:
-            # The call would usually fail with the same error, but it may also mean a placeholder.
+            # The call would usually fail with the same error, but it may also mean a stub.
             if process.may_need_content(call):
                 return call.fail(getattr(error, "errno", None) or errno.EFAULT)
             return call.resume()
@@ -135,7 +135,7 @@ class _Process:
 
     def __init__(self, watched: Watched, is_wide: bool) -> None:
         self.watched = watched
-        self._table = placeholders.Table(watched.placeholders) if is_wide else None
+        self._table = placeholders.Table(watched.stubs) if is_wide else None
         self._log = open_log.path_for(watched.root)
         self._logged: set[Entry] = set()
         self._read_bytes = 0
@@ -146,12 +146,12 @@ class _Process:
         """The Python interpreters that are searching a folder for modules, with its path."""
 
     def may_need_content(self, call: PausedCall) -> bool:
-        """Return True if a call could reach the content of a placeholder."""
+        """Return True if a call could reach the content of a stub."""
         opens_file = call.purpose == OPEN and not call.flags & os.O_DIRECTORY
         return self._table is not None and (opens_file or call.purpose == USE)
 
     def answer(self, call: PausedCall) -> str:
-        """Answer a call, unless it needs a placeholder's content. Then return that file's path."""
+        """Answer a call, unless it needs a stub's content. Then return that file's path."""
         call.read_path()
         needs_content = self.may_need_content(call)
         # Most lookups are for a program's own libraries, so they are not worth resolving.
@@ -278,8 +278,8 @@ class _Process:
             if self._table.content_of(file.fileno()) is not None:
                 return shared
             # The worker must hear from inotify that its file was read, in case it is written later.
-            with open(own, "rb", buffering=0) as placeholder:
-                placeholder.read(1)
+            with open(own, "rb", buffering=0) as stub:
+                stub.read(1)
             self._shared.add(shared)
             _lend(call, f"/proc/self/fd/{file.fileno()}")
         return ""

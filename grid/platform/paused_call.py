@@ -48,7 +48,7 @@ class Abi(NamedTuple):
 
 _OPENAT, _USE, _USE_AT = Call(OPEN, 1, 2), Call(USE), Call(USE, 1)
 _STATAT, _STATX, _ACCESSAT = Call(LOOK, 1, 3), Call(LOOK, 1, 2), Call(LOOK, 1)
-# The sandbox blocks openat2 and io_uring, so no other call reaches a placeholder's content.
+# The sandbox blocks openat2 and io_uring, so no other call reaches a stub's content.
 # fmt: off
 ABI: Final = {
     "x86_64": Abi(0xC000003E, 317, {

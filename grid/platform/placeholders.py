@@ -1,21 +1,21 @@
-"""Records which files are placeholders, whose content has not been fetched yet.
+"""Records which files are stubs, whose content has not been fetched yet.
 
-A placeholder is a sparse file with the size, mode and modification time of the real file, so it can
-be listed, renamed and removed like that file, and takes no space. Reading it would return zeros.
-One may therefore exist only where every process that can open it is watched by
+A stub is a sparse file with the size, mode and modification time of the real file, so it can be
+listed, renamed and removed like that file, and takes no space. Reading it would return zeros. One
+may therefore exist only where every process that can open it is watched by
 `grid.platform.open_filter`, which pauses the call until the peer has filled the file
 (`grid.storage.filling`).
 
-Nothing in a file says that it is a placeholder, because programs copy whatever they can see. `cp
--a` and `shutil.copystat` copy extended attributes, for example, and a new file often gets the inode
-number of one that was just removed. A placeholder is instead identified by its file handle (see
+Nothing in a file says that it is a stub, because programs copy whatever they can see. `cp -a` and
+`shutil.copystat` copy extended attributes, for example, and a new file often gets the inode number
+of one that was just removed. A stub is instead identified by its file handle (see
 name_to_handle_at(2)). The kernel chooses the handle. It follows the file through renames and hard
 links, and no later file gets the same one.
 
 All processes of a job on one machine share a `Table` of these handles. The table is a folder beside
-the job's files, with one symbolic link for each placeholder. The link's name is the handle, and its
-target is the placeholder's `Content` as text. Each change of the table is thus atomic, and no
-process has to keep the table in memory.
+the job's files, with one symbolic link for each stub. The link's name is the handle, and its target
+is the stub's `Content` as text. Each change of the table is thus atomic, and no process has to keep
+the table in memory.
 """
 
 from __future__ import annotations
@@ -64,7 +64,7 @@ def origin_of(name: str) -> int:
 
 
 def can_exist_in(folder: os.PathLike[str]) -> bool:
-    """Return True if the files in this folder have handles that can identify placeholders."""
+    """Return True if the files in this folder have handles that can identify stubs."""
     import ctypes
 
     statfs = c_function("statfs")
@@ -94,10 +94,10 @@ def _handle(file: int | str) -> str:
 
 
 class Table:
-    """The placeholders of one job on this machine. All methods raise OSError.
+    """The stubs of one job on this machine. All methods raise OSError.
 
-    `folder` must be on the same file system as the placeholders, and no job may be able to replace
-    it. The job can write into it, so the peer must check a `Content` before relying on it.
+    `folder` must be on the same file system as the stubs, and no job may be able to replace it. The
+    job can write into it, so the peer must check a `Content` before relying on it.
     """
 
     def __init__(self, folder: str) -> None:
@@ -115,24 +115,24 @@ class Table:
             return None
 
     def mark(self, file: int, content: Content, size: int) -> None:
-        """Turn an empty file, which is open for writing, into a placeholder."""
+        """Turn an empty file, which is open for writing, into a stub."""
         os.symlink(_CONTENT.pack(*content).hex(), self._entry(file))
         os.ftruncate(file, size)
 
     def unmark(self, file: int | str) -> None:
-        """Turn a placeholder into an ordinary file. Do nothing for any other file."""
+        """Turn a stub into an ordinary file. Do nothing for any other file."""
         with contextlib.suppress(FileNotFoundError):
             os.unlink(self._entry(file))
 
     def create(
         self, path: str, content: Content, size: int, mode: int, time_ns: int | None = None
     ) -> None:
-        """Create a placeholder with these permissions and time at an unused path."""
+        """Create a stub with these permissions and time at an unused path."""
         with _creating(path, mode, time_ns) as file:
             self.mark(file, content, size)
 
     def copy(self, source: str, path: str) -> None:
-        """Create a second placeholder for the content of the placeholder `source`."""
+        """Create a second stub for the content of the stub `source`."""
         status = os.lstat(source)
         with _creating(path, stat.S_IMODE(status.st_mode), status.st_mtime_ns) as file:
             # The two entries share an inode, so that a worker's copies cost the table no space.

@@ -73,7 +73,7 @@ SUPPLY: Final = "supply"
 """The peer answers the message `WheelsWanted`. See `grid.peer.wheels`."""
 
 IMPORT_PATH: Final = "import-path"
-"""The peer's processes import from the folders that a job's archive names, and can run a module as
+"""The peer's processes import from the folders that a job's tarball names, and can run a module as
 `python -m` does. See `grid.worker.child.import_path`.
 """
 
@@ -110,8 +110,8 @@ REUSE: Final = "reuse"
 """The peer can lead a job that takes an earlier job's results (see `JobSpec.reuse`)."""
 
 HISTORY: Final = "history"
-"""The peer keeps and replays a log whose finished history has moved into blobs. Only a job's
-replicas need this feature, and peers without it can still run the job's tasks.
+"""The peer keeps and replays a log whose finished work has moved into blobs. Only a job's replicas
+need this feature, and peers without it can still run the job's tasks.
 """
 
 DETACH: Final = "detach"

@@ -154,10 +154,10 @@ class JobSpec(msgspec.Struct, array_like=True, frozen=True):
     """The id of the user who owns the submitting machine, as its certificate gives it."""
     name: str
     script: str
-    """The script's path inside the archive `code`, or its absolute path if it runs in place."""
+    """The script's path inside the tarball `code`, or its absolute path if it runs in place."""
     argv: tuple[str, ...]
     code: BlobRef
-    """An archive with the script, its modules, and the files that they mention."""
+    """A tarball with the script, its modules, and the files that they mention."""
     python: str
     """The version of Python to run, such as "3.11"."""
     seed: int
@@ -176,7 +176,7 @@ class JobSpec(msgspec.Struct, array_like=True, frozen=True):
     """The ids of the peers that were first chosen to store the job's log."""
     owner_name: str = ""
     cwd: str = ""
-    """The path, inside the archive `code`, of the folder in which the script starts."""
+    """The path, inside the tarball `code`, of the folder in which the script starts."""
     left: tuple[str, ...] = ()
     """The folders that the script may try to read, but that were not sent with the job. The paths
     are relative to `cwd`.

@@ -2,8 +2,8 @@
 
 A job's outcome (the record of how it ended) is a single entry of its replicated log, with room for
 about 10,000 file names. A longer list is cut into pages, and each page is stored as a blob.
-`Outcome.files` then holds placeholder entries, called stand-ins, instead of the files. There is one
-stand-in for each page, and one for each blob that holds the files' contents.
+`Outcome.files` then holds entries called stand-ins instead of the files. There is one stand-in for
+each page, and one for each blob that holds the files' contents.
 
 Some peers predate this format. For their sake, stand-ins are ordinary `OutputFile` entries and not
 a new field. Such an old peer drops unknown fields when it stores an outcome, but it keeps every

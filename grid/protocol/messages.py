@@ -1043,9 +1043,9 @@ class Inherited(Message, tag=166, frozen=True):
     """The reply to `InheritedWanted`. See `grid.peer.steps`."""
 
     inputs: BlobRef
-    """The manifest that replaces `JobSpec.inputs`. Its files replace those in the job's archive."""
+    """The manifest that replaces `JobSpec.inputs`. Its files replace those in the job's tarball."""
     layout: BlobRef
-    """Two JSON lists in a list: the names in the archive to remove, and the folders to create."""
+    """Two JSON lists in a list: the names in the tarball to remove, and the folders to create."""
 
 
 AnyMessage: TypeAlias = (

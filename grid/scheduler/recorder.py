@@ -79,7 +79,7 @@ INLINE_JOB_BYTES: Final = 4 << 20
 """The budget for such inline bytes in a job's state, all of which every snapshot contains. Work
 that leaves the state gives its part of the budget back.
 """
-PACK_BYTES: Final = 4 << 20
+SHARED_BLOB_BYTES: Final = 4 << 20
 """Small results that don't go into the log itself are gathered into blobs of this size."""
 ALONE_BYTES: Final = 1 << 20
 """A result of at least this size gets its own blob. Copying it into a shared blob would cost as
@@ -173,7 +173,7 @@ class Recorder:
         """
         return self.gate is None or await self.gate(feature, is_urgent)
 
-    async def allows_history(self, is_urgent: bool) -> bool:
+    async def allows_sealing(self, is_urgent: bool) -> bool:
         """Return True if the log may contain the events that belong to `features.HISTORY`."""
         return await self.allows(features.HISTORY, is_urgent)
 
@@ -642,7 +642,7 @@ class EventRecorder(Recorder):
     @property
     def _gathering(self) -> bool:
         """True if small results may keep waiting for others that can share their blob."""
-        return not self._urgent and self._unstored_bytes < PACK_BYTES
+        return not self._urgent and self._unstored_bytes < SHARED_BLOB_BYTES
 
     async def _gather(self) -> None:
         first = self._queue[0]
@@ -688,7 +688,7 @@ class EventRecorder(Recorder):
         for at, item in enumerate(self._queue):
             if not isinstance(item, _Unstored):
                 continue
-            if chosen and (item.size >= ALONE_BYTES or total + item.size > PACK_BYTES):
+            if chosen and (item.size >= ALONE_BYTES or total + item.size > SHARED_BLOB_BYTES):
                 break
             chosen[at] = item
             total += item.size

@@ -169,7 +169,7 @@ def _with_commands(stages: list[Stage], counts: CommandCounts | None) -> list[St
 def logged_progress(job_state: JobState) -> Description:
     """Return a description with only the stages and the peers, computed from a job's log."""
     # The sealed part of a stage is counted among the removed stages.
-    dropped, is_sealed = job_state.dropped, bool(job_state.history.volumes)
+    dropped, is_sealed = job_state.dropped, bool(job_state.sealed_work.volumes)
     stages = _dropped(dropped.first, dropped.done, dropped.failed, job_state.has_retired) + [
         Stage(
             index=index,

@@ -1,4 +1,4 @@
-"""Fills the placeholders that a job's processes on this machine want to open.
+"""Fills the stubs that a job's processes on this machine want to open.
 
 The fork server names each such file (see `grid.platform.open_monitor`). It is one of two kinds:
 
@@ -40,7 +40,7 @@ FILLS_MAX: Final = 16
 
 
 class Filler:
-    """Fills the placeholders below a workspace's `folder`. `running` lists the job's tasks here."""
+    """Fills the stubs below a workspace's `folder`. `running` lists the job's tasks here."""
 
     def __init__(
         self,
@@ -76,7 +76,7 @@ class Filler:
         assert exchange is not None
         async with self._turns:
             if inputs is not None and path.parts[0] == inputs.folder.name:
-                # A placeholder that has just been replaced has no name in the manifest.
+                # A stub that has just been replaced has no name in the manifest.
                 if (name := "/".join(path.parts[1:])) in inputs.manifest.files:
                     await inputs.materialize(name, keeps_inode)
                 return

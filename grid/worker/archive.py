@@ -1,8 +1,8 @@
-"""Safely unpacks the tar archive that holds a job's code.
+"""Safely unpacks the tarball that holds a job's code.
 
-The daemon unpacks the archive outside any sandbox, and the archive may be malicious. This module
+The daemon unpacks the tarball outside any sandbox, and the tarball may be malicious. This module
 therefore guarantees three things. Nothing is written outside the target folder. Only regular files
-and folders are created, never links or devices. The files together are no larger than the archive.
+and folders are created, never links or devices. The files together are no larger than the tarball.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from typing import Final
 from grid.protocol.errors import RefusedError
 
 READ_BYTES_MAX: Final = 16 << 10
-"""The largest single read from the archive, which is enough for the header of any path.
+"""The largest single read from the tarball, which is enough for the header of any path.
 
 Without this limit, a forged header could stall the daemon. `tarfile` reads as many bytes as a
 header claims to have, and before Python 3.11.10 it takes quadratic time to parse them.
@@ -36,15 +36,15 @@ class _BoundedReader(io.BufferedReader):
         return super().read(size)
 
 
-def unpack(archive: Path, folder: Path) -> None:
-    """Replace `folder` with the archive's contents, keeping the files' modes and times.
+def unpack(tarball: Path, folder: Path) -> None:
+    """Replace `folder` with the tarball's contents, keeping the files' modes and times.
 
-    Raises RefusedError if the archive is damaged or unsafe, and OSError if writing fails.
+    Raises RefusedError if the tarball is damaged or unsafe, and OSError if writing fails.
     """
     shutil.rmtree(folder, ignore_errors=True)
     folder.mkdir(parents=True)
     with _damage_refused():
-        for source, member in members(archive):
+        for source, member in members(tarball):
             _extract(source, member, below(folder, member.name))
 
 
@@ -56,15 +56,15 @@ def _damage_refused() -> Iterator[None]:
         raise RefusedError(f"the job's archive is damaged: {error!s:.200}") from None
 
 
-def members(archive: Path) -> Iterator[tuple[_BoundedReader, tarfile.TarInfo]]:
-    """Yield each entry of the archive, after the open archive. Raises as `unpack` does."""
+def members(tarball: Path) -> Iterator[tuple[_BoundedReader, tarfile.TarInfo]]:
+    """Yield each entry of the tarball, after the open tarball. Raises as `unpack` does."""
     with (
         _damage_refused(),
-        _BoundedReader(io.FileIO(archive)) as source,
+        _BoundedReader(io.FileIO(tarball)) as source,
         tarfile.open(fileobj=source, mode="r:") as tar,
     ):
         for member in tar:
-            # Sparse files, global pax headers and false sizes could each expand a small archive
+            # Sparse files, global pax headers and false sizes could each expand a small tarball
             # into a large amount of data.
             if (
                 member.issparse()

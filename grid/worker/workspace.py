@@ -223,8 +223,8 @@ class Workspace:
     processes: JobProcesses
     runner: TaskRunner
     setup: wire.Setup
-    placeholders: Table | None = None
-    """The job's placeholders, if this machine can fetch files when they are opened."""
+    stubs: Table | None = None
+    """The job's stubs, if this machine can fetch files when they are opened."""
     ticket: Ticket | None = None
     """This machine's ticket, if the job works in place."""
 
@@ -289,7 +289,7 @@ async def open_workspace(
         # The sandbox hides places for private data, such as the user's home folder. It also hides
         # any folder that contains such a place, unless the machine's owner has shared that folder.
         # The caller may import modules from a hidden folder. The workers then use the copies in the
-        # job's code archive, as they do on other machines.
+        # job's code tarball, as they do on other machines.
         if sandbox_spec is not None and any(map(visible.is_personal, environment.path)):
             caller = None
         await builder.place_files(leads, inherited)
@@ -302,7 +302,7 @@ async def open_workspace(
             nursery.start_soon(builder.ticket.keep, processes.expire_after)
         runner = builder.start_runner(processes, scheduler, nursery)
         parts = builder.folder, builder.spool, data, processes, runner, setup
-        yield Workspace(job, *parts, builder.placeholders, builder.ticket)
+        yield Workspace(job, *parts, builder.stubs, builder.ticket)
     finally:
         await builder.aclose()
 
@@ -348,8 +348,8 @@ class _Builder:
         # share a folder, as they do in Hugging Face's own cache.
         if self._sandbox_spec is not None or self._models is not None:
             self._loans = data.loans = Loans(self.folder / "lent", services.relinked)
-        archive = await data.path(spec.code.id, spec.code.size)
-        await trio.to_thread.run_sync(unpack, archive, self._code)
+        tarball = await data.path(spec.code.id, spec.code.size)
+        await trio.to_thread.run_sync(unpack, tarball, self._code)
         if inherited is not None:
             layout = await data.read(inherited.layout)
             await trio.to_thread.run_sync(_rearrange, self._code, layout)
@@ -358,19 +358,19 @@ class _Builder:
         from grid.storage.blobs.inputs import InputTree
 
         data.manifest = await data.path(spec.inputs.id, spec.inputs.size)
-        # Without placeholders, the job's processes make hard links to large inputs. Those can't
-        # cross the sandbox's mounts, and must not lead to a blob, since the job can write to them.
-        is_writable = self._sandbox_spec is not None and self.placeholders is None
+        # Without stubs, the job's processes make hard links to large inputs. Those can't cross the
+        # sandbox's mounts, and must not lead to a blob, since the job can write to them.
+        is_writable = self._sandbox_spec is not None and self.stubs is None
         folder = self.folder / ("work/.inputs" if is_writable else "inputs")
         inputs = data.inputs = await InputTree.open(services.store, data, data.manifest, folder)
         inputs.room_bytes = min(
             services.limits.scratch_bytes or math.inf, services.store.quota_bytes
         )
         inputs.has_commands = features.COMMANDS in spec.needs
-        inputs.links = self.placeholders is not None
+        inputs.links = self.stubs is not None
         is_large = await trio.to_thread.run_sync(lambda: inputs.is_large)
-        if is_large and self.placeholders is not None:
-            await inputs.defer(self.placeholders)
+        if is_large and self.stubs is not None:
+            await inputs.defer(self.stubs)
         # The tasks of `grid sql` ask for each of their files, and never look into the folder.
         is_query = features.TABLES in spec.needs and not spec.lay_out
         if leads or inputs.is_deferred or not is_query:
@@ -438,8 +438,8 @@ class _Builder:
             limits_calls=not spec.options.verify,
             notes_reads=not spec.options.verify,
             resumes_tasks=True,
-            fills_placeholders=self.placeholders is not None,
-            placeholders=self.placeholders.folder if self.placeholders else "",
+            fills_placeholders=self.stubs is not None,
+            placeholders=self.stubs.folder if self.stubs else "",
             script_copy_bytes=copy_bytes,
             worker_copy_bytes=copy_bytes // max(self._services.slots.total, 1),
             defers_inputs=data.inputs is not None and data.inputs.is_deferred,
@@ -507,15 +507,15 @@ class _Builder:
         runner.separates_gpu_tasks = not self._all_see_gpus
         processes.free_idle = partial(idle.free, runner.workers)
         processes.on_exceeded = lambda error: nursery.start_soon(_give_up, error)
-        if self.placeholders is not None:
-            filler = Filler(data, self.folder, self.placeholders, runner.running)
+        if self.stubs is not None:
+            filler = Filler(data, self.folder, self.stubs, runner.running)
             processes.fill = partial(_fill, filler, nursery)
         services.slots.runners.append(runner)
         return runner
 
     @cached_property
-    def placeholders(self) -> Table | None:
-        """The table of the job's placeholders, or None if this machine can't fetch on demand."""
+    def stubs(self) -> Table | None:
+        """The table of the job's stubs, or None if this machine can't fetch on demand."""
         can_pause = self._sandbox_spec is not None and open_filter.is_supported()
         if self._spec.in_place or not can_pause or not can_exist_in(self.folder):
             return None
@@ -591,7 +591,7 @@ async def _give_up(error: Exception) -> None:
 
 
 async def _fill(filler: Filler, nursery: trio.Nursery, path: Path, keeps_inode: bool) -> None:
-    """Fill a placeholder. If that fails, close the workspace, so that another machine goes on."""
+    """Fill a stub. If that fails, close the workspace, so that another machine goes on."""
     try:
         await filler.fill(path, keeps_inode)
     except (PeerError, StoreFull, OSError) as error:

@@ -19,7 +19,7 @@ from grid.ipc.answers.machines import Gpu, Machine, SlotUse
 from grid.ipc.answers.status import Status
 from grid.packing import archive
 from grid.packing.commands.pack import calls_of, pack_command
-from grid.packing.submission import ARCHIVE
+from grid.packing.submission import TARBALL
 from grid.protocol import features
 
 MIB, GIB = 1 << 20, 1 << 30
@@ -313,7 +313,7 @@ def test_temporary_files_and_earlier_outputs_are_no_inputs():
     files, (call,), notes = sent(job)
     assert (files, call.files) == ({"job.sh", "ref.fa", "all.csv"}, {})
     assert not [note for note in notes if note.startswith("warning")]
-    with tarfile.open(f"../staging/{ARCHIVE}") as tar:
+    with tarfile.open(f"../staging/{TARBALL}") as tar:
         assert {"out", "logs"} <= {os.path.basename(each.name) for each in tar if each.isdir()}
 
 

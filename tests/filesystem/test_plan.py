@@ -5,7 +5,7 @@ from __future__ import annotations
 from dht.core.identity import PeerId
 from grid.filesystem.events import Content
 from grid.filesystem.messages import Status
-from grid.filesystem.plan import Plan
+from grid.filesystem.plan import PlacementPlan
 
 BORROWED, *STEADY = PEERS = [PeerId(bytes([number]) * 20) for number in range(4)]
 STATUSES = {
@@ -17,7 +17,7 @@ STATUSES = {
 
 
 def test_borrowed_peer_gets_a_copy_last_and_loses_it_first_although_it_is_emptiest():
-    plan = Plan(STATUSES)
+    plan = PlacementPlan(STATUSES)
     assert plan.targets(Content(bytes(32), 100, ())) == [*STEADY, BORROWED]
     plan.balance(Content(bytes(32), 100, tuple(STEADY)))
     plan.repair(Content(bytes(32), 100, tuple(PEERS)), ())

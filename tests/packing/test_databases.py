@@ -21,7 +21,7 @@ from grid.packing.commands import programs
 from grid.packing.commands.command import Command
 from grid.packing.commands.pack import pack_command
 from grid.packing.pack import pack
-from grid.packing.submission import ARCHIVE
+from grid.packing.submission import TARBALL
 from grid.storage.blobs.manifest import Manifest
 
 ROWS = "CREATE TABLE t(v); INSERT INTO t VALUES (1); PRAGMA wal_checkpoint; INSERT INTO t VALUES (2), (3);"
@@ -73,7 +73,7 @@ def sent(how: str, staging: Path) -> Path:
         assert "-wal" not in (staging / "plan").read_text()
     else:
         job = pack("job.py", [], options, staging)
-    with tarfile.open(staging / ARCHIVE) as archive:
+    with tarfile.open(staging / TARBALL) as archive:
         members = [archive.extractfile(each) for each in archive if "log.db" in each.name]
         found = [member.read() for member in members if member]
     for name, file in Manifest.read(Path(job.manifest)).files.items() if job.manifest else ():
@@ -95,7 +95,7 @@ def test_rows_in_the_log_arrive(
 ) -> None:
     writer.executescript(f"INSERT INTO t VALUES (zeroblob({size}))")
     assert count(sent(how, tmp_path / "staging")) == 4
-    assert (tmp_path / "staging" / ARCHIVE).stat().st_size < 1_000_000
+    assert (tmp_path / "staging" / TARBALL).stat().st_size < 1_000_000
 
 
 @pytest.mark.parametrize("state", ["open", "crashed", "crashed without index"])

@@ -1,4 +1,4 @@
-"""Tests that nothing which a program can do makes or unmakes a placeholder."""
+"""Tests that nothing which a program can do makes or unmakes a stub."""
 
 import os
 import shutil

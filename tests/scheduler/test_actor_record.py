@@ -36,7 +36,7 @@ class Job:
         self.ledger, self.script = Ledger(), Link(lambda *_: None, b"")
         recorder = Recorder()
         recorder.keeps = has_log
-        self.record = record.Record(
+        self.record = record.ActorRecord(
             SimpleNamespace(recorder=recorder), self.work, trio.lowlevel.checkpoint
         )
         self.table = self.record.table
@@ -60,7 +60,7 @@ class Job:
             self.call(origin_of(self.ledger, {}, (stage.index, task, -1)), 0, Parcel(b"%d" % task))
             self.ledger.complete(stage.index, FUNCTION, task, task + 1)
 
-    def archive(self, blob: bytes) -> bytes:
+    def seal(self, blob: bytes) -> bytes:
         draft = Draft(self.table, self.work())
         data = draft.encode()
         self.record.add(draft.event(blob, len(data), self.table, self.work()))
@@ -68,7 +68,7 @@ class Job:
 
     def volumes_of(self, stage: StageState, task: int) -> tuple[bytes, ...]:
         path = origin_of(self.ledger, {}, (stage.index, task, -1)).path
-        return self.record.archive.may_have((path, HEADER))
+        return self.record.volume_store.may_have((path, HEADER))
 
 
 def test_new_tasks_of_interleaved_stages_need_no_read_and_old_ones_need_one() -> None:
@@ -78,7 +78,7 @@ def test_new_tasks_of_interleaved_stages_need_no_read_and_old_ones_need_one() ->
         for stage in stages:
             for first in 10 * number, 500 + 10 * number:
                 job.run(stage, range(first, first + 10))
-        job.archive(b"%d" % number)
+        job.seal(b"%d" % number)
     assert not job.table.callers
     for stage in stages:
         found = [job.volumes_of(stage, task) for task in (0, 49, 50, 499, 525, 550)]
@@ -91,7 +91,7 @@ def test_unanswered_call_stays_in_the_table_and_its_neighbours_move() -> None:
     job.call(SCRIPT, 0, Parcel(b"0"))
     job.record.add(ActorCalled(b"slow", SCRIPT, 1, ((b"d", Parcel(b"x")),)))
     job.call(SCRIPT, 2, Parcel(b"2"))
-    moved = decoder.decode(job.archive(b"v")).callers[SCRIPT.path]
+    moved = decoder.decode(job.seal(b"v")).callers[SCRIPT.path]
     assert {at: made.answer.data for at, made in moved.items()} == {0: b"0", 2: b"2"}
     assert list(job.table.callers[SCRIPT.identity].calls) == [1]
 
@@ -136,8 +136,8 @@ def test_snapshot_frees_the_volume_with_its_actors_list_but_not_the_answers(monk
     job.record.add(ActorCreated(b"b", 1, "B", b"", b"", (), StageOptions(), False, b""))
     job.record.add(ActorCalled(b"b", SCRIPT, 0, ((b"d", stored(1)),)), [stored(1)])
     job.record.add(ActorAnswered(b"b", 0, (Parcel(bytes(200)),)))
-    assert not decoder.decode(job.archive(b"list")).callers
-    job.archive(b"answers")
+    assert not decoder.decode(job.seal(b"list")).callers
+    job.seal(b"answers")
     job.record.add(ActorSaved(b"b", 1, Parcel(b"state")))
     job.record.tidy()
     assert list(job.table.volumes) == [b"answers"]
@@ -152,7 +152,7 @@ async def test_full_disk_loses_no_answer_and_is_reported_once_the_table_is_full(
 
     monkeypatch.setattr(record, "TABLE_BYTES_MAX", 5 << 20)
     job, errors = Job(), []
-    job.record.archive.put, job.record.archive.disk_failed = refuse, errors.append
+    job.record.volume_store.put, job.record.volume_store.disk_failed = refuse, errors.append
     for batch in range(2):
         assert not errors
         async with trio.open_nursery() as nursery:

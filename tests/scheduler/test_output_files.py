@@ -28,7 +28,7 @@ def workspace(tmp_path: Path, **env: str) -> Any:
     table = placeholders.Table(str(tmp_path)) if placeholders.can_exist_in(tmp_path) else None
     data = SimpleNamespace(inputs=None)
     return SimpleNamespace(
-        folder=tmp_path, setup=setup, spool=Spool(tmp_path), placeholders=table, data=data
+        folder=tmp_path, setup=setup, spool=Spool(tmp_path), stubs=table, data=data
     )
 
 

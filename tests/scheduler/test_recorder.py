@@ -25,8 +25,8 @@ from grid.scheduler.recorder import (
     COPY_S,
     INLINE_JOB_BYTES,
     INLINE_RANGE_BYTES,
-    PACK_BYTES,
     SAVED_S_MAX,
+    SHARED_BLOB_BYTES,
     EventRecorder,
 )
 from grid.storage import payload as payloads
@@ -177,7 +177,7 @@ async def test_enough_results_for_a_blob_wait_for_no_more(
 ) -> None:
     monkeypatch.setattr(recorder, "GATHER_S", math.inf)
     nursery.start_soon(world.recorder.run)
-    count = PACK_BYTES // (ALONE_BYTES - 1) + 1
+    count = SHARED_BLOB_BYTES // (ALONE_BYTES - 1) + 1
     for number in range(count):
         world.done(number, bytes([number]) * (ALONE_BYTES - 1))
         await trio.testing.wait_all_tasks_blocked()
@@ -211,7 +211,7 @@ async def test_results_in_files_are_kept_though_their_owner_releases_them(
 
 
 async def test_what_is_cheaper_to_make_than_to_copy_is_not_kept(world: World) -> None:
-    data = b"c" * PACK_BYTES
+    data = b"c" * SHARED_BLOB_BYTES
     world.done(0, data, elapsed_us=100)
     assert world.replica.events[0].result is None
 
@@ -246,7 +246,7 @@ async def test_one_delayed_task_among_quick_ones_is_not_kept_but_a_slow_one_is(
 
 
 async def test_impure_results_are_kept_however_cheap(world: World, nursery: trio.Nursery) -> None:
-    data = b"c" * PACK_BYTES
+    data = b"c" * SHARED_BLOB_BYTES
     world.done(0, data, elapsed_us=100, pure=False)
     nursery.start_soon(world.recorder.run)
     await settled(world, 1)

@@ -87,9 +87,9 @@ class Story(test_takeover.Story):
         def table_for(path):
             return table_in(next(each for each in path.parents if each.name == "work").parent)
 
-        # Simulated peers have no sandbox, so they would otherwise have no placeholders.
+        # Simulated peers have no sandbox, so they would otherwise have no stubs.
         table = property(lambda builder: table_in(builder.folder))
-        monkeypatch.setattr(workspace._Builder, "placeholders", table)
+        monkeypatch.setattr(workspace._Builder, "stubs", table)
         monkeypatch.setattr(children._Worker, "_task", write)
         monkeypatch.setitem(programs.PROGRAMS, "frames", frames)
         monkeypatch.setattr(test_takeover, "JOB", Job("frames", TASKS, 0.1))

@@ -71,7 +71,7 @@ class Guard:
         # A script of an earlier release sends no paths.
         whole = {name: [(WHOLE,)] for name in (*names, *doubtful)}
         possible, sure, arguments, named = states.get(lost_updates.PATHS, (whole, {}, {}, ()))
-        self._plan = library_updates.Plan(*states.get(library_updates.NAME, ({}, {}, {})))
+        self._plan = library_updates.GuardPlan(*states.get(library_updates.NAME, ({}, {}, {})))
         self._name = getattr(function, "__name__", type(function).__name__)
         uses = uses_of(function)
         self._codes = uses.codes

@@ -41,12 +41,12 @@ if TYPE_CHECKING:
     from grid.api.analysis.visible_changes import View
 
 NAME: Final = "library objects"
-"""The key of the `Plan` in the process state. Earlier releases ignore it."""
+"""The key of the `GuardPlan` in the process state. Earlier releases ignore it."""
 _OVERWRITING: Final = ("clear", "fit", "load", "reset", "set")
 """By convention, a method whose name starts with one of these replaces its object's state."""
 
 
-class Plan(NamedTuple):
+class GuardPlan(NamedTuple):
     """The instructions for a `Guard`. It is sent as a plain tuple, which any release can load."""
 
     variables: dict[str, list[str]]
@@ -109,7 +109,7 @@ def plan(
 def view_of(thing: Any, ways: list[str], members: dict[str, list[str]], named: set[str]) -> View:
     """Return the view that the script has of a library's object.
 
-    `ways` and `members` come from the `Plan`, and `named` holds the names in the task's code.
+    `ways` and `members` come from the `GuardPlan`, and `named` holds the names in the task's code.
     """
     from grid.api.analysis.visible_changes import View
 

@@ -24,11 +24,11 @@ from grid.api.pickling.definitions import SCALARS, nested
 from grid.api.pickling.module_origin import is_user_code
 
 OBJECT: Final = "its object"
-"""A placeholder name for the `__self__` of a built-in method. If the task's function is
+"""A synthetic name for the `__self__` of a built-in method. If the task's function is
 `results.append`, this name stands for the list `results`. The name appears in error messages.
 """
 ARGUMENT: Final = "its argument"
-"""A placeholder name for the task's arguments. The name appears in error messages."""
+"""A synthetic name for the task's arguments. The name appears in error messages."""
 _RUN_UNNAMED: Final = ("__init__", "__post_init__", "__call__")
 """The methods that run when a class or an object is called, although the call doesn't name them."""
 

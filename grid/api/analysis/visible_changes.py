@@ -213,7 +213,7 @@ def _parts(versions: _Versions, additions: bool) -> Iterator[_Versions]:
             yield from itertools.islice(zip(*items, strict=False), ITEMS_MAX)
     for name in filter(_is_public, dir(versions[1])):
         old, new, _ = part = _attribute(versions, name)
-        # Flags record modes and progress, and None is the usual placeholder of a lazy attribute.
+        # Flags record modes and progress, and None is the usual initial value of a lazy attribute.
         is_bookkeeping = old is None or type(new) is bool or isinstance(new, _METHODS)
         if not is_bookkeeping and (additions or old is not _ABSENT):
             yield part

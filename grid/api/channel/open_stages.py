@@ -17,7 +17,7 @@ from typing import Any
 
 from grid.api.errors import GridError
 from grid.ipc import wire
-from grid.ipc.segment_hints import Record
+from grid.ipc.segment_hints import RecordedHints
 
 UNREAD_MAX = 16
 """A finished stage is kept if its results are unread, so that its errors can be reported at exit.
@@ -71,7 +71,7 @@ class Stage:
 class OpenStages:
     """The unfinished stages of one session. Stages are numbered from 0 in the order of creation."""
 
-    def __init__(self, recorded_cuts: Record) -> None:
+    def __init__(self, recorded_cuts: RecordedHints) -> None:
         self.lock = threading.RLock()
         """The lock of this table. It also guards `Session.error`. The session checks that field and
         adds a new stage in one step under this lock. A stage that opens while the session fails is

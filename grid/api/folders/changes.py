@@ -39,7 +39,7 @@ WHOLE, APPENDED, EDIT, FOLDER, LINK, REMOVED, DEFERRED = range(7)
 - `LINK`: a symbolic link was created.
 - `REMOVED`: a file, link or folder was removed.
 - `DEFERRED`: like `WHOLE`, but the contents are in a blob. Where the system allows it, the file
-  becomes a placeholder, and the blob is downloaded only if the file is opened.
+  becomes a stub, and the blob is downloaded only if the file is opened.
 """
 PRINTED: Final = -1
 """The kind of a nameless change that carries a task's standard output.
@@ -402,7 +402,7 @@ def make(root: str, change: Change) -> None:
 
 
 def can_defer(path: str) -> bool:
-    """Return True if the file at `path` may be replaced by a placeholder.
+    """Return True if the file at `path` may be replaced by a stub.
 
     A file that is open or has another name must instead be overwritten, as the task did.
     """

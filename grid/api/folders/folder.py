@@ -113,7 +113,7 @@ class Folder:
         self.notes: list[Change] = []
         """The notes on the files that were used before the last `take` (see `merging.lookups`)."""
         self._filled: dict[str, int] = {}
-        """The sizes of the placeholders that tasks have filled, least recently read first."""
+        """The sizes of the stubs that tasks have filled, least recently read first."""
         self._digests: dict[str, bytes] = {}
         """The latest known digest of each file that is updated in place and may stay open."""
         self._stored: dict[str, State | None] = {}
@@ -186,7 +186,7 @@ class Folder:
         self.notes = self._review(events)
         damaged = self._damaged(events, changed)
         if not changed:
-            if self._empty_placeholders(events):
+            if self._empty_stubs(events):
                 self._settle()
             opens.forget()
             return list(damaged.values())
@@ -237,7 +237,7 @@ class Folder:
         for at in edited:
             name = found[at].name
             found[at] = kinds.compared(found[at], self.copy.path(name), name in known)
-        self._empty_placeholders(events)
+        self._empty_stubs(events)
         self._settle()
         return [*gone, *found, *reversed(closing), *damaged.values()]
 
@@ -288,8 +288,8 @@ class Folder:
             return Change(name, DEFERRED, state.mode, blob, before, time_ns)
         return Change(name, kind, state.mode, changes.read(path), before, time_ns)
 
-    def _empty_placeholders(self, events: dict[str, int]) -> bool:
-        """Limit the room for the placeholders that tasks have filled, and return True if any went.
+    def _empty_stubs(self, events: dict[str, int]) -> bool:
+        """Limit the room for the stubs that tasks have filled, and return True if any went.
 
         The files in `events` stay, because the next task may well read the same ones.
         """
@@ -305,7 +305,7 @@ class Folder:
         return bool(emptied)
 
     def _is_filled(self, name: str) -> bool:
-        """Return True if a file takes room, and `_restore` would make it a placeholder again."""
+        """Return True if a file takes room, and `_restore` would make it a stub again."""
         source = os.path.join(self.copy.base_snapshot, name)
         return bool(
             (self._is_in_blob(name) if name in self._layered else large_files.content_of(source))
@@ -380,10 +380,10 @@ class Folder:
 
     def _recreate(self, name: str) -> None:
         """Recreate a file or folder from the last layer that has it, or from the base snapshot."""
-        if history := self._layered.get(name):
-            if history[-1].kind != FOLDER:
+        if versions := self._layered.get(name):
+            if versions[-1].kind != FOLDER:
                 changes.remove(self.copy.path(name))
-            self._make(history[-1])
+            self._make(versions[-1])
         elif os.path.lexists(os.path.join(self.copy.base_snapshot, name)):
             self.copy.copy_submitted(name)
         self._adopt(name)
@@ -482,8 +482,8 @@ class Folder:
             self._layered[name].pop()
         names = list(dict.fromkeys(names))
         for name in names:
-            if history := self._layered[name]:
-                kind = history[-1].kind
+            if versions := self._layered[name]:
+                kind = versions[-1].kind
             else:
                 del self._layered[name]
                 first = self.copy.first.get(name)
@@ -493,8 +493,8 @@ class Folder:
                     kind = FOLDER
                 else:
                     kind = WHOLE
-            # `_restore` needs only the type of each name, so a placeholder state is enough. It
-            # removes everything except folders, and recreates the names that are in `_base`.
+            # `_restore` needs only the type of each name, so a dummy state is enough. It removes
+            # everything except folders, and recreates the names that are in `_base`.
             self._base[name] = State(stat.S_IFDIR if kind == FOLDER else stat.S_IFREG)
             if kind == REMOVED:
                 del self._base[name]

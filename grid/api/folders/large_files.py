@@ -4,15 +4,15 @@ Every process of a job has its own copy of the folder, and a machine may run doz
 can't each have a copy of a large input, or of the large files that their caller has made. Such a
 file must still look like any other, so it is never a symbolic link. There are two ways to do that:
 
-- Where the machine can fetch a file at the moment when it is opened, the file is a placeholder (see
+- Where the machine can fetch a file at the moment when it is opened, the file is a stub (see
   `grid.platform.placeholders`).
 - Any other machine fetches the file first. Each process copies as many files as it has room for,
   and gets hard links to the rest. Those are called *shared* files.
 
 A write to a shared file would reach all processes. Before Python opens one for writing, the process
 therefore gets a copy of its own (`make_private`). Nothing can do that for C code and other
-programs, or the machine could have placeholders. Their writes are noticed afterwards
-(`is_damaged`), and fail each task that has used the file.
+programs, or the machine could have stubs. Their writes are noticed afterwards (`is_damaged`), and
+fail each task that has used the file.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ class _Shared(NamedTuple):
 
 
 table: Table | None = None
-"""The job's placeholders, or None if this machine can't have any."""
+"""The job's stubs, or None if this machine can't have any."""
 on_private: Callable[[str, int], None] = lambda path, inode: None  # noqa: E731
 """A function that learns of each path that `make_private` has replaced, with the shared inode."""
 warn: Callable[[str], None] = lambda text: None  # noqa: E731
@@ -61,21 +61,21 @@ _shared: dict[int, _Shared] = {}
 """The shared files that this process has linked, by inode."""
 
 
-# ---- placeholders ----
+# ---- stubs ----
 
 
 def may_defer() -> bool:
-    """Return True if this process may have placeholders, and prepare it for them."""
+    """Return True if this process may have stubs, and prepare it for them."""
     return table is not None and open_filter.widen()
 
 
 def content_of(path: str) -> Content | None:
-    """Return the content for which the file at `path` stands, or None if it is no placeholder."""
+    """Return the content for which the file at `path` stands, or None if it is no stub."""
     return None if table is None else table.content_of(path)
 
 
 def stored_as(path: str) -> tuple[str, int] | None:
-    """Return a blob's hex hash and size if the file at `path` is a placeholder for all of it."""
+    """Return a blob's hex hash and size if the file at `path` is a stub for all of it."""
     content = content_of(path)
     if content is None or content.blob_size != os.stat(path).st_size:
         return None
@@ -83,7 +83,7 @@ def stored_as(path: str) -> tuple[str, int] | None:
 
 
 def forget(path: str) -> None:
-    """Drop the table's entry for a placeholder whose last name is about to be removed."""
+    """Drop the table's entry for a stub whose last name is about to be removed."""
     if table is not None and content_of(path) is not None and os.lstat(path).st_nlink == 1:
         table.unmark(path)
 
@@ -94,8 +94,8 @@ def forget(path: str) -> None:
 def copy_submitted(source: str, path: str, shares: bool) -> None:
     """Give this process the file `source` of the base snapshot, at an unused path.
 
-    In the snapshot, an input is a placeholder or a symbolic link. With `shares`, a linked input is
-    shared and not copied. Raises OSError.
+    In the snapshot, an input is a stub or a symbolic link. With `shares`, a linked input is shared
+    and not copied. Raises OSError.
     """
     if table is not None and content_of(source) is not None:
         table.copy(source, path)

@@ -69,7 +69,7 @@ same in every run.
 
 
 @dataclass
-class _Record:
+class _LayerFacts:
     """The facts about one layer that are needed to merge it with others."""
 
     before: dict[str, State | None] = field(default_factory=dict)
@@ -102,9 +102,9 @@ class LayerBuilder:
         """False while `_states` is still the dictionary passed to `begin`. We copy that dictionary
         before the first change.
         """
-        self._records: list[_Record] = []
+        self._records: list[_LayerFacts] = []
         """One record for each layer that this process has added. Those layers end `_layers`."""
-        self._next = _Record()
+        self._next = _LayerFacts()
         self._bytes = 0
         self._own: dict[str, int] = {}
         """The fingerprint of each file that this process itself has changed, by name."""
@@ -164,7 +164,7 @@ class LayerBuilder:
                 self._unsent = []
                 self._layers = *self._layers, (*stored, self._written)
                 self._records.append(self._next)
-                self._next = _Record()
+                self._next = _LayerFacts()
             self.contents = self._layers, self._files, self._folders
             return self._layers
 
@@ -268,7 +268,7 @@ class LayerBuilder:
     def _describe(self, name: str, state: State, is_own: bool) -> Change:
         """Return a change that recreates the file, link or folder `name` in its current state.
 
-        A placeholder that this process has changed itself, such as by renaming it, is read. Its
+        A stub that this process has changed itself, such as by renaming it, is read. Its
         fingerprint must equal that of a run in which the file arrived with its contents.
         """
         path = self._copy.path(name)

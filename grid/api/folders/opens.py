@@ -110,7 +110,7 @@ def watch(setup: wire.Setup) -> int:
             root=os.path.realpath(setup.code),
             script_folder=os.path.realpath(os.path.dirname(setup.script)),
             inputs=setup.inputs and os.path.realpath(setup.inputs),
-            placeholders=setup.placeholders,
+            stubs=setup.placeholders,
             copy_bytes_max=copy_bytes_max,
         )
         sees_programs = open_filter.start(watched)

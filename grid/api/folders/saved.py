@@ -234,7 +234,7 @@ def _restore_outside(snapshot: Snapshot) -> None:
 def _write(path: str, change: Change) -> None:
     """Write a file from the chunks in `change.data`. A writable file keeps its inode."""
     folder, name = os.path.split(path)
-    # Only a file that was a placeholder has a chunk of more than the usual size.
+    # Only a file that was a stub has a chunk of more than the usual size.
     if change.data and isinstance(whole := change.data[0], tuple) and whole[1] > CHUNK_BYTES:
         changes.make(folder, change._replace(name=name, kind=DEFERRED, data=whole))
         return

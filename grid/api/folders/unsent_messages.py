@@ -87,7 +87,7 @@ def unobserved(setup: wire.Setup, paths: list[str]) -> str:
 def is_session(setup: wire.Setup) -> bool:
     """Return True if the job was started by `grid.connect`, and so has no script.
 
-    The peer gives such a job the placeholder script name "session".
+    The peer gives such a job the dummy script name "session".
     """
     return os.path.basename(setup.script) == "session"
 

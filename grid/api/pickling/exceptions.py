@@ -47,7 +47,7 @@ _DESCRIPTORS = (types.MemberDescriptorType, types.GetSetDescriptorType)
 
 
 class LeftBehind:
-    """A placeholder for a value in an exception that could not be sent. It has the value's `repr`
+    """A substitute for a value in an exception that could not be sent. It has the value's `repr`
     and `dir`, so error messages look the same.
     """
 

@@ -350,7 +350,7 @@ def name_of(thing: Any) -> str:
 
 
 class Globals:
-    """A placeholder in a pickle for the globals of the script's functions.
+    """A sentinel in a pickle that stands for the globals of the script's functions.
 
     In a worker it loads as the dictionary of the current `TaskMain`. Elsewhere it loads as `base`,
     which holds only attributes such as `__name__`.

@@ -8,7 +8,7 @@ solves the problem in two ways.
 1. While a function is pickled, the pickler replaces its paths with `PortablePath` objects. This
    covers the function's file name, `__file__`, and captured values such as `HERE =
    Path(__file__).parent`. The pickle then holds a text such as "{script}/data.txt". The process
-   that loads the pickle substitutes its own folder for the placeholder.
+   that loads the pickle substitutes its own folder for the token.
 2. Arguments and results can hold a path inside any string, and pickle has no hook for strings.
    `relocatable` therefore searches the finished pickle for the job's folder. It replaces each
    string that contains the folder with a call that rebuilds the string at load time.
@@ -32,11 +32,11 @@ from grid.platform.proxies import without_password
 
 _SCRIPT, _WORK, _PATH = "{script}", "{work}", "{path}"
 _roots: list[tuple[str, str]] = []
-"""Pairs of a folder and its placeholder, longest folder first. Each folder is also listed with its
+"""Pairs of a folder and its token, longest folder first. Each folder is also listed with its
 symbolic links resolved.
 """
 _folders: dict[str, str] = {}
-"""The folder that each placeholder stands for in this process."""
+"""The folder that each token stands for in this process."""
 
 
 def set_folders(script: str, work: str) -> None:
@@ -57,8 +57,8 @@ def set_folders(script: str, work: str) -> None:
 
 
 class PortablePath:
-    """A path that starts with a placeholder. Unpickling turns it into a plain string with the
-    loading process's own path.
+    """A path that starts with a token. Unpickling turns it into a plain string with the loading
+    process's own path.
     """
 
     __slots__ = ("text",)
@@ -85,7 +85,7 @@ def portable(value: Any) -> Any:
 
 def portable_file(path: Any) -> Any:
     """Return a `PortablePath` for the path of a source file, or the path unchanged if no
-    placeholder applies.
+    token applies.
 
     Unlike `portable`, this also covers files below an entry of `sys.path`, such as the standard
     library and installed packages. It has no effect before `set_folders` has recorded a folder.
@@ -112,7 +112,7 @@ def _portable_file(path: str, search: tuple[str, ...]) -> Any:
 
 @functools.lru_cache(maxsize=1024)
 def resolve(text: str) -> str:
-    """Replace the placeholder at the start of `text` with this process's folder. Return the text
+    """Replace the token at the start of `text` with this process's folder. Return the text
     unchanged if there is no such folder.
     """
     mark = text[: text.find("}") + 1]

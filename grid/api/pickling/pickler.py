@@ -388,8 +388,8 @@ def can_send(value: Any, loss: str) -> bool:
 def cloud_dumps(value: Any) -> bytes:
     """Pickle a value with `CloudPickler`.
 
-    The result has placeholders for two things: the job's secret strings, and the local path of the
-    job's folder (see `paths.relocatable`).
+    The result has tokens for two things: the job's secret strings, and the local path of the job's
+    folder (see `paths.relocatable`).
     """
     out = io.BytesIO()
     CloudPickler(out).dump(value)

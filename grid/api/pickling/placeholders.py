@@ -1,8 +1,8 @@
-"""Pickles a future as a placeholder, which is filled with the future's value later.
+"""Pickles a future argument as an empty buffer, which is filled with the future's value later.
 
 The arguments of a call are copied when it is submitted, but the futures among them may have no
 values yet. A future is therefore pickled as "load the value in the next out-of-band buffer", with a
-`Placeholder` for that buffer. Filling in the value means replacing the buffer. Nothing is pickled
+`FutureBuffer` for that buffer. Filling in the value means replacing the buffer. Nothing is pickled
 twice, and a future can be at any depth of an argument.
 
 The buffer is a segment with one item (see `serialize.py`). It is cut from the bytes in which the
@@ -21,7 +21,7 @@ from typing import Any, NamedTuple
 from grid.api.channel import requests
 from grid.api.pickling import serialize, values
 from grid.api.pickling.unsendable import FUTURE_ADVICE
-from grid.api.pickling.values import Pickled, Placeholder
+from grid.api.pickling.values import FutureBuffer, Pickled
 from grid.ipc.segment_format import CHUNK, HEAD, MAGIC, ONE
 from grid.ipc.wire import Buffer
 
@@ -34,21 +34,21 @@ def reduce_future(future: Any) -> tuple[Any, ...]:
     """Implement `__reduce__` for a future. Raises TypeError unless it is part of an argument."""
     if not values.is_in_call():
         raise TypeError(MISPLACED)
-    placeholder = Placeholder()
-    placeholder.future = future
-    return load_value, (pickle.PickleBuffer(placeholder),)
+    buffer = FutureBuffer()
+    buffer.future = future
+    return load_value, (pickle.PickleBuffer(buffer),)
 
 
 def futures_in(item: Pickled) -> list[Any]:
     """Return the futures among a call's pickled arguments, in the order of their appearance."""
-    return [view.obj.future for view in item.buffers if type(view.obj) is Placeholder]
+    return [view.obj.future for view in item.buffers if type(view.obj) is FutureBuffer]
 
 
 def filled(item: Pickled, segments: list[bytes], refs: tuple[str, ...] = ()) -> Pickled:
     """Return `item` with one of `segments` for each future. `refs` names their blobs."""
     each = iter(segments)
     buffers = [
-        memoryview(next(each)) if type(view.obj) is Placeholder else view for view in item.buffers
+        memoryview(next(each)) if type(view.obj) is FutureBuffer else view for view in item.buffers
     ]
     return Pickled(item.parts, buffers, (*item.refs, *refs), item.classes)
 
@@ -56,7 +56,7 @@ def filled(item: Pickled, segments: list[bytes], refs: tuple[str, ...] = ()) -> 
 def load_value(segment: Buffer) -> Any:
     """Return the value that has taken the place of a future."""
     if not len(segment):
-        # An argument has pickled the future by itself, so the placeholder was never found.
+        # An argument has pickled the future by itself, so its buffer was never found.
         raise TypeError(MISPLACED)
     return serialize.load_results(bytearray(segment))[0]
 

@@ -493,7 +493,7 @@ def dump_exception(error: BaseException | None, files: list[Any] | None = None) 
 
     The pickled exception must fit into `EXCEPTION_BYTES_MAX`, and unpickling it must give an
     exception of the original type. If either check fails, up to two more attempts are made. They
-    replace large or unpicklable attributes with placeholders. If those attempts fail too, the
+    replace large or unpicklable attributes with substitutes. If those attempts fail too, the
     segment holds None instead of the exception. If there is neither a usable exception nor a file
     change, the result is b"".
     """

@@ -68,7 +68,7 @@ them.
 """
 
 
-class Placeholder(bytes):
+class FutureBuffer(bytes):
     """An empty buffer that stands for the value of `future`. See `placeholders.py`."""
 
     future: Any
@@ -187,7 +187,7 @@ def pickle_value(value: Any, table: ClassTable, large: bool = False) -> bytes | 
 
     def keep_in_band(buffer: pickle.PickleBuffer) -> bool:
         view = buffer.raw()
-        if view.nbytes < OUT_OF_BAND_BYTES and type(view.obj) is not Placeholder:
+        if view.nbytes < OUT_OF_BAND_BYTES and type(view.obj) is not FutureBuffer:
             return True
         buffers.append(view)
         return False
@@ -266,7 +266,7 @@ def _pickle_by_value(
         if not pickler.exceptions or limit.part_bytes is not None:
             raise
         # The value contains an exception, and one of the exception's attributes may be unpicklable.
-        # Setting any size limit makes the pickler replace such attributes with placeholders, so try
+        # Setting any size limit makes the pickler replace such attributes with substitutes, so try
         # again with a limit.
         limit.part_bytes = sys.maxsize
         try:

@@ -177,7 +177,7 @@ def digest(*parts: Buffer) -> bytes:
 def code_of(fields: tuple[Any, ...]) -> types.CodeType:
     """Return a code object to inspect, given an item of `Outline.codes`.
 
-    Its constants are placeholders. The code that is nested in it is in `Outline.codes`, too.
+    Its constants are dummies. The code that is nested in it is in `Outline.codes`, too.
     """
     arguments: list[Any] = [*fields[:7], (None,) * len(fields[7]), *fields[8:]]
     return types.CodeType(*arguments)

@@ -54,7 +54,7 @@ class _LocalRequests(Requests):
 
     def __init__(self, setup: wire.Setup, folder: Path) -> None:
         # `Requests` takes one function that sends a request and one that waits for the reply.
-        # Neither is needed here, so `print` is a placeholder for both.
+        # Neither is needed here, so `print` serves as a dummy for both.
         super().__init__(setup, print, print)
         self._folder = folder
 

@@ -38,7 +38,7 @@ from grid.api.settings.process import PROCESS
 from grid.api.settings.prototypes import PROTOTYPES
 from grid.ipc import frames, wire
 from grid.ipc.channel import Channel, ChannelClosed
-from grid.ipc.segment_hints import Record
+from grid.ipc.segment_hints import RecordedHints
 from grid.ipc.shared_memory import SharedMemory
 
 if TYPE_CHECKING:
@@ -111,7 +111,7 @@ class Session:
         self.callers: Callers | None = None
         """The object that displays the output of tasks. It exists only after `grid.connect`."""
         self._on_other = on_other
-        self.stages = OpenStages(Record("" if self.worker else setup.replay))
+        self.stages = OpenStages(RecordedHints("" if self.worker else setup.replay))
         self.slot = TaskSlot(self.send, self.stages) if self.worker else None
         self.reading = Reading(self, channel, self._take, self.slot)
         self.callbacks = Callbacks(self.start_thread)

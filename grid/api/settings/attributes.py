@@ -35,8 +35,8 @@ Path = tuple[str, str]
 """The name of a module, and the dotted name of an attribute within it."""
 
 ANY_NAME: Final = "*"
-"""A placeholder for an attribute name that is computed at run time. All of the object's public
-numbers and strings are then sent.
+"""A wildcard for an attribute name that is computed at run time. All of the object's public numbers
+and strings are then sent.
 """
 SIMPLE: Final = (
     int,

@@ -38,7 +38,7 @@ from grid.api.settings.loggers import apply_logging, pack_logging, read_logging
 from grid.api.settings.warning_hooks import FORWARDED
 from grid.platform import processes
 
-Pack = Callable[[Any, Any], Any]
+Converter = Callable[[Any, Any], Any]
 
 
 def _unchanged(value: Any, _base: Any) -> Any:
@@ -54,9 +54,9 @@ class Setting(NamedTuple):
     """The dotted names of the functions that change the setting. These functions are patched, so
     that a call to them marks the setting as changed.
     """
-    pack: Pack = _unchanged
+    pack: Converter = _unchanged
     """Takes the calling process's value and baseline. Returns the form that is sent to workers."""
-    unpack: Pack = _unchanged
+    unpack: Converter = _unchanged
     """Takes the form that was sent, and the worker's baseline. Returns the value to apply."""
     inherited: bool = False
     """True if a child process gets the setting from its parent automatically."""

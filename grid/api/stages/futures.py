@@ -197,7 +197,7 @@ class OrderedFuture(concurrent.futures.Future[Any]):
             # This thread already holds the future's lock, so the caller is
             # `concurrent.futures.wait`, which holds the locks of all its futures. Unpickling could
             # deadlock: it may wait for the thread that reads results, and that thread may need
-            # those locks. `wait` only checks whether there is an error, so a placeholder is enough.
+            # those locks. `wait` only checks whether there is an error, so a dummy is enough.
             outcome = self._outcome
             return (
                 TaskError("the task failed")

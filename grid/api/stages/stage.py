@@ -61,7 +61,7 @@ class Stage(open_stages.Stage):
     """The sending side of a stage, which `MapStage` and `SubmitStage` share."""
 
     asks_for_inputs = False
-    """True if the tasks ask for their input files by name, so that these are never placeholders."""
+    """True if the tasks ask for their input files by name, so that these are never stubs."""
 
     def __init__(
         self,

@@ -6,8 +6,8 @@ call that contained such a key would differ in every run, and its result could n
 
 `anonymize` therefore replaces keys with numbers, in the order in which the node's arguments mention
 them. For example, `add("x-3f9a", "y-c01d")` becomes `add(input 0, input 1)`. It also replaces large
-constants with placeholders. Finally, it replaces the steps of Dask's disk shuffle with the grid's
-own steps from `shuffle.py`.
+constants with proxies. Finally, it replaces the steps of Dask's disk shuffle with the grid's own
+steps from `shuffle.py`.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from typing import Any
 from dask._task_spec import Alias, DataNode, Task, TaskRef
 
 from grid.data.dask import shuffle
-from grid.data.sharing import is_placeholder, load
+from grid.data.sharing import is_proxy, load
 
 FUSED = "dask._task_spec._execute_subgraph"
 """The function of a node in which Dask has fused several tasks."""
@@ -61,14 +61,14 @@ def function_name(node: Any) -> str:
 def anonymize(node: Any, number: KeyNumbers, share: Callable[[Any], Any]) -> Any:
     """Return an equivalent node in which each key is replaced by `number(key)`.
 
-    Constants and functions are passed through `share`, which may return a placeholder for a large
+    Constants and functions are passed through `share`, which may return a proxy for a large
     value. The new node then loads that value when it runs.
     """
     if isinstance(node, TaskRef | Alias):
         return Alias(number(node.target if isinstance(node, Alias) else node.key))
     if not isinstance(node, Task):
         value = share(node.value if isinstance(node, DataNode) else node)
-        if is_placeholder(value):
+        if is_proxy(value):
             return Task(None, load, value)
         return DataNode(0, value) if isinstance(node, DataNode) else value
     name = function_name(node)
@@ -81,7 +81,7 @@ def anonymize(node: Any, number: KeyNumbers, share: Callable[[Any], Any]) -> Any
     if name in shuffle.STEPS:
         return Task(None, shuffle.STEPS[name], node.func, *args, **kwargs)
     function = share(node.func)
-    if is_placeholder(function):
+    if is_proxy(function):
         return Task(None, operator.call, Task(None, load, function), *args, **kwargs)
     return Task(None, function, *args, **kwargs)
 

@@ -6,8 +6,8 @@ copying and sending a byte cost the peers several times as much as compressing i
 
 A shuffle between n tasks has n² pieces, and storing each separately would be slow. Only a large
 piece is therefore stored on the grid as a file of its own. A task's small pieces are concatenated
-into one stored file, the pack. If the pack would be tiny, the pieces are returned as bytes in the
-task's result instead.
+into one stored file, the shuffle file. If that file would be tiny, the pieces are returned as bytes
+in the task's result instead.
 """
 
 from __future__ import annotations
@@ -23,9 +23,9 @@ from grid.data.sql.arrow import pa
 
 INLINE_BYTES_MAX = 64 << 10
 """The total size up to which a task's small pieces are returned in its result."""
-PACKED_BYTES_MAX = 8 << 20
-"""The largest piece that goes into the pack. A larger piece would take too long to copy into the
-pack and out of it again.
+COMBINED_BYTES_MAX = 8 << 20
+"""The largest piece that goes into the shuffle file. A larger piece would take too long to copy
+into that file and out of it again.
 """
 PIECE_BYTES = 256 << 20
 """The size at which a new piece starts, so that several tasks can share one large partition."""
@@ -47,20 +47,20 @@ def write(partitions: Iterable[Iterable[Any]], folder: Path) -> list[list[Piece]
     written = [
         list(_files(batches, folder / f"out{index}")) for index, batches in enumerate(partitions)
     ]
-    # A lone piece would gain nothing from being copied into a pack.
-    limit = PACKED_BYTES_MAX if len(written) > 1 else INLINE_BYTES_MAX
+    # A lone piece would gain nothing from being copied into a shuffle file.
+    limit = COMBINED_BYTES_MAX if len(written) > 1 else INLINE_BYTES_MAX
     small = {path: size for path, size, _ in itertools.chain(*written) if size <= limit}
     offsets = dict(zip(small, itertools.accumulate(small.values(), initial=0), strict=False))
-    pack = None
+    combined = None
     if sum(small.values()) > INLINE_BYTES_MAX:
         with (folder / "pack").open("wb") as out:
             out.writelines(path.read_bytes() for path in small)
-        pack = grid.store(folder / "pack", move=True)
+        combined = grid.store(folder / "pack", move=True)
 
     def data(path: Path, size: int) -> grid.File | bytes:
         if path not in offsets:
             return grid.store(path, move=True)
-        return path.read_bytes() if pack is None else pack.part(offsets[path], size)
+        return path.read_bytes() if combined is None else combined.part(offsets[path], size)
 
     return [
         [Piece(data(path, size), size, rows) for path, size, rows in files] for files in written

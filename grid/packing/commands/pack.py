@@ -3,7 +3,7 @@
 A job of commands has two kinds of input:
 
 - *Shared files* are the program, the files that it or its fixed arguments name, and those of
-  `--file`. Every command sees them. Code and small data go into the job's archive, and the
+  `--file`. Every command sees them. Code and small data go into the job's tarball, and the
   rest into packs.
 - A command's *own files* are its item, and the files that its words with placeholders name. Only
   the machine that runs the command fetches them (see `grid.api.commands.task`).
@@ -48,12 +48,12 @@ from grid.packing.packages.choose import Wanted, declared_by
 from grid.packing.packages.shipment import pack_packages
 from grid.packing.path_literals import UNKNOWN
 from grid.packing.staging import Recipient
-from grid.packing.submission import ARCHIVE, Submission, assemble, merge_options, wanted_by
+from grid.packing.submission import TARBALL, Submission, assemble, merge_options, wanted_by
 from grid.protocol import features
 from grid.worker.processes.conda import home
 
 SCRIPT: Final = ".grid/commands.py"
-"""The job's script in the archive. It is above the working folder, out of the commands' sight."""
+"""The job's script in the tarball. It is above the working folder, out of the commands' sight."""
 SOURCE: Final = "from grid.api.commands.driver import main\n\nraise SystemExit(main())\n"
 EXPANSION: Final = re.compile(r"\$(?:\{[^{}]*\}|\([^()]*\)|\w+)")
 """Matches the parts of a shell script that are known only when it runs, such as `$1`."""
@@ -109,21 +109,21 @@ def pack_command(
         misplaced = [word for word in program.words if word in option_names]
         checks.check_misplaced(misplaced, code, notes)
 
-    archived, large = _choose(collector, specs, code, notes, template.own_paths)
+    in_tarball, large = _choose(collector, specs, code, notes, template.own_paths)
     # A single command gets real copies of its large files, in place of read-only links.
     linked, copied = (large, []) if has_items else ([], [*map(os.path.relpath, large)])
-    sizes = {path: os.path.getsize(path) for path in (*archived, *large)}
+    sizes = {path: os.path.getsize(path) for path in (*in_tarball, *large)}
     bulky = inputs.bulky(sizes, cwd) - {*map(str, code)}
-    linked += [path for path in archived if path in bulky]
-    archived = [path for path in archived if path not in bulky]
-    own = _OwnFiles({*archived, *linked}, notes)
+    linked += [path for path in in_tarball if path in bulky]
+    in_tarball = [path for path in in_tarball if path not in bulky]
+    own = _OwnFiles({*in_tarball, *linked}, notes)
     calls = [*calls_of(command, lambda call, words: own.call(call, [*words, *copied]))]
     if "after" in merged:
         # The earlier jobs may replace or remove any file, so all files lie in the job's folder.
         linked += map(os.path.abspath, own.files)
         own.files.clear()
         calls = [call._replace(files={}) for call in calls]
-    copies = databases.Copies([*archived, *linked, *map(os.path.abspath, own.files)], staging)
+    copies = databases.Copies([*in_tarball, *linked, *map(os.path.abspath, own.files)], staging)
     if copies.superseded:
         for call in calls:
             for path in [each for each in call.files if os.path.abspath(each) in copies.superseded]:
@@ -131,18 +131,18 @@ def pack_command(
     generated, needs = write_plan(command, calls, merged, staging, notes)
     own.report([*collector.hidden], program.words[1:])
 
-    snapshot = _snapshot(collector, found, own, archived, "after" in merged)
-    linked += copies.into_archive(snapshot)
+    snapshot = _snapshot(collector, found, own, in_tarball, "after" in merged)
+    linked += copies.into_tarball(snapshot)
     apart = [*linked, *map(os.path.abspath, own.files), *copies.superseded]
     own_folders = map(os.path.abspath, own.folders)
     unsent_list = unsent.write(snapshot, staging, [cwd], apart, folders=own_folders)
     add_script(snapshot, staging)
-    if program.file in archived and (runnable := runnable_copy(program, staging, notes)):
+    if program.file in in_tarball and (runnable := runnable_copy(program, staging, notes)):
         snapshot.substitutes[snapshot.name(script)] = runnable
     needs += job_path.add(snapshot, collector, found, staging)
     if program.is_python:
         snapshot.hide_header_urls(collector.script, staging)
-    snapshot.write(staging / ARCHIVE)
+    snapshot.write(staging / TARBALL)
 
     names = {plan.input_name(path): os.path.abspath(path) for path in own.files}
     names |= generated
@@ -190,7 +190,7 @@ def write_plan(
 
 
 def add_script(snapshot: archive.FolderSnapshot, staging: Path) -> None:
-    """Add the script that runs the plan to the archive."""
+    """Add the script that runs the plan to the tarball."""
     (staging / "commands.py").write_text(SOURCE)
     snapshot.substitutes[SCRIPT] = staging / "commands.py"
 
@@ -230,16 +230,16 @@ def _snapshot(
     collector: FileCollector,
     found: imports.Imports,
     own: _OwnFiles,
-    archived: list[str],
+    in_tarball: list[str],
     has_steps: bool,
 ) -> archive.FolderSnapshot:
-    """Return the archive's contents, under a root that is above every file of any command."""
+    """Return the tarball's contents, under a root that is above every file of any command."""
     empty = _folders(collector)
     above = [path for path in (*own.files, *own.folders) if path.startswith("..")]
     parents = {os.path.dirname(os.path.abspath(path)) for path in (*own.shared, *above)}
     return archive.FolderSnapshot(
         [collector.cwd, *empty, *found.path, *map(Path, parents)],
-        map(Path, archived),
+        map(Path, in_tarball),
         empty,
         [],
         has_steps,
@@ -323,7 +323,7 @@ def _choose(
     notes: list[str],
     own_paths: list[str],
 ) -> tuple[list[str], list[str]]:
-    """Return the shared files that go into the archive, and those that are too large for it.
+    """Return the shared files that go into the tarball, and those that are too large for it.
 
     The files of `specs`, the `code`, and the files that are arguments are sent whatever their size.
     A file that a script merely mentions is sent only if it fits. One that matches `own_paths`
@@ -338,10 +338,10 @@ def _choose(
         )
     checks.check_outside(collector, sizes, notes)
     sizes |= {str(path): path.stat().st_size for path in code}
-    archived, room = archive.fit(sizes, archive.BYTES_MAX)
+    in_tarball, room = archive.fit(sizes, archive.BYTES_MAX)
     chosen, sent, omitted = collector.choose(room, sizes)
-    large = dict.fromkeys(sorted(sizes.keys() - archived))
-    chosen += add_libraries(collector, {*archived, *chosen}, large, (sent, omitted), notes)
+    large = dict.fromkeys(sorted(sizes.keys() - in_tarball))
+    chosen += add_libraries(collector, {*in_tarball, *chosen}, large, (sent, omitted), notes)
     for group in omitted:
         label = shlex.quote(group.label.rstrip("/"))
         if Path(group.path) in collector.argument_paths:
@@ -360,7 +360,7 @@ def _choose(
             )
     if sent:
         notes.append(f"sent with the job: {auto_files.listed(sent)}")
-    packed = dict.fromkeys([*archived, *chosen])
+    packed = dict.fromkeys([*in_tarball, *chosen])
     return [*packed], [path for path in large if path not in packed]
 
 

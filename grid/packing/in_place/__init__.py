@@ -1,7 +1,7 @@
 """Packs a job that works in the user's own folder, which the machines share (`--in-place`).
 
 None of the user's files is searched for or sent. The job carries only its packages, its models, its
-stdin and, for a job of commands, the plan. Its archive has only the files that the grid generates.
+stdin and, for a job of commands, the plan. Its tarball has only the files that the grid generates.
 
 A Slurm script is the exception. sbatch runs the text that was submitted, and users count on that
 when they rewrite one file for each job, so such a script travels with the job.
@@ -30,7 +30,7 @@ from grid.packing.packages.choose import declared_by
 from grid.packing.packages.shipment import pack_packages
 from grid.packing.staging import Recipient
 from grid.packing.submission import (
-    ARCHIVE,
+    TARBALL,
     Submission,
     assemble,
     merge_options,
@@ -42,7 +42,7 @@ from grid.protocol.job import InPlace
 
 
 class _Folders(FolderSnapshot):
-    """An archive that has none of the user's files, and names them by their own paths."""
+    """A tarball that has none of the user's files, and names them by their own paths."""
 
     def __init__(self) -> None:
         super().__init__([Path("/")], (), (), [])
@@ -117,7 +117,7 @@ class InPlacePacker:
         specs: list[tuple[str, Path]],
         files: dict[str, str],
     ) -> Submission:
-        """Write the archive, stage `files` and the models in `specs`, and name the folder."""
+        """Write the tarball, stage `files` and the models in `specs`, and name the folder."""
         if submission.options.get("verify", "none") != "none":
             raise PackError(
                 "--verify runs tasks twice, and in place both runs would write the same files",
@@ -125,7 +125,7 @@ class InPlacePacker:
             )
         submission.needs += job_path.add(snapshot, collector, found, self.staging, in_place=True)
         submission.needs.append(features.IN_PLACE)
-        snapshot.write(self.staging / ARCHIVE)
+        snapshot.write(self.staging / TARBALL)
         submission.in_place = InPlace(os.getcwd(), os.stat(os.curdir).st_ino)
         submission.models = inputs.models(specs)
         if len(specs) > len(submission.models):

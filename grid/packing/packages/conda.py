@@ -67,7 +67,7 @@ class _File(msgspec.Struct):
     variables: dict[str, str] = {}
 
 
-class _Record(msgspec.Struct):
+class _IndexEntry(msgspec.Struct):
     """The description of a package in a channel's index."""
 
     name: str
@@ -165,7 +165,7 @@ def solve(declared: Declared, resolver: Resolver, runs_script: bool) -> Solved:
     """
     with _reported(declared):
         channels = Channels.configured()
-    found: dict[str, list[_Record]] = {}
+    found: dict[str, list[_IndexEntry]] = {}
     failures: list[PackError] = []
     limits: list[str] = []
     for platform in dict.fromkeys((COMMON_PLATFORM, lock.own_platform())):
@@ -222,7 +222,7 @@ def _records(
     resolver: Resolver,
     platform: str,
     limits: list[str],
-) -> list[_Record]:
+) -> list[_IndexEntry]:
     """Solve for one platform, or return the cached solution. Raises PackError."""
     entries = list(declared.channels)
     if "nodefaults" not in declared.channels:
@@ -247,9 +247,9 @@ def _records(
     path = resolver.cache / f"{key:.32}.txt"
     with contextlib.suppress(OSError, msgspec.DecodeError):
         if 0 <= time.time() - path.stat().st_mtime < CACHE_S:
-            return msgspec.json.decode(path.read_bytes(), type=list[_Record])
+            return msgspec.json.decode(path.read_bytes(), type=list[_IndexEntry])
     with _reported(declared):
-        records = msgspec.convert(trio.run(_ask, channels, resolver, request), list[_Record])
+        records = msgspec.convert(trio.run(_ask, channels, resolver, request), list[_IndexEntry])
     resolver.remember(msgspec.json.encode(records), path)
     return records
 
@@ -276,7 +276,7 @@ def _reported(declared: Declared) -> Iterator[None]:
         raise PackError(f"the packages in {declared.names} can't be resolved: {why}") from None
 
 
-def _solution(records: list[_Record], channels: Channels, declared: Declared) -> lock.Solution:
+def _solution(records: list[_IndexEntry], channels: Channels, declared: Declared) -> lock.Solution:
     """Return the lock's entry for one platform. Raises EnvironmentFailed or ValidationError."""
     names = {each.channel: channels.name(each.channel, declared.text) for each in records}
     # If not even this machine could download from a channel, say so before the job is sent.
@@ -288,17 +288,17 @@ def _solution(records: list[_Record], channels: Channels, declared: Declared) ->
     return msgspec.convert(entry, lock.Solution)
 
 
-def _python(records: list[_Record]) -> str:
+def _python(records: list[_IndexEntry]) -> str:
     """Return the version of the Python among the packages, without any suffix, or else ""."""
     version = next((each.version for each in records if each.name == "python"), "")
     return re.sub(r"[a-z].*", "", version)
 
 
-def _is_free_threaded(records: list[_Record]) -> bool:
+def _is_free_threaded(records: list[_IndexEntry]) -> bool:
     return any(re.fullmatch(r"python-.*_cp\d+t\..*", each.fn) for each in records)
 
 
-def _can_run_scripts(records: list[_Record]) -> bool:
+def _can_run_scripts(records: list[_IndexEntry]) -> bool:
     version = _python(records)
     return not version or (
         version in SpecifierSet(SCRIPTS_PYTHON) and not _is_free_threaded(records)

@@ -69,7 +69,7 @@ same word as its error code.
 """
 log = logging.getLogger(__name__)
 
-Record = tuple[Entry, object]
+IndexRecord = tuple[Entry, object]
 
 
 class Tombstone(msgspec.Struct):
@@ -230,7 +230,9 @@ class Archive(Mapping[JobId, ArchivedJob]):
         now_s = time.time()
         return ended_s if abs(now_s - ended_s) < JUST_ENDED_S else now_s
 
-    def _record(self, job: JobId, spec: JobSpec, outcome: Outcome, shown: Description) -> Record:
+    def _record(
+        self, job: JobId, spec: JobSpec, outcome: Outcome, shown: Description
+    ) -> IndexRecord:
         path = self._path(job)
         since_s = folders.kept_since(path, self._since_s(job, outcome.ended_s))
         row = summary(describe(job, spec, outcome.state, outcome, shown))
@@ -286,7 +288,7 @@ class Archive(Mapping[JobId, ArchivedJob]):
         job, if there is one. A job is kept if its folder can't be read or renamed. None of the jobs
         may have a replica that is running. A journal that a failing disk has left behind goes too.
         """
-        now_s, records = time.time(), list[Record]()
+        now_s, records = time.time(), list[IndexRecord]()
         for job in jobs:
             if (ended := self.get(job)) is not None:
                 entry = self.entries[job]

@@ -75,7 +75,7 @@ def keep(replica: Replica, folder: Path, identity: Identity, store: BlobStore) -
         codec.encode(found),
         env_digest(sealing.unseal(spec, replica.key), key),
         sealing.wrap(key, replica.job + KEY_DOMAIN.encode(), identity),
-        (encode_state(state), tuple(epochs)) if state.history.volumes else None,
+        (encode_state(state), tuple(epochs)) if state.sealed_work.volumes else None,
     )
     blobs: dict[bytes, int] = {}
     if kept.sealed or any(stage.key and stage.results for stage in found.stages):
@@ -84,7 +84,9 @@ def keep(replica: Replica, folder: Path, identity: Identity, store: BlobStore) -
     if kept.sealed:
         # Reading the volumes would take long, so all the job's copies on this machine are kept.
         blobs |= {blob: store.size(blob) or 0 for blob in store.pinned_by(owner_of(replica.job))}
-        blobs |= {stored.blob: stored.blob_size for stored in state.history.blobs() if stored.size}
+        blobs |= {
+            stored.blob: stored.blob_size for stored in state.sealed_work.blobs() if stored.size
+        }
     try:
         # The files are not synced. If a power cut damages them, the tasks merely run again.
         (folder / folders.REUSABLE_BLOBS).write_bytes(codec.encode(list(blobs.items())))
@@ -103,7 +105,7 @@ async def whole(kept: Kept, job: bytes, store: BlobStore) -> bytes:
     if kept.sealed is None:
         return kept.earlier
     state, epochs = decode_state(kept.sealed[0]), kept.sealed[1]
-    paths = [(each, await store.path(BlobId(each.blob))) for each in state.history.volumes]
+    paths = [(each, await store.path(BlobId(each.blob))) for each in state.sealed_work.volumes]
 
     def extract() -> bytes:
         earlier.unseal(state, ((volume, path.read_bytes()) for volume, path in paths if path))

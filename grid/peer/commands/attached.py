@@ -101,15 +101,15 @@ async def run_attached(
     minor = ".".join(str(params["python"]).split(".")[:2])
     pins = f"attached:{secrets.token_hex(8)}"
     with tempfile.TemporaryDirectory(dir=services.jobs) as staging:
-        archive = Path(staging, "code.tar")
+        tarball = Path(staging, "code.tar")
         lock, notes = await trio.to_thread.run_sync(
-            partial(notebook.pack, path, minor, archive, alone=alone)
+            partial(notebook.pack, path, minor, tarball, alone=alone)
         )
         submission = {
             "name": name,
             "script": f"{notebook.FOLDER}/session",
             "argv": [],
-            "code": str(archive),
+            "code": str(tarball),
             "python": minor,
             "lock": lock,
             "cwd": notebook.FOLDER,

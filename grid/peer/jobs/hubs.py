@@ -54,7 +54,7 @@ OFFER_S: Final = 20.0
 WAITING_MAX: Final = 8 * LETTERS_MAX
 """The most letters that wait for one peer. Their senders repeat any that are dropped."""
 _RECEIPT: Final = Numbered(0, 0, 0, b"", ())
-"""A placeholder in a peer's outgoing queue, which is replaced by a letter without messages."""
+"""A sentinel in a peer's outgoing queue, which is replaced by a letter without messages."""
 
 
 @dataclass

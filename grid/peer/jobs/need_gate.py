@@ -99,7 +99,7 @@ class NeedGate:
         """Implement `Recorder.allows`.
 
         A replica of an earlier release protects the job against the loss of a machine, so it stays
-        in the group until the history has become too large to keep in memory. No running machine
+        in the group until the finished work is too large to keep in memory. No running machine
         is excluded for the sake of `OUTPUTS`, because files can also travel inside results.
         """
         replica = self.run.replica

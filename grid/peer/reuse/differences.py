@@ -15,10 +15,10 @@ from grid.protocol.job import JobSpec
 from grid.storage.blobs.manifest import Manifest
 
 
-def in_archives(
+def in_tarballs(
     old: Path, old_spec: JobSpec, new: Path, new_spec: JobSpec
 ) -> tuple[bool, dict[str, bytes | None], bool]:
-    """Compare two archives of code.
+    """Compare two tarballs of code.
 
     Return whether a file other than Python's was edited or removed, `Book.sources`, and
     `Book.has_more_files`. The earlier script counts as the earlier text of the new one, whatever
@@ -40,10 +40,10 @@ def in_archives(
     return is_edited, sources, bool(others) or before.keys() != after.keys()
 
 
-def _files(archive: Path, spec: JobSpec) -> dict[str, tuple[int, bytes | None]]:
+def _files(tarball: Path, spec: JobSpec) -> dict[str, tuple[int, bytes | None]]:
     """Return the executable bit and the content of each entry. A folder's content is None."""
     found: dict[str, tuple[int, bytes | None]] = {}
-    with tarfile.open(archive, "r:") as tar:
+    with tarfile.open(tarball, "r:") as tar:
         for member in tar:
             file = tar.extractfile(member) if member.isreg() and not member.issparse() else None
             found[_name(member.name, spec)] = member.mode & 0o100, file.read() if file else None
@@ -51,7 +51,7 @@ def _files(archive: Path, spec: JobSpec) -> dict[str, tuple[int, bytes | None]]:
 
 
 def _name(name: str, spec: JobSpec) -> str:
-    # The files that the grid itself adds lie at the archive's root, wherever the user's folder is.
+    # The files that the grid itself adds lie at the tarball's root, wherever the user's folder is.
     return name if name.startswith(".grid/") else posixpath.relpath(f"/{name}", f"/{spec.cwd}")
 
 

@@ -197,7 +197,7 @@ class ReuseRequests:
 
         before, after = [await self._path(each.code, holders, pins) for each in (old, new)]
         differs, sources, has_more = await trio.to_thread.run_sync(
-            differences.in_archives, before, old, after, new
+            differences.in_tarballs, before, old, after, new
         )
         if old.inputs != new.inputs:
             edits, adds = await compare(differences.in_manifests, old.inputs, new.inputs)

@@ -8,7 +8,7 @@ The job should see what it would see if all steps had run in the user's folders,
 - What a step has removed is gone, with the same exception.
 - A symbolic link becomes a copy of its target, as it does when a file is sent.
 
-Paths are names in the job's archive, whose root stands for "/" on the user's machine. Every file
+Paths are names in the job's tarball, whose root stands for "/" on the user's machine. Every file
 that a step can have written thus has a place. The functions block, and raise ValueError or OSError.
 """
 
@@ -68,12 +68,12 @@ class Ended(NamedTuple):
 class Inheritance:
     """The files of a job with steps. Call `add` for each step in order, and then `manifest`."""
 
-    def __init__(self, spec: JobSpec, archive: Path, manifest: Path | None) -> None:
-        """`archive` and `manifest` hold the job's own code and its own list of inputs."""
+    def __init__(self, spec: JobSpec, tarball: Path, manifest: Path | None) -> None:
+        """`tarball` and `manifest` hold the job's own code and its own list of inputs."""
         self._spec = spec
         self._script_folder = posixpath.dirname(spec.script)
-        self._files = dict(_archived(spec, archive))
-        """The job's files so far, by path. Those in the job's archive have no name."""
+        self._files = dict(_in_tarball(spec, tarball))
+        """The job's files so far, by path. Those in the job's tarball have no name."""
         self._unplaced: list[InputFile] = []
         """The inputs that have no path in the job's folder, such as the plan of its commands."""
         for file in _files_in(manifest):
@@ -183,9 +183,9 @@ class Inheritance:
         return [text.format(first_few(names, SHOWN_MAX)) for text, names in self._remarks.items()]
 
 
-def _archived(spec: JobSpec, archive: Path) -> Iterator[tuple[str, InputFile]]:
-    """Yield each file in the job's archive, after its path. The archive serves as their pack."""
-    for _, each in members(archive):
+def _in_tarball(spec: JobSpec, tarball: Path) -> Iterator[tuple[str, InputFile]]:
+    """Yield each file in the job's tarball, after its path. The tarball serves as their pack."""
+    for _, each in members(tarball):
         if each.isreg():
             place = each.size, BlobId(spec.code.id), each.offset_data
             state = each.mode & 0o777, each.mtime
@@ -208,7 +208,7 @@ def _files_in(manifest: Path | None) -> Iterator[InputFile]:
 
 
 def _joined(*parts: str) -> str:
-    """Join paths into a name in the archive, which can't lead above the archive's root."""
+    """Join paths into a name in the tarball, which can't lead above the tarball's root."""
     return posixpath.normpath(posixpath.join("/", *parts)).lstrip("/")
 
 

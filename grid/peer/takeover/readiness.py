@@ -69,7 +69,7 @@ def unable(reason: str) -> Prepared:
 
 
 @dataclass
-class _Record:
+class _StartAttempts:
     """The state of this machine's attempts to start one job."""
 
     answer: Prepared = PREPARING
@@ -81,7 +81,7 @@ class _Record:
     """The number of times that the job's script had to stop because of this machine."""
 
 
-def _cancel_trial(job: JobId, record: _Record) -> None:
+def _cancel_trial(job: JobId, record: _StartAttempts) -> None:
     if record.trial is not None:
         record.trial.cancel()
 
@@ -97,7 +97,7 @@ class Readiness:
     connected: Callable[[], Iterable[PeerId]]
 
     def __post_init__(self) -> None:
-        self._records = BoundedTable[JobId, _Record](limits.JOBS_KNOWN_MAX, _cancel_trial)
+        self._records = BoundedTable[JobId, _StartAttempts](limits.JOBS_KNOWN_MAX, _cancel_trial)
         self.jobs.board.listeners.append(self._forget_if_over)
 
     def declare(self, wiring: Wiring) -> None:
@@ -130,7 +130,7 @@ class Readiness:
             return unable(refusal.reason)
         if self.is_leaving():
             return unable("the machine is leaving the grid")
-        record = self._records.setdefault(job, _Record())
+        record = self._records.setdefault(job, _StartAttempts())
         if (
             record.answer != READY
             and record.trial is None
@@ -147,7 +147,7 @@ class Readiness:
     def failed(self, job: JobId, reason: str) -> None:
         """Record that the job could not be started here, and postpone the next trial."""
         log.warning("job %s can't start here: %s", job.hex()[:8], reason)
-        record = self._records.setdefault(job, _Record())
+        record = self._records.setdefault(job, _StartAttempts())
         record.answer = unable(reason)
         # A successful trial doesn't reset the pause. A fault may occur only in a real start, and
         # not in a trial. Two machines with that fault would each pass the trial, fail to start the
@@ -171,7 +171,7 @@ class Readiness:
             _cancel_trial(job, self._records.pop(job))
 
     async def _try(
-        self, job: JobId, spec: JobSpec, key: bytes, record: _Record, scope: trio.CancelScope
+        self, job: JobId, spec: JobSpec, key: bytes, record: _StartAttempts, scope: trio.CancelScope
     ) -> None:
         try:
             with scope:

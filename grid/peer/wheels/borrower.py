@@ -30,7 +30,15 @@ import trio
 from dht.core.identity import PeerId
 from grid.peer.wheels import own_package
 from grid.peer.wheels.index import IMPATIENT
-from grid.peer.wheels.shelf import WHEEL_BYTES_MAX, Ranks, Record, Wanted, rank, ranks_of, sha256_of
+from grid.peer.wheels.shelf import (
+    WHEEL_BYTES_MAX,
+    Ranks,
+    StoredWheel,
+    Wanted,
+    rank,
+    ranks_of,
+    sha256_of,
+)
 from grid.protocol import features, limits
 from grid.protocol.codec import CodecError
 from grid.protocol.job import WHEELS_MAX, JobId, JobSpec, WheelRef, first_leader
@@ -316,7 +324,7 @@ class Borrower:
         if not is_mine:
             # The submitter's word also holds for its later jobs, and another's only for this one.
             voucher = member if member == first_leader(self.spec) else self.job
-            self.supplier.shelf.add(Record(wheel, sha256, voucher if wanted.vouchers else b""))
+            self.supplier.shelf.add(StoredWheel(wheel, sha256, voucher if wanted.vouchers else b""))
             self.supplier.last_good = member
 
     @contextmanager

@@ -70,11 +70,11 @@ def unpack(wheel: Path, site: Path) -> None:
 
     Raises ValueError if the wheel is too large, and any error of `zipfile` if it is malformed.
     """
-    with zipfile.ZipFile(wheel) as archive:
-        files = [each for each in archive.infolist() if _FILE.fullmatch(each.filename)]
+    with zipfile.ZipFile(wheel) as zipped:
+        files = [each for each in zipped.infolist() if _FILE.fullmatch(each.filename)]
         size = sum(each.file_size for each in files)
         if not 0 < len(files) <= FILES_MAX or size > UNPACKED_BYTES_MAX:
             raise ValueError(f"it has {len(files)} files of {OWN_PACKAGE} with {size} bytes")
         if any(each.compress_type > zipfile.ZIP_DEFLATED for each in files):
             raise ValueError("it is compressed with a method that wheels don't use")
-        archive.extractall(site, files)
+        zipped.extractall(site, files)

@@ -56,7 +56,7 @@ def sha256_of(path: Path) -> str:
         return hashlib.file_digest(file, "sha256").hexdigest()
 
 
-class Record(codec.Struct, frozen=True):
+class StoredWheel(codec.Struct, frozen=True):
     """A wheel in the store."""
 
     wheel: WheelRef
@@ -76,7 +76,7 @@ class Wanted:
     hashes: frozenset[str] = frozenset()
     """The SHA-256 hashes in the job's lock."""
     vouchers: tuple[bytes, ...] = ()
-    """The accepted values of `Record.voucher`, for a package that no lock lists."""
+    """The accepted values of `StoredWheel.voucher`, for a package that no lock lists."""
     versions: str = ""
     """A specifier of the versions that may take the place of `version`, or ""."""
 
@@ -105,7 +105,7 @@ class Wanted:
                 return rank(file_name.removesuffix(".whl"), ranks)
         return None
 
-    def accepts(self, record: Record) -> bool:
+    def accepts(self, record: StoredWheel) -> bool:
         """Return whether the lock or an accepted voucher stands for a wheel's content."""
         return record.sha256 in self.hashes or record.voucher in self.vouchers
 
@@ -116,9 +116,9 @@ class Shelf:
     def __init__(self, path: Path, store: BlobStore) -> None:
         self._path = path
         self._store = store
-        self._records: list[Record] = []
+        self._records: list[StoredWheel] = []
         with suppress(OSError, codec.CodecError):
-            self._records = codec.decode(path.read_bytes(), list[Record])
+            self._records = codec.decode(path.read_bytes(), list[StoredWheel])
 
     def find(self, wanted: Wanted, ranks: Ranks) -> WheelRef | None:
         """Return the stored wheel of a package that fits best, or None."""
@@ -131,7 +131,7 @@ class Shelf:
         ]
         return min(found, key=lambda each: each[0])[1] if found else None
 
-    def add(self, record: Record) -> None:
+    def add(self, record: StoredWheel) -> None:
         """Remember a wheel whose hash has been computed on this machine."""
         self._records = [*(each for each in self._records if each != record), record][-RECORDS_MAX:]
         # If the list can't be written, the wheel is only fetched again after a restart.

@@ -29,7 +29,7 @@ import trio
 from dht.core.identity import PeerId
 from grid.peer.wheels import own_package
 from grid.peer.wheels.index import AGAIN_S, Index, Lacking
-from grid.peer.wheels.shelf import Ranks, Record, Shelf, Wanted, ranks_of, sha256_of
+from grid.peer.wheels.shelf import Ranks, Shelf, StoredWheel, Wanted, ranks_of, sha256_of
 from grid.protocol.errors import RefusedError, in_one_line
 from grid.protocol.job import BlobRef, JobId, JobSpec, WheelRef, first_leader
 from grid.protocol.messages import Wheels, WheelsWanted
@@ -209,7 +209,9 @@ class Supplier:
             if not wanted.vouchers and sha256 not in wanted.hashes:
                 raise Lacking("absent")
             blob = await self._services.store.adopt(path, durable=True)
-            self.shelf.add(Record(WheelRef(name, BlobRef(blob, size)), sha256, self._services.me))
+            self.shelf.add(
+                StoredWheel(WheelRef(name, BlobRef(blob, size)), sha256, self._services.me)
+            )
         finally:
             path.unlink(missing_ok=True)
 

@@ -37,8 +37,8 @@ from grid.replication.state.events import (
     ActorsArchived,
     ActorSaved,
     ActorsTrimmed,
-    ArchiveKey,
     Origin,
+    VolumeKey,
 )
 
 SCRIPT: Final = Origin(b"")
@@ -222,7 +222,7 @@ class Volume(msgspec.Struct, array_like=True, gc=False):
     """The summary of one volume. See `ActorsArchived` for the first fields."""
 
     size: int
-    spans: tuple[tuple[ArchiveKey, ArchiveKey], ...]
+    spans: tuple[tuple[VolumeKey, VolumeKey], ...]
     first_turn: tuple[int, int] | None
     blobs: dict[bytes, int] = {}
     """The sizes of the blobs that the volume's calls refer to."""
@@ -286,7 +286,7 @@ class ActorTable(msgspec.Struct, array_like=True):
             self._trim(event)
             return []
         if isinstance(event, ActorsArchived):
-            self._archived(event)
+            self._sealed(event)
             return []
         actor = self.actors.get(event.actor)
         answers: list[Answer] = []
@@ -362,7 +362,7 @@ class ActorTable(msgspec.Struct, array_like=True):
         del actor.calls[: count - actor.base]
         actor.base, actor.archived, actor.snapshot = count, 0, snapshot
 
-    def _archived(self, event: ActorsArchived) -> None:
+    def _sealed(self, event: ActorsArchived) -> None:
         volume = self.volumes.setdefault(
             event.blob, Volume(event.size, event.spans, event.first_turn)
         )

@@ -281,7 +281,7 @@ class Sealed(Event, tag=42, frozen=True):
     finished: tuple[int, ...]
     """The stages that leave the state altogether."""
     is_merged: bool = False
-    """True if the volume also contains the latest `History.unmerged` volumes, and replaces them."""
+    """True if the volume also contains and replaces the latest `SealedWork.unmerged` volumes."""
 
 
 class Unsealed(Event, tag=43, frozen=True):
@@ -307,8 +307,8 @@ class Origin(msgspec.Struct, array_like=True, frozen=True, gc=False):
     stage: int = -1
     """If the caller is a task, the stage in which it made its first call."""
     path: bytes = b""
-    """The caller's key in the archive (see `grid.scheduler.actors.callers`). The script's is empty.
-    Earlier releases drop this field, and a task without it is never archived.
+    """The caller's key in a volume (see `grid.scheduler.actors.callers`). The script's is empty.
+    Earlier releases drop this field, and a task without it is never sealed.
     """
 
 
@@ -377,7 +377,7 @@ class ActorsTrimmed(Event, tag=41, frozen=True):
     """The identities of callers, each with a range [lo, hi) of its positions."""
 
 
-ArchiveKey: TypeAlias = tuple[bytes, int]
+VolumeKey: TypeAlias = tuple[bytes, int]
 """A caller's `Origin.path` and a position among its calls."""
 
 
@@ -389,7 +389,7 @@ class ActorsArchived(Event, tag=44, frozen=True):
 
     blob: bytes
     size: int
-    spans: tuple[tuple[ArchiveKey, ArchiveKey], ...]
+    spans: tuple[tuple[VolumeKey, VolumeKey], ...]
     """Ranges [lo, hi) that together contain all keys in the volume."""
     first_turn: tuple[int, int] | None
     """The lowest turn among the script's answers in the volume, and the position of that call."""

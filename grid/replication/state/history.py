@@ -30,7 +30,7 @@ class Volume(msgspec.Struct, array_like=True, frozen=True):
     roots: tuple[Range, ...]
 
 
-class History(msgspec.Struct, array_like=True):
+class SealedWork(msgspec.Struct, array_like=True):
     """The volumes of a job, and the few facts about their stages that must stay in memory."""
 
     volumes: list[Volume] = []

@@ -32,7 +32,7 @@ from grid.protocol.job import Stored
 from grid.replication.state import events, records
 from grid.replication.state.actors import ActorTable
 from grid.replication.state.events import JobEvent, Where
-from grid.replication.state.history import FAILURES_KEPT_MAX, History
+from grid.replication.state.history import FAILURES_KEPT_MAX, SealedWork
 from grid.replication.state.range_table import Row
 from grid.replication.state.records import NUMBER_MAX, Names, Results, Segments, StageRecord, among
 
@@ -136,7 +136,7 @@ class JobState:
         """The values that the job's leaders have stored for later leaders, by key."""
         self.needs: tuple[str, ...] = ()
         self.actors = ActorTable()
-        self.history = History()
+        self.sealed_work = SealedWork()
         self._apply: dict[type, Callable[[Any], None]] = {
             events.StageOpened: self._opened,
             events.SegmentsCut: self._cut,
@@ -171,7 +171,7 @@ class JobState:
         arguments, results, checkpoints, volumes, and values that tasks have stored. The blobs to
         which only a volume refers are not included.
         """
-        yield from self.history.blobs()
+        yield from self.sealed_work.blobs()
         for checkpoint in self.checkpoints.values():
             yield from checkpoint.stored()
         yield from (Stored(blob, size, 0, size, ()) for blob, size in self.actors.blobs())
@@ -197,7 +197,7 @@ class JobState:
 
     def failures(self) -> Iterator[events.TaskFailed]:
         """Yield the failures that the state has. Of the sealed ones, it has only the first few."""
-        yield from (failure for _, failure in self.history.failures)
+        yield from (failure for _, failure in self.sealed_work.failures)
         for stage in self.stages.values():
             yield from stage.failures.values()
 
@@ -215,8 +215,8 @@ class JobState:
         if event.stage in self.stages or not 0 <= event.stage < NUMBER_MAX:
             return
         stage = self.stages[event.stage] = StageRecord(self.names, event)
-        if event.stage in self.history.task_blobs:
-            _, stage.blobs = self.history.task_blobs.pop(event.stage)
+        if event.stage in self.sealed_work.task_blobs:
+            _, stage.blobs = self.sealed_work.task_blobs.pop(event.stage)
         self.next_stage = max(self.next_stage, event.stage + 1)
 
     def _cut(self, event: events.SegmentsCut) -> None:
@@ -348,7 +348,7 @@ class JobState:
     def _discarded(self, event: events.Discarded) -> None:
         for index, task, blob in event.blobs:
             stage = self.stages.get(index)
-            blobs = stage.blobs if stage else self.history.task_blobs.get(index, (0, {}))[1]
+            blobs = stage.blobs if stage else self.sealed_work.task_blobs.get(index, (0, {}))[1]
             if task in blobs:
                 blobs[task] = tuple(
                     Stored(blob, each.blob_size, 0, 0) if each.blob == blob else each
@@ -482,7 +482,7 @@ class JobState:
             if not (index in kept if stage.parent is None else stage.parent[0] in self.stages):
                 gone.append((self.stages.pop(index), 0, limits.TASKS_MAX))
         self.actors.checkpointed(kept, event.calls)
-        self.history.keep_only(kept)
+        self.sealed_work.keep_only(kept)
         self.answers[:] = [answer for answer in self.answers if answer.loop < event.loop]
         self._drop(gone)
 
@@ -495,18 +495,18 @@ class JobState:
         )
         if not parts or not 0 <= event.size < NUMBER_MAX:
             return
-        history, finished = self.history, {*event.finished}
-        history.add(event, [root for _, root, _, _ in parts])
+        sealed_work, finished = self.sealed_work, {*event.finished}
+        sealed_work.add(event, [root for _, root, _, _ in parts])
         gone = [(self.stages[index], lo, hi) for index, _, lo, hi in parts]
         for (stage, lo, hi), (index, root, _, _) in zip(gone, parts, strict=True):
-            room = FAILURES_KEPT_MAX - len(history.failures)
+            room = FAILURES_KEPT_MAX - len(sealed_work.failures)
             failed = sorted(among(stage.failures, lo, hi))[:room]
-            history.failures += [(root, stage.failures[task]) for task in failed]
+            sealed_work.failures += [(root, stage.failures[task]) for task in failed]
             if index in finished:
                 self.stages.pop(index, None)
                 if stage.blobs:
                     # A replica that has loaded a snapshot must encode the same state alike.
-                    history.task_blobs[index] = root, dict(sorted(stage.blobs.items()))
+                    sealed_work.task_blobs[index] = root, dict(sorted(stage.blobs.items()))
         self._drop(gone)
 
     def _drop(self, parts: list[tuple[StageRecord, int, int]]) -> None:
@@ -543,7 +543,7 @@ class JobState:
             del self.notes[key]
         self.stages, self.tallies, self.checkpoints = {}, {}, {}
         self.names, self.dropped = Names(), Dropped()
-        self.actors, self.history = ActorTable(), History()
+        self.actors, self.sealed_work = ActorTable(), SealedWork()
         self.answers.clear()
         self.inline_bytes = 0
 

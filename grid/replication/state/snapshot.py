@@ -22,7 +22,7 @@ from grid.protocol.codec import CodecError
 from grid.protocol.job import Stored
 from grid.replication.state.actors import ActorTable
 from grid.replication.state.events import Checkpointed, FilesAnswered, StageOpened, TaskFailed
-from grid.replication.state.history import History
+from grid.replication.state.history import SealedWork
 from grid.replication.state.job_state import Dropped, JobState, Provisional
 from grid.replication.state.range_table import Columns
 from grid.replication.state.records import (
@@ -139,7 +139,7 @@ def encode_state(job_state: JobState, provisional: Provisional | None = None) ->
             job_state.notes,
             job_state.needs,
             job_state.actors.pack() if job_state.actors.actors else b"",
-            _packed(job_state.history),
+            _packed(job_state.sealed_work),
         )
     )
     # The fields from `needs` on are left out while they are empty, so that a job which uses none of
@@ -149,9 +149,9 @@ def encode_state(job_state: JobState, provisional: Provisional | None = None) ->
     return codec.encode(fields)
 
 
-def _packed(history: History) -> bytes:
+def _packed(sealed_work: SealedWork) -> bytes:
     # The canonical encoder can't sort integer keys. Their order is the same on all replicas anyway.
-    return msgpack.Encoder().encode(history) if history != History() else b""
+    return msgpack.Encoder().encode(sealed_work) if sealed_work != SealedWork() else b""
 
 
 def _stage(stage: StageRecord, renumbering: _Renumbering) -> _Stage:
@@ -215,11 +215,13 @@ def _restore(snapshot: _Snapshot, job_state: JobState) -> JobState:
     job_state.notes, job_state.needs = snapshot.notes, snapshot.needs
     if snapshot.actors:
         job_state.actors = ActorTable.unpack(snapshot.actors)
-    job_state.history = history = (
-        codec.decode(snapshot.history, History) if snapshot.history else History()
+    job_state.sealed_work = sealed_work = (
+        codec.decode(snapshot.history, SealedWork) if snapshot.history else SealedWork()
     )
-    if not 0 <= history.unmerged <= len(history.volumes):
-        raise ValueError(f"{history.unmerged} of {len(history.volumes)} volumes can't be unmerged")
+    if not 0 <= sealed_work.unmerged <= len(sealed_work.volumes):
+        raise ValueError(
+            f"{sealed_work.unmerged} of {len(sealed_work.volumes)} volumes can't be unmerged"
+        )
     before = -1
     for packed in snapshot.stages:
         if not before < packed.opened.stage < snapshot.next_stage:

@@ -20,7 +20,7 @@ from dht.core.bounded import BoundedTable
 from grid.protocol.errors import BlobLostError
 from grid.protocol.job import BlobRef
 from grid.replication.state.actors import Volume
-from grid.replication.state.events import ArchiveKey
+from grid.replication.state.events import VolumeKey
 from grid.scheduler.actors.volumes import Contents, decoder
 from grid.storage.blobs.blob import StoreFull
 
@@ -31,7 +31,7 @@ Fetch: TypeAlias = Callable[[BlobRef, int], Awaitable[bytes | None]]
 """Gets a volume and the number of earlier tries. It returns None if it should be called again."""
 
 
-class Archive:
+class VolumeStore:
     """The volumes of one job, as its leader reads them. `begin` must be called first."""
 
     put: Callable[[bytes], Awaitable[bytes]]
@@ -44,7 +44,7 @@ class Archive:
         self._volumes = volumes
         self._indexed: dict[bytes, Volume] = {}
         self._known: set[bytes] = set()
-        self._bounds: list[ArchiveKey] = []
+        self._bounds: list[VolumeKey] = []
         self._covers: list[tuple[bytes, ...]] = [()]
         """`_bounds` has the ends of all spans, sorted. `_covers[i]` lists the volumes that cover
         the keys between `_bounds[i - 1]` and `_bounds[i]`, newest first.
@@ -55,7 +55,7 @@ class Archive:
     def begin(
         self, nursery: trio.Nursery, put: Callable[[bytes], Awaitable[bytes]], fetch: Fetch
     ) -> None:
-        """Connect the archive to the job's storage."""
+        """Connect this object to the job's storage."""
         self._nursery, self.put, self._fetch = nursery, put, fetch
 
     @property
@@ -75,7 +75,7 @@ class Archive:
             await self._steps[0]()
             self._steps.popleft()
 
-    def may_have(self, key: ArchiveKey) -> tuple[bytes, ...]:
+    def may_have(self, key: VolumeKey) -> tuple[bytes, ...]:
         """Return the hashes of the volumes whose spans contain `key`, newest first.
 
         Some of them may have become obsolete.
@@ -91,7 +91,7 @@ class Archive:
                     self._covers[at] = (blob, *self._covers[at])
         return self._covers[bisect.bisect_right(self._bounds, key)]
 
-    def _split(self, key: ArchiveKey) -> int:
+    def _split(self, key: VolumeKey) -> int:
         """Make `key` a bound, and return the index in `_covers` of the keys from there on."""
         at = bisect.bisect_right(self._bounds, key)
         if at and self._bounds[at - 1] == key:

@@ -5,9 +5,8 @@ can't serve for that, since a task that runs again opens new stages. A caller's 
 the hash of its path from the script: "task 7 of the second stage of task 3 of the script's first
 stage". A path may also start at an actor: "call 41 of this actor".
 
-The archive sorts callers by the path itself (`Origin.path`), which is written as a series of
-numbers of `TASK_BYTES` each. Callers that run one after another are then neighbours. This module
-does no I/O.
+Volumes sort callers by the path itself (`Origin.path`), which is written as a series of numbers of
+`TASK_BYTES` each. Callers that run one after another are then neighbours. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -47,7 +46,7 @@ class Link:
     wanted: dict[int, wire.Parcel | None] = field(default_factory=dict)
     """The caller's calls whose answers have not been sent, by position, with any known answer."""
     queued: deque[wire.ActorCalls] = field(default_factory=deque)
-    """The calls that wait for a read from the archive. The caller limits its unanswered calls."""
+    """The calls that wait for a read from a volume. The caller limits its unanswered calls."""
     page: dict[int, Made] = field(default_factory=dict)
     recorded: Caller | None = None
     """`page` has the calls that a rerun is repeating at present. They come from `recorded`, which

@@ -27,7 +27,7 @@ from grid.replication.state.events import (
     ActorSaved,
 )
 from grid.scheduler.actors.callers import ACTOR_PATH, Link, Waits
-from grid.scheduler.actors.record import DROPPED, Record, check_size
+from grid.scheduler.actors.record import DROPPED, ActorRecord, check_size
 from grid.scheduler.tasks.dispatcher import Dispatcher, Function, Item, StageOwner
 
 if TYPE_CHECKING:
@@ -51,7 +51,7 @@ FAILURE_CHARS_MAX: Final = 4 << 10
 class Service(Protocol):
     """The part of `service.Actors` that the hosts use."""
 
-    record: Record
+    record: ActorRecord
     replayer: Replayer | None
     waits: Waits
 
@@ -77,7 +77,7 @@ class _Host:
     """The number of calls that the script's checkpoint wants in a snapshot, or 0."""
     was_asked_to_save: bool = False
     page: dict[int, Received] | None = field(default_factory=dict)
-    """The archived calls that a rebuild has reached, or None while they are being read."""
+    """The sealed calls that a rebuild has reached, or None while they are being read."""
 
 
 class Hosts(StageOwner):
@@ -171,7 +171,7 @@ class Hosts(StageOwner):
             # The worker gets one volume at a time, because its calls may be large.
             if host.page is not None and host.done == host.sent:
                 host.page = None
-                self._record.archive.later(partial(self._read, host, host.sent))
+                self._record.volume_store.later(partial(self._read, host, host.sent))
             return
         host.sent = end = host.sent + len(calls)
         work = [(call.arguments, call.answer) for call in calls]
@@ -182,10 +182,10 @@ class Hosts(StageOwner):
             link.post(wire.ActorWork((), save=True), b"")
 
     async def _read(self, host: _Host, number: int) -> None:
-        """Read the archived calls that include call `number`, and continue the rebuild."""
-        archive, page = self._record.archive, dict[int, Received]()
-        for blob in archive.may_have((ACTOR_PATH + host.actor, number)):
-            if number in (found := (await archive.read(blob)).lists.get(host.actor, {})):
+        """Read the sealed calls that include call `number`, and continue the rebuild."""
+        volume_store, page = self._record.volume_store, dict[int, Received]()
+        for blob in volume_store.may_have((ACTOR_PATH + host.actor, number)):
+            if number in (found := (await volume_store.read(blob)).lists.get(host.actor, {})):
                 page = found
         host.page = page
         if page or host.link is None or host.sent != number:

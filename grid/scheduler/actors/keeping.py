@@ -60,14 +60,14 @@ class ActorKeeping(Extension):
             quota_bytes = min(quota_bytes, data.quota.size)
         actors.record.begin(nursery, data.counts.hold, delete, quota_bytes)
         fetch = partial(_fetch, data, run.copies if run is not None else None, scheduler.recorder)
-        actors.record.archive.begin(nursery, partial(_put, data), fetch)
-        actors.record.archive.disk_failed = lambda error: actors.fail(str(error.strerror))
+        actors.record.volume_store.begin(nursery, partial(_put, data), fetch)
+        actors.record.volume_store.disk_failed = lambda error: actors.fail(str(error.strerror))
         if run is None:
             return
         actors.fail_job = partial(run.end, FAILED, None)
         if (replica := run.replica) is not None:
             actors.record.committed = lambda: replica.job_state.actors
-            actors.record.archive.disk_failed = run.disk_failed
+            actors.record.volume_store.disk_failed = run.disk_failed
             if features.ACTORS in (state := replica.job_state).needs:
                 actors.restore(state.actors, [each.calls for each in state.checkpoints.values()])
             if run.copies is not None:

@@ -25,7 +25,7 @@ from grid.protocol import codec
 from grid.protocol.errors import NotLeadingError, RefusedError
 from grid.replication.state.actors import ActorTable, Answer, own_blobs, stored_bytes
 from grid.replication.state.events import ActorEvent, ActorSaved, ActorsTrimmed
-from grid.scheduler.actors.archive import Archive
+from grid.scheduler.actors.archive import VolumeStore
 from grid.scheduler.actors.volumes import VOLUME_BYTES, Draft, OpenWork
 from grid.storage.blobs.blob import StoreFull
 
@@ -54,7 +54,7 @@ DROPPED: Final = Parcel(b"dropped")
 log = logging.getLogger(__name__)
 
 
-class Record:
+class ActorRecord:
     """The leader's own table of one job."""
 
     def __init__(
@@ -72,7 +72,7 @@ class Record:
 
         `ActorKeeping` assigns it if the job has a log.
         """
-        self.archive = Archive(lambda: self.table.volumes)
+        self.volume_store = VolumeStore(lambda: self.table.volumes)
         self.hold: Callable[[bytes], bool] = lambda blob: True
         """A function that keeps `grid.discard` from deleting a blob, unless that is too late.
 
@@ -92,7 +92,7 @@ class Record:
         """The blobs that hold arguments or answers of calls in the table. One that a volume names
         is not among them, because it must stay for as long as that volume does.
         """
-        self._is_archiving = False
+        self._is_sealing = False
         self._steps = 0.0
         self._size = 0
         """`_steps` counts the blobs' growth. `_size` is the table's size after the last volume."""
@@ -167,7 +167,7 @@ class Record:
     def is_backlogged(self) -> bool:
         """True if the actors must get no calls until `caught_up` is called."""
         return self._lag_steps > 1 or (
-            self._is_archiving
+            self._is_sealing
             and self.table.size > min(self._size + GROWTH_BYTES_MAX, TABLE_BYTES_MAX)
         )
 
@@ -186,7 +186,7 @@ class Record:
         """Free blobs and begin a volume, if that is due. Call this when the table has grown."""
         table = self.table
         self._size = min(self._size, table.size)
-        if self._is_archiving or (self._steps < 1 and table.size - self._size < VOLUME_BYTES):
+        if self._is_sealing or (self._steps < 1 and table.size - self._size < VOLUME_BYTES):
             return
         self._steps = 0.0
         obsolete = [
@@ -199,14 +199,14 @@ class Record:
         self.add(ActorsTrimmed((), spare))
         self._free(obsolete + sorted(self._blobs.difference(dict(table.recent_blobs()))))
         if table.size - self._size >= VOLUME_BYTES / 2 and self._nursery is not None:
-            self._is_archiving = True
-            self._nursery.start_soon(self._archive)
+            self._is_sealing = True
+            self._nursery.start_soon(self._seal)
 
-    async def _archive(self) -> None:
+    async def _seal(self) -> None:
         """Move the answered calls into volumes. If that fails, they stay until the next try."""
         recorder = self._scheduler.recorder
         try:
-            while await recorder.allows_history(self.table.size > URGENT_BYTES):
+            while await recorder.allows_sealing(self.table.size > URGENT_BYTES):
                 await recorder.flushed()
                 draft = Draft(self.committed(), self._open_work())
                 if draft.callers or draft.lists:
@@ -222,13 +222,13 @@ class Record:
                     f"old calls to actors can't be stored: {error}. Free some disk space, or call "
                     "grid.checkpoint in the script's loop, which drops the earlier calls"
                 )
-                self.archive.disk_failed(OSError(errno.ENOSPC, why))
-        self._is_archiving, self._size = False, self.table.size
+                self.volume_store.disk_failed(OSError(errno.ENOSPC, why))
+        self._is_sealing, self._size = False, self.table.size
         self.caught_up()
 
     async def _store(self, draft: Draft) -> None:
         data = await trio.to_thread.run_sync(draft.encode)
-        blob = await self.archive.put(data)
+        blob = await self.volume_store.put(data)
         event = draft.event(blob, len(data), self.table, self._open_work())
         self.add(event, [Parcel(b"", ((blob, len(data)),))])
         self._blobs.difference_update(self.table.volumes[blob].blobs)

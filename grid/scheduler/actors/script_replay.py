@@ -23,7 +23,7 @@ from grid.ipc.ranges import Range, RangeSet
 from grid.replication.state.actors import SCRIPT, Caller, Volume, size_of
 
 if TYPE_CHECKING:
-    from grid.scheduler.actors.archive import Archive
+    from grid.scheduler.actors.archive import VolumeStore
     from grid.scheduler.actors.callers import Link
     from grid.scheduler.replay.order import Order
 
@@ -39,13 +39,13 @@ class ScriptReplay:
     def __init__(
         self,
         order: Order[Any],
-        archive: Archive,
+        volume_store: VolumeStore,
         volumes: Mapping[bytes, Volume],
         skipped: list[Range],
     ) -> None:
         """`skipped` has the positions of the calls that the script's checkpoints replace."""
         self._order = order
-        self._archive = archive
+        self._volume_store = volume_store
         self._skipped = RangeSet(each for each in skipped if 0 <= each[0] < each[1])
         self._unplaced = {
             blob: each.first_turn for blob, each in volumes.items() if each.first_turn
@@ -57,7 +57,7 @@ class ScriptReplay:
         for blob, (turn, position) in list(self._unplaced.items()):
             if position not in self._skipped:
                 self._order.expect(turn, turn + 1)
-            elif script := (await self._archive.read(blob)).callers.get(SCRIPT.path):
+            elif script := (await self._volume_store.read(blob)).callers.get(SCRIPT.path):
                 # The volume's lowest turn will never come, so it can't stand in for the others.
                 del self._unplaced[blob]
                 self._add(await _turns(script))

@@ -6,7 +6,7 @@ earlier calls, and gets their recorded answers. Anything else fails the job.
 Every change is an event. It is applied to the leader's own `ActorTable` and given to the recorder
 before control returns to the event loop. Whatever a process does with an answer therefore enters
 the log after that answer. A rerun's calls may have to wait while their records are read from the
-archive. All other calls are handled at once.
+volumes. All other calls are handled at once.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ from grid.replication.state.events import (
 )
 from grid.scheduler.actors.callers import GIVEN_BACK, Link, Waits, origin_of, stage_origin, step
 from grid.scheduler.actors.hosts import FAILURE_CHARS_MAX, Hosts, frames
-from grid.scheduler.actors.record import Record, check_size
+from grid.scheduler.actors.record import ActorRecord, check_size
 from grid.scheduler.actors.script_replay import ScriptReplay
 from grid.scheduler.actors.volumes import HEADER, OpenWork
 from grid.scheduler.tasks.dispatcher import Dispatcher, Function, Item
@@ -80,7 +80,7 @@ class Actors:
         self._is_starved = False
         """True if an actor's queued tasks have got no slot between the last two sweeps."""
         self.waits = Waits()
-        self.record = Record(
+        self.record = ActorRecord(
             scheduler,
             lambda: OpenWork(scheduler.ledger, self.hosts.stages, self._links),
             self._delivered,
@@ -96,7 +96,7 @@ class Actors:
     @property
     def is_busy(self) -> bool:
         """True if some call has no answer yet."""
-        return self.record.archive.is_busy or any(
+        return self.record.volume_store.is_busy or any(
             actor.answered < actor.end for actor in self.table.actors.values()
         )
 
@@ -108,8 +108,8 @@ class Actors:
         self.exist = True
         self.record.restore(table)
         if self.replayer is not None:
-            order, archive = self.replayer.order, self.record.archive
-            self.script_replay = ScriptReplay(order, archive, self.table.volumes, skipped)
+            order, volume_store = self.replayer.order, self.record.volume_store
+            self.script_replay = ScriptReplay(order, volume_store, self.table.volumes, skipped)
         for identity, actor in self.table.actors.items():
             if actor.failure is None:
                 self.hosts.start(actor.created, actor.created.stage)
@@ -176,14 +176,14 @@ class Actors:
             self._drain(link)
 
     def _drain(self, link: Link) -> None:
-        """Handle the queued calls, up to the first whose record must be read from the archive."""
+        """Handle the queued calls, up to the first whose record must be read from a volume."""
         while link.queued and self._admit(link, link.queued[0].caller, link.queued[0].first):
             message, origin = link.queued[0], link.origin
             caller, repeated = self.table.callers.get(origin.identity), []
             if caller is None and self.table.was_trimmed(origin.identity):
                 self._dropped(message)
                 return
-            if caller is None and self.record.archive.may_have((origin.path, HEADER)):
+            if caller is None and self.record.volume_store.may_have((origin.path, HEADER)):
                 self._drain_after(link, partial(self._recall, origin))
                 return
             if caller is not None and message.first < caller.end:
@@ -239,7 +239,7 @@ class Actors:
         if link is self.script and self.script_replay is not None:
             self.script_replay.send_ahead(link, end)
 
-    # ---- reading the archive ----
+    # ---- reading volumes ----
 
     def _drain_after(self, link: Link, read: Callable[[], Awaitable[object]]) -> None:
         async def resume() -> None:
@@ -252,23 +252,23 @@ class Actors:
                 self.close(link)
                 (self.fail if link.caller == (-1, -1, -1) else link.end)(str(error))
 
-        self.record.archive.later(resume)
+        self.record.volume_store.later(resume)
 
     async def _recall(self, origin: Origin) -> Caller:
         """Put a caller that may have finished before into the table, with its number of calls."""
         end = 0
-        for blob in self.record.archive.may_have((origin.path, HEADER)):
-            if found := (await self.record.archive.read(blob)).callers.get(origin.path):
+        for blob in self.record.volume_store.may_have((origin.path, HEADER)):
+            if found := (await self.record.volume_store.read(blob)).callers.get(origin.path):
                 end = max(end, found.end)
         self.publish(ActorCalled(next(iter(self.table.actors)), origin, end, ()), ())
         # The table drops a method's call at once if its actor has a later snapshot.
         return self.table.callers.get(origin.identity) or Caller(origin, {})
 
     async def _read(self, link: Link, message: wire.ActorCalls) -> None:
-        """Set `link.page` to the archived calls that include the first of `message`."""
+        """Set `link.page` to the sealed calls that include the first of `message`."""
         path, position = link.origin.path, message.first
-        for blob in self.record.archive.may_have((path, position)):
-            found = (await self.record.archive.read(blob)).callers.get(path)
+        for blob in self.record.volume_store.may_have((path, position)):
+            found = (await self.record.volume_store.read(blob)).callers.get(path)
             if found is not None and position in (page := found.page(position)):
                 if link is self.script and self.script_replay is not None:
                     await self.script_replay.place(blob, found)
@@ -348,15 +348,15 @@ class Actors:
     def _visit(self, index: int, lo: int, hi: int, visit: Callable[[int, Caller], object]) -> None:
         """Call `visit` with each unsettled task of [lo, hi) that has made calls in any run.
 
-        A task that has to be looked up in the archive is visited later.
+        A task that has to be looked up in a volume is visited later.
         """
-        ledger, archive = self._scheduler.ledger, self.record.archive
+        ledger, volume_store = self._scheduler.ledger, self.record.volume_store
         if not (
             self.table.actors and index in ledger and (stage := ledger.stage(index)).has(lo, hi)
         ):
             return
 
-        async def visit_archived(task: int, origin: Origin) -> None:
+        async def visit_sealed(task: int, origin: Origin) -> None:
             visit(task, await self._recall(origin))
 
         above = stage_origin(ledger, self.hosts.stages, stage)
@@ -366,9 +366,9 @@ class Actors:
             number = task.to_bytes(TASK_BYTES)
             if (caller := self.table.callers.get(above.identity + number)) is not None:
                 visit(task, caller)
-            elif archive.may_have((above.path + number, HEADER)):
+            elif volume_store.may_have((above.path + number, HEADER)):
                 origin = origin_of(ledger, self.hosts.stages, (index, task, -1))
-                archive.later(partial(visit_archived, task, origin))
+                volume_store.later(partial(visit_sealed, task, origin))
 
     def resumed(self, peer: bytes, index: int, task: int) -> None:
         """Note that a task starts from its checkpoint, and so needn't repeat all its calls."""
@@ -384,7 +384,7 @@ class Actors:
 
     def may_complete(self, peer: bytes, index: int, lo: int, hi: int) -> bool:
         """Fail the job unless the tasks' runs on `peer` made all their calls. Return False if the
-        job has failed. An archived task that has repeated no call at all fails it a moment later.
+        job has failed. A sealed task that has repeated no call at all fails it a moment later.
         """
 
         def check(task: int, caller: Caller) -> None:

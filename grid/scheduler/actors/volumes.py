@@ -35,7 +35,7 @@ from grid.replication.state.actors import (
     Received,
     received_bytes,
 )
-from grid.replication.state.events import ActorsArchived, ArchiveKey, Origin
+from grid.replication.state.events import ActorsArchived, Origin, VolumeKey
 from grid.scheduler.actors.callers import ACTOR_PATH, Link, stage_origin
 
 if TYPE_CHECKING:
@@ -132,7 +132,7 @@ class Draft:
         self._finished: list[Caller] = []
         self._calls: list[tuple[bytes, int, int]] = []
         self._first_turn: tuple[int, int] | None = None
-        self._spans: dict[object, tuple[ArchiveKey, ArchiveKey]] = {}
+        self._spans: dict[object, tuple[VolumeKey, VolumeKey]] = {}
         self._listed_bytes = 0
         self._take_lists(table)
         for caller in table.callers.values():

@@ -54,7 +54,7 @@ class Sealer(Extension):
         self._ledger = ledger
         self._store = store
         self._delete = delete
-        for volume in self._replica.job_state.history.volumes:
+        for volume in self._replica.job_state.sealed_work.volumes:
             self._copies.add(volume.blob, volume.size, vital=True)
 
     @property
@@ -78,7 +78,7 @@ class Sealer(Extension):
                     events >= SEAL_EVENTS
                     or state.inline_bytes - inline_bytes >= INLINE_JOB_BYTES // 2
                 )
-                if is_due and await recorder.allows_history(events >= URGENT_EVENTS):
+                if is_due and await recorder.allows_sealing(events >= URGENT_EVENTS):
                     since = self._progress
                     try:
                         while await self._seal():
@@ -116,8 +116,8 @@ class Sealer(Extension):
 
     async def _mergeable(self) -> dict[bytes, bytes]:
         """Return the volumes that the next one should replace, oldest first, by their hashes."""
-        history = self._replica.job_state.history
-        latest = history.volumes[-history.unmerged :] if history.unmerged >= MERGED_VOLUMES else []
+        sealed = self._replica.job_state.sealed_work
+        latest = sealed.volumes[-sealed.unmerged :] if sealed.unmerged >= MERGED_VOLUMES else []
         if sum(volume.size for volume in latest) > MERGED_BYTES_MAX:
             return {}
         found = {}

@@ -71,7 +71,7 @@ class Origins:
 
     async def _is_as_submitted(self, top: int, name: str) -> bool:
         """Return True if a file certainly has the contents with which it was submitted."""
-        data, table = self._place.data, self._place.placeholders
+        data, table = self._place.data, self._place.stubs
         source = os.path.join(self._place.setup.code, name)
         with suppress(OSError, PeerError), _opened(top, name) as file:
             if table is not None and (content := table.content_of(file.fileno())):

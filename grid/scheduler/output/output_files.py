@@ -8,8 +8,8 @@ files. If that list is long, it is stored in blobs too (`grid.protocol.listing`)
 can't be stored, the job's error says how many and why.
 
 A task's large file never comes here unless the script opens it. It is a blob on the task's machine
-and on one more, and the script's folder has only a placeholder (`grid.platform.placeholders`). The
-list names that blob, and the placeholder is not read.
+and on one more, and the script's folder has only a stub (`grid.platform.placeholders`). The list
+names that blob, and the stub is not read.
 
 Other processes of the job may still be running, and could replace a folder with a symbolic link.
 The folders are therefore read only through `grid.storage.trees`, which follows no links.
@@ -124,7 +124,7 @@ async def _keep(
         why = f"a job can return at most {passed}. Write fewer files, or write to grid://"
         found = await trio.to_thread.run_sync(within_limits, found)
     try:
-        elsewhere = await trio.to_thread.run_sync(_placeholders, place, top, found)
+        elsewhere = await trio.to_thread.run_sync(_stubs, place, top, found)
         for batch in _batches(found, elsewhere):
             progress()
             if content := elsewhere.get(batch[0][0]):
@@ -169,14 +169,14 @@ def blobs_by_name(place: Workspace, root: Path) -> dict[str, bytes]:
     """
     with trees.opened(place.folder, str(root.relative_to(place.folder))) as top:
         found = left_in(top, root, submitted(place), umask_of(place), Tally())
-        blobs = {name: content.blob for name, content in _placeholders(place, top, found).items()}
+        blobs = {name: content.blob for name, content in _stubs(place, top, found).items()}
     return {name: blobs.get(name, b"") for name, *_ in found}
 
 
-def _placeholders(place: Workspace, top: int, found: list[Found]) -> dict[str, Content]:
-    """Return the content for which each placeholder among the files stands, by name."""
+def _stubs(place: Workspace, top: int, found: list[Found]) -> dict[str, Content]:
+    """Return the content for which each stub among the files stands, by name."""
     contents: dict[str, Content] = {}
-    if place.placeholders is None:
+    if place.stubs is None:
         return contents
     for parent, files in groupby(found, lambda file: file[0].rpartition("/")[0]):
         with trees.opened(top, parent) as folder:
@@ -186,7 +186,7 @@ def _placeholders(place: Workspace, top: int, found: list[Found]) -> dict[str, C
                 if not mode & stat.S_IRUSR:
                     trees.make_readable(folder, os.path.basename(name))
                 with trees.open_file(folder, os.path.basename(name)) as file:
-                    content = place.placeholders.content_of(file.fileno())
+                    content = place.stubs.content_of(file.fileno())
                 if content is None:
                     continue
                 # The job can write to the table, and can lengthen a file without opening it.

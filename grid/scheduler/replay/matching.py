@@ -55,11 +55,11 @@ from grid.scheduler.replay.calls import Arguments, Call, Pool
 from grid.scheduler.replay.entries import Entry, entries, known_count, pieces
 from grid.scheduler.replay.items import Keys, kind_of
 from grid.scheduler.replay.order import Order
-from grid.scheduler.replay.record import Kind, Parent, Record, kept_count
+from grid.scheduler.replay.record import JobRecord, Kind, Parent, kept_count
 
 POOL_CALLS_MAX: Final = 32_768
 """A call that has moved is looked for among this many of the earliest unused calls of its function.
-The limit keeps the search from taking memory and time in proportion to the job's history.
+The limit keeps the search from taking memory and time in proportion to the job's record.
 """
 POOLS_MAX: Final = 256
 """The number of functions and parents whose unused calls stay indexed."""
@@ -100,9 +100,9 @@ class Verdict:
 class RecordMatcher:
     """Hands out the recorded results to one rerun of the script, and remembers which are used."""
 
-    def __init__(self, job_state: JobState, record: Record | None = None) -> None:
+    def __init__(self, job_state: JobState, record: JobRecord | None = None) -> None:
         """`record` must be given if the job has volumes."""
-        self.record = record = record or Record(job_state)
+        self.record = record = record or JobRecord(job_state)
         self._kinds: dict[int, Kind] = {
             index: (stage.function, stage.ordered, stage.parent)
             for index, stage in record.live.items()
@@ -131,7 +131,7 @@ class RecordMatcher:
         """The blobs that each task has stored, by stage and task. They include the blobs stored by
         the tasks that it started.
         """
-        stored = {index: blobs for index, (_, blobs) in job_state.history.task_blobs.items()}
+        stored = {index: blobs for index, (_, blobs) in job_state.sealed_work.task_blobs.items()}
         stored |= {index: stage.blobs for index, stage in record.live.items()}
         for index in sorted(stored, reverse=True):
             for task, blobs in stored[index].items():

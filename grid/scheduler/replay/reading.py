@@ -12,7 +12,7 @@ from grid.replication.state.job_state import JobState
 from grid.scheduler.history.volumes import read_volume
 from grid.scheduler.lost_blobs import DISCARDED_NEEDED
 from grid.scheduler.replay.matching import RecordMatcher
-from grid.scheduler.replay.record import Record
+from grid.scheduler.replay.record import JobRecord
 
 if TYPE_CHECKING:
     from grid.storage.copies import CopyManager
@@ -28,7 +28,7 @@ log = logging.getLogger(__name__)
 class Recorded:
     """The record of earlier leaders, copied and indexed for one replay."""
 
-    def __init__(self, job_state: JobState, record: Record | None = None) -> None:
+    def __init__(self, job_state: JobState, record: JobRecord | None = None) -> None:
         self.matcher = RecordMatcher(job_state, record)
         self.needs_discarded = any(key.startswith(DISCARDED_NEEDED) for key in list(job_state.told))
         """True if an earlier run needed a blob that the script had already discarded. This replay
@@ -41,29 +41,29 @@ async def read_record(
 ) -> Recorded | None:
     """Return what earlier leaders have recorded, or None if there is nothing to replay.
 
-    A long history is indexed in a temporary file in `folder`. Raises OSError.
+    A long record is indexed in a temporary file in `folder`. Raises OSError.
 
-    The work takes time in proportion to the history. A leader that blocked its event loop for so
+    The work takes time in proportion to the record. A leader that blocked its event loop for so
     long would be replaced, and each successor would fail in the same way, so it is done in threads.
     They may safely read the state's stages, because only the calls of this leader's script change
     them, and the script has not started yet. If this peer loses the leadership meanwhile, this call
     is cancelled before the next leader's events are applied.
     """
-    if not (job_state.stages or job_state.has_retired or job_state.history.volumes):
+    if not (job_state.stages or job_state.has_retired or job_state.sealed_work.volumes):
         return None
     record = None
-    if job_state.history.volumes and copies is not None:
+    if job_state.sealed_work.volumes and copies is not None:
         record = await _index(job_state, copies, folder / "history-index")
     return await trio.to_thread.run_sync(Recorded, job_state, record, abandon_on_cancel=True)
 
 
-async def _index(job_state: JobState, copies: CopyManager, path: Path) -> Record:
+async def _index(job_state: JobState, copies: CopyManager, path: Path) -> JobRecord:
     # Most peers never need SQLite.
     from grid.scheduler.replay.sealed_record import SealedRecord
 
     record = await trio.to_thread.run_sync(SealedRecord, job_state, path, abandon_on_cancel=True)
     retries = 0
-    for volume in reversed(job_state.history.volumes):
+    for volume in reversed(job_state.sealed_work.volumes):
         while (data := await read_volume(copies, volume)) is None and retries < FETCH_RETRIES_MAX:
             retries += 1
             await trio.sleep(FETCH_AGAIN_S)

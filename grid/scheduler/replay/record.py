@@ -1,6 +1,6 @@
 """A copy of what earlier leaders have recorded about a job's stages, for one replay.
 
-`Record` serves a job whose stages are all in its state. `sealed_record.py` extends it for
+`JobRecord` serves a job whose stages are all in its state. `sealed_record.py` extends it for
 jobs that have moved finished work to disk. This module does no I/O.
 """
 
@@ -37,7 +37,7 @@ def stored_arguments(segments: Iterable[Piece]) -> Iterator[Stored]:
             yield piece.arguments
 
 
-class Record:
+class JobRecord:
     """The recorded stages. They are copied, because the job's state keeps changing."""
 
     has_volumes = False

@@ -32,7 +32,7 @@ from grid.replication.state.job_state import Dropped, JobState
 from grid.replication.state.records import Names, StageRecord
 from grid.scheduler.history.fragments import FRAGMENT_TASKS, Fragment, decoder, newest_first
 from grid.scheduler.replay.entries import covered, first_segment
-from grid.scheduler.replay.record import First, Kind, Record, kept_count, stored_arguments
+from grid.scheduler.replay.record import First, JobRecord, Kind, kept_count, stored_arguments
 from grid.storage.copy_plan import BLOBS_MAX
 
 VIEWS_MAX: Final = 16
@@ -73,7 +73,7 @@ def _first_key(first: First) -> bytes | None:
     return None if first is None else codec.encode(first)
 
 
-class SealedRecord(Record):
+class SealedRecord(JobRecord):
     """The record of a job that has volumes. Any method may raise OSError."""
 
     has_volumes = True

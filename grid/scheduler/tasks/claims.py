@@ -142,14 +142,14 @@ class ClaimTable:
                     orphans.remove(lo, hi)
             if not orphans.count:
                 continue
-            history = [orphans, *self._suspects.get(stage, [])][: limits.CLAIM_MISSED_MAX]
-            if len(history) == limits.CLAIM_MISSED_MAX:
+            recent = [orphans, *self._suspects.get(stage, [])][: limits.CLAIM_MISSED_MAX]
+            if len(recent) == limits.CLAIM_MISSED_MAX:
                 lost = list(orphans)
-                for earlier in history[1:]:
+                for earlier in recent[1:]:
                     lost = [part for lo, hi in lost for part in earlier.intersect(lo, hi)]
                 requeue += [(stage, lo, hi) for lo, hi in lost]
                 for lo, hi in lost:
                     orphans.remove(lo, hi)
-            suspects[stage] = history
+            suspects[stage] = recent
         self._suspects = suspects
         return requeue

@@ -55,7 +55,7 @@ SILENT_HEARTBEATS: Final = 2.5
 paused, even though the leader has not yet reassigned its tasks.
 """
 ALL: Final = -1
-"""The placeholder for the stage and the task in a key of `Speculator._since_s`. Such a key times a
+"""The sentinel for the stage and the task in a key of `Speculator._since_s`. Such a key times a
 whole peer instead of a single task.
 """
 

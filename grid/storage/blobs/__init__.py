@@ -12,7 +12,7 @@ The local store:
 - `disk.py` performs the file operations, through an interface that tests can replace.
 - `room.py` counts the disk space in use against the quota.
 - `pins.py` records which blobs must not be evicted, and for whom.
-- `small.py` keeps small blobs in memory, or packed together in larger files.
+- `small.py` keeps small blobs in memory, or together in spill files.
 
 Transfers between peers:
 

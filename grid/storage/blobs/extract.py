@@ -1,4 +1,4 @@
-"""Puts a job's input files into its input folder, as copies, links or placeholders.
+"""Puts a job's input files into its input folder, as copies, links or stubs.
 
 A pack is a stored file that holds the contents of one or more input files, one after the other.
 Every function here blocks.
@@ -50,7 +50,7 @@ class Extractor:
             _copy(pack.fileno(), target, file.offset, file.size)
 
     def defer(self, file: InputFile, pack_size: int, table: placeholders.Table) -> None:
-        """Make an input file a placeholder. Raises OSError."""
+        """Make an input file a stub. Raises OSError."""
         with self._creating(file) as target:
             origin = placeholders.origin_of(file.name)
             content = placeholders.Content(file.pack, pack_size, file.offset, origin)
@@ -127,10 +127,9 @@ def time_of(file: InputFile) -> int:
 
 
 def fill(path: Path, source: Path, table: placeholders.Table) -> None:
-    """Give a placeholder its content from the blob at `source`, and keep its inode, mode and time.
+    """Give a stub its content from the blob at `source`, and keep its inode, mode and time.
 
-    Do nothing if the file is not a placeholder. No job may be able to replace `path`. Raises
-    OSError.
+    Do nothing if the file is not a stub. No job may be able to replace `path`. Raises OSError.
     """
     status = path.stat()
     with ExitStack() as undo:

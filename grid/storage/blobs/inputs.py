@@ -7,12 +7,12 @@ first opens an input file, `InputTree` fetches the pack and extracts it into the
 - A file appears in the folder complete, and only after its pack has been verified. A later
   request for the file costs one `stat` call.
 - In a sandbox, a large file is a hard link to its pack, so the disk holds it once.
-- If the inputs are large and the system allows it, every file begins as a placeholder (see
-  `grid.platform.placeholders`). When room runs short, the oldest files become placeholders again,
-  so a machine can work through more data than its disk holds.
-- The files of single commands need no placeholders, because a task asks for each one by its name.
-  They are simply absent until then, and are deleted when room runs short. That spares the commands
-  the system call filter that placeholders need.
+- If the inputs are large and the system allows it, every file begins as a stub (see
+  `grid.platform.placeholders`). When room runs short, the oldest files become stubs again, so a
+  machine can work through more data than its disk holds.
+- The files of single commands need no stubs, because a task asks for each one by its name. They are
+  simply absent until then, and are deleted when room runs short. That spares the commands the
+  system call filter that stubs need.
 - A pack is always extracted whole, because its other files are likely to be needed next. Only one
   caller at a time extracts a given pack.
 - A job cannot cause writes outside the folder: `manifest.py` validates the file names, and
@@ -79,7 +79,7 @@ class InputTree:
         """True in a job of commands, whose manifest may list `patterns.COMMAND_FILES`."""
         self.placed: dict[str, InputFile] = {}
         """The files that `lay_out` has placed, by their paths there."""
-        self._placeholders: placeholders.Table | None = None
+        self._stubs: placeholders.Table | None = None
         self._used_bytes = 0
         self._store = store
         self._blobs = blobs
@@ -104,7 +104,7 @@ class InputTree:
     async def materialize(self, name: str, keeps_inode: bool = False) -> Path:
         """Return the path of the input file `name`, and extract the file first if necessary.
 
-        With `keeps_inode`, a placeholder is filled in place and not replaced by a link.
+        With `keeps_inode`, a stub is filled in place and not replaced by a link.
         Raises FileNotFoundError if the manifest does not list the name. Also raises StoreFull,
         OSError, and any error from fetching the pack.
         """
@@ -121,8 +121,8 @@ class InputTree:
 
         `place` maps the name of an input file to its path there, or to None if it has none. A file
         that is there already stays, unless `replaces` is True. After `defer`, each file is a
-        placeholder. Otherwise the files are extracted before this method returns, and each is a
-        symbolic link to the extracted file. The job itself never sees these links.
+        stub. Otherwise the files are extracted before this method returns, and each is a symbolic
+        link to the extracted file. The job itself never sees these links.
 
         Raises StoreFull, OSError, and any error from fetching a pack.
         """
@@ -136,8 +136,8 @@ class InputTree:
                     continue
                 path.parent.mkdir(parents=True, exist_ok=True)
                 self.placed[str(path)] = file
-                if self._placeholders is not None:
-                    self._placeholders.copy(str(self.folder / file.name), str(path))
+                if self._stubs is not None:
+                    self._stubs.copy(str(self.folder / file.name), str(path))
                 else:
                     path.symlink_to(self.folder / file.name)
                     # A process may change the extracted file through a hard link. The symbolic
@@ -159,14 +159,14 @@ class InputTree:
             await self._ensure_extracted(pack, pack.files[0])
 
     async def defer(self, table: placeholders.Table) -> None:
-        """Create a placeholder for each input file. Raises OSError."""
-        self._placeholders = table
+        """Create a stub for each input file. Raises OSError."""
+        self._stubs = table
         await self._store.disk.run(self._defer, self._own_files())
 
     @property
     def is_deferred(self) -> bool:
-        """True if the files that are not extracted are placeholders."""
-        return self._placeholders is not None
+        """True if the files that are not extracted are stubs."""
+        return self._stubs is not None
 
     def _own_files(self) -> Iterator[InputFile]:
         """Yield the input files that a process may open without asking. Models are lent instead."""
@@ -242,10 +242,10 @@ class InputTree:
     def _defer(self, files: Iterable[InputFile]) -> None:
         with closing(Extractor(self.folder)) as extractor:
             for file in files:
-                if self._placeholders is None or self._is_asked_for(file):
+                if self._stubs is None or self._is_asked_for(file):
                     extractor.remove(file)
                 else:
-                    extractor.defer(file, self.manifest.packs[file.pack].size, self._placeholders)
+                    extractor.defer(file, self.manifest.packs[file.pack].size, self._stubs)
 
     def _link(self, path: Path, pack: Pack) -> list[InputFile]:
         """Link the first file if it is the whole pack, and return the files that need a copy.
@@ -264,8 +264,8 @@ class InputTree:
     def _extract(self, path: Path, files: Sequence[InputFile]) -> None:
         with closing(Extractor(self.folder)) as extractor:
             for file in files:
-                if self._placeholders is not None and not self._is_asked_for(file):
-                    fill(self.folder / file.name, path, self._placeholders)
+                if self._stubs is not None and not self._is_asked_for(file):
+                    fill(self.folder / file.name, path, self._stubs)
                 else:
                     extractor.extract(path, file)
 

@@ -5,7 +5,7 @@ The store's root folder contains:
 - `ab/cdef…`, the blob whose hash in hex is `abcdef…`;
 - `partial/`, the downloads that have not finished;
 - `tmp/`, the files that are being written;
-- `packs/`, the files in which many small blobs are stored together.
+- `packs/`, the spill files, in which many small blobs are stored together.
 
 `tmp/` and `packs/` are emptied when the store starts. In the other folders, the store ignores any
 file whose name is not a blob's hash, and never reads or deletes it.
@@ -30,7 +30,7 @@ ends. Deleting all 256 folders would take a second on some disks.
 """
 
 
-class Layout:
+class StorePaths:
     """The paths below a store's `root` folder.
 
     The constructor creates the fixed folders and empties `tmp/` and `packs/`. It raises OSError.
@@ -38,13 +38,13 @@ class Layout:
 
     def __init__(self, root: Path) -> None:
         self.root = root
-        self.packs = root / "packs"
+        self.spill_files = root / "packs"
         self._tmp = root / "tmp"
         self._partial = root / "partial"
         self._temps = 0
-        for scratch in (self._tmp, self.packs):
+        for scratch in (self._tmp, self.spill_files):
             shutil.rmtree(scratch, ignore_errors=True)
-        for folder in (self._tmp, self.packs, self._partial):
+        for folder in (self._tmp, self.spill_files, self._partial):
             folder.mkdir(mode=0o700, parents=True, exist_ok=True)
         self.device = os.stat(self._tmp).st_dev
         self.synced: set[Path] = set()

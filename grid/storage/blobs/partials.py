@@ -10,7 +10,7 @@ from collections import OrderedDict
 
 from grid.storage.blobs.blob import BlobId
 from grid.storage.blobs.disk import Disk, allocated, unlink_quietly
-from grid.storage.blobs.layout import Layout
+from grid.storage.blobs.layout import StorePaths
 
 PARTIAL_AGE_S_MAX = 24 * 3600
 """The age above which an interrupted download is deleted when the store starts. After a day, it is
@@ -21,7 +21,7 @@ unlikely to be resumed.
 class Partials:
     """The interrupted downloads of one blob store. Sizes are rounded up to whole disk blocks."""
 
-    def __init__(self, layout: Layout, disk: Disk, now_s: float) -> None:
+    def __init__(self, layout: StorePaths, disk: Disk, now_s: float) -> None:
         self._layout = layout
         self._disk = disk
         self._sizes: OrderedDict[BlobId, int] = OrderedDict()

@@ -1,14 +1,14 @@
-"""Keeps the blob store's small blobs in memory, or packed together in larger files.
+"""Keeps the blob store's small blobs in memory, or together in larger files.
 
 A job can produce a million small blobs, and a file for each would be too expensive. Small blobs
 that need not survive a restart are therefore kept in memory. When the memory limit is reached, the
-least recently used blobs are spilled: they are written together into one file, called a pack.
+least recently used blobs are spilled: they are written together into one spill file.
 
 - The store spills whenever memory use, including the overhead of each entry, is above
   `memory_bytes_max`.
-- A pack is written once and never changed. It is deleted when all of its blobs have been removed,
-  or at the next start of the process.
-- A blob is hashed again whenever it is read from a pack. A damaged blob is never returned.
+- A spill file is written once and never changed. It is deleted when all of its blobs have been
+  removed, or at the next start of the process.
+- A blob is hashed again whenever it is read from a spill file. A damaged blob is never returned.
 
 The caller, `BlobStore`, does the accounting of disk space. The methods here return the number of
 disk bytes that they have used or freed.
@@ -25,19 +25,19 @@ from grid.storage.blobs.disk import Disk, allocated, opened, unlink_quietly, wri
 
 MEMORY_BYTES_MAX = 64 << 20
 """The memory limit for the small blobs of all of a peer's jobs together."""
-PACK_BYTES = 8 << 20
+SPILL_FILE_BYTES = 8 << 20
 """The number of bytes that are spilled at a time. Writing them takes a few milliseconds."""
 OVERHEAD_BYTES = 256
 """The memory that an entry takes beyond its content, for two objects and their dictionary slots."""
 COMPACT_LIVE_FRACTION_MAX = 0.5
-"""`compact` rewrites a pack only if at most this fraction of the pack is still in use."""
-COMPACT_PACKS_MAX = 8
-"""The maximum number of packs that one call of `compact` rewrites. Each has about 8 MiB and is at
-most half in use, so the call holds at most about 32 MiB of blobs in memory.
+"""`compact` rewrites a spill file only if at most this fraction of it is still in use."""
+COMPACT_FILES_MAX = 8
+"""The maximum number of spill files that one call of `compact` rewrites. Each has about 8 MiB and
+is at most half in use, so the call holds at most about 32 MiB of blobs in memory.
 """
 
 
-class _Pack:
+class _SpillFile:
     __slots__ = ("live", "live_bytes", "path", "size")
 
     def __init__(self, path: Path) -> None:
@@ -49,21 +49,21 @@ class _Pack:
 
 
 class SmallBlobs:
-    """The small blobs of one store. Packs are written to `folder`."""
+    """The small blobs of one store. Spill files are written to `folder`."""
 
     def __init__(self, folder: Path, disk: Disk, memory_bytes_max: int = MEMORY_BYTES_MAX) -> None:
         self._folder = folder
         self._disk = disk
         self._memory_bytes_max = memory_bytes_max
         self._memory: OrderedDict[BlobId, bytes] = OrderedDict()
-        self._packed: dict[BlobId, _Pack] = {}
-        self._packs: dict[int, _Pack] = {}
-        self._next_pack = 0
+        self._spilled: dict[BlobId, _SpillFile] = {}
+        self._files: dict[int, _SpillFile] = {}
+        self._next_number = 0
         self.memory_bytes = 0
 
     def put(self, blob: BlobId, data: bytes) -> None:
         """Keep a blob in memory. The caller must then call `spill` while `over` is true."""
-        if blob not in self._memory and blob not in self._packed:
+        if blob not in self._memory and blob not in self._spilled:
             self._memory[blob] = data
             self.memory_bytes += len(data) + OVERHEAD_BYTES
 
@@ -75,8 +75,8 @@ class SmallBlobs:
         if data is not None:
             self._memory.move_to_end(blob)
             return data
-        pack = self._packed.get(blob)
-        return self._read(pack, blob) if pack else None
+        file = self._spilled.get(blob)
+        return self._read(file, blob) if file else None
 
     @property
     def in_memory(self) -> KeysView[BlobId]:
@@ -89,41 +89,41 @@ class SmallBlobs:
         return self.memory_bytes > self._memory_bytes_max
 
     def spill(self) -> tuple[list[BlobId], int]:
-        """Move the least recently used blobs into a new pack. Return those blobs and the disk space
-        that the pack takes.
+        """Move the least recently used blobs into a new spill file. Return those blobs and the disk
+        space that the file takes.
         """
         batch: list[tuple[BlobId, bytes]] = []
         size = 0
         for blob, data in self._memory.items():
             batch.append((blob, data))
             size += len(data)
-            if size >= PACK_BYTES:
+            if size >= SPILL_FILE_BYTES:
                 break
-        pack = self._write(batch)
+        file = self._write(batch)
         for blob, data in batch:
             del self._memory[blob]
             self.memory_bytes -= len(data) + OVERHEAD_BYTES
-        return [blob for blob, _ in batch], allocated(pack.size)
+        return [blob for blob, _ in batch], allocated(file.size)
 
     def drop(self, blob: BlobId) -> int:
         """Remove a blob, and return the number of disk bytes that this has freed."""
         data = self._memory.pop(blob, None)
         if data is not None:
             self.memory_bytes -= len(data) + OVERHEAD_BYTES
-        pack = self._packed.pop(blob, None)
-        if pack is None:
+        file = self._spilled.pop(blob, None)
+        if file is None:
             return 0
-        pack.live_bytes -= pack.live.pop(blob)[1]
-        return 0 if pack.live else self._unlink(pack)
+        file.live_bytes -= file.live.pop(blob)[1]
+        return 0 if file.live else self._unlink(file)
 
     def compact(self) -> int:
-        """Combine packs that consist mostly of removed blobs into one new pack. Return the number
-        of disk bytes freed. Raises OSError.
+        """Combine spill files that consist mostly of removed blobs into one new spill file. Return
+        the number of disk bytes freed. Raises OSError.
         """
         sparse = [
-            p for p in self._packs.values() if p.live_bytes <= p.size * COMPACT_LIVE_FRACTION_MAX
+            p for p in self._files.values() if p.live_bytes <= p.size * COMPACT_LIVE_FRACTION_MAX
         ]
-        sparse = sparse[:COMPACT_PACKS_MAX]
+        sparse = sparse[:COMPACT_FILES_MAX]
         if len(sparse) < 2:
             return 0
         batch = [
@@ -133,36 +133,36 @@ class SmallBlobs:
             if (data := self._read(p, blob)) is not None
         ]
         taken = allocated(self._write(batch).size) if batch else 0
-        for pack in sparse:
-            for blob in pack.live:
-                # A blob that still points to the old pack was damaged, so it was not copied.
-                if self._packed[blob] is pack:
-                    del self._packed[blob]
+        for file in sparse:
+            for blob in file.live:
+                # A blob that still points to the old spill file was damaged, so it was not copied.
+                if self._spilled[blob] is file:
+                    del self._spilled[blob]
         return sum(self._unlink(p) for p in sparse) - taken
 
-    def _write(self, batch: list[tuple[BlobId, bytes]]) -> _Pack:
-        number = self._next_pack
-        self._next_pack += 1
-        pack = _Pack(self._folder / str(number))
-        write_file(self._disk, pack.path, (b"".join(data for _, data in batch),), sync=False)
+    def _write(self, batch: list[tuple[BlobId, bytes]]) -> _SpillFile:
+        number = self._next_number
+        self._next_number += 1
+        file = _SpillFile(self._folder / str(number))
+        write_file(self._disk, file.path, (b"".join(data for _, data in batch),), sync=False)
         for blob, data in batch:
-            pack.live[blob] = (pack.size, len(data))
-            pack.size += len(data)
-            self._packed[blob] = pack
-        pack.live_bytes = pack.size
-        self._packs[number] = pack
-        return pack
+            file.live[blob] = (file.size, len(data))
+            file.size += len(data)
+            self._spilled[blob] = file
+        file.live_bytes = file.size
+        self._files[number] = file
+        return file
 
-    def _read(self, pack: _Pack, blob: BlobId) -> bytes | None:
-        offset, length = pack.live[blob]
+    def _read(self, file: _SpillFile, blob: BlobId) -> bytes | None:
+        offset, length = file.live[blob]
         try:
-            with opened(self._disk, pack.path) as fd:
+            with opened(self._disk, file.path) as fd:
                 data = self._disk.pread(fd, length, offset)
         except OSError:
             return None
         return data if blob_id(data) == blob else None
 
-    def _unlink(self, pack: _Pack) -> int:
-        del self._packs[int(pack.path.name)]
-        unlink_quietly(self._disk, pack.path)
-        return allocated(pack.size)
+    def _unlink(self, file: _SpillFile) -> int:
+        del self._files[int(file.path.name)]
+        unlink_quietly(self._disk, file.path)
+        return allocated(file.size)

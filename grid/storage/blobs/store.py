@@ -15,7 +15,7 @@ The store keeps these rules:
 - Pins are not saved. After a restart, all blobs are therefore pinned by the owner `RESTART`. The
   peer drops those pins later, when its jobs have had time to pin their blobs again.
 - Small blobs stay in memory if they need not survive a restart. When that memory is full, they are
-  packed together into larger files (see `small.py`).
+  written together into larger files (see `small.py`).
 
 The store's state changes only on trio's thread, between awaits. Only one process may use a store's
 folder at a time.
@@ -45,11 +45,11 @@ from grid.storage.blobs.blob import (
     total_bytes,
 )
 from grid.storage.blobs.disk import Disk, RealDisk, allocated, unlink_quietly
-from grid.storage.blobs.layout import Layout
+from grid.storage.blobs.layout import StorePaths
 from grid.storage.blobs.partials import Partials
 from grid.storage.blobs.pins import Pins
 from grid.storage.blobs.room import Room
-from grid.storage.blobs.small import MEMORY_BYTES_MAX, PACK_BYTES, SmallBlobs
+from grid.storage.blobs.small import MEMORY_BYTES_MAX, SPILL_FILE_BYTES, SmallBlobs
 from grid.storage.blobs.writer import KnownChunks, Writer
 
 RESTART = "restart"
@@ -78,8 +78,8 @@ class _Entry:
 
     size: int
     small: bool
-    """A small blob has no file of its own. It is in memory or in a pack, which is a file that holds
-    many small blobs.
+    """A small blob has no file of its own. It is in memory or in a spill file, which holds many
+    small blobs.
     """
     stamp: int | None = None
     durable: bool = False
@@ -113,13 +113,13 @@ class BlobStore:
         self._chunks = KnownChunks(self.read)
         self._syncs = 0
         self._unwanted: list[BlobId] = []
-        self._layout = Layout(root)
+        self._layout = StorePaths(root)
         self._partials = Partials(self._layout, self.disk, clock())
         self._room = Room(
-            root, quota_bytes, (self._partials.free, self._free_idle, self._free_packs)
+            root, quota_bytes, (self._partials.free, self._free_idle, self._free_spill_files)
         )
         self._room.used_bytes = self._partials.used_bytes
-        self._small = SmallBlobs(self._layout.packs, self.disk, memory_bytes_max)
+        self._small = SmallBlobs(self._layout.spill_files, self.disk, memory_bytes_max)
         for blob, status in self._layout.blobs():
             self._entries[blob] = _Entry(status.st_size, small=False)
             self._room.used_bytes += allocated(status.st_size)
@@ -349,13 +349,13 @@ class BlobStore:
         return await self.from_file(blob, files.read_range, offset, length)
 
     def read_now(self, blob: BlobId) -> bytes | None:
-        """Return the content of a blob that is in memory or in a pack, and None for any other."""
+        """Return the content of a blob in memory or in a spill file, and None for any other."""
         entry = self._entries.get(blob)
         if entry is None or not entry.small:
             return None
         data = self._small.get(blob)
         if data is None:
-            # The pack file that contained the blob is damaged.
+            # The spill file that contained the blob is damaged.
             self._forget(blob)
         return data
 
@@ -615,7 +615,7 @@ class BlobStore:
         """Move the least recently used small blobs from memory to disk. If there is no disk space,
         delete the unpinned blobs in memory instead.
         """
-        reserved = allocated(min(self._small.memory_bytes, PACK_BYTES + SMALL_BYTES_MAX))
+        reserved = allocated(min(self._small.memory_bytes, SPILL_FILE_BYTES + SMALL_BYTES_MAX))
         try:
             self._room.reserve(reserved)
             try:
@@ -641,9 +641,9 @@ class BlobStore:
             freed += self._delete(next(iter(self._idle)))
         return freed
 
-    def _free_packs(self, wanted: int) -> int:
+    def _free_spill_files(self, wanted: int) -> int:
         try:
             return self._small.compact()
         except OSError:
-            # Compacting writes a new pack first, which can fail on a full disk.
+            # Compacting writes a new spill file first, which can fail on a full disk.
             return 0

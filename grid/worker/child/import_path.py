@@ -1,8 +1,8 @@
 """Gives a job's process the import path that the script had on the submitter's machine.
 
-The job's archive may have a file that describes the path. It is a JSON object with two keys:
+The job's tarball may have a file that describes the path. It is a JSON object with two keys:
 
-- "path" lists folders in the archive, and absolute ones for a job that works in place. They are
+- "path" lists folders in the tarball, and absolute ones for a job that works in place. They are
   treated as entries of PYTHONPATH, so that they precede the job's packages, count as the user's own
   code, and reach child processes.
 - "module" is the name that was given to `grid submit -m`, or "".
@@ -19,7 +19,7 @@ from typing import Any, Final
 from grid.ipc import wire
 
 DESCRIPTION: Final = ".grid/imports.json"
-"""The file's path in the archive."""
+"""The file's path in the tarball."""
 
 module = ""
 """The module that the job runs as `python -m` would, or "" if it runs a script."""
@@ -29,7 +29,7 @@ def enter(setup: wire.Setup) -> None:
     """Set `sys.path` and PYTHONPATH. Call this when the process has its copy of the job's files."""
     global module
     # A script that the user has started has passed on its whole path. Such a script either has no
-    # peer (whose id is then all zeros), or has called `grid.connect` and lies outside the archive.
+    # peer (whose id is then all zeros), or has called `grid.connect` and lies outside the tarball.
     is_submitted = setup.in_place or setup.script.startswith(setup.code + os.sep)
     if not setup.peer.strip("0") or not is_submitted:
         return

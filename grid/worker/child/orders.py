@@ -88,7 +88,7 @@ class Found(wire.Message, tag=23, frozen=True):
 
 
 class Fill(wire.Message, tag=24, frozen=True):
-    """A report that a process waits to open a placeholder. See `grid.storage.filling`."""
+    """A report that a process waits to open a stub. See `grid.storage.filling`."""
 
     number: int
     path: bytes

@@ -260,7 +260,7 @@ class Reporter:
         spooled = requests.spool_path()
         try:
             requests.need(OUTPUTS)
-            # Opening the file fills it if it is a placeholder that the task has only renamed.
+            # Opening the file fills it if it is a stub that the task has only renamed.
             with open(path, "rb"), contextlib.suppress(OSError):
                 # A file with another name may be shared, and must not become the store's blob.
                 if os.stat(path).st_nlink == 1:

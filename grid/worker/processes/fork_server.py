@@ -109,7 +109,7 @@ class ForkServer:
         self.sandbox_spec: SandboxSpec | None = None
         self.sandbox_info: wire.SandboxInfo | None = None
         self.on_fill: Callable[[orders.Fill], None] = lambda report: None
-        """Called when a child waits for a placeholder's content. Answer with `send`.
+        """Called when a child waits for a stub's content. Answer with `send`.
 
         `JobProcesses` assigns it, because a spare server starts before its job is known.
         """

@@ -39,7 +39,7 @@ from grid.worker.processes import indexes, tools, uv_settings
 from grid.worker.processes.members import OWN_PACKAGE, IndexFailed, Members
 from grid.worker.processes.tools import CANT_BUILD, EnvironmentFailed
 from grid.worker.processes.watch import Limits
-from grid.worker.processes.wheels import Pin, Plan, Target, Wheel, requirements
+from grid.worker.processes.wheels import InstallPlan, Pin, Target, Wheel, requirements
 from grid.worker.sandbox.sandbox import TMPDIR, Sandbox
 
 SOURCES_MAX: Final = 32
@@ -130,11 +130,11 @@ class Installer:
         pins = requirements(lock_text, local_files=self.sandbox is None)
         if not pins:
             return
-        python, plan = os.readlink(venv / "bin/python"), Plan(pins)
+        python, plan = os.readlink(venv / "bin/python"), InstallPlan(pins)
         if wheels:
             target = await Target.of(python, venv.parent)
             target = target.for_version(self.prefix.version) if self.prefix else target
-            plan = await trio.to_thread.run_sync(Plan.of, pins, wheels, target)
+            plan = await trio.to_thread.run_sync(InstallPlan.of, pins, wheels, target)
         sensitive = await trio.to_thread.run_sync(_sensitive_entries, venv)
         try:
             borrowed = await self._from_index_or_members(plan.from_index, venv, python)

@@ -61,7 +61,7 @@ kills the largest child, because the kernel might otherwise kill the daemon.
 RELIEF_S: Final = 1.0
 """The pause between two kills for lack of memory, which lets the first one take effect."""
 FILLS_MAX: Final = 1 << 14
-"""The limit on a job's threads that wait for placeholders. Beyond it, its processes are killed."""
+"""The limit on a job's threads that wait for stubs. Beyond it, its processes are killed."""
 
 GpuVariables = Callable[[tuple[str, ...], bool], dict[str, str]]
 """Returns the variables which assign GPUs to a new process. It takes the process's leased devices,
@@ -272,7 +272,7 @@ class JobProcesses:
         they held enough. `open_workspace` assigns it, because the runner is built on this object.
         """
         self.fill: Callable[[Path, bool], Awaitable[None]] | None = None
-        """A callback that fills a placeholder, or closes the workspace (see `Filler.fill`).
+        """A callback that fills a stub, or closes the workspace (see `Filler.fill`).
 
         `open_workspace` assigns it, because the filler needs the runner.
         """

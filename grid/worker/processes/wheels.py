@@ -164,7 +164,7 @@ class Target:
 
 
 @dataclass
-class Plan:
+class InstallPlan:
     """The origin of each package that this machine must install."""
 
     from_index: list[Pin] = field(default_factory=list)
@@ -173,7 +173,7 @@ class Plan:
     """The packages of `from_index` whose travelling wheels don't fit, each with an explanation."""
 
     @classmethod
-    def of(cls, pins: Iterable[Pin], wheels: Iterable[Wheel], target: Target) -> Plan:
+    def of(cls, pins: Iterable[Pin], wheels: Iterable[Wheel], target: Target) -> InstallPlan:
         """Divide the requirements that apply to `target` between `wheels` and the index."""
         plan = cls()
         offers: dict[tuple[str, str], list[Wheel]] = {}

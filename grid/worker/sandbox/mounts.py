@@ -55,7 +55,7 @@ class Mount(NamedTuple):
     source: str = ""
 
 
-class Layout(NamedTuple):
+class MountPlan(NamedTuple):
     """The bubblewrap options for a sandbox's file system, and a description of the result.
 
     `facades` lists the folders that exist only as parents of mounts, and the hidden folders.
@@ -97,7 +97,7 @@ def is_within(path: str, folder: str) -> bool:
     return f"{path}/".startswith(folder.rstrip("/") + "/")
 
 
-def plan_mounts(mounts: Iterable[Mount]) -> Layout:
+def plan_mounts(mounts: Iterable[Mount]) -> MountPlan:
     """Order the mounts from the outside in, drop the redundant ones, and return the layout."""
     made = {"/": Mount("/", Kind.HIDDEN)}
     facades: dict[str, None] = {}
@@ -135,7 +135,7 @@ def plan_mounts(mounts: Iterable[Mount]) -> Layout:
     options += [word for path in hidden for word in ("--remount-ro", path)]
     inside = tuple(f"{folder}/" for folder in private)
     mounted = tuple(path for path in made if path.startswith(inside))
-    return Layout(options, tuple(facades | dict.fromkeys(hidden)), tuple(private), mounted)
+    return MountPlan(options, tuple(facades | dict.fromkeys(hidden)), tuple(private), mounted)
 
 
 def _is_needed(kind: Kind, outer: Kind) -> bool:

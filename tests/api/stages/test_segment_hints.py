@@ -44,7 +44,7 @@ def test_record_is_taken_in_the_order_of_opening_by_name_and_kind(tmp_path: Path
         segment_hints.StageCuts("f", False, (5,)),
         segment_hints.StageCuts("f", True, (7,)),
     ]
-    record = segment_hints.Record(recorded(tmp_path, *stages))
+    record = segment_hints.RecordedHints(recorded(tmp_path, *stages))
     taken = [record.take("f", True), record.take("f", True), record.take("f", False)]
     assert [list(cuts) for cuts in taken] == [[1, 2, 2], [7], [5]]
     assert not record.take("f", True)
@@ -55,7 +55,7 @@ def test_record_is_taken_in_the_order_of_opening_by_name_and_kind(tmp_path: Path
 def test_damaged_record_is_none(tmp_path: Path, content: bytes | None) -> None:
     if content is not None:
         (tmp_path / "cuts").write_bytes(content)
-    assert segment_hints.Record(str(tmp_path / "cuts")).take("f", True) == deque()
+    assert segment_hints.RecordedHints(str(tmp_path / "cuts")).take("f", True) == deque()
 
 
 CUTS = [1, 30, 2, 7, 60]

@@ -34,7 +34,7 @@ def test_other_platform_gets_the_same_versions_and_peergrid_is_never_asked_for(m
 
     monkeypatch.setattr(subprocess, "run", run)
     with pytest.raises(ControlError, match="aarch64-manylinux_2_28: error: no index"):
-        release.archive("cpython-312-aarch64-linux-gnu", "3.12", "aarch64", "2.28")
+        release.tarball("cpython-312-aarch64-linux-gnu", "3.12", "aarch64", "2.28")
     assert f"sniffio=={metadata.version('sniffio')}" in asked["pins"]
     assert not [pin for pin in asked["pins"] if pin.startswith("pytest")]
     assert not [word for word in asked["words"] if word.startswith(("peergrid", "dask"))]
@@ -61,4 +61,4 @@ def test_host_never_gets_binaries_for_another_processor(abi, machine, glibc, tar
     monkeypatch.setattr(release.platform, "libc_ver", lambda: ("", ""))
     monkeypatch.setattr(release, "_download", download)
     with pytest.raises(LookupError, match=f"^{target}$"):
-        release.archive(f"cpython-312-{abi}", "3.12", machine, glibc)
+        release.tarball(f"cpython-312-{abi}", "3.12", machine, glibc)

@@ -11,15 +11,15 @@ from grid.ipc.ranges import RangeSet
 from grid.replication.state.events import Sealed
 from grid.replication.state.history import MERGED_VOLUMES
 from grid.scheduler.history import fragments
-from grid.scheduler.replay.record import Record
+from grid.scheduler.replay.record import JobRecord
 from grid.scheduler.replay.sealed_record import SealedRecord
 
 
 def seal(job_state, volumes, settled=None, opened=None):
     """Seal everything, except for the tasks that `settled` leaves out of the stages it names."""
     opened = RangeSet([(0, job_state.next_stage)]) if opened is None else opened
-    draft, history = fragments.Draft(job_state, opened, settled or {}), job_state.history
-    older = history.volumes[-MERGED_VOLUMES:] if history.unmerged == MERGED_VOLUMES else []
+    draft, sealed = fragments.Draft(job_state, opened, settled or {}), job_state.sealed_work
+    older = sealed.volumes[-MERGED_VOLUMES:] if sealed.unmerged == MERGED_VOLUMES else []
     data = fragments.encode(draft.fragments, [volumes[each.blob] for each in older])
     blob = blake3(data).digest()
     volumes[blob] = data
@@ -29,10 +29,10 @@ def seal(job_state, volumes, settled=None, opened=None):
 
 def read(job_state, volumes):
     """Return the record that a new leader would replay."""
-    if not job_state.history.volumes:
-        return Record(job_state)
+    if not job_state.sealed_work.volumes:
+        return JobRecord(job_state)
     with tempfile.TemporaryDirectory() as folder:
         record = SealedRecord(job_state, Path(folder) / "index")
-    for volume in reversed(job_state.history.volumes):
+    for volume in reversed(job_state.sealed_work.volumes):
         record.add(volume, volumes[volume.blob])
     return record

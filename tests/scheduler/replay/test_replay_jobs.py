@@ -31,7 +31,7 @@ from grid.replication.state.records import Done
 from grid.replication.state.snapshot import decode_state, encode_state
 from grid.scheduler.replay.items import digest
 from grid.scheduler.replay.matching import RecordMatcher
-from grid.scheduler.replay.record import Record
+from grid.scheduler.replay.record import JobRecord
 from grid.scheduler.replay.unsealer import Unsealer
 from tests.scheduler.replay.sealing import read, seal
 
@@ -80,7 +80,7 @@ class Epoch:
         blobs: Blobs,
         run: Callable[[Call], str],
         dice: random.Random,
-        record: Record | None = None,
+        record: JobRecord | None = None,
     ) -> None:
         self.job_state = job_state
         self.blobs = blobs
@@ -221,7 +221,7 @@ class Leaders(RuleBasedStateMachine):
     def job(self, calls: list[Call]) -> None:
         self.calls = calls
 
-    def record(self) -> Record:
+    def record(self) -> JobRecord:
         return read(self.job_state, self.volumes)
 
     def run(self, call: Call) -> str:

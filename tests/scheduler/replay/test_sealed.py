@@ -72,7 +72,7 @@ def test_snapshot_stays_small_and_every_result_is_replayed_from_merged_volumes()
         if stage % 2:
             seal(state, volumes)
     assert (state.stages, state.inline_bytes, totals(state)) == ({}, 0, (200, 200))
-    assert len(state.history.volumes) == 100 // (MERGED_VOLUMES + 1) + 1
+    assert len(state.sealed_work.volumes) == 100 // (MERGED_VOLUMES + 1) + 1
     assert len(encode_state(state)) < 500
     replay = replay_of(state, volumes)
     assert [result_of(replay, n) for n in range(200)] == [b"%d" % n for n in range(200)]
@@ -144,7 +144,7 @@ def test_checkpoint_drops_the_sealed_work_of_its_loop_but_not_what_came_before()
     seal(state, volumes)
     add(state, Checkpointed(0, ((0, 1),), (0, 0), b""))
     record = read(state, volumes)
-    assert len(state.history.volumes) == 1
+    assert len(state.sealed_work.volumes) == 1
     assert [record.knows(stage) for stage in range(4)] == [True, True, False, False]
 
 
@@ -192,7 +192,7 @@ def test_hints_cover_sealed_and_open_parts_of_each_map(tmp_path, monkeypatch):
     add(state, *one_map(1, 1))
     seal(state, volumes, {0: RangeSet([(2, 5)])})
     segment_hints.write(tmp_path / "cuts", read(state, volumes).cuts())
-    hints = segment_hints.Record(str(tmp_path / "cuts"))
+    hints = segment_hints.RecordedHints(str(tmp_path / "cuts"))
     assert [list(hints.take("count", True)) for _ in range(3)] == [[2, 3], [1], []]
 
 
@@ -200,7 +200,7 @@ def test_later_job_can_reuse_sealed_work():
     events = [e for n in range(4) for e in one_map(n, n, b"%d" % n)]
     state, volumes = fold(*events), {}
     seal(state, volumes, {2: RangeSet()})
-    earlier.unseal(state, [(each, volumes[each.blob]) for each in state.history.volumes])
+    earlier.unseal(state, [(each, volumes[each.blob]) for each in state.sealed_work.volumes])
     assert earlier.extract(b"j", state, [1]) == earlier.extract(b"j", fold(*events), [1])
 
 

@@ -90,7 +90,7 @@ async def test_output_that_becomes_a_link_after_it_was_listed(
 
     monkeypatch.setattr(output_files, "left_in", swap)
     setup = SimpleNamespace(workdir="", code=str(tmp_path / "code"), env={})
-    place: Any = SimpleNamespace(folder=tmp_path, spool=spool, setup=setup, placeholders=None)
+    place: Any = SimpleNamespace(folder=tmp_path, spool=spool, setup=setup, stubs=None)
     place.data = SimpleNamespace(inputs=None)
     services: Any = SimpleNamespace(store=BlobStore(tmp_path / "blobs", 1 << 30), name="here")
     kept, error, *_ = await output_files.keep_output(place, root, services, "outcome")

@@ -371,7 +371,7 @@ def table_of(tree: InputTree) -> placeholders.Table:
 
 
 async def large_tree(job: Job, count: int) -> InputTree:
-    """Return a tree of placeholders for files that are each a whole pack."""
+    """Return a tree of stubs for files that are each a whole pack."""
     for number in range(count):
         await job.pack(**{f"scans/{number}": bytes_of(PACK_BYTES, number)})
     tree = await job.open()

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from grid.worker.processes.tools import EnvironmentFailed
-from grid.worker.processes.wheels import Plan, Target, Wheel, requirements
+from grid.worker.processes.wheels import InstallPlan, Target, Wheel, requirements
 from tests.doubles.packages import Index, pin, sdist, wheel
 from tests.worker.packages.conftest import Machine
 
@@ -85,5 +85,5 @@ def test_most_specific_wheel_of_the_pinned_version_is_chosen() -> None:
     ]
     pins = requirements("a-b==1 --hash=sha256:00")
     for count, chosen in ((2, names[0]), (3, names[2])):
-        plan = Plan.of(pins, [Wheel(name, never) for name in names[:count]], target)
+        plan = InstallPlan.of(pins, [Wheel(name, never) for name in names[:count]], target)
         assert [each.name for each in plan.from_wheels.values()] == [chosen]

@@ -120,7 +120,7 @@ class Arrivals:
         return True
 
     def forget(self) -> None:
-        """Drop the merge history, so that later changes are applied on top of the current files.
+        """Forget the earlier merges, so that later changes are applied on top of the current files.
 
         Call this only while no call is in progress.
         """

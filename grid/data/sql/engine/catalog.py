@@ -74,7 +74,7 @@ def register(
         read = {name for each in named for name in each}
     bounds: Counter[str] = Counter()
     misleads = False
-    layouts: dict[str, layout.Layout] = {}
+    layouts: dict[str, layout.TableLayout] = {}
     marks: dict[str, tuple[str, str]] = {}
     for index, (name, table) in enumerate(tables.items()):
         if table.view:
@@ -170,7 +170,7 @@ def _add_views(
     tables: Mapping[str, Table],
     query: str,
     found: Registered,
-    layouts: dict[str, layout.Layout],
+    layouts: dict[str, layout.TableLayout],
     marks: dict[str, tuple[str, str]],
 ) -> None:
     """Register the views, and raise as `register` does if `query` needs an unscanned column.
@@ -308,7 +308,9 @@ def _null_patterns(table: Table) -> set[tuple[str, ...]]:
     return patterns
 
 
-def _refuse_conflicts(layouts: Mapping[str, layout.Layout], used: list[tuple[str, str]]) -> None:
+def _refuse_conflicts(
+    layouts: Mapping[str, layout.TableLayout], used: list[tuple[str, str]]
+) -> None:
     """Raise SqlError if one of the `used` pairs of a table and a column has no common type."""
     for name, column in used:
         if column in layouts[name].conflicts:
@@ -320,7 +322,7 @@ def _refuse_conflicts(layouts: Mapping[str, layout.Layout], used: list[tuple[str
 
 def _needed(
     tables: Mapping[str, Table],
-    layouts: Mapping[str, layout.Layout],
+    layouts: Mapping[str, layout.TableLayout],
     used: list[tuple[str, str]],
     queries: list[str],
 ) -> Exception:

@@ -22,7 +22,7 @@ from grid.data.sql.table import Table
 
 
 @dataclass
-class Layout:
+class TableLayout:
     """The schema of a table, and the columns that can't be scanned as they are."""
 
     schema: Any
@@ -45,7 +45,7 @@ class _Variant:
 
 def of_table(
     table: Table, schemas: Sequence[tuple[Any, list[int]]], footer: Callable[[int], Any]
-) -> Layout:
+) -> TableLayout:
     """Return the layout of `table`. Raises SqlError if a file has two columns of one name.
 
     `schemas` pairs each distinct stored schema with the indexes of its files. `footer` reads the
@@ -70,7 +70,7 @@ def of_table(
             if name is not None:
                 columns[name].append(_Variant(each.name, each.type, files))
 
-    layout, fields = Layout(None), []
+    layout, fields = TableLayout(None), []
     for name, variants in columns.items():
         if is_declared:
             kind = types.queried(table.schema.field(name).type)

@@ -43,7 +43,7 @@ class Order(NamedTuple):
     rows: int | None
     """The number of rows that suffice for the query, or None if it needs all."""
     differences: dict[str, str]
-    """See `Layout.differences`."""
+    """See `TableLayout.differences`."""
 
 
 class Needed(GridError):

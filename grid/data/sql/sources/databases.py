@@ -58,7 +58,7 @@ class Statement(NamedTuple):
     schema: Any
 
 
-class Layout(NamedTuple):
+class TableDescription(NamedTuple):
     """The result of examining a database's table."""
 
     database: Database
@@ -79,7 +79,7 @@ class Database(Protocol):
     def connect(self) -> contextlib.AbstractContextManager[Any]:
         """Open an ADBC connection with the DB-API interface. May raise SqlError."""
 
-    def describe(self, cursor: Any) -> Layout:
+    def describe(self, cursor: Any) -> TableDescription:
         """Examine the table. Raises SqlError if it doesn't exist."""
 
     def can_compare(self, sign: str, value: str) -> bool:

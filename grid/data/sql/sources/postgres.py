@@ -19,7 +19,7 @@ from typing import Any
 from grid.api.extension import current, how_to_share, secrets
 from grid.data.sql.errors import SqlError
 from grid.data.sql.sources import access, libpq, postgres_types
-from grid.data.sql.sources.databases import Layout, Statement, warn
+from grid.data.sql.sources.databases import Statement, TableDescription, warn
 from grid.data.sql.sources.places import Place
 from grid.data.sql.sources.postgres_types import Declared, Measured
 from grid.data.sql.text import quoted
@@ -117,7 +117,7 @@ class Postgres:
         except dbapi.Error as error:
             raise OSError(str(error).rstrip(".\n") + how) from None
 
-    def describe(self, cursor: Any) -> Layout:
+    def describe(self, cursor: Any) -> TableDescription:
         name, declared = self._find(cursor)
         wants_digits = "numeric" not in self.place.options
         surveys = {
@@ -138,7 +138,7 @@ class Postgres:
             columns[each.name] = postgres_types.column(each, measured, "scale" in found, str(self))
             if why := postgres_types.why_text(each, measured, str(self)):
                 why_text[each.name] = why
-        return Layout(replace(self, encoding=next(results)), name, columns, why_text)
+        return TableDescription(replace(self, encoding=next(results)), name, columns, why_text)
 
     def _find(self, cursor: Any) -> tuple[str, list[Declared]]:
         """Return the table's name as written in SQL, and its columns."""

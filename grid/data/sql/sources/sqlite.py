@@ -19,7 +19,7 @@ import grid
 from grid.api.extension import StoredFile, current
 from grid.data.sql.arrow import pa
 from grid.data.sql.errors import SqlError
-from grid.data.sql.sources.databases import CELL_CHARS, Column, Layout, Statement, warn
+from grid.data.sql.sources.databases import CELL_CHARS, Column, Statement, TableDescription, warn
 from grid.data.sql.text import quoted
 
 BATCH_ROWS = 16384
@@ -71,7 +71,7 @@ class Sqlite:
             shutil.copyfile(self.log, path + "-wal")
         return dbapi.connect(f"file:{urllib.parse.quote(path)}?{mode}")
 
-    def describe(self, cursor: Any) -> Layout:
+    def describe(self, cursor: Any) -> TableDescription:
         def rows(statement: str) -> Any:
             cursor.execute(statement)
             return cursor.fetchall()
@@ -135,7 +135,7 @@ class Sqlite:
                     f"the column {name} of {self} holds floats, so its integer {value} is rounded. "
                     "To keep it, cast the column to text in a view in the database"
                 )
-        return Layout(self, quoted(table), columns, why_text)
+        return TableDescription(self, quoted(table), columns, why_text)
 
     def can_compare(self, sign: str, value: str) -> bool:
         # SQLite's LIKE stops at a NUL character. Text that is not UTF-8 is decoded only after it
