@@ -72,8 +72,8 @@ class End(FrameQueue):
 class PlainLink(Link):
     """A link over an `End`."""
 
-    def __init__(self, end: Any, *arguments: Any) -> None:
-        super().__init__(end, *arguments)
+    def __init__(self, end: Any, *arguments: Any, **options: Any) -> None:
+        super().__init__(end, *arguments, **options)
         self.outbox = self._end = end
 
     async def _write(self) -> None:

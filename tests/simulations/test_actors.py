@@ -24,13 +24,13 @@ from tests.simulations import test_takeover
 @pytest.fixture
 def reads(monkeypatch):
     """Make volumes tiny, and return a list that gets the contents of each volume that is read."""
-    found, read = [], archive.Archive.read
+    found, read = [], archive.VolumeStore.read
 
     async def noted(self, blob):
         found.append(await read(self, blob))
         return found[-1]
 
-    monkeypatch.setattr(archive.Archive, "read", noted)
+    monkeypatch.setattr(archive.VolumeStore, "read", noted)
     monkeypatch.setattr(actors, "RUN_CALLS", 2)
     monkeypatch.setattr(record, "VOLUME_BYTES", 1000)
     monkeypatch.setattr(volumes, "VOLUME_BYTES", 1000)
