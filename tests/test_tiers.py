@@ -9,7 +9,7 @@ import pytest
 
 from tests import PATIENCE_S
 from tests.program import ROOT, shell
-from tests.tiers import COSTS, TIERS
+from tests.tiers import COSTS, DEFERRED, TIERS
 
 COLLECT = """
 import json, sys, pytest
@@ -40,6 +40,8 @@ def test_the_tiers_together_contain_every_test_once():
     assert set(collect()) == {name for name, marks in everything.items() if "quick" in marks}
     files = {str(path.relative_to(ROOT)) for path in ROOT.glob("tests/**/test_*.py")}
     assert files == {name.partition("::")[0] for name in everything}
+    functions = {name.partition("[")[0] for name in everything}
+    assert DEFERRED - everything.keys() - functions == set()
     late = [name for name, marks in everything.items() if "journey" in marks and "slow" in marks]
     assert late == [], "measure the files of these journeys: pytest --record-costs FILE"
 

@@ -6,6 +6,8 @@
 | `slow`  | `pytest -m slow` | All tests that are in neither of the other tiers.          |
 | `full`  | `pytest -m full` | The tests with that mark. CI runs only the first two tiers. |
 
+`deferred.txt` lists the tests that are in the full tier only to keep CI within its time.
+
 Naming a folder or a file runs all its tests that are not marked `long`, whatever they cost.
 
 `costs.json` holds the measurements. For each file, it has the seconds that the file's tests take,
@@ -30,6 +32,11 @@ import pytest
 
 TABLE = Path(__file__).with_name("costs.json")
 COSTS: dict[str, dict[str, Any]] = json.loads(TABLE.read_text())
+DEFERRED = {
+    line
+    for line in TABLE.with_name("deferred.txt").read_text().splitlines()
+    if line and not line.startswith("#")
+}
 TIERS = ("quick", "slow", "full")
 QUICK_CASE_S_MAX = 0.1
 QUICK_FUNCTION_S_MAX = 1.0
@@ -101,6 +108,9 @@ def pytest_itemcollected(item: pytest.Item) -> None:
     fixtures = item._fixtureinfo.name2fixturedefs.values()  # type: ignore[attr-defined]
     if any(each[-1].func.__module__.startswith("tests.e2e.") for each in fixtures):
         item.add_marker("real")
+    if item.nodeid in DEFERRED or item.nodeid.partition("[")[0] in DEFERRED:
+        item.add_marker("deferred")
+        item.add_marker("full")
     # Hypothesis calls the test of a state machine `runTest`. It takes seconds, and ordinary tests
     # cover the same behaviour with examples.
     if item.name == "runTest" or item.get_closest_marker("full"):
