@@ -36,8 +36,10 @@ OUTCOMES: Final = {
 class AddFlags(SettingFlags, frozen=True):
     """The command line of `grid add`."""
 
-    until: Annotated[str | None, Option(metavar="TIME", hidden=True)] = None
-    """The help leaves out this option of `grid join`, because `add` always refuses it."""
+    until: Annotated[
+        str | None,
+        Option(metavar="TIME", help="Always refused here. Borrow a machine with grid join."),
+    ] = None
     hosts: Annotated[
         list[str] | None,
         Argument(
