@@ -14,11 +14,16 @@ program then has one of three verdicts (`comparison.py`):
 | told    | The grid named the hazard's file, lost no data, and was exact in all the rest.  |
 | wrong   | Anything else.                                                                  |
 
+In four of the fourteen styles of job, some steps run while signals arrive (`signals.py`). A signal
+must never change what a program sees or leaves. The seeds 1..160 have those styles.
+
 Many programs share one job, each in its own folder (`runs.py`, `search.py`). The peers run in one
 of five set-ups (`setups.py`), from a copy of the product with low size limits (`thresholds.py`).
 
     uv run python -m tests.e2e.files.oracle --setup all --seeds 1..2000
+    uv run python -m tests.e2e.files.oracle --setup sandbox --seeds 1..160 --busy
     uv run python -m tests.e2e.files.oracle --setup sandbox --seeds 17 --shrink
 
-A seed gives the same program each time in one set-up. The programs need GNU's coreutils and find.
+A seed gives the same program each time in one set-up. The programs need GNU's coreutils and find,
+dash and Perl.
 """

@@ -3,21 +3,27 @@
 from __future__ import annotations
 
 import argparse
+import contextlib
 import os
 import signal
+import subprocess
 import sys
 import tempfile
 import time
 from collections import Counter
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
 
 from tests.e2e.files.oracle import runs, setups, thresholds
-from tests.e2e.files.oracle.generator import generate
+from tests.e2e.files.oracle.generator import BLOCK_SEEDS, STYLES, generate
 from tests.e2e.files.oracle.search import Search
 from tests.e2e.files.oracle.setups import SETUPS
 from tests.e2e.grids import tree
+
+SPIN = "import os, sys\nwhile os.getppid() == int(sys.argv[1]): sum(range(100_000))"
+"""A program that keeps a core busy. It ends by itself if its parent is killed."""
 
 
 def seed_range(text: str) -> range:
@@ -29,12 +35,15 @@ def parse_arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m tests.e2e.files.oracle", description=__doc__)
     add = parser.add_argument
     add("--setup", choices=[*SETUPS, "all"], default="all")
-    add("--seeds", type=seed_range, default="1..400", metavar="FIRST..LAST")
+    add(
+        "--seeds", type=seed_range, default=f"1..{len(STYLES) * BLOCK_SEEDS}", metavar="FIRST..LAST"
+    )
     add("--reports", type=int, default=3, metavar="N", help="explain N wrong programs per set-up")
     add("--shrink", action="store_true", help="drop the steps that a report doesn't need")
     add("--differences", action="store_true", help="print every wrong program's differences")
     add("--show", action="store_true", help="print the programs, and run nothing")
     add("--parallel", type=int, default=3, metavar="N", help="run N set-ups at once")
+    add("--busy", action="store_true", help="keep all cores busy with other processes")
     return parser.parse_args()
 
 
@@ -65,6 +74,17 @@ def check(arguments: argparse.Namespace, folder: Path, name: str) -> tuple[str, 
     return "\n".join(lines), verdicts["wrong"]
 
 
+@contextlib.contextmanager
+def busy_cores() -> Iterator[None]:
+    """Keep each core busy with a child process. Paused calls then wait longer for their answers."""
+    command = [sys.executable, "-I", "-S", "-c", SPIN, str(os.getpid())]
+    with contextlib.ExitStack() as stack:
+        for _ in range(os.cpu_count() or 1):
+            child = stack.enter_context(subprocess.Popen(command))
+            stack.callback(child.kill)
+        yield
+
+
 def end(number: int, _frame: object) -> None:
     """Kill the peers, whose own sessions no signal reaches, and exit. The threads then fail."""
     for each in signal.SIGINT, signal.SIGTERM:
@@ -87,7 +107,8 @@ def main() -> int:
         signal.signal(number, end)
     with tempfile.TemporaryDirectory(prefix="oracle-") as folder:
         thresholds.install(Path(folder, "product"))
-        with ThreadPoolExecutor(arguments.parallel) as pool:
+        load = busy_cores() if arguments.busy else contextlib.nullcontext()
+        with load, ThreadPoolExecutor(arguments.parallel) as pool:
             outcomes = list(pool.map(partial(check, arguments, Path(folder)), names))
     print("\n".join(summary for summary, _ in outcomes))
     return 1 if any(wrong_count for _, wrong_count in outcomes) else 0

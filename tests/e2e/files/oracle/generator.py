@@ -13,7 +13,7 @@ import posixpath
 import random
 import string
 
-from tests.e2e.files.oracle import hazards, operations
+from tests.e2e.files.oracle import hazards, operations, signals
 from tests.e2e.files.oracle.model import APPENDERS, SCRIPT, File, Model
 from tests.e2e.files.oracle.programs import FIRST_MAP, SECOND_MAP, Input, Program, Style
 from tests.e2e.files.oracle.setups import FAR, NEAR, Setup
@@ -22,6 +22,10 @@ from tests.e2e.files.oracle.thresholds import LARGE_SIZES, SMALL_SIZES
 BLOCK_SEEDS = 40
 """The number of consecutive seeds that have one style, and can therefore share a job."""
 STYLES = (
+    Style("script", "heavy", (FAR, ""), has_signals=True),
+    Style("each", "light", has_signals=True),
+    Style("array", "heavy", has_signals=True),
+    Style("script", "light", has_signals=True),
     Style("script", "heavy"),
     Style("array", "heavy"),
     Style("script", "light", (FAR, "")),
@@ -33,9 +37,13 @@ STYLES = (
     Style("each", "mixed", (FAR, "")),
     Style("script", "mixed"),
 )
-"""The styles that the blocks of seeds have in turn."""
+"""The styles that the blocks of seeds have in turn. Most have no signals, because one interruption
+may end the pauses for the whole job, and the pauses need testing too.
+"""
 HAZARD_SHARE = 0.08
 SHELL_SHARE = 0.4
+SIGNAL_SHARE = 0.4
+"""The share of steps that run under signals, in a style that has them."""
 INPUT_MODES = (*[0o644] * 24, *[0o755] * 5, 0o600)
 MODES = ("600", "640", "644", "700", "755")
 """The modes that steps set. A download never grants more than the umask 022 allows, and a read-only
@@ -59,10 +67,11 @@ def _fields(template: str) -> frozenset[str]:
 class _Generator:
     def __init__(self, seed: int, setup: Setup) -> None:
         self.style = STYLES[(seed - 1) // BLOCK_SEEDS % len(STYLES)]
-        self.setup = setup
+        self.setup = setup.rules_for(self.style)
+        self.may_have_stubs = setup.fetches_on_demand and self.style.weight != "light"
         self.rng = random.Random(seed)
         self.program = Program(seed, self.style)
-        self.model = Model(f"p{seed}", setup, self.style.weight == "light")
+        self.model = Model(f"p{seed}", self.setup, self.style.weight == "light")
         self.numbers = itertools.count(1)
         self.is_script = self.style.kind == "script"
 
@@ -112,13 +121,24 @@ class _Generator:
         self.model.actor = actor
         for number in range(count):
             self.model.is_first_step = number == 0
-            is_shell, paths = self._is_shell(), None
+            (templates, is_shell), paths = self._choose_templates(actor), None
             while paths is None:
-                template = self.rng.choice(operations.SHELL if is_shell else operations.PYTHON)
+                template = self.rng.choice(templates)
                 paths = self._choose_paths(_fields(template))
             code = template.format(**paths, **self._values())
             self.program.add(stage, max(actor, 0), code, is_shell)
             self.model.apply(paths)
+
+    def _choose_templates(self, actor: int) -> tuple[tuple[str, ...], bool]:
+        """Return the templates for an actor's next step, and True if they are for sh."""
+        is_shell = self._is_shell()
+        if not self._is_under_signals():
+            return operations.SHELL if is_shell else operations.PYTHON, is_shell
+        if actor == SCRIPT and self.may_have_stubs:
+            # A script with stubs is paused, and can't run again as a task can. The job therefore
+            # fails if a signal interrupts the script's C code or one of its programs.
+            return signals.PYTHON, False
+        return signals.SHELL if is_shell else signals.PYTHON + signals.C_CODE, is_shell
 
     def _choose_paths(self, fields: frozenset[str]) -> dict[str, str] | None:
         """Return a different path for each role in `fields`, or None if a role can't be filled."""
@@ -162,9 +182,15 @@ class _Generator:
         if not (shell_is_exact or self.is_script):
             return
         for task in range(len(self.program.stages[stage])):
-            is_shell, word = shell_is_exact and self._is_shell(), self._values()["word"]
-            code = f"echo {word} >> {path}" if is_shell else f"append('{path}', '{word}')"
-            self.program.add(stage, task, code, is_shell)
+            is_shell = shell_is_exact and self._is_shell()
+            if not self._is_under_signals():
+                template = "echo {word} >> {path}" if is_shell else "append('{path}', '{word}')"
+            elif is_shell:
+                template = self.rng.choice(signals.SHELL_APPENDS)
+            else:
+                is_c_code = shell_is_exact and self.rng.random() < 0.5
+                template = signals.C_APPEND if is_c_code else signals.PYTHON_APPEND
+            self.program.add(stage, task, template.format(path=path, **self._values()), is_shell)
         self.model.files[path] = File()
 
     def _add_scratch(self, stage: int) -> None:
@@ -184,8 +210,10 @@ class _Generator:
             self.model.files[path] = File()
 
     def _values(self) -> dict[str, object]:
+        number = next(self.numbers)
         return {
-            "word": f"w{self.program.seed}n{next(self.numbers)}",
+            "word": f"w{self.program.seed}n{number}",
+            "row": number,
             "size": self._size(self.style.weight != "light"),
             "mode": self.rng.choice(MODES),
             "time": 1_000_000_000 + self.rng.randrange(10**6) / 2,
@@ -200,3 +228,6 @@ class _Generator:
 
     def _is_shell(self) -> bool:
         return not self.is_script or self.rng.random() < SHELL_SHARE
+
+    def _is_under_signals(self) -> bool:
+        return self.style.has_signals and self.rng.random() < SIGNAL_SHARE

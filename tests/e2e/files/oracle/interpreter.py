@@ -8,11 +8,14 @@ from a compressed file, because the grid would send every file that a readable o
 each step, it prints a line with "@@" and the step's key, and then what the step has observed.
 """
 
+import collections
 import contextlib
+import ctypes
 import json
 import mmap
 import os
 import shutil
+import signal
 import stat
 import subprocess
 import sys
@@ -21,6 +24,10 @@ import zlib
 
 RECENT_NS = 1_577_836_800 * 10**9
 """The start of 2020. Programs set only earlier times, so any later one comes from the clock."""
+ROUNDS = 50
+"""The number of times that a step repeats its operation under a timer."""
+TICK_S = 0.0002
+"""The timer's interval. It is so short that several signals arrive during paused rounds."""
 
 
 def content(word, size):
@@ -85,8 +92,60 @@ def link_to_cwd():
         yield link
 
 
+def first_bytes(path):
+    with open(path, "rb") as file:
+        return file.read(24)
+
+
+@contextlib.contextmanager
+def fast_timer():
+    """Have SIGALRM arrive every `TICK_S`, and restore the handler and the timer afterwards."""
+    handler = signal.signal(signal.SIGALRM, lambda number, frame: None)
+    timer = signal.setitimer(signal.ITIMER_REAL, TICK_S, TICK_S)
+    try:
+        yield
+    finally:
+        signal.setitimer(signal.ITIMER_REAL, 0)
+        # Ignoring discards a signal that is pending for another thread, and would end the process.
+        signal.signal(signal.SIGALRM, signal.SIG_IGN)
+        signal.signal(signal.SIGALRM, handler)
+        signal.setitimer(signal.ITIMER_REAL, *timer)
+
+
+def c_functions():
+    """Return the names with which steps reach files as C code does, unseen by Python's patches."""
+    libc = ctypes.CDLL(None)
+
+    def c_first_bytes(path):
+        if (descriptor := libc.open(path.encode(), os.O_RDONLY)) < 0:
+            return None
+        try:
+            return os.read(descriptor, 24)
+        finally:
+            os.close(descriptor)
+
+    def c_put(path, flags, row):
+        if (descriptor := libc.open(path.encode(), os.O_WRONLY | os.O_CREAT | flags, 0o666)) < 0:
+            return None
+        try:
+            return os.write(descriptor, f"{row}\n".encode())
+        finally:
+            os.close(descriptor)
+
+    return {"libc": libc, "c_first_bytes": c_first_bytes, "c_put": c_put}
+
+
 def functions(observed):
     """Return the names that steps can use. Their observations are appended to `observed`."""
+
+    def under_timer(operation):
+        """Call `operation` with each round's number, and observe how often it gave each result."""
+        counts = collections.Counter()
+        with fast_timer():
+            for number in range(1, ROUNDS + 1):
+                with contextlib.suppress(OSError):
+                    counts[repr(operation(number))] += 1
+        observed.extend(f"{count} times {result}" for result, count in sorted(counts.items()))
 
     def show(path):
         with open(path, "rb") as file:
@@ -116,8 +175,10 @@ def functions(observed):
 
     shows = show, show_rest, show_mapped, show_status, show_folder
     writes = write, append, add_row, patch, patch_keeping_time, patch_mapped, link_to_cwd
-    names = {each.__name__: each for each in (*shows, *writes, os, shutil)}
-    return names | {"print": lambda value: observed.append(str(value))}
+    names = {
+        each.__name__: each for each in (*shows, *writes, under_timer, first_bytes, os, shutil)
+    }
+    return names | c_functions() | {"print": lambda value: observed.append(str(value))}
 
 
 def shell_script(steps):

@@ -27,6 +27,8 @@ class Style(NamedTuple):
     """
     tags: tuple[str, str] = ("", "")
     """The tag of the peer that must run each map, or "" if both peers may."""
+    has_signals: bool = False
+    """True if some steps run while signals arrive (see `signals.py`)."""
 
 
 class Step(NamedTuple):
@@ -93,7 +95,8 @@ class Program:
         return (step for tasks in self.stages for task in tasks for step in task)
 
     def __str__(self) -> str:
-        lines = [f"a {self.style.weight} job ({self.style.kind})"]
+        signals = " with signals" if self.style.has_signals else ""
+        lines = [f"a {self.style.weight} job ({self.style.kind}){signals}"]
         lines += [f"hazard: {self.hazard.name}"] if self.hazard else []
         for path, file in self.inputs.items():
             where = "input" if file.is_sent else "stays at home"

@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from tests import PATIENCE_S
-from tests.e2e.files.oracle import interpreter
+from tests.e2e.files.oracle import interpreter, signals
 from tests.e2e.files.oracle.programs import FIRST_MAP, STAGES, Program
 from tests.e2e.files.oracle.thresholds import BUDGET_BYTES, LARGE_BYTES
 from tests.e2e.grids import Peer
@@ -72,6 +72,7 @@ def run_on_grid(programs: Sequence[Program], folder: Path, peer: Peer) -> Run:
     """Submit programs as one job from a new folder, and wait for its end."""
     items, style = _prepare(programs, folder), programs[0].style
     sent = ["steps" if items else "plan.z", *["ballast"] * (style.weight == "heavy")]
+    sent += signals.RUNNERS if style.has_signals else ()
     sent += [path for program in programs for path in _sent(program)]
     words = [word for path in sent for word in ("--file", path)]
     if items:
@@ -109,6 +110,8 @@ def _prepare(programs: Sequence[Program], folder: Path) -> list[str]:
             os.utime(folder / path, (file.mtime_s, file.mtime_s))
     for number in range(BALLAST_FILES if style.weight == "heavy" else 0):
         _create(folder / f"ballast/{number}", interpreter.content(number, BALLAST_FILE_BYTES))
+    for name in signals.RUNNERS if style.has_signals else ():
+        _create(folder / name, Path(__file__).with_name(name).read_bytes())
     if style.kind == "script":
         stages = [
             [task for program in programs for task in program.stages[stage]]

@@ -7,11 +7,12 @@ import os
 import subprocess
 import sys
 from collections.abc import Iterator
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from grid.worker.sandbox.probe import probe
 from tests import clocks
+from tests.e2e.files.oracle.programs import Style
 from tests.e2e.grids import Grid, Peer
 from tests.program import ROOT, until
 
@@ -41,6 +42,16 @@ class Setup:
         """The prefix of the peers' command lines."""
         script = str(Path(__file__).with_name("restrict.py"))
         return [sys.executable, "-I", script, self.restriction] if self.restriction else []
+
+    def rules_for(self, style: Style) -> Setup:
+        """Return the set-up by whose rules the programs of a style are generated and judged.
+
+        After a signal has interrupted a paused call, the grid may run the job's tasks without
+        pauses. A job with signals can therefore rely only on what a machine without a filter does.
+        """
+        if style.has_signals:
+            return replace(self, has_filter=False, fetches_on_demand=False)
+        return self
 
     def why_unavailable(self) -> str:
         """Return the reason why this machine can't provide the set-up, or "" if it can."""

@@ -9,21 +9,25 @@ from pathlib import Path
 import pytest
 
 from tests.e2e.files.oracle import runs, setups, thresholds
-from tests.e2e.files.oracle.generator import BLOCK_SEEDS
+from tests.e2e.files.oracle.generator import BLOCK_SEEDS, STYLES
 from tests.e2e.files.oracle.search import Search
 from tests.e2e.files.oracle.setups import SETUPS
 
 pytestmark = pytest.mark.real
 
 BLOCKS = {
-    "sandbox": (4, 3, 0),
-    "no-sandbox": (2, 1, 0),
-    "listener": (6, 3, 5),
-    "no-xattrs": (9, 1, 7),
-    "fallbacks": (8, 0),
+    "sandbox": (8, 7, 4, 0, 1),
+    "no-sandbox": (6, 5, 4, 3),
+    "listener": (10, 7, 9),
+    "no-xattrs": (13, 5, 11, 2),
+    "fallbacks": (12, 4),
 }
-"""The blocks of seeds for each set-up. Together they have all of `generator.STYLES`."""
+"""The blocks of seeds for each set-up. Together they have all of `generator.STYLES`. Those
+with signals run where a filter pauses calls.
+"""
 SEEDS_PER_BLOCK = 12
+SEEDS_PER_SIGNAL_BLOCK = 6
+"""Programs with signals take longer, and a few of them are enough to interrupt a paused call."""
 
 
 @pytest.fixture(scope="module")
@@ -32,6 +36,12 @@ def product(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
     umask = os.umask(runs.UMASK)
     yield thresholds.install(tmp_path_factory.mktemp("product"))
     os.umask(umask)
+
+
+def test_short_run_has_every_style_and_signals_wherever_calls_are_paused() -> None:
+    assert {STYLES[block] for blocks in BLOCKS.values() for block in blocks} == set(STYLES)
+    for name, setup in SETUPS.items():
+        assert any(STYLES[block].has_signals for block in BLOCKS[name]) == setup.has_filter
 
 
 @pytest.mark.parametrize("name", SETUPS)
@@ -44,7 +54,9 @@ def test_random_programs_use_files_as_in_a_serial_run(
     seeds = [
         block * BLOCK_SEEDS + number + 1
         for block in BLOCKS[name]
-        for number in range(SEEDS_PER_BLOCK)
+        for number in range(
+            SEEDS_PER_SIGNAL_BLOCK if STYLES[block].has_signals else SEEDS_PER_BLOCK
+        )
     ]
     with setups.started(setup, product, tmp_path / "peers") as peer:
         search = Search(setup, peer, tmp_path)
