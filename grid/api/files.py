@@ -30,7 +30,7 @@ import sys
 from collections.abc import Iterable, Iterator
 from typing import Any
 
-from grid.api.folders import unsent_messages
+from grid.api.folders import large_files, unsent_messages
 from grid.api.pickling import values
 from grid.api.pickling.values import note_read
 from grid.api.remote_files import fs
@@ -198,11 +198,9 @@ class File(pathlib.PosixPath):
         if self._blob and not os.path.exists(text):
             name = self._name or manifest_name(text)
             here = os.path.join(current().setup.inputs, name)
-            return (
-                here
-                if os.path.exists(here)
-                else current().requests.ask(lambda number: wire.OpenInput(number, name)).path
-            )
+            if not os.path.exists(here):
+                here = current().requests.ask(lambda number: wire.OpenInput(number, name)).path
+            return large_files.readable(here)
         return (
             library_folder() + text[len(STDLIB) :]
             if text.startswith(STDLIB) and not self._blob

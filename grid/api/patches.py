@@ -30,9 +30,9 @@ therefore be fast and must have no side effects on the script.
 from __future__ import annotations
 
 import functools
-import os
 import sys
 from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, nullcontext
 from types import CodeType, FrameType, FunctionType, MethodType, TracebackType
 from typing import Any, Final, cast
 
@@ -44,6 +44,7 @@ FORWARDER_NAME: Final = "<patched call>"
 """The name of the frame that calls an observed function. Its variables are `function`, `args` and
 `kwargs`.
 """
+_NO_CONTEXT: Final = nullcontext()
 _ALIASES: Final = {
     "builtins.open": (
         "io.open",
@@ -70,7 +71,7 @@ class Call:
     succeed. Any hook may raise an error of its own.
     """
 
-    __slots__ = ("after", "args", "error", "frame", "kwargs", "result")
+    __slots__ = ("after", "args", "context", "error", "frame", "kwargs", "result")
 
     def __init__(
         self, args: tuple[Any, ...], kwargs: dict[str, Any], frame: FrameType | None
@@ -87,28 +88,12 @@ class Call:
         """Extra hooks to run after this one call. A hook that runs before the call may add to
         them.
         """
+        self.context: AbstractContextManager[None] = _NO_CONTEXT
+        """The context in which the function runs. A hook that runs before the call may set it."""
 
     def argument(self, position: int, name: str, default: Any = None) -> Any:
         """Return an argument, whether it was passed by position or by keyword."""
         return self.args[position] if position < len(self.args) else self.kwargs.get(name, default)
-
-    def path(self, name: str = "path", default: str | None = None) -> str:
-        """Return the first argument, whose keyword is `name`, as an absolute path.
-
-        Return "" if the argument is a file descriptor, is relative to one, or is not a valid path.
-        The original function reports invalid paths itself.
-        """
-        try:
-            path = os.fsdecode(self.argument(0, name, default))
-            if (
-                not path
-                or "\0" in path
-                or (self.kwargs.get("dir_fd") is not None and not os.path.isabs(path))
-            ):
-                return ""
-            return os.path.abspath(path)
-        except (TypeError, OSError):
-            return ""
 
     def callers(self) -> Iterator[FrameType]:
         """Yield the caller's frame and those above it, without the frames of other patches."""
@@ -155,7 +140,8 @@ class _Patch:
         )
         del caller
         try:
-            call.result = forward(self.target, args, kwargs)
+            with call.context:
+                call.result = forward(self.target, args, kwargs)
         except Exception as error:
             # The error's traceback refers to this frame, so keeping the error or the traceback in a
             # local variable would create a reference cycle. The cycle would keep all callers'

@@ -73,6 +73,14 @@ def copy_some(source: int, target: int, offset: int, length: int) -> int:
     return os.write(target, os.pread(source, min(length, COPY_BYTES), offset))
 
 
+def copy_range(source: int, target: int, offset: int, length: int) -> None:
+    """Do what `copy_some` does, for all `length` bytes. Raises OSError, also if there are fewer."""
+    while length:
+        if not (copied := copy_some(source, target, offset, length)):
+            raise OSError(errno.EIO, f"the file ends {length} bytes too early")
+        offset, length = offset + copied, length - copied
+
+
 def drop_acl(path: str) -> None:
     """Remove the access control list that a file has inherited from its folder, if it has one."""
     if remove := optional(os, "removexattr"):

@@ -1,19 +1,22 @@
 """Has the kernel pause the calls that reach files, so that another process can act on them first.
 
 Patching Python can't reveal a call that is made by C code or by another program. Linux can report
-such calls through seccomp user notification (see seccomp_unotify(2)). Each paused call takes a
-round trip to another process, and a signal can interrupt it, so a filter matches only these:
+such calls through seccomp user notification (see seccomp_unotify(2)). A filter pauses only the
+calls without which data would be wrong or lost, and never a mere lookup such as `stat`:
 
 - After `echo done >> log.txt` in a task, the line must be added to the lines from other tasks.
   After `echo done > log.txt`, it must replace them. Both commands leave the same file and cause the
-  same inotify events, and only the flags of the call differ. Every filter therefore matches the
-  calls of `open` that append, or that create a file but would keep an existing one.
-- A program may act on the absence of a file that was not sent, or that another task has written.
-  Every filter therefore also matches all lookups by other programs. Those of the job's own Python
-  processes are told apart by the address of the calling code, and are not paused.
+  same inotify events, and only the flags of the call differ. A worker's filter therefore matches
+  each `open` that writes to a file and keeps its content. It also matches the two calls that change
+  the meaning of a later write: `link`, and another program's `unlink`.
 - A stub must be filled before anything reads it (see `grid.platform.placeholders`). The *wide*
   filter also matches every call that reaches a file's content by its path. A process gets it only
-  with its first stub.
+  with its first stub. The script's process has no other filter.
+
+A signal can interrupt a paused call, which then fails with EINTR unless the signal's handler has
+SA_RESTART. No program expects that of `open`, and the kernel offers no way to prevent it. A process
+can protect its own calls with `uninterrupted`. For all others, `was_interrupted` finds out
+afterwards.
 
 A process installs a filter, which its threads and all programs that it starts inherit. It passes
 the filter's listener, a file descriptor, to the fork server (`grid.platform.open_monitor`). The
@@ -30,6 +33,7 @@ from __future__ import annotations
 
 import contextlib
 import ctypes
+import errno
 import functools
 import json
 import os
@@ -38,10 +42,13 @@ import socket
 import struct
 import sys
 import threading
+from _signal import SIG_BLOCK, SIG_SETMASK, pthread_sigmask, valid_signals  # type: ignore[import-not-found]
+from collections.abc import Iterator
+from os import open as os_open  # This is the function without the grid's patches.
 from typing import Final, NamedTuple, TypeAlias
 
 from grid.platform.features import HAS_PROC, libc, read_kernel_file
-from grid.platform.paused_call import ABI, LOOK, OPEN, USE, Abi, Call
+from grid.platform.paused_call import ABI, LINK, OPEN, USE, Abi, Call
 
 KERNEL_MIN: Final = (5, 9)
 """The oldest supported Linux version. Older kernels can't give a paused call a descriptor, or don't
@@ -53,18 +60,24 @@ AT_START, LATER = "at start", "later"
 """The two requests for the wide filter. Before the user's code runs, a process has started no
 program. Later, a program that it has started would lack the filter, so the fork server may refuse.
 """
+CHECK_FLAGS: Final = os.O_WRONLY | os.O_APPEND | os.O_ASYNC | os.O_NOCTTY | os.O_NOFOLLOW
+"""No program opens a file with these flags. Such a call is the question of `was_interrupted`, and
+the answer "yes" is the error ECANCELED.
+"""
 
 # These are instruction codes of classic BPF, the language of seccomp filters.
-_LOAD, _AND, _EQUAL, _AT_LEAST, _RETURN = 0x20, 0x54, 0x15, 0x35, 0x06
+_LOAD, _EQUAL, _AT_LEAST, _ANY_BIT, _RETURN = 0x20, 0x15, 0x35, 0x45, 0x06
 _NUMBER_AT, _ARCHITECTURE_AT, _ADDRESS_AT, _ARGUMENTS_AT = 0, 4, 8, 16  # in struct seccomp_data
 _ALLOW, _NOTIFY = (_RETURN, 0, 0, 0x7FFF0000), (_RETURN, 0, 0, 0x7FC00000)
 _SET_MODE_FILTER, _SPEC_ALLOW, _NEW_LISTENER, _ALL_THREADS, _WAIT_KILLABLE = 1, 4, 8, 17, 32
 _SET_NO_NEW_PRIVILEGES: Final = 38
-_AT_EMPTY_PATH: Final = 0x1000
 _WORD: Final = 1 << 32
 _VERSION: Final = tuple(map(int, re.findall(r"\d+", os.uname().release)[:2]))
-CREATING: Final = os.O_CREAT | os.O_TRUNC | os.O_EXCL
-"""If only O_CREAT is set among these flags, a call of `open` keeps an existing file's content."""
+WAITS_KILLABLY: Final = _VERSION >= (5, 19)
+"""True if signals can't interrupt a call any more once the fork server has received it."""
+_WRITING: Final = os.O_ACCMODE | os.O_CREAT
+_NOT_KEEPING: Final = os.O_TRUNC | os.O_EXCL | os.O_DIRECTORY
+_SIGNALS: Final = valid_signals()
 
 _Program: TypeAlias = list[tuple[int, int, int, int]]
 """BPF instructions. Each holds a code, two jump distances and an operand. The first distance
@@ -86,6 +99,7 @@ class Watched(NamedTuple):
     """The folder of the job's `placeholders.Table`, or "" if this machine has no stubs."""
     copy_bytes_max: int = 0
     """The size of the inputs that a task reads from copies of its own, before it shares them."""
+    is_worker: bool = True
 
 
 @functools.cache
@@ -97,7 +111,7 @@ def _may_work() -> bool:
 
 
 @functools.cache
-def own_code() -> range:
+def _own_code() -> range:
     """Return the addresses of the C library's code, in the fork server and in all its forks.
 
     A program that one of them executes loads the library at another, random address.
@@ -136,7 +150,7 @@ def is_supported() -> bool:
 
 _connection: socket.socket | None = None
 _watched = Watched()
-_is_wide = False
+_is_installed = _is_wide = _was_interrupted = False
 
 
 def connect(descriptor: int) -> None:
@@ -146,10 +160,54 @@ def connect(descriptor: int) -> None:
 
 
 def start(watched: Watched) -> bool:
-    """Install the narrow filter in this process, and return False if that is impossible."""
+    """Prepare this process for filters. Return True if it is a worker and has the narrow one."""
     global _watched
     _watched = watched
-    return _connection is not None and _may_work() and _install(_connection, NARROW, _ALL_THREADS)
+    return watched.is_worker and _may_work() and _begin(NARROW)
+
+
+def _begin(kind: str) -> bool:
+    """Install a filter for all threads of this process, and return False if that is impossible."""
+    global _is_installed
+    if _connection is None or not _install(_connection, kind, _ALL_THREADS):
+        return False
+    _is_installed = True
+    # This call shows the fork server at which number the filter's calls begin.
+    was_interrupted()
+    return True
+
+
+def pauses(flags: int) -> bool:
+    """Return True if this process's filter would pause an `open` with these flags."""
+    keeps_content = flags & _WRITING and not flags & _NOT_KEEPING
+    return _is_wide or bool(_is_installed and keeps_content)
+
+
+@contextlib.contextmanager
+def uninterrupted() -> Iterator[None]:
+    """Delay this thread's signals until the block ends."""
+    # Blocking the signals runs pending handlers, which may raise. The mask is therefore read first.
+    mask = pthread_sigmask(SIG_BLOCK, ())
+    try:
+        pthread_sigmask(SIG_BLOCK, _SIGNALS)
+        yield
+    finally:
+        pthread_sigmask(SIG_SETMASK, mask)
+
+
+def was_interrupted() -> bool:
+    """Return True if a signal has ever interrupted a paused call of this process or its programs.
+
+    The kernel doesn't tell whether the call has then failed, or was restarted without harm.
+    """
+    global _was_interrupted
+    if _is_installed:
+        with uninterrupted():
+            try:
+                os_open("", CHECK_FLAGS)
+            except OSError as error:
+                _was_interrupted |= error.errno == errno.ECANCELED
+    return _was_interrupted
 
 
 def disconnect() -> None:
@@ -168,12 +226,14 @@ def widen(request: str = LATER) -> bool:
     """
     global _is_wide
     if not _is_wide and _connection is not None:
+        # Only the narrow filter's listener knows what has happened to its calls.
+        was_interrupted()
         ours, theirs = socket.socketpair()
         with contextlib.suppress(OSError), ours, theirs:
             socket.send_fds(_connection, [_message(request)], [theirs.fileno()])
             theirs.close()
             if ours.recv(1):
-                _is_wide = _install(_connection, WIDE, _ALL_THREADS)
+                _is_wide = _begin(WIDE)
                 disconnect()
     return _is_wide
 
@@ -197,8 +257,7 @@ def _install(connection: socket.socket, kind: str, flags: int) -> bool:
     )
     program = struct.pack("HP", len(instructions), ctypes.addressof(code))
     flags |= _NEW_LISTENER | _SPEC_ALLOW
-    if _VERSION >= (5, 19):
-        # This keeps signals from interrupting a call once the fork server has received it.
+    if WAITS_KILLABLY:
         flags |= _WAIT_KILLABLE
     numbers = map(ctypes.c_long, (ABI.seccomp, _SET_MODE_FILTER, flags))
     install = functools.partial(ctypes.PyDLL(None).syscall, *numbers)
@@ -228,27 +287,21 @@ def _instructions(abi: Abi, is_wide: bool) -> _Program:
 
 def _rule(call: Call, is_wide: bool) -> _Program:
     """Return the instructions that decide on one system call."""
-    rule: _Program = []
-
-    def decide(mask: int, wanted: int, verdict: tuple[int, int, int, int]) -> None:
-        """Add a test that ends with `verdict` if the call's flags, within `mask`, are `wanted`."""
-        if call.flags_at is not None:
-            rule.append((_LOAD, 0, 0, _ARGUMENTS_AT + 8 * call.flags_at))
-            rule.extend([(_AND, 0, 0, mask), (_EQUAL, 0, 1, wanted), verdict])
-
     if call.purpose == OPEN:
-        decide(os.O_APPEND, os.O_APPEND, _NOTIFY)
-        decide(CREATING, os.O_CREAT, _NOTIFY)
+        load_flags = (_LOAD, 0, 0, _ARGUMENTS_AT + 8 * (call.path_at + 1))
         if is_wide:
-            decide(os.O_DIRECTORY, 0, _NOTIFY)
-    elif call.purpose == USE and is_wide:
+            return [load_flags, (_ANY_BIT, 1, 0, os.O_DIRECTORY), _NOTIFY, _ALLOW]
+        tests = (_ANY_BIT, 2, 0, _NOT_KEEPING), (_ANY_BIT, 0, 1, _WRITING)
+        return [load_flags, *tests, _NOTIFY, _ALLOW]
+    if call.purpose == USE:
+        return [_NOTIFY if is_wide else _ALLOW]
+    if not _watched.is_worker:
+        return [_ALLOW]
+    if call.purpose == LINK:
         return [_NOTIFY]
-    elif call.purpose == LOOK:
-        # The C library implements `fstat` with this flag.
-        decide(_AT_EMPTY_PATH, _AT_EMPTY_PATH, _ALLOW)
-    # BPF compares 32 bits at a time. The fork server ignores a lookup that is paused needlessly
-    # because the library's code crosses a multiple of 4 GiB.
-    high, start = divmod(own_code().start, _WORD)
-    end = min(start + len(own_code()), _WORD - 1)
-    rule += [(_LOAD, 0, 0, _ADDRESS_AT + 4), (_EQUAL, 0, 4, high), (_LOAD, 0, 0, _ADDRESS_AT)]
+    # Patches see the removals of the worker's own code, which is told apart by its address. BPF
+    # compares 32 bits at a time. If the code crosses a multiple of 4 GiB, more calls are paused.
+    high, start = divmod(_own_code().start, _WORD)
+    end = min(start + len(_own_code()), _WORD - 1)
+    rule = [(_LOAD, 0, 0, _ADDRESS_AT + 4), (_EQUAL, 0, 4, high), (_LOAD, 0, 0, _ADDRESS_AT)]
     return [*rule, (_AT_LEAST, 0, 2, start), (_AT_LEAST, 1, 0, end), _ALLOW, _NOTIFY]

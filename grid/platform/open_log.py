@@ -10,15 +10,21 @@ from __future__ import annotations
 
 import contextlib
 import os
-import stat
 from collections.abc import Iterable, Iterator
 from io import FileIO
 from typing import Final, NamedTuple
 
+ABSENT: Final = -1
+"""The size of a file that doesn't exist."""
+
 APPENDED: Final = "a"
-"""The file was opened for appending. The number is the size that it had, or 0 if it was absent."""
+"""The file was opened for appending. The number is the size that it had."""
 KEPT: Final = "k"
-"""The file was created by a call that would have kept the content of an existing file."""
+"""The file was opened for writing in another way that keeps an existing file's content."""
+READ_BACK: Final = "e"
+"""The file was empty or absent when it was opened for both appending and reading. Nothing shows
+whether an empty file is read, so we assume that it was.
+"""
 REPLACED: Final = "w"
 """The file was overwritten, so its content doesn't depend on an earlier version."""
 REMOVED: Final = "d"
@@ -28,13 +34,13 @@ READ: Final = "r"
 STALE: Final = "s"
 """The file was opened for writing while a reader still had the machine's shared version open."""
 SOUGHT: Final = "m"
-"""The job looked for the path, and found nothing. The number is 1 if a library or a program that
-copies files did so. Those look at their targets in any case, and don't act on the answer.
+"""Python looked for the path, and found nothing. The number is 1 if a library did so. Those
+look at their targets in any case, and don't act on the answer.
 """
 UNREAD: Final = "u"
-"""A program tried to read the file, and found nothing."""
+"""Python tried to read the file, and found nothing."""
 LISTED: Final = "l"
-"""A program listed the folder."""
+"""The folder was listed."""
 MATCHED: Final = "g"
 """Python listed the files that match the name, which is a pattern."""
 CONTINUED: Final = "c"
@@ -43,8 +49,6 @@ SENT: Final = "i"
 """The file is an input that only some tasks have got."""
 BEGAN: Final = "b"
 """The script's process has copied the job's folder. The number is the time of that, in ns."""
-BLIND: Final = "x"
-"""The kernel doesn't report the calls of the script's process, or what a task's program reads."""
 
 
 class Entry(NamedTuple):
@@ -54,8 +58,24 @@ class Entry(NamedTuple):
     name: str = ""
     number: int = 0
 
+    @property
+    def key(self) -> Entry:
+        """Equal for entries that say the same. Of the appends to a file that has content, only the
+        first matters.
+        """
+        return self._replace(number=min(self.number, 1))
+
     def encode(self) -> bytes:
         return os.fsencode(f"{self.kind} {self.number} {self.name}\0")
+
+
+def kinds_of_open(flags: int, size: int) -> list[str]:
+    """Return the entries for an `open` with these flags, of a file with this size."""
+    if flags & (os.O_TRUNC | os.O_EXCL) or not flags & (os.O_ACCMODE | os.O_CREAT):
+        return []
+    if not flags & os.O_APPEND:
+        return [KEPT] if size != ABSENT or flags & os.O_CREAT else []
+    return [APPENDED, READ_BACK] if flags & os.O_RDWR and size <= 0 else [APPENDED]
 
 
 def path_for(root: str) -> str:
@@ -70,14 +90,13 @@ def add(log: str, entry: Entry) -> None:
         file.write(entry.encode())
 
 
-def note_write(root: str, status: os.stat_result) -> None:
-    """Have a process examine its whole folder `root`, if a file with several names is written.
+def ask_for_scan(root: str) -> None:
+    """Have a process examine its whole folder `root`, as it must if a file has several names.
 
     inotify reports a write only under the name that was opened, which may be gone by the time that
     the process looks. A change of the root's own attributes tells it to look at everything.
     """
-    if stat.S_ISREG(status.st_mode) and status.st_nlink > 1:
-        os.chmod(root, os.stat(root).st_mode)
+    os.chmod(root, os.stat(root).st_mode)
 
 
 def parse(data: bytes) -> Iterator[Entry]:
@@ -103,6 +122,7 @@ def origins(entries: Iterable[Entry]) -> dict[str, str]:
 
     `CONTINUED` means that the file was begun by appending. `KEPT` means that its content may depend
     on an earlier version in some other way. `REPLACED` and `SENT` mean that neither is the case.
+    Nothing is known of a file that the log doesn't name, because C code or a program wrote it.
     """
     found: dict[str, str] = {}
     missed: set[str] = set()
@@ -115,11 +135,11 @@ def origins(entries: Iterable[Entry]) -> dict[str, str]:
             removed.add(name)
         elif removed and _lies_in(name, removed):
             found[name] = REPLACED
-        elif kind in (SENT, CONTINUED) or (kind == KEPT and known != CONTINUED):
+        elif kind in (SENT, CONTINUED) or (kind == KEPT and number <= 0 and known != CONTINUED):
             found[name] = kind
         elif kind == UNREAD or (kind == SOUGHT and not number):
             missed.add(name)
-        elif kind == APPENDED and (name in missed or (not number and known != REPLACED)):
+        elif kind == APPENDED and (name in missed or (number == ABSENT and known != REPLACED)):
             found[name] = CONTINUED
         elif kind == REPLACED:
             # The new content may have been computed from the file, or depend on its absence.

@@ -9,6 +9,9 @@
 - A call that reads one of those shared files gets a descriptor that was opened and checked here.
   The daemon turns such files back into stubs when it needs room. If the call merely continued, that
   could happen between the check and the kernel's own lookup of the path.
+- The kernel numbers the calls of each filter, and withdraws a call that a signal interrupts. A gap
+  in the numbers is the only trace of that. A process learns of it when it asks, with a call of its
+  own, which also reveals a gap at the end (see `open_filter.was_interrupted`).
 
 The fork server serves all of a job's processes on this machine, so nothing here may block.
 """
@@ -20,13 +23,13 @@ import errno
 import os
 import select
 import socket
-from collections.abc import Callable, Container
+from collections.abc import Callable, Container, Iterator
 from typing import Final
 
 from grid.platform import open_filter, open_log, paused_call, placeholders, processes
-from grid.platform.open_filter import CREATING, WIDE, Watched
+from grid.platform.open_filter import CHECK_FLAGS, WIDE, Watched
 from grid.platform.open_log import Entry
-from grid.platform.paused_call import LIST, OPEN, PATH_BYTES_MAX, REMOVE, USE, PausedCall
+from grid.platform.paused_call import LINK, OPEN, PATH_BYTES_MAX, REMOVE, USE, PausedCall
 
 FILLS_PER_CALL_MAX: Final = 100
 """A call fails if its file is still a stub after this many answers from the daemon. It
@@ -66,11 +69,9 @@ class OpenMonitor:
         """Handle one event from the poll loop. Return False if it is not for this monitor."""
         if descriptor in self._listeners and events & select.POLLIN:
             # A signal can interrupt the call until it is received, so nothing may come before that.
-            try:
-                notification = paused_call.receive(descriptor)
-                self._answer(PausedCall(descriptor, notification), self._listeners[descriptor], 0)
-            except OSError:
-                pass  # The calling process was killed or interrupted in the meantime.
+            with contextlib.suppress(OSError):
+                call = PausedCall(descriptor, paused_call.receive(descriptor))
+                self._take(call, self._listeners[descriptor])
         elif descriptor in self._listeners:
             if events & select.POLLHUP:
                 self._close(descriptor)
@@ -84,8 +85,19 @@ class OpenMonitor:
 
     def filled(self, number: int) -> None:
         """Look again at the call for which the daemon was asked under this number."""
-        with contextlib.suppress(OSError):
-            self._answer(*self._waiting.pop(number))
+        self._answer(*self._waiting.pop(number))
+
+    def _take(self, call: PausedCall, process: _Process) -> None:
+        """Answer a call that has just been received."""
+        process.was_interrupted |= process.next_id not in (None, call.id)
+        process.next_id = call.id + 1
+        if call.flags & CHECK_FLAGS != CHECK_FLAGS:
+            self._answer(call, process, 0)
+            return
+        for waiting, owner, _ in self._waiting.values():
+            with owner.noting_interruption():
+                waiting.check()
+        call.fail(errno.ECANCELED if process.was_interrupted else errno.ENOENT)
 
     def _receive(self, kind: str, watched: Watched, descriptor: int) -> None:
         """Take a new listener, or answer a request for the wide filter on `descriptor`."""
@@ -114,20 +126,15 @@ class OpenMonitor:
         os.close(listener)
 
     def _answer(self, call: PausedCall, process: _Process, fills: int) -> None:
-        try:
+        with process.noting_interruption():
             missing = process.answer(call)
-        except (OSError, OverflowError) as error:
-            # The call would usually fail with the same error, but it may also mean a stub.
-            if process.may_need_content(call):
-                return call.fail(getattr(error, "errno", None) or errno.EFAULT)
-            return call.resume()
-        if missing and fills == FILLS_PER_CALL_MAX:
-            call.fail(errno.EIO)
-        elif missing:
-            self._asked += 1
-            self._waiting[self._asked] = call, process, fills + 1
-            self._ask(self._asked, os.fsencode(missing), call.program in COPYING_PROGRAMS)
-        return None
+            if missing and fills == FILLS_PER_CALL_MAX:
+                call.fail(errno.EIO)
+            elif missing:
+                keeps_inode = call.program in COPYING_PROGRAMS
+                self._asked += 1
+                self._waiting[self._asked] = call, process, fills + 1
+                self._ask(self._asked, os.fsencode(missing), keeps_inode)
 
 
 class _Process:
@@ -142,71 +149,55 @@ class _Process:
         """The total size of the files that the log names as read."""
         self._shared: set[str] = set()
         """The inputs of which readers have got the shared version since the log was begun."""
-        self._importing: set[tuple[int, str]] = set()
-        """The Python interpreters that are searching a folder for modules, with its path."""
+        self.next_id: int | None = None
+        """The number that the next call will have unless one is interrupted."""
+        self.was_interrupted = False
 
-    def may_need_content(self, call: PausedCall) -> bool:
-        """Return True if a call could reach the content of a stub."""
-        opens_file = call.purpose == OPEN and not call.flags & os.O_DIRECTORY
-        return self._table is not None and (opens_file or call.purpose == USE)
+    @contextlib.contextmanager
+    def noting_interruption(self) -> Iterator[None]:
+        """Handle the OSError of a call that was received, but has been cancelled since.
+
+        On newer kernels, its caller must have been killed, and so can't go on with a wrong result.
+        """
+        try:
+            yield
+        except OSError:
+            self.was_interrupted |= not open_filter.WAITS_KILLABLY
 
     def answer(self, call: PausedCall) -> str:
         """Answer a call, unless it needs a stub's content. Then return that file's path."""
-        call.read_path()
-        needs_content = self.may_need_content(call)
-        # Most lookups are for a program's own libraries, so they are not worth resolving.
-        is_elsewhere = call.path.startswith("/") and not call.path.startswith(self.watched.root)
-        if is_elsewhere and not needs_content and not call.flags & (os.O_APPEND | os.O_CREAT):
-            call.resume()
-            return ""
-        file, missing = call.find()
+        needs_content = self._table is not None and call.purpose in (OPEN, USE)
         try:
-            path = os.readlink(f"/proc/self/fd/{file}")
-            if path.startswith(f"{self.watched.root}/") or path == self.watched.root:
-                self._describe(call, file, path, missing)
-            if needs_content and not missing:
-                return self._open(call, file, path)
-        finally:
-            os.close(file)
+            call.read_path()
+            file, missing = call.find()
+            try:
+                path = os.readlink(f"/proc/self/fd/{file}")
+                if f"{path}/".startswith(f"{self.watched.root}/"):
+                    self._describe(call, file, path, missing)
+                if needs_content and not missing:
+                    return self._open(call, file, path)
+            finally:
+                os.close(file)
+        except (OSError, OverflowError) as error:
+            # The call would usually fail with the same error, but it may also mean a stub.
+            if needs_content:
+                call.fail(getattr(error, "errno", None) or errno.EFAULT)
+                return ""
         call.resume()
         return ""
 
     def _describe(self, call: PausedCall, file: int, path: str, missing: str) -> None:
-        """Log what a call says about the file or folder at `path`, or about a missing one in it."""
+        """Log what a call says about the file at `path`, or about a missing one in that folder."""
         name = os.path.normpath(os.path.join(self._name(path), missing))
-        is_lookup = call.address not in open_filter.own_code()
-        if call.flags & _WRITING:
-            open_log.note_write(self.watched.root, os.fstat(file))
-        if "/" in missing.rstrip("/") and call.flags & os.O_CREAT and is_lookup:
-            self._add(Entry(open_log.SOUGHT, os.path.dirname(name)))
-        elif call.flags & os.O_APPEND and not call.flags & os.O_TRUNC:
-            self._add(Entry(open_log.APPENDED, name, 0 if missing else os.fstat(file).st_size))
-        elif missing and call.flags & CREATING == os.O_CREAT:
-            self._add(Entry(open_log.KEPT, name))
-        elif call.flags & os.O_TRUNC and is_lookup:
-            self._add(Entry(open_log.REPLACED, name))
-        elif missing and call.purpose == REMOVE:
+        size = open_log.ABSENT if missing else os.fstat(file).st_size
+        if call.purpose == LINK:
+            open_log.ask_for_scan(self.watched.root)
+        elif call.purpose == REMOVE and missing:
             self._add(Entry(open_log.REMOVED, name))
-        elif missing and is_lookup and _only_reads(call) and not call.flags & os.O_DIRECTORY:
-            self._add(Entry(open_log.UNREAD, name))
-        elif missing and is_lookup:
-            # This includes creating a file with O_EXCL, by which gzip refuses to overwrite one.
-            self._add(Entry(open_log.SOUGHT, name, int(call.program in COPYING_PROGRAMS)))
-        elif call.flags & os.O_DIRECTORY and is_lookup:
-            self._note_opened_folder(call, path)
-        elif call.purpose == LIST and is_lookup and (call.pid, path) not in self._importing:
-            self._add(Entry(open_log.LISTED, name))
-        elif _only_reads(call) and self._table is not None and not missing:
-            is_new = self._add(Entry(open_log.READ, name))
-            self._read_bytes += os.fstat(file).st_size if is_new else 0
-
-    def _note_opened_folder(self, call: PausedCall, path: str) -> None:
-        if len(self._importing) >= LOGGED_MAX:
-            self._importing.clear()
-        if _is_import(call, path):
-            self._importing.add((call.pid, path))
-        else:
-            self._importing.discard((call.pid, path))
+        elif _only_reads(call) and not missing and self._add(Entry(open_log.READ, name)):
+            self._read_bytes += size
+        for kind in open_log.kinds_of_open(call.flags, size):
+            self._add(Entry(kind, name, size))
 
     def _name(self, path: str) -> str:
         return path[len(self.watched.root) + 1 :]
@@ -215,14 +206,11 @@ class _Process:
         """Write an entry to the log, unless it is there already. Return True if it was new."""
         if not os.access(self._log, os.F_OK):
             self._logged, self._shared, self._read_bytes = set(), set(), 0
-        # Of the appends to a file, only the first and the one that follows an overwrite matter.
-        key = entry._replace(number=bool(entry.number))
+        key = entry.key
         if key in self._logged:
             return False
         if len(self._logged) >= LOGGED_MAX:
             self._logged.clear()
-        if entry.kind == open_log.REPLACED:
-            self._logged.discard(Entry(open_log.APPENDED, entry.name, True))
         self._logged.add(key)
         open_log.add(self._log, entry)
         return True
@@ -306,15 +294,3 @@ def _lend(call: PausedCall, path: str) -> None:
         call.succeed(descriptor)
     finally:
         os.close(descriptor)
-
-
-def _is_import(call: PausedCall, folder: str) -> bool:
-    """Return True if a call opens a folder in the way of Python's import system.
-
-    That system lists the folder of the script, or the working folder, by its absolute path. Such a
-    listing doesn't show that the program has missed any data.
-    """
-    if not call.path.startswith("/") or not call.program.startswith("python"):
-        return False
-    is_working_folder = os.readlink(f"/proc/{call.pid}/cwd") == folder
-    return is_working_folder or any(name.endswith(".py") for name in os.listdir(folder))

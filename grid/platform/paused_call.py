@@ -21,21 +21,20 @@ from typing import Final, NamedTuple
 PATH_BYTES_MAX: Final = 4096
 LINKS_MAX: Final = 40
 """The number of symbolic links that the kernel follows in one path."""
-OPEN, USE, LOOK, REMOVE, LIST = "open", "use", "look", "remove", "list"
+OPEN, USE, REMOVE, LINK = "open", "use", "remove", "link"
 """The purposes of calls: to open a file, to reach its content without a descriptor (execve,
-truncate, creat), to ask about it (stat, access), to remove it, and to list an open folder.
+truncate, creat), to remove it, and to give it a second name.
 """
 
 
 class Call(NamedTuple):
-    """The purpose of a system call, and the positions of its arguments.
+    """The purpose of a system call, and the position of its path among the arguments.
 
-    The path follows a folder's descriptor unless it comes first.
+    The path follows a folder's descriptor unless it comes first. The flags of `open` come next.
     """
 
     purpose: str
     path_at: int = 0
-    flags_at: int | None = None
 
 
 class Abi(NamedTuple):
@@ -46,25 +45,23 @@ class Abi(NamedTuple):
     calls: dict[int, Call]
 
 
-_OPENAT, _USE, _USE_AT = Call(OPEN, 1, 2), Call(USE), Call(USE, 1)
-_STATAT, _STATX, _ACCESSAT = Call(LOOK, 1, 3), Call(LOOK, 1, 2), Call(LOOK, 1)
 # The sandbox blocks openat2 and io_uring, so no other call reaches a stub's content.
 # fmt: off
 ABI: Final = {
     "x86_64": Abi(0xC000003E, 317, {
-        257: _OPENAT, 2: Call(OPEN, 0, 1), 59: _USE, 76: _USE, 85: _USE, 322: _USE_AT,
-        262: _STATAT, 332: _STATX, 4: Call(LOOK), 6: Call(LOOK), 21: Call(LOOK),
-        269: _ACCESSAT, 439: _ACCESSAT, 217: Call(LIST), 87: Call(REMOVE), 263: Call(REMOVE, 1),
+        2: Call(OPEN), 257: Call(OPEN, 1), 87: Call(REMOVE), 263: Call(REMOVE, 1),
+        86: Call(LINK), 265: Call(LINK, 1),
+        59: Call(USE), 76: Call(USE), 85: Call(USE), 322: Call(USE, 1),
     }),
     "aarch64": Abi(0xC00000B7, 277, {
-        56: _OPENAT, 221: _USE, 45: _USE, 281: _USE_AT,
-        79: _STATAT, 291: _STATX, 48: _ACCESSAT, 439: _ACCESSAT, 61: Call(LIST),
-        35: Call(REMOVE, 1),
+        56: Call(OPEN, 1), 35: Call(REMOVE, 1), 37: Call(LINK, 1),
+        221: Call(USE), 45: Call(USE), 281: Call(USE, 1),
     }),
 }.get(os.uname().machine)
 # fmt: on
 # These are the requests of `ioctl` on a listener.
 _RECEIVE, _SEND, _ADD_DESCRIPTOR, _SET_FLAGS = 0xC0502100, 0xC0182101, 0x40182103, 0x40082104
+_IS_VALID: Final = 0x40082102
 _CONTINUE, _WAKE_ON_SAME_CORE = 1, 1
 _NOTIFICATION: Final = struct.Struct("=QIIiIQ6Q")
 _RESPONSE: Final = struct.Struct("=QqiI")
@@ -91,25 +88,23 @@ def _proc_device() -> int:
 
 
 class PausedCall:
-    """A call that waits for an answer. All methods raise OSError if the caller has been killed."""
+    """A call that waits for an answer. All methods raise OSError if it has been cancelled."""
 
     def __init__(self, listener: int, notification: bytearray) -> None:
         assert ABI is not None
         self._listener = listener
         fields = _NOTIFICATION.unpack(notification)
-        self._id, self.pid, _, number, _, self.address, *self._arguments = fields
-        self.purpose, self._path_at, flags_at = ABI.calls[number]
+        self.id, self.pid, _, number, _, _, *self._arguments = fields
+        self.purpose, self._path_at = ABI.calls[number]
         self.flags = 0
         """The flags of `open`, or 0 for another call."""
-        if self.purpose == OPEN and flags_at is not None:
-            self.flags = self._arguments[flags_at] & _FLAG_BITS
+        if self.purpose == OPEN:
+            self.flags = self._arguments[self._path_at + 1] & _FLAG_BITS
         self.path = ""
         """The path as the caller has written it, once `read_path` has returned."""
 
     def read_path(self) -> None:
         """Read `path` from the caller's memory. Raises OSError or OverflowError."""
-        if self.purpose == LIST:
-            return
         memory = os.open(f"/proc/{self.pid}/mem", os.O_RDONLY)
         try:
             text = os.pread(memory, PATH_BYTES_MAX, self._arguments[self._path_at])
@@ -160,8 +155,7 @@ class PausedCall:
         if self.path.startswith("/"):
             return "/"
         descriptor = ctypes.c_int(self._arguments[0]).value
-        has_descriptor = self._path_at or self.purpose == LIST
-        if has_descriptor and descriptor != _AT_FDCWD:
+        if self._path_at and descriptor != _AT_FDCWD:
             return f"/proc/{self.pid}/fd/{descriptor}"
         return f"/proc/{self.pid}/cwd"
 
@@ -175,16 +169,20 @@ class PausedCall:
         start = "/" if target.startswith("/") else "."
         return os.open(start, os.O_PATH, dir_fd=folder), target.split("/")
 
+    def check(self) -> None:
+        """Raise OSError unless the call is still waiting."""
+        fcntl.ioctl(self._listener, _IS_VALID, struct.pack("=Q", self.id))
+
     def resume(self) -> None:
         """Let the call continue unchanged."""
-        fcntl.ioctl(self._listener, _SEND, _RESPONSE.pack(self._id, 0, 0, _CONTINUE))
+        fcntl.ioctl(self._listener, _SEND, _RESPONSE.pack(self.id, 0, 0, _CONTINUE))
 
     def fail(self, error: int) -> None:
         """End the call with this error number."""
-        fcntl.ioctl(self._listener, _SEND, _RESPONSE.pack(self._id, 0, -error, 0))
+        fcntl.ioctl(self._listener, _SEND, _RESPONSE.pack(self.id, 0, -error, 0))
 
     def succeed(self, descriptor: int) -> None:
         """End a call of `open` with a copy of one of the receiver's descriptors."""
-        request = struct.pack("=QIIII", self._id, 0, descriptor, 0, self.flags & os.O_CLOEXEC)
+        request = struct.pack("=QIIII", self.id, 0, descriptor, 0, self.flags & os.O_CLOEXEC)
         number = fcntl.ioctl(self._listener, _ADD_DESCRIPTOR, bytearray(request))
-        fcntl.ioctl(self._listener, _SEND, _RESPONSE.pack(self._id, number, 0, 0))
+        fcntl.ioctl(self._listener, _SEND, _RESPONSE.pack(self.id, number, 0, 0))

@@ -116,6 +116,15 @@ def may_have_children() -> bool:
     return True
 
 
+def children_state() -> tuple[int, bool]:
+    """Return a number that grows whenever a child is reaped, and True if a child still exists.
+
+    The second value is False on a system that can't tell.
+    """
+    faults = resource.getrusage(resource.RUSAGE_CHILDREN).ru_minflt
+    return faults, optional(os, "waitid") is not None and may_have_children()
+
+
 def reap(clean_up: Callable[[int], None]) -> tuple[int, int] | None:
     """Reap one child that has ended. Return its pid and exit code, or None if no child has ended.
 

@@ -16,12 +16,13 @@ import errno
 import os
 import stat
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from io import FileIO
 from pathlib import Path
 from typing import Final
 
 from grid.platform.files import grant_rights
+from grid.platform.notifications import WALK_MARKER
 
 DEPTH_MAX: Final = 128
 """The limit on the nesting of open folders. Each level takes two file descriptors and a stack
@@ -74,6 +75,15 @@ def open_file(folder: int, name: str) -> FileIO:
         os.close(fd)
         raise OSError(errno.EINVAL, "not a regular file", name)
     return FileIO(fd)
+
+
+@contextmanager
+def announced_walk(workspace: Path) -> Iterator[None]:
+    """Let a running job know that its folders are listed by the peer, and not by its programs."""
+    with ExitStack() as stack:
+        with suppress(OSError), opened(workspace, "work") as work:
+            stack.enter_context(open_file(work, WALK_MARKER))
+        yield
 
 
 def walk(folder: int, prefix: str = "") -> Iterator[tuple[str, os.stat_result]]:

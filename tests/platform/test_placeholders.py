@@ -6,7 +6,16 @@ import shutil
 import pytest
 
 from grid.platform import open_log, placeholders
-from grid.platform.open_log import APPENDED, CONTINUED, KEPT, REMOVED, REPLACED, SOUGHT, UNREAD
+from grid.platform.open_log import (
+    ABSENT,
+    APPENDED,
+    CONTINUED,
+    KEPT,
+    REMOVED,
+    REPLACED,
+    SOUGHT,
+    UNREAD,
+)
 
 CONTENT = placeholders.Content(b"b" * 32, 5000, 7, 9)
 
@@ -41,13 +50,13 @@ def test_neither_its_copy_nor_the_heir_of_its_inode_is_a_placeholder(table, tmp_
 @pytest.mark.parametrize(
     ("entries", "origin"),
     [
-        ([(APPENDED, 0), (APPENDED, 5)], CONTINUED),
+        ([(APPENDED, ABSENT), (APPENDED, 5)], CONTINUED),
         ([(REPLACED, 0), (APPENDED, 0)], REPLACED),
         ([(SOUGHT, 0), (REPLACED, 0), (APPENDED, 5)], CONTINUED),
         ([(SOUGHT, 1), (REPLACED, 0), (APPENDED, 5)], REPLACED),
-        ([(APPENDED, 0), (REPLACED, 0)], KEPT),
+        ([(APPENDED, ABSENT), (REPLACED, 0)], KEPT),
         ([(UNREAD, 0), (REPLACED, 0)], KEPT),
-        ([(REMOVED, 0), (APPENDED, 0)], REPLACED),
+        ([(REMOVED, 0), (APPENDED, ABSENT)], REPLACED),
     ],
 )
 def test_the_log_says_whether_a_file_builds_on_an_earlier_version(entries, origin):

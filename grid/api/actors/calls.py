@@ -25,7 +25,7 @@ from grid.api.actors import parcels
 from grid.api.channel import open_stages
 from grid.api.channel.flusher import FLUSH_S
 from grid.api.errors import GridError
-from grid.api.folders import changes
+from grid.api.folders.effects import TaskEffects
 from grid.api.folders.merging import siblings
 from grid.api.session import task_output
 from grid.api.session.session import Session
@@ -210,7 +210,7 @@ class ActorCalls(open_stages.Stage):
         if (future := self._futures.get(position)) is None:
             return
         if answer.printed:
-            task_output.arrive([_text_of(answer)], (future.call, 0))
+            task_output.arrive(TaskEffects(printed=[_text_of(answer)]), (future.call, 0))
         outcome = _Error(answer) if answer.error else _Answer(answer)
         if answer.blobs:
             self._unread[position] = outcome
@@ -291,11 +291,10 @@ class _Error(_Answer):
             )
 
 
-def _text_of(answer: wire.Parcel) -> changes.Change:
-    text: Any = answer.printed
-    if text == parcels.STORED:
-        text = answer.blobs[-1][0].hex(), answer.blobs[-1][1]
-    return changes.Change("", changes.PRINTED, data=text)
+def _text_of(answer: wire.Parcel) -> bytes | tuple[str, int]:
+    if answer.printed == parcels.STORED:
+        return answer.blobs[-1][0].hex(), answer.blobs[-1][1]
+    return answer.printed
 
 
 _making = threading.Lock()

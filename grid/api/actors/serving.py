@@ -25,7 +25,7 @@ from grid.api.channel import open_stages
 from grid.api.errors import GridError, UnpicklableResult
 from grid.api.pickling import compare, serialize
 from grid.api.pickling.unsendable import unpicklable
-from grid.api.session import task_output
+from grid.api.session import interruptions, task_output
 from grid.api.session.attempts import generator_states, restore_generators
 from grid.api.session.current import current
 from grid.api.session.session import Session
@@ -245,6 +245,7 @@ class _Server(open_stages.Stage):
         """Send the answers that are buffered."""
         with self._sending:
             if self._answers:
+                interruptions.exit_if_interrupted(self._session)
                 answers, self._answers, self._answer_bytes = tuple(self._answers), [], 0
                 self._session.send(wire.ActorDone(answers))
 

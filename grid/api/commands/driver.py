@@ -37,10 +37,10 @@ def main() -> int:
         lines = [line.lstrip() for line in file]
     assert folder.current is not None, "a job of commands has no copy of its folder"
     conflicts: list[str] = []
-    folder.current.copy.arrivals.conflicts = conflicts
-    own_files = OwnFiles(lines, folder.current.copy.root)
-    folder.current.copy.arrivals.inputs = own_files.names
-    folder.current.copy.arrivals.check_miss = own_files.check_miss
+    arrivals = folder.current.copy.arrivals
+    own_files = OwnFiles(lines, arrivals.root)
+    arrivals.conflicts, arrivals.inputs = conflicts, own_files.names
+    arrivals.check_miss, arrivals.siblings.is_log = own_files.check_miss, own_files.is_log
     if (judge := current().judge) is not None:
         judge.commands = partial(_item, judge.book.kept), lambda result: result.ended.status != 0
     input_reads.paths_in = _own_files
@@ -59,6 +59,8 @@ def main() -> int:
             stream.buffer.write(data)
             stream.buffer.flush()
         removed += result.removed
+        if status:
+            own_files.check_errors(position, err)
         if conflicts and not status:
             stage.add_failures(1)
             status = FAILED

@@ -1,7 +1,10 @@
-"""Warns of a command that has missed a file because only other commands of its job got it.
+"""Warns of a command that has missed a file, because it stayed at home or only others got it.
 
 A command's own files, such as its item, are not in the folder of any other command. At home, every
 command would see all of them.
+
+The grid can't see what a program looks for. It learns only which folders the program has listed,
+and which names a failed command has printed.
 """
 
 from __future__ import annotations
@@ -10,16 +13,22 @@ import functools
 import glob
 import json
 import os
+import re
 import shlex
 from collections.abc import Iterable
-from typing import Final
+from typing import Any, Final
 
-from grid.api.commands import plan
+from grid.api.commands import plan, slurm
 from grid.api.errors import tell
+from grid.api.folders import unsent_hooks
 from grid.api.folders.changes import Key
+from grid.api.folders.effects import Read, Reading
 
 TOLD_MAX: Final = 3
 """The number of files that get a warning."""
+FAILURES_MAX: Final = 20
+ERROR_BYTES_MAX: Final = 8 << 10
+"""Names are sought in this many bytes at the end of the stderr of the first failed commands."""
 
 
 class OwnFiles:
@@ -29,6 +38,7 @@ class OwnFiles:
         self._lines, self._root = lines, root
         self._here = os.path.relpath(os.getcwd(), root)
         self._told: set[str] = set()
+        self._failures = 0
         self.names = {name for line in lines for name in self._names_in(line)}
 
     def _names_in(self, line: str) -> list[str]:
@@ -42,6 +52,37 @@ class OwnFiles:
         for name in sorted(_with_folders(self.names)):
             found.setdefault(f"{glob.escape(os.path.dirname(name))}/*", []).append(name)
         return found
+
+    def is_log(self, name: str, key: Key) -> bool:
+        """Return True if a file holds what the Slurm script at `key` has printed."""
+        call = plan.Call(*json.loads(self._lines[key[1]]))
+        return os.path.join(self._root, name) in slurm.logs(call, key[1])
+
+    def check_errors(self, position: int, stderr: Any) -> None:
+        """Warn of the files that a failed command lacked, and that its error output names."""
+        self._failures += 1
+        if self._failures > FAILURES_MAX:
+            return
+        text = os.fsdecode(bytes(memoryview(stderr)[-ERROR_BYTES_MAX:]))
+        if name := self._named_in(text, unsent_hooks.names()):
+            unsent_hooks.review([Read(Reading.MISSED, os.path.join(self._root, name))])
+        others = self.names.difference(self._names_in(self._lines[position]))
+        if name := self._named_in(text, sorted(others)):
+            self.check_miss(name, False, (0, position))
+
+    def _named_in(self, text: str, names: Iterable[str]) -> str:
+        """Return the name with the longest end that stands in `text`, or "" if there is none.
+
+        A program may have changed its folder, so the text may lack the beginning of a path.
+        """
+        best, best_end = "", ""
+        for name in names:
+            end = name if os.path.basename(name) in text else ""
+            while end and not re.search(rf"(?<![\w.-]){re.escape(end)}(?![\w-]|\.\w)", text):
+                end = end.partition("/")[2]
+            if len(end) > len(best_end):
+                best, best_end = name, end
+        return best
 
     def check_miss(self, name: str, is_pattern: bool, key: Key) -> None:
         """Warn if the command at `key` has failed to find or to list another command's file."""

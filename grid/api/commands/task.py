@@ -23,9 +23,10 @@ from typing import Final, NamedTuple
 
 from grid.api.commands import plan, process, slurm
 from grid.api.errors import GridError
+from grid.api.folders import large_files, observer
 from grid.api.session.current import current
 from grid.ipc import wire
-from grid.platform.files import copy_some
+from grid.platform.files import copy_range
 
 FETCH_PAUSES_S: Final = (2.0, 8.0, 30.0)
 """The pauses between attempts to fetch an input. While a job moves to another machine, its inputs
@@ -65,7 +66,10 @@ def run(settings: plan.Settings, line: str) -> Result:
         # A job's conda packages may include another Python than the one that runs this process.
         python = os.environ.get("GRID_CONDA_PYTHON", sys.executable)
         program = python if call.argv[0] == plan.JOB_PYTHON else call.argv[0]
-        stdin = fetch(plan.STDIN) if settings.has_stdin else os.devnull
+        stdin = large_files.readable(fetch(plan.STDIN)) if settings.has_stdin else os.devnull
+        if os.path.basename(program).startswith("python"):
+            # With -c or -m, Python lists the working folder in order to import modules.
+            observer.expect_listing(os.getcwd())
         execute = partial(slurm.execute, call) if call.slurm else process.execute
         words = [fetch(word) if word.startswith(plan.SCRIPTS) else word for word in call.argv[1:]]
         ended = execute([program, *words], stdin, settings.timeout_s)
@@ -105,12 +109,8 @@ def fetch(name: str) -> str:
 def _copy(path: str, mode: int) -> None:
     """Copy one of a command's own files to `path`, with its modification time."""
     with _open_input(plan.input_name(path)) as source, open(path, "wb", buffering=0) as target:
-        offset, status = 0, os.fstat(source.fileno())
-        while offset < status.st_size:
-            copied = copy_some(source.fileno(), target.fileno(), offset, status.st_size - offset)
-            if not copied:
-                raise GridError(f"the input file {path} has shrunk to {offset} bytes")
-            offset += copied
+        status = os.fstat(source.fileno())
+        copy_range(source.fileno(), target.fileno(), 0, status.st_size)
         os.fchmod(target.fileno(), mode)
         os.utime(target.fileno(), ns=(status.st_mtime_ns,) * 2)
 

@@ -1,9 +1,9 @@
 """Describes changes to files, and applies them to another process's copy of the job's folder.
 
 Each process of a job has its own copy of the folder. A task's changes are sent to its caller with
-the result, and a caller's changes are sent to workers with its calls (see `folder.py`). Both
-directions use the `Change` records that are defined here. `merging/` combines the changes of many
-tasks.
+the result, and a caller's changes are sent to workers with its calls (see `folder.py`). The
+former are `FileChange` records, and the latter plain `Change` records. `merging/` combines the
+changes of many tasks.
 
 Changes come from other machines, so their names are checked. A name is relative to the job's folder
 and must not lead out of it.
@@ -12,6 +12,7 @@ and must not lead out of it.
 from __future__ import annotations
 
 import contextlib
+import enum
 import hashlib
 import mmap
 import os
@@ -19,7 +20,7 @@ import pickle
 import stat
 import time
 import weakref
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from io import BufferedReader
 from typing import Any, Final, NamedTuple, TypeAlias
 
@@ -40,50 +41,6 @@ WHOLE, APPENDED, EDIT, FOLDER, LINK, REMOVED, DEFERRED = range(7)
 - `REMOVED`: a file, link or folder was removed.
 - `DEFERRED`: like `WHOLE`, but the contents are in a blob. Where the system allows it, the file
   becomes a stub, and the blob is downloaded only if the file is opened.
-"""
-PRINTED: Final = -1
-"""The kind of a nameless change that carries a task's standard output.
-
-The data is bytes, or text if the output mentions the job's folder. When a task fails, a large
-output is stored as a blob and sent as a `DEFERRED` change instead. A change of this kind whose
-`mode` is not 0 has no output, and carries a note (see `merging.lookups`).
-"""
-OUTSIDE: Final = -2
-"""The kind of a change that carries a warning for the user (see `outside_writes.py`).
-
-Usually a task has written outside the job's folder. `name` is then the folder that it wrote to, and
-`data` is the name of the machine that ran the task. If `data` is empty, `name` is the text of the
-warning.
-"""
-LEFTOVER: Final = -3
-"""The kind of a change to a file in a sandbox's /tmp or home (see `private.py`).
-
-`before` holds the file's `private.Version` as JSON, or b"" if the task has removed the file. `data`
-holds the file's last bytes, starting at the offset `Version.size - len(data)`. That offset is
-normally 0. It can be higher if the earlier bytes were already sent, or if the file is too large to
-send.
-"""
-WARNED: Final = -4
-"""The kind of a nameless change that carries a warning of Python's `warnings` module, as a pickle.
-
-Only a caller that has asked for these gets them (see `grid.api.settings.warning_hooks`).
-"""
-NEW: Final = b"new"
-"""The value of `before` in a `DEFERRED` change that stands for an `EDIT` of an absent file."""
-UNSURE: Final = b"unsure"
-"""The value of `before` for a whole file that the task found absent or empty, if the task might
-have kept the contents of another version. It may have appended, for example.
-"""
-LOOKED: Final = b"looked"
-"""The value of `before` for a whole file that the task created after looking for it in vain."""
-DAMAGED: Final = b"damaged"
-"""The value of `before` in an `EDIT` which reports that a shared file was changed in place (see
-`large_files.py`). Its data is the machine's name. No digest equals this value, so earlier releases
-report a conflict.
-"""
-HEADER, FIRST_LINE = b"header", b"first line"
-"""The two kinds of `header_mark`. The task has written a `HEADER` before its first append, whereas
-a `FIRST_LINE` was appended like the rest.
 """
 MAP_BYTES: Final = 64 << 10
 """Contents of at least this size are memory-mapped instead of read."""
@@ -134,7 +91,8 @@ class State(NamedTuple):
 class Change(NamedTuple):
     """A change to one file, link or folder.
 
-    This class is pickled with results and in checkpoints, so its name and fields must not change.
+    This class is pickled in layers and checkpoints, and is the wire form of a task's effects (see
+    `effects.py`), so its name and fields must not change.
     """
 
     name: str
@@ -145,34 +103,54 @@ class Change(NamedTuple):
     hex hash and the size of a blob.
     """
     before: bytes = b""
-    """The digest of the contents that an `EDIT` started from, or b"" if the file didn't exist. It
-    may also be `NEW`, `UNSURE`, `LOOKED`, `DAMAGED` or a `header_mark`.
-    """
+    """Further facts, for which only `effects.py` and `saved.py` have a use."""
     time_ns: int = 0
     """The modification time if it was set explicitly. With 0, the file gets the current time."""
 
 
-def header_mark(kind: bytes, size: int) -> bytes:
-    """Return the `before` of a new file whose first `size` bytes are wanted only once.
+class Basis(enum.Enum):
+    """The ways in which a task's version of a file may depend on a version that it lacked."""
 
-    The change is `APPENDED`, or `DEFERRED` if the file is large.
+    NONE = enum.auto()
+    UNSURE = enum.auto()
+    """The task found the file absent or empty, and might have kept the contents of another version.
+    It may have appended, for example.
     """
-    return b"%s %d" % (kind, size)
+    LOOKED = enum.auto()
+    """The task created the file after looking for it in vain, or may have looked unseen."""
+    DAMAGED = enum.auto()
+    """The task changed a shared file in place (see `large_files.py`). The data is the machine."""
+    HEADER = enum.auto()
+    """The task looked for the file in vain, and wrote a header before its first append."""
+    ASSUMED_HEADER = enum.auto()
+    """The same, for a program of which nobody knows whether it looked."""
+    FIRST_LINE = enum.auto()
+    """The task looked for the file in vain, and appended its first line like the rest."""
+    ASSUMED_FIRST_LINE = enum.auto()
+    """The same, for a program of which nobody knows whether it looked."""
 
 
-def header_size(change: Change) -> int:
-    """Return the size in a change's `header_mark`, or 0 if it has none."""
-    kind, _, size = change.before.rpartition(b" ")
-    return int(size) if kind in (HEADER, FIRST_LINE) else 0
+class FileChange(NamedTuple):
+    """A task's change to the job's folder, with the facts that are needed to merge it.
 
+    The first five fields are those of `Change`. The kind is never `DEFERRED`, but the data may be
+    the hash and size of a blob.
+    """
 
-def size_of(changes: Iterable[Change]) -> int:
-    """Return the total number of data bytes in these changes."""
-    return sum(
-        len(change.data) if isinstance(change.data, str) else memoryview(change.data).nbytes
-        for change in changes
-        if change.kind <= EDIT
-    )
+    name: str
+    kind: int
+    mode: int = 0
+    data: Any = b""
+    time_ns: int = 0
+    basis: Basis = Basis.NONE
+    header_bytes: int = 0
+    """The size of the beginning of an `APPENDED` new file that is wanted only once."""
+    digest: bytes = b""
+    """The digest of the contents that an `EDIT` started from, or b"" if the file didn't exist."""
+
+    @property
+    def is_stored(self) -> bool:
+        return isinstance(self.data, tuple)
 
 
 # ---- reading files ----
@@ -358,7 +336,7 @@ def is_behind_link(root: str, name: str) -> bool:
     return False
 
 
-def make(root: str, change: Change) -> None:
+def make(root: str, change: Change | FileChange) -> None:
     """Apply one change to the folder `root`. Raises GridError or OSError."""
     path = path_of(root, change.name)
     if change.kind == REMOVED:
@@ -378,14 +356,14 @@ def make(root: str, change: Change) -> None:
     elif change.kind == LINK:
         remove(path)
         os.symlink(change.data, path)
-    elif change.kind == DEFERRED and can_defer(path):
+    elif isinstance(change.data, tuple) and can_defer(path):
         assert large_files.table is not None
         remove(path)
         blob, size = change.data
         content = placeholders.Content(bytes.fromhex(blob), size)
         large_files.table.create(path, content, size, stat.S_IMODE(change.mode))
         _keep_order(path, change.time_ns)
-    elif change.kind == DEFERRED:
+    elif isinstance(change.data, tuple):
         make(root, change._replace(kind=WHOLE, data=read(requests.current().fetch(*change.data))))
     else:
         if os.path.islink(path) or (os.path.exists(path) and not os.access(path, os.W_OK)):

@@ -39,18 +39,17 @@ from __future__ import annotations
 import contextlib
 import fcntl
 import functools
-import importlib
 import os
 import stat
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable
 from typing import Any, Final
 
-from grid.api import patches
 from grid.api.channel import requests
 from grid.api.errors import tell
 from grid.api.folders import (
     changes,
     large_files,
+    observer,
     opens,
     outside_writes,
     sqlite_wal,
@@ -65,26 +64,30 @@ from grid.api.folders.changes import (
     LINK,
     REMOVED,
     WHOLE,
+    Basis,
     Change,
+    FileChange,
     State,
     open_inodes,
 )
+from grid.api.folders.effects import Read, Reading, TaskEffects
 from grid.api.folders.layers import EAGER_BYTES_MAX, LayerBuilder, Layers, written
 from grid.api.folders.local_copy import LocalCopy, removals, replaces_folder
 from grid.api.folders.merging import kinds, lookups, temporary
 from grid.api.folders.merging.arrivals import Arrivals
-from grid.api.folders.merging.kinds import Kind
+from grid.api.folders.observer import Action
 from grid.api.pickling import serialize
 from grid.api.refs import Ref
 from grid.ipc.phrases import first_few
 from grid.platform import open_log
 from grid.platform.files import writers
-from grid.platform.notifications import MODIFY, MOVED
+from grid.platform.notifications import MODIFY, MOVED, READ
 
 SHOWN_MAX: Final = 5
 """The number of files that a warning at the script's end lists by name."""
-_SHARED: Final = b"shared"
-"""The value of `before` with which a worker marks a layer's file that it won't copy."""
+_SHARED: Final = DEFERRED + 1
+"""The kind that a worker gives to a layer's `DEFERRED` file which it won't copy. It is not sent."""
+_PLAIN_APPENDS: Final = Basis.NONE, Basis.ASSUMED_FIRST_LINE
 
 
 class Folder:
@@ -110,8 +113,6 @@ class Folder:
         """The names that each applied layer changes. They are needed to undo the layer."""
         self._left_open: set[str] = set()
         """The names of the files that tasks have left open, and of their parent folders."""
-        self.notes: list[Change] = []
-        """The notes on the files that were used before the last `take` (see `merging.lookups`)."""
         self._filled: dict[str, int] = {}
         """The sizes of the stubs that tasks have filled, least recently read first."""
         self._digests: dict[str, bytes] = {}
@@ -167,8 +168,15 @@ class Folder:
             if name in self._base and self._base[name].inode == inode:
                 self._base[name] = self._base[name]._replace(inode=os.stat(path).st_ino)
 
-    def take(self) -> list[Change]:
-        """Return the changes since the last `take`, and undo them in this copy.
+    def fetch_first(self) -> None:
+        """Replace the stubs that this worker could not have filled. Raises GridError or OSError."""
+        if large_files.is_unpaused:
+            large_files.can_fetch = True
+            self._restore(n for n in self._base if large_files.content_of(self.copy.path(n)))
+            self._settle()
+
+    def take(self) -> TaskEffects:
+        """Return the changes and reads since the last `take`, and undo the changes in this copy.
 
         Files that are still open for writing are reported, but not reset. The changes are listed in
         an order in which they can be applied:
@@ -183,19 +191,19 @@ class Folder:
         changed = self.copy.changed(events, self._base)
         stored, self._stored = self._stored, {}
         opens.complete()
-        self.notes = self._review(events)
+        reads = self._review(events)
         damaged = self._damaged(events, changed)
         if not changed:
             if self._empty_stubs(events):
                 self._settle()
             opens.forget()
-            return list(damaged.values())
+            return TaskEffects([*damaged.values()], reads)
         changed, closing = self._open_denied_folders(events, changed)
         held = open_inodes(self.copy.root)
         read = self._read_first(events, changed)
         known = {name for name in changed if name in read or self.copy.path(name) in opens.opened}
         kept: dict[str, State] = {}
-        found: list[Change] = []
+        found: list[FileChange] = []
         times: dict[str, int] = {}
         for name, state in changed.items():
             old, path = self._base.get(name), self.copy.path(name)
@@ -207,26 +215,30 @@ class Folder:
                 old = None
             if state.is_folder:
                 if old is None or old.mode != state.mode:
-                    found.append(Change(name, FOLDER, state.mode))
+                    found.append(FileChange(name, FOLDER, state.mode))
             elif state.is_link:
                 found.append(
-                    Change(name, LINK, state.mode, changes.target_of(path, self.copy.root))
+                    FileChange(name, LINK, state.mode, changes.target_of(path, self.copy.root))
                 )
             elif state.inode in held:
                 found.append(self._open_file_change(name, state, old))
                 kept[name] = state
             else:
                 is_moved = bool(events.get(name, 0) & MOVED)
-                kind = kinds.classify(path, state, old, name in read, is_moved)
+                whole = FileChange(name, WHOLE, state.mode)
                 if kinds.is_dumb_database(name, changed):
-                    kind = Kind(EDIT)
-                found.append(self._file_change(name, state, kind, is_new=old is None))
+                    change = whole._replace(kind=EDIT)
+                else:
+                    change = kinds.classify(whole, path, state, old, name in read, is_moved)
+                found.append(self._with_data(change, state.size, is_new=old is None))
                 times[name] = state.changed_ns
         found.sort(key=lambda change: times.get(change.name, 0))
         edited = [
-            at for at, change in enumerate(found) if change.kind == EDIT and change.name in times
+            at
+            for at, change in enumerate(found)
+            if change.kind == EDIT and change.name in times and not change.is_stored
         ]
-        gone = removals(changed, self._base)
+        gone = [FileChange(each.name, REMOVED) for each in removals(changed, self._base)]
         for name in list(kept):
             while name := os.path.dirname(name):
                 kept[name] = changed.get(name) or self._base[name]
@@ -239,30 +251,32 @@ class Folder:
             found[at] = kinds.compared(found[at], self.copy.path(name), name in known)
         self._empty_stubs(events)
         self._settle()
-        return [*gone, *found, *reversed(closing), *damaged.values()]
+        return TaskEffects([*gone, *found, *reversed(closing), *damaged.values()], reads)
 
-    def _review(self, events: dict[str, int]) -> list[Change]:
-        """Warn of what the tasks have missed, and return the notes for their caller."""
+    def _review(self, events: dict[str, int]) -> list[Read]:
+        """Warn of what the tasks have missed, and return the reads that their caller must check."""
         review_lookups()
         start = len(self.copy.root) + 1
         # inotify doesn't report an attempt to read an empty file.
         read = self._read_first(events, events) | {path[start:] for path in opens.read_first}
-        files = (name for name in read if name in self._base and not self._base[name].is_folder)
-        notes = [lookups.note(lookups.READ, name) for name in sorted(files)]
-        notes += [lookups.note(kind, path[start:]) for kind, path in lookups.in_vain()]
-        if (open_log.BLIND, self.copy.root) in opens.seen:
-            if not self.copy.watch.active:
-                notes.append(lookups.note(lookups.READ_ANY, ""))
-            if not opens.sees_programs:
-                notes.append(lookups.note(lookups.MISSED_ANY, ""))
+        files = {name for name in read if name in self._base and not self._base[name].is_folder}
+        # A task that reads a file to which it appends would see the rows of earlier tasks.
+        for kind, path in opens.seen:
+            is_read_later = kind == open_log.APPENDED and events.get(path[start:], 0) & READ
+            if is_read_later or kind == open_log.READ_BACK:
+                files.add(path[start:])
+        reads = [Read(Reading.READ, name) for name in sorted(files)]
+        reads += [Read(kind, path[start:]) for kind, path in lookups.in_vain()]
+        if opens.has_run_programs and not self.copy.watch.active:
+            reads.append(Read(Reading.READ_ANY))
         # A dependent call has seen the files of some other tasks, which its caller doesn't track.
-        return [] if inherited else notes
+        return [] if inherited else reads
 
     def _damaged(
         self, events: dict[str, int], changed: dict[str, State | None]
-    ) -> dict[str, Change]:
+    ) -> dict[str, FileChange]:
         """Return a report on each shared file that the tasks have used, and that was changed."""
-        found: dict[str, Change] = {}
+        found: dict[str, FileChange] = {}
         if not large_files.has_shared():
             return found
         for name in self._base if watcher.FOLDERS in events else {**events, **changed}:
@@ -271,22 +285,21 @@ class Folder:
             is_same_file = (state := changed.get(name)) is not None and state.inode == old.inode
             is_written = is_same_file and bool(events.get(name, 0) & MODIFY)
             if large_files.is_damaged(old.inode, is_written):
-                found[name] = Change(
-                    name, EDIT, old.mode, outside_writes.current.machine, changes.DAMAGED
-                )
+                machine = outside_writes.current.machine
+                found[name] = FileChange(name, EDIT, old.mode, machine, basis=Basis.DAMAGED)
         return found
 
-    def _file_change(self, name: str, state: State, found: Kind, is_new: bool) -> Change:
-        """Return a change of this kind with a closed file's bytes, or with their blob."""
-        path, (kind, before) = self.copy.path(name), found
+    def _with_data(self, change: FileChange, size: int, is_new: bool) -> FileChange:
+        """Return a change with the bytes of its closed file, or with their blob."""
+        path = self.copy.path(change.name)
         time_ns = changes.explicit_mtime_ns(path, self.copy.since_ns)
-        # A database's files are merged together with their log, so they stay inside the result.
-        is_new_edit = kind == EDIT and is_new and not kinds.is_sqlite(path)
-        is_whole = kind == WHOLE or is_new_edit or bool(before)
-        if is_whole and (blob := self.store_file(path, state.size)):
-            before = changes.NEW if is_new_edit else before
-            return Change(name, DEFERRED, state.mode, blob, before, time_ns)
-        return Change(name, kind, state.mode, changes.read(path), before, time_ns)
+        if change.kind == EDIT:
+            # A database's files are merged together with their log, so they stay inside the result.
+            may_store = is_new and not kinds.is_sqlite(path)
+        else:
+            may_store = change.kind == WHOLE or change.basis not in _PLAIN_APPENDS
+        blob = self.store_file(path, size) if may_store else None
+        return change._replace(data=blob or changes.read(path), time_ns=time_ns)
 
     def _empty_stubs(self, events: dict[str, int]) -> bool:
         """Limit the room for the stubs that tasks have filled, and return True if any went.
@@ -315,17 +328,17 @@ class Folder:
         )
 
     def _is_in_blob(self, name: str) -> bool:
-        return name in self._layered and self._layered[name][-1].kind == DEFERRED
+        return name in self._layered and self._layered[name][-1].kind >= DEFERRED
 
     def _open_denied_folders(
         self, events: dict[str, int], changed: dict[str, State | None]
-    ) -> tuple[dict[str, State | None], list[Change]]:
+    ) -> tuple[dict[str, State | None], list[FileChange]]:
         """Make the folders readable on which a task has removed its own permissions.
 
         Returns `changed` with the contents of those folders, and the changes that set their
         restrictive modes again, outermost first. Such a folder may contain another one.
         """
-        closing: dict[str, Change] = {}
+        closing: dict[str, FileChange] = {}
         while denied := {
             name: state
             for name, state in changed.items()
@@ -333,7 +346,7 @@ class Folder:
         }:
             for name, folder in denied.items():
                 os.chmod(self.copy.path(name), folder.mode | stat.S_IRWXU)
-                closing[name] = Change(name, FOLDER, folder.mode)
+                closing[name] = FileChange(name, FOLDER, folder.mode)
             changed = self.copy.changed({**events, watcher.FOLDERS: 0}, self._base)
         return changed, [*closing.values()]
 
@@ -348,7 +361,7 @@ class Folder:
             or (not self.copy.watch.active and self.copy.path(name) in opens.read_first)
         }
 
-    def _open_file_change(self, name: str, state: State, old: State | None) -> Change:
+    def _open_file_change(self, name: str, state: State, old: State | None) -> FileChange:
         """Return the task's change to a file that is still open, and leave the file untouched.
 
         The task is assumed to have appended, unless the file is a database or has shrunk.
@@ -356,14 +369,14 @@ class Folder:
         path = self.copy.path(name)
         data = changes.read(path)
         if not kinds.is_database(data) and (old is None or old.size <= state.size):
-            return Change(
+            return FileChange(
                 name, APPENDED, state.mode, data if old is None else changes.read(path, old.size)
             )
         before = self._digests.get(name, b"")
         if old is not None and not before:
             before = changes.digest(os.path.join(self.copy.base_snapshot, name))
         self._digests[name] = changes.digest(path)
-        return Change(name, EDIT, state.mode, data, before)
+        return FileChange(name, EDIT, state.mode, data, digest=before)
 
     def _restore(self, names: Iterable[str]) -> None:
         """Reset the files and folders with these names to their state at the start of a task."""
@@ -390,7 +403,7 @@ class Folder:
 
     def _make(self, change: Change) -> None:
         """Apply one change of a layer."""
-        if change.before != _SHARED:
+        if change.kind != _SHARED:
             changes.make(self.copy.root, change)
             return
         path = changes.path_of(self.copy.root, change.name)
@@ -556,7 +569,7 @@ class Folder:
             if change.kind != DEFERRED:
                 marked.append(change)
             elif change.data[1] > room or change.name in outdated:
-                marked.append(change._replace(before=_SHARED))
+                marked.append(change._replace(kind=_SHARED))
             else:
                 room -= change.data[1]
                 marked.append(change)
@@ -621,13 +634,12 @@ def begin(root: str, base_snapshot: str, worker: bool, room_bytes: int) -> None:
     opens.note_modes()
     large_files.warn = outside_writes.current.warn
     large_files.on_private = current.made_private
-    if worker and not (current.copy.watch.active and opens.sees_programs):
-        importlib.import_module("subprocess")
-        for starter in ("os.system", "subprocess.Popen._execute_child"):
-            patches.notify(starter, functools.partial(opens.record, open_log.BLIND, root))
-    if not worker:
+    observer.follow(current.copy.watch)
+    if worker:
+        observer.follow_listings()
+    else:
         opens.begin_script(current.copy.since_ns)
-        patches.observe("os.truncate", after=_after_truncate)
+        observer.subscribe(Action.TRUNCATE, after=_after_truncate)
 
 
 def report_end(beside: str) -> None:
@@ -635,10 +647,11 @@ def report_end(beside: str) -> None:
 
     This runs when the script ends. Paths are shown relative to the folder `beside`.
     """
-    opens.complete()
-    review_lookups()
     if current is None:
         return
+    current.copy.poll()
+    opens.complete()
+    review_lookups()
     linked = map(current.copy.path, filter(current.is_written, unsent_hooks.linked()))
     if names := [os.path.relpath(path, beside) for path in linked]:
         tell(
@@ -653,12 +666,12 @@ def report_end(beside: str) -> None:
         )
 
 
-def _after_truncate(call: patches.Call) -> None:
+def _after_truncate(event: observer.Event) -> None:
     """Open and close a file that was truncated. In the script's process, the folder's watcher
     notices a write only when the file is closed, so it would otherwise miss the truncation.
     """
-    if call.error is None and (path := call.path()):
-        os.close(os.open(path, os.O_WRONLY))
+    if event.call.error is None and event.path:
+        os.close(os.open(event.path, os.O_WRONLY))
 
 
 def begin_in_user_folder(root: str, name: str) -> None:
@@ -673,23 +686,23 @@ def begin_in_user_folder(root: str, name: str) -> None:
     _user_folder.check_miss = functools.partial(lookups.check_own_folder, _user_folder)
 
 
-def arrive(found: Sequence[Change], key: changes.Key) -> None:
-    """Check the notes, and apply the file changes, that have arrived with a task's result.
+def arrive(effects: TaskEffects, key: changes.Key) -> None:
+    """Check the reads, and apply the file changes, that have arrived with a task's result.
 
     `key` is the task's position in the order of calls. Raises GridError if a file can't be written
     or if two tasks' changes conflict.
     """
     arrivals = _user_folder if current is None else current.copy.arrivals
     if arrivals is not None:
-        lookups.receive(filter(lookups.is_note, found), key, arrivals)
-    found = outside_writes.current.arrive((each for each in found if each.name), key[0])
-    if current is not None and found:
-        current.copy.arrivals.make(found, key)
-        current.copy.arrived(len(found))
-        for change in (each for each in found if each.kind == DEFERRED):
-            requests.current().arrived(change.name, change.data[0])
-    elif _user_folder is not None and found:
-        _user_folder.make(found, key, keep_links=True)
+        lookups.receive(effects.reads, key, arrivals)
+    outside_writes.current.arrive(effects, key[0])
+    if arrivals is not None and effects.files:
+        arrivals.make(effects.files, key, keep_links=current is None)
+    if current is not None and effects.files:
+        current.copy.arrived(len(effects.files))
+        for change in effects.files:
+            if change.is_stored:
+                requests.current().arrived(change.name, change.data[0])
 
 
 class _Aspect:

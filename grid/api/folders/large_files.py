@@ -9,6 +9,9 @@ file must still look like any other, so it is never a symbolic link. There are t
 - Any other machine fetches the file first. Each process copies as many files as it has room for,
   and gets hard links to the rest. Those are called *shared* files.
 
+A worker that must not be paused, on a machine that has stubs, takes the second way too (see
+`grid.api.session.interruptions`).
+
 A write to a shared file would reach all processes. Before Python opens one for writing, the process
 therefore gets a copy of its own (`make_private`). Nothing can do that for C code and other
 programs, or the machine could have stubs. Their writes are noticed afterwards (`is_damaged`), and
@@ -23,11 +26,13 @@ import hashlib
 import os
 import stat
 from collections.abc import Callable, Iterator
+from io import FileIO
 from typing import Final, NamedTuple
 
+from grid.api.channel import requests
 from grid.api.folders import digests
 from grid.platform import open_filter
-from grid.platform.files import open_files
+from grid.platform.files import copy_range, open_files
 from grid.platform.placeholders import Content, Table
 
 COPY_BYTES_MAX: Final = 128 << 20
@@ -51,6 +56,10 @@ class _Shared(NamedTuple):
 
 table: Table | None = None
 """The job's stubs, or None if this machine can't have any."""
+is_unpaused = False
+"""True in a process that has no filter although its machine has stubs, which it must never read."""
+can_fetch = False
+"""True once such a process can ask the peer for blobs. Until then, it merely copies stubs."""
 on_private: Callable[[str, int], None] = lambda path, inode: None  # noqa: E731
 """A function that learns of each path that `make_private` has replaced, with the shared inode."""
 warn: Callable[[str], None] = lambda text: None  # noqa: E731
@@ -74,6 +83,30 @@ def content_of(path: str) -> Content | None:
     return None if table is None else table.content_of(path)
 
 
+def is_unguarded_stub(path: str) -> bool:
+    """Return True if this process would read zeros from the file at `path`."""
+    return is_unpaused and content_of(path) is not None
+
+
+def readable(path: str) -> str:
+    """Return a path at which this process can read the machine's input file `path`.
+
+    The peer may turn an input into a stub at any time, so a process without a filter gets a copy.
+    Raises GridError or OSError.
+    """
+    if not is_unpaused:
+        return path
+    spool = os.path.dirname(requests.current().spool_path())
+    key = hashlib.sha256(os.fsencode(path)).hexdigest()
+    own = f"{spool}/input-{key}/{os.path.basename(path)}"
+    with _locked(os.path.dirname(own)):
+        if not os.access(own, os.F_OK):
+            os.makedirs(os.path.dirname(own), exist_ok=True)
+            _copy(path, partial := f"{os.path.dirname(own)}.partial")
+            os.rename(partial, own)
+    return own
+
+
 def stored_as(path: str) -> tuple[str, int] | None:
     """Return a blob's hex hash and size if the file at `path` is a stub for all of it."""
     content = content_of(path)
@@ -91,16 +124,19 @@ def forget(path: str) -> None:
 # ---- the files of the base snapshot ----
 
 
-def copy_submitted(source: str, path: str, shares: bool) -> None:
-    """Give this process the file `source` of the base snapshot, at an unused path.
+def copy_submitted(source: str, root: str, name: str, shares: bool) -> None:
+    """Give this process the file `source` of the base snapshot, as the unused `name` below `root`.
 
-    In the snapshot, an input is a stub or a symbolic link. With `shares`, a linked input is shared
-    and not copied. Raises OSError.
+    In the snapshot, an input is a stub or a symbolic link. With `shares`, an input is shared and
+    not copied. Raises GridError or OSError.
     """
-    if table is not None and content_of(source) is not None:
+    path = os.path.join(root, name)
+    if table is not None and content_of(source) is not None and not can_fetch:
         table.copy(source, path)
     elif shares and os.path.islink(source):
         _link(os.readlink(source), path, os.lstat(source).st_mtime_ns)
+    elif shares:
+        share_blob(source, root, name, os.stat(source).st_mode, 0)
     else:
         _copy(source, path)
         if os.path.islink(source):
@@ -113,7 +149,17 @@ def _copy(source: str, path: str) -> None:
     # user's own folder never calls this function.
     import shutil
 
-    shutil.copy2(source, path)
+    if table is None or not is_unpaused:
+        shutil.copy2(source, path)
+        return
+    # The descriptor is checked and not the path, at which the peer may put another file.
+    with FileIO(source) as file, FileIO(path, "w") as target, contextlib.ExitStack() as stack:
+        offset, size, origin = 0, os.fstat(file.fileno()).st_size, file
+        if content := table.content_of(file.fileno()):
+            blob = requests.current().fetch(content.blob.hex(), content.blob_size)
+            offset, origin = content.offset, stack.enter_context(FileIO(blob))
+        copy_range(origin.fileno(), target.fileno(), offset, size)
+    shutil.copystat(source, path)
 
 
 # ---- shared files ----

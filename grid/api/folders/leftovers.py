@@ -31,7 +31,6 @@ import contextlib
 import gc
 import io
 import itertools
-import json
 import os
 import re
 import shutil
@@ -45,8 +44,8 @@ from typing import Any, Final, TypeAlias
 
 from grid.api.errors import GridError, tell
 from grid.api.folders import changes
-from grid.api.folders.changes import Change, open_inodes
-from grid.api.folders.private import Version
+from grid.api.folders.changes import open_inodes
+from grid.api.folders.private import Leftover, Version
 from grid.ipc.phrases import first_few
 from grid.ipc.ranges import Range, RangeSet
 from grid.ipc.temporary import TemporaryFolder
@@ -144,15 +143,14 @@ class Leftovers:
         self._store = ""
         self._previewed: dict[str, Version] = {}
 
-    def arrive(self, change: Change, own_sandbox: str, call: int = 0) -> None:
+    def arrive(self, change: Leftover, own_sandbox: str, call: int = 0) -> None:
         """Record one change from a result of the call numbered `call`. Any order is allowed.
 
         `own_sandbox` is the ID of this process's sandbox, whose files need no copy.
         """
-        if not change.before:
+        if (version := change.version) is None:
             self._note_removal(change.name, call)
             return
-        version = Version(*json.loads(change.before))
         with self._lock:
             if version.sandbox == own_sandbox:
                 last, held = self._own.get(version.name, (call, False))

@@ -17,9 +17,10 @@ import stat
 from collections.abc import Callable, Iterable
 from typing import Final, TypeAlias
 
-from grid.api.folders import changes, large_files, opens, watcher
+from grid.api.folders import changes, large_files, observer, opens, watcher
 from grid.api.folders.changes import Change, State
 from grid.api.folders.merging.arrivals import Arrivals
+from grid.platform import open_log
 from grid.platform.notifications import CLOSE_WRITE, CREATE, DELETE, IS_FOLDER, MODIFY, MOVED
 
 Events: TypeAlias = dict[str, int]
@@ -70,9 +71,12 @@ class LocalCopy:
         self.settle()
 
     def _too_large(self, submitted: dict[str, State], room_bytes: int) -> set[str]:
-        """Return the linked inputs that remain if the smallest ones are copied into the room."""
-        links = (name for name, state in submitted.items() if state.is_link)
-        sizes = {name: os.stat(os.path.join(self.base_snapshot, name)).st_size for name in links}
+        """Return the inputs that remain if the smallest ones are copied into the room."""
+        sizes = {}
+        for name, state in submitted.items():
+            source = os.path.join(self.base_snapshot, name)
+            if state.is_link or large_files.is_unguarded_stub(source):
+                sizes[name] = os.stat(source).st_size
         for name in sorted(sorted(sizes), key=sizes.__getitem__):
             if sizes[name] > room_bytes:
                 break
@@ -89,7 +93,7 @@ class LocalCopy:
             os.makedirs(path, exist_ok=True)
             os.chmod(path, stat.S_IMODE(os.stat(source).st_mode))
         else:
-            large_files.copy_submitted(source, path, shares=name in self._shared)
+            large_files.copy_submitted(source, self.root, name, shares=name in self._shared)
 
     def relink(self, path: str, inode: int) -> list[str]:
         """Make all names of the shared file `inode` lead to the file at `path`, and return them.
@@ -123,14 +127,21 @@ class LocalCopy:
         """
         self.arrivals = Arrivals(self.root)
 
-    def poll(self) -> None:
+    def poll(self, ignored: int = 0) -> None:
         """Read the kernel's pending events into `since_call`, and in a worker into `since_task`
-        too.
+        too. The kinds of event in the bit mask `ignored` are dropped.
         """
         events = self.watch.take()
+        if ignored:
+            events = {name: mask & ~ignored for name, mask in events.items()}
         _add(self.since_call, events)
         if self._worker:
             _add(self.since_task, events)
+            return
+        # No patch sees Python rename a finished file into its place, which replaces any old one.
+        renamed = [name for name, mask in events.items() if mask & MOVED]
+        for name in renamed if renamed and not observer.has_run_programs() else ():
+            opens.record(open_log.REPLACED, self.path(name))
 
     def arrived(self, count: int) -> None:
         """Record that task results have added `count` files to this copy. Drain the event queue
@@ -246,11 +257,13 @@ class LocalCopy:
 def _may_hide_link(events: Events) -> bool:
     """Return True if a file may have been written through a hard link that is gone again.
 
-    inotify names only the link. A machine that sees other programs' calls notices the write itself.
+    inotify names only the link. Python's own writes are noticed, and so are the links of other
+    programs if the kernel reports their calls.
     """
     if opens.sees_programs:
         return False
-    return any(mask & DELETE and mask & (CREATE | MOVED) for mask in events.values())
+    is_transient = any(mask & DELETE and mask & (CREATE | MOVED) for mask in events.values())
+    return is_transient and observer.has_run_programs()
 
 
 def _in_moved_folders(events: Events, before: dict[str, State]) -> list[str]:

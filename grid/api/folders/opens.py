@@ -6,8 +6,8 @@ there. A file's contents alone don't say how to merge it. Suppose that two tasks
 overwrote the file, it must end up with only the later line. inotify reports the same events in both
 cases. Only the flags of the `open` call differ, so this module records them for `merging/`.
 
-Patches of `open` and `os.open` record Python's calls on every system. Where possible, the kernel
-also reports those of C code and of other programs, in the process's log (`grid.platform.open_log`).
+The facts come from `observer.py`. Python's own calls are seen on every system. In a worker, the
+kernel usually also reports how C code and other programs open files for writing.
 
 The script's process writes its own calls to that log too. The peer learns from it which output
 files may build on a file that stayed on the user's machine.
@@ -15,16 +15,18 @@ files may build on a file that stayed on the user's machine.
 
 from __future__ import annotations
 
+import functools
 import os
+import stat
 from collections.abc import Callable
-from io import FileIO
+from io import FileIO, IOBase
 from typing import Final
 
-from grid.api import patches
-from grid.api.folders import large_files
+from grid.api.folders import large_files, observer
+from grid.api.folders.observer import Action, Event
 from grid.ipc import wire
 from grid.platform import open_filter, open_log
-from grid.platform.open_log import Entry
+from grid.platform.open_log import ABSENT, Entry
 from grid.platform.placeholders import Table
 
 PATHS_MAX: Final = 1_000_000
@@ -35,12 +37,10 @@ WAS_EMPTY: Final = 1 << 40
 """A flag of our own that is combined with the `os.O_*` flags. It means that the file was absent or
 empty when it was first opened for appending.
 """
-_MODE_FLAGS: Final = {
-    "w": os.O_WRONLY | os.O_CREAT | os.O_TRUNC,
-    "a": os.O_WRONLY | os.O_CREAT | os.O_APPEND,
-    "x": os.O_WRONLY | os.O_CREAT | os.O_EXCL,
-    "+": os.O_RDWR,
-}
+NOT_BY_PYTHON: Final = 1 << 41
+"""Another such flag, which means that only the kernel has reported the call."""
+APPENDED_AGAIN: Final = "again"
+"""The kind of a key in `seen` for a file that was opened for appending more than once."""
 _TELLING: Final = os.O_RDWR | os.O_TRUNC | os.O_APPEND | os.O_EXCL
 """The open flags that show how a file is changed. An open without any of them, as in `Path.touch`,
 is left out of `opened`.
@@ -60,12 +60,16 @@ read_first: set[str] = set()
 seen: dict[tuple[str, str], int] = {}
 """The task's log entries, by kind and absolute path. Each has the number that it had first."""
 sees_programs = False
-"""True if the kernel reports how C code writes files, and what other programs write and seek."""
+"""True if the kernel reports how C code and other programs open files for writing."""
+has_run_programs = False
+"""True if the task had run another program by the last `complete`."""
 on_reread: Callable[[str], None] = lambda path: None  # noqa: E731
 """A function that is called when Python reads a file that the task has read and appended to."""
 _root = ""
 _log = ""
 _script_log: _ScriptLog | None = None
+_appends: dict[str, list[Entry]] = {}
+"""The appends to each name in the latest task that had any. `pass_on_appends` needs them."""
 
 
 class _ScriptLog:
@@ -77,11 +81,11 @@ class _ScriptLog:
         self._written: set[Entry] = set()
 
     def add(self, entry: Entry) -> None:
-        if (key := entry._replace(number=bool(entry.number))) in self._written:
+        if entry.key in self._written:
             return
         if len(self._written) >= PATHS_MAX:
             self._written.clear()
-        self._written.add(key)
+        self._written.add(entry.key)
         if os.getpid() == self._pid:
             self._file.write(entry.encode())
         else:
@@ -103,8 +107,9 @@ def watch(setup: wire.Setup) -> int:
         raise OSError("the peer runs an earlier release than is installed: restart the peer")
     if setup.base_snapshot:
         _root, _log = setup.code, open_log.path_for(setup.code)
+    is_unpaused = bool(_root) and setup.role == "worker" and os.access(interrupted_log(), os.F_OK)
     # A job that works in place has no files in its copy, so its programs are never paused.
-    if setup.base_snapshot and not setup.in_place:
+    if setup.base_snapshot and not setup.in_place and not is_unpaused:
         watched = open_filter.Watched(
             pid=os.getpid(),
             root=os.path.realpath(setup.code),
@@ -112,13 +117,15 @@ def watch(setup: wire.Setup) -> int:
             inputs=setup.inputs and os.path.realpath(setup.inputs),
             stubs=setup.placeholders,
             copy_bytes_max=copy_bytes_max,
+            is_worker=setup.role == "worker",
         )
         sees_programs = open_filter.start(watched)
     if setup.placeholders:
         large_files.table = Table(setup.placeholders)
-    else:
+        large_files.is_unpaused = is_unpaused and setup.defers_inputs
+    if is_unpaused or not setup.placeholders:
         open_filter.disconnect()
-    if setup.defers_inputs and not open_filter.widen(open_filter.AT_START):
+    elif setup.defers_inputs and not open_filter.widen(open_filter.AT_START):
         raise OSError("the kernel refuses the seccomp filter that fetches the job's input files")
     return copy_bytes_max
 
@@ -128,8 +135,6 @@ def begin_script(began_ns: int) -> None:
     global _script_log
     _script_log = _ScriptLog()
     _script_log.add(Entry(open_log.BEGAN, number=began_ns))
-    if not sees_programs:
-        _script_log.add(Entry(open_log.BLIND))
 
 
 def record(kind: str, path: str, number: int = 0) -> None:
@@ -152,27 +157,21 @@ def _see(kind: str, path: str, number: int) -> None:
 
 def note_modes() -> None:
     """Start to record how Python opens the job's files, including attempts that fail."""
-    patches.observe("builtins.open", before=_before_open, after=_after_open)
-    patches.observe("os.open", before=_before_os_open)
-    patches.observe("os.remove", after=_after_removal)
-    patches.observe("os.unlink", after=_after_removal)
+    observer.subscribe(Action.OPEN, before=_before_open, after=_after_open)
+    observer.subscribe(Action.REMOVE, after=_after_removal)
 
 
-def _after_removal(call: patches.Call) -> None:
+def _after_removal(event: Event) -> None:
     # The grid's own code removes files that may be missing before it writes them.
-    is_ours = call.frame is not None and call.frame.f_globals.get("__package__") == __package__
-    if isinstance(call.error, FileNotFoundError) and not is_ours:
-        record(open_log.REMOVED, call.path())
+    frame = event.call.frame
+    if event.is_missing and (frame is None or frame.f_globals.get("__package__") != __package__):
+        record(open_log.REMOVED, event.path)
 
 
-def _before_open(call: patches.Call) -> None:
-    mode, path = call.argument(1, "mode", "r"), call.path("file")
-    if not isinstance(mode, str) or not path:
-        return
-    if mode.strip("rbt"):
-        if "x" in mode and not os.access(path, os.F_OK):
-            record(open_log.SOUGHT, path)
-        _before_write(path, sum(flags for letter, flags in _MODE_FLAGS.items() if letter in mode))
+def _before_open(event: Event) -> None:
+    path = event.path
+    if path and event.flags & (os.O_ACCMODE | os.O_CREAT):
+        _before_write(path, event.flags)
     elif path.startswith(_root) and _script_log is None:
         if path not in opened and len(read_first) < PATHS_MAX:
             read_first.add(path)
@@ -180,15 +179,13 @@ def _before_open(call: patches.Call) -> None:
             on_reread(path)
 
 
-def _after_open(call: patches.Call) -> None:
-    if isinstance(call.error, FileNotFoundError):
-        record(open_log.UNREAD, call.path("file"))
-
-
-def _before_os_open(call: patches.Call) -> None:
-    flags = call.argument(1, "flags")
-    if isinstance(flags, int) and flags & (os.O_ACCMODE | os.O_CREAT) and (path := call.path()):
-        _before_write(path, flags)
+def _after_open(event: Event) -> None:
+    if event.is_missing:
+        record(open_log.UNREAD, event.path)
+    # The mode "x" refuses an existing file. `os.open` gets that flag mostly for random names.
+    elif event.flags & os.O_EXCL and isinstance(event.call.result, IOBase):
+        record(open_log.SOUGHT, event.path)
+        record(open_log.KEPT, event.path)
 
 
 def _before_write(path: str, flags: int) -> None:
@@ -196,22 +193,22 @@ def _before_write(path: str, flags: int) -> None:
     is_replaced = bool(flags & (os.O_TRUNC | os.O_EXCL))
     if not flags & os.O_EXCL:
         large_files.make_private(path, _root, keeps_content=not is_replaced)
-        if path.startswith(_root) and os.access(path, os.F_OK):
-            open_log.note_write(_root, os.stat(path))
     if flags & os.O_APPEND and not is_replaced:
         # Resolve links, because changes are detected under the file's real name.
         path = os.path.realpath(path)
-        size = os.path.getsize(path) if os.access(path, os.F_OK) else 0
-        flags |= 0 if size else WAS_EMPTY
-        # The kernel's reports are in order with those of other programs' appends.
-        if not sees_programs:
-            record(open_log.APPENDED, path, size)
-    elif is_replaced and _script_log is not None:
+    size = ABSENT
+    if path.startswith(_root) and os.access(path, os.F_OK):
+        status = os.stat(path)
+        size = status.st_size
+        if stat.S_ISREG(status.st_mode) and status.st_nlink > 1:
+            open_log.ask_for_scan(_root)
+    # The kernel's reports are in order with those of other programs' appends.
+    for kind in () if sees_programs else open_log.kinds_of_open(flags, size):
+        record(kind, path, size)
+    if is_replaced and _script_log is not None:
         record(open_log.REPLACED, path)
-    elif flags & os.O_CREAT and not is_replaced and not os.access(path, os.F_OK):
-        record(open_log.KEPT, path)
-    if flags & _TELLING and _script_log is None:
-        _add_flags(path, flags)
+    elif flags & _TELLING and _script_log is None:
+        _add_flags(path, flags | WAS_EMPTY if flags & os.O_APPEND and size <= 0 else flags)
 
 
 def _add_flags(path: str, flags: int) -> None:
@@ -229,20 +226,65 @@ def note_missing(path: str) -> None:
 
 def has_news() -> bool:
     """Return True if a lookup may have been recorded since the last `forget`."""
-    return bool(seen) or (sees_programs and os.access(_log, os.F_OK))
+    return bool(seen) or observer.has_reports(_log if sees_programs else "")
 
 
 def complete() -> None:
-    """Extend `seen` and `opened` with the entries of the log. A worker then deletes its log."""
-    if not _root:
-        return
-    for kind, name, number in open_log.read(_log, _script_log is None):
-        path = f"{_root}/{name}".removesuffix("/.")
-        _see(kind, path, number)
-        if kind == open_log.APPENDED and not number:
-            _add_flags(path, _MODE_FLAGS["a"] | WAS_EMPTY)
-        elif kind == open_log.REPLACED:
-            _add_flags(path, _MODE_FLAGS["w"])
+    """Extend `seen` and `opened` with the observer's reports. A worker then deletes its log."""
+    global has_run_programs
+    has_run_programs = observer.has_run_programs()
+    if _root:
+        for entry in observer.reports(_log, remove=_script_log is None):
+            _take(entry)
+
+
+def _take(entry: Entry) -> None:
+    kind, name, number = entry
+    path = f"{_root}/{name}".removesuffix("/.")
+    if kind == open_log.APPENDED and _script_log is None:
+        if (kind, path) in seen:
+            seen[APPENDED_AGAIN, path] = 0
+            _appends.get(name, []).append(entry)
+        elif len(_appends) < PATHS_MAX:
+            _appends[name] = [entry]
+        if number <= 0:
+            _add_flags(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND | WAS_EMPTY | NOT_BY_PYTHON)
+    _see(kind, path, number)
+
+
+def is_by_program(path: str) -> bool:
+    """Return True if another program may have written a file that Python did not open first."""
+    return has_run_programs and bool(opened.get(path, (NOT_BY_PYTHON,))[0] & NOT_BY_PYTHON)
+
+
+def interrupted_log() -> str:
+    """Return the path of a log that exists once a paused call of a worker here was interrupted."""
+    return f"{os.path.dirname(_root)}/.interrupted"
+
+
+def pass_on_appends() -> None:
+    """Write the appends that this worker has seen to the `interrupted_log`. Raises OSError."""
+    complete()
+    with FileIO(interrupted_log(), "a") as file:
+        file.write(b"".join(entry.encode() for entries in _appends.values() for entry in entries))
+
+
+def recall_appends(path: str) -> None:
+    """Assume that a new file was appended to as in an interrupted worker, unless more is known."""
+    if not sees_programs and path not in opened:
+        for entry in _passed_on().get(path[len(_root) + 1 :], ()):
+            _take(entry)
+
+
+@functools.cache
+def _passed_on() -> dict[str, list[Entry]]:
+    found: dict[str, list[Entry]] = {}
+    for entry in open_log.read(interrupted_log(), remove=False):
+        # Each worker's entries for a name begin with its first append.
+        if entry.number <= 0 or entry.name not in found:
+            found[entry.name] = []
+        found[entry.name].append(entry)
+    return found
 
 
 def origins() -> dict[str, str]:
@@ -256,3 +298,5 @@ def forget() -> None:
         os.unlink(_log)
     for records in (opened, missing, read_first, seen):
         records.clear()
+    _passed_on.cache_clear()
+    observer.forget()

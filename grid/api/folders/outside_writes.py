@@ -20,10 +20,9 @@ from __future__ import annotations
 import os
 import sys
 import threading
-from collections.abc import Iterable
 from typing import TYPE_CHECKING, Final
 
-from grid.api.folders.changes import LEFTOVER, OUTSIDE, Change
+from grid.api.folders.effects import Notice, TaskEffects
 from grid.ipc import wire
 
 # These modules are imported on demand, because `python job.py` has no sandbox and most jobs leave
@@ -49,9 +48,9 @@ class Outside:
     """Tracks what this process, and the tasks that it calls, write outside the job's folder."""
 
     def __init__(self) -> None:
-        self.new: list[Change] = []
-        """The changes that a worker has yet to send to the caller of its tasks."""
-        self._known: set[Change] = set()
+        self.new: TaskEffects | None = None
+        """The notices and leftovers that a worker has yet to send to the caller of its tasks."""
+        self._known: set[Notice] = set()
         self._setup: wire.Setup | None = None
         self._private: Private | None = None
         self._journal: Journal | None = None
@@ -75,7 +74,7 @@ class Outside:
 
     def warn(self, text: str) -> None:
         """Make the script print this warning, unless this process has already reported it."""
-        self._add(Change(text, OUTSIDE, data=""))
+        self._add(Notice(text))
 
     def note(self, path: str) -> None:
         """Record that a task has opened the file at this absolute path for writing."""
@@ -94,7 +93,7 @@ class Outside:
             import tempfile
 
             if not path.startswith(f"{tempfile.gettempdir()}/"):
-                self._add(Change(os.path.dirname(path), OUTSIDE, data=self._setup.name))
+                self._add(Notice(os.path.dirname(path), self._setup.name))
 
     def hold(self, path: str) -> bool:
         """Mark the file at an absolute path as belonging to the running task. The workers of a
@@ -156,15 +155,17 @@ class Outside:
         if self._journal is not None:
             self._journal.skip()
 
-    def take(self) -> list[Change]:
-        """Return the changes to attach to a task's result: warnings, and files from private
+    def take(self) -> TaskEffects:
+        """Return the effects to attach to a task's result: warnings, and files from private
         folders.
 
         The files are found through inotify events, which are read together with those of the job's
         folder. The caller must therefore have polled the job's folder first.
         """
-        new, self.new = self.new, []
-        return new if self._journal is None else new + self._journal.take()
+        new, self.new = self.new or TaskEffects(), None
+        if self._journal is not None:
+            new.leftovers += self._journal.take()
+        return new
 
     def elsewhere(self, path: str) -> bool:
         """Return True if a task on another machine has left a file at or below `path`, and this
@@ -241,44 +242,46 @@ class Outside:
             self._leftovers = self._leftovers or Leftovers(sandboxed=self._private is not None)
             return self._leftovers
 
-    def arrive(self, found: Iterable[Change], call: int) -> list[Change]:
-        """Handle the warnings and private files in a task's changes, and return the other changes.
+    def arrive(self, effects: TaskEffects, call: int) -> None:
+        """Handle the notices and leftovers among a task's effects.
 
         `call` is the number of the call that started the task. If this process is itself a worker,
-        it forwards the warnings and files to its own caller.
+        it forwards them to its own caller.
         """
-        rest = []
-        for change in found:
-            if change.kind == OUTSIDE:
-                self._add(change)
-            elif change.kind != LEFTOVER:
-                rest.append(change)
-            elif self._setup is not None and self._setup.role == "worker":
-                self.new.append(change)
+        for notice in effects.notices:
+            self._add(notice)
+        for leftover in effects.leftovers:
+            if self._is_worker:
+                self._unsent().leftovers.append(leftover)
             else:
-                self.leftovers(bool(change.before)).arrive(
-                    change, self._private.sandbox.id if self._private else "", call
-                )
-        return rest
+                sandbox = self._private.sandbox.id if self._private else ""
+                self.leftovers(leftover.version is not None).arrive(leftover, sandbox, call)
 
-    def _add(self, place: Change) -> None:
-        if place in self._known or len(self._known) >= (
-            FOLDERS_MAX if place.data else WARNINGS_MAX
-        ):
+    @property
+    def _is_worker(self) -> bool:
+        return self._setup is not None and self._setup.role == "worker"
+
+    def _unsent(self) -> TaskEffects:
+        self.new = self.new or TaskEffects()
+        return self.new
+
+    def _add(self, notice: Notice) -> None:
+        limit = FOLDERS_MAX if notice.machine else WARNINGS_MAX
+        if notice in self._known or len(self._known) >= limit:
             return
-        self._known.add(place)
-        if self._setup is not None and self._setup.role == "worker":
-            self.new.append(place)
+        self._known.add(notice)
+        if self._is_worker:
+            self._unsent().notices.append(notice)
         else:
-            print(line(place), file=sys.stderr)
+            print(line(notice), file=sys.stderr)
 
 
-def line(place: Change) -> str:
-    """Return the warning to print for a change of the kind `OUTSIDE`."""
-    if not place.data:
-        return f"grid: {place.name}"
+def line(notice: Notice) -> str:
+    """Return the warning to print for a notice."""
+    if not notice.machine:
+        return f"grid: {notice.text}"
     return (
-        f"grid: what tasks wrote to {place.name} stays on {place.data}: "
+        f"grid: what tasks wrote to {notice.text} stays on {notice.machine}: "
         "only files with relative paths are returned"
     )
 

@@ -49,7 +49,6 @@ from collections.abc import Callable, Iterator
 from typing import Final, NamedTuple
 
 from grid.api.folders import changes
-from grid.api.folders.changes import LEFTOVER, Change
 from grid.api.folders.watcher import Watch
 from grid.ipc import wire
 from grid.platform.files import SHARED_MEMORY
@@ -113,6 +112,18 @@ class Version(NamedTuple):
     held: bool = False
     """True if a task held the file and has finished. The file is then not the scratch file of a
     running task.
+    """
+
+
+class Leftover(NamedTuple):
+    """A task's change to a file in a private folder."""
+
+    name: str
+    version: Version | None = None
+    """The file's new version, or None if the task has removed the file."""
+    data: bytes = b""
+    """The file's last bytes. They are all of them, unless the earlier ones were already sent, or
+    the file is too large to send.
     """
 
 
@@ -281,7 +292,7 @@ class Journal:
                 list(self._private.files(path, self._watch.notice))
                 del self._watch.elsewhere[path]
 
-    def take(self) -> list[Change]:
+    def take(self) -> list[Leftover]:
         """Return the changes to attach to the finished task's result, and release its holds."""
         touched, self._watch.elsewhere = self._watch.elsewhere, {}
         if not touched and not self._held:
@@ -307,14 +318,12 @@ class Journal:
                 noted.clear()
             fcntl.lockf(self._fd, fcntl.LOCK_UN)
 
-    def _removals(self, touched: dict[str, bool]) -> list[Change]:
+    def _removals(self, touched: dict[str, bool]) -> list[Leftover]:
         # `tmp_hooks.py` patches only Python's functions, and can't see a removal by a subprocess.
         # Every held path that had a file system event is therefore checked too.
         paths = self._removed | {held.rstrip("/") for held in self._held} & touched.keys()
         return [
-            Change(self._private.name(path), LEFTOVER)
-            for path in paths
-            if not os.access(path, os.F_OK)
+            Leftover(self._private.name(path)) for path in paths if not os.access(path, os.F_OK)
         ]
 
     def _is_mine(self, path: str) -> bool:
@@ -357,7 +366,7 @@ class Journal:
             self._allowance_bytes -= sent_bytes
             self._repeat_bytes -= repeated_bytes
 
-    def _report(self, path: str) -> Iterator[Change]:
+    def _report(self, path: str) -> Iterator[Leftover]:
         """Yield the change for `path`, if there is one to report, and record it in the journal."""
         old, reported = self._versions.get(path), self._reported.get(path)
         new, data = self._compare(path, old)
@@ -386,12 +395,7 @@ class Journal:
             os.write(self._fd, json.dumps([path, *costs, *new]).encode() + b"\n")
             self._catch_up()
         self._reported[path] = new
-        yield Change(
-            new.name,
-            LEFTOVER,
-            data=data,
-            before=json.dumps(new._replace(start=start, held=path in self._held)).encode(),
-        )
+        yield Leftover(new.name, new._replace(start=start, held=path in self._held), data)
 
     def _compare(self, path: str, old: Version | None) -> tuple[Version, bytes]:
         """Return the file's current version and its new bytes.

@@ -27,7 +27,8 @@ from typing import Final
 
 from grid.api import patches
 from grid.api.errors import GridError
-from grid.api.folders import outside_writes
+from grid.api.folders import observer, outside_writes
+from grid.api.folders.observer import Action, Event
 from grid.ipc import wire
 
 _OFFLINE: Final = (
@@ -234,19 +235,21 @@ class Lookups:
         self._sandbox = sandbox
 
     def guard(self) -> None:
-        """Patch `os.stat`, `os.listdir` and `os.scandir` in this process."""
-        patches.observe("os.stat", after=self._after_stat)
-        patches.observe("os.listdir", before=self._check)
-        patches.observe("os.scandir", before=self._check)
+        """Subscribe to the tests and listings of this process."""
+        observer.subscribe(Action.TEST, after=self._after_stat)
+        observer.subscribe(Action.LIST, before=self._check)
 
-    def _after_stat(self, call: patches.Call) -> None:
-        if isinstance(call.error, FileNotFoundError):
-            self._check(call)
-        elif call.error is None and S_ISDIR(call.result.st_mode):
-            outside_writes.current.use_folder(_absolute_argument(call))
+    def _after_stat(self, event: Event) -> None:
+        if event.is_missing:
+            self._check(event)
+        elif event.call.error is None and S_ISDIR(event.call.result.st_mode):
+            outside_writes.current.use_folder(_if_absolute(event))
 
-    def _check(self, call: patches.Call) -> None:
-        if not (path := _absolute_argument(call)) or (through := self._asked_through(call)) is None:
+    def _check(self, event: Event) -> None:
+        if (
+            not (path := _if_absolute(event))
+            or (through := self._asked_through(event.call)) is None
+        ):
             return
         if outside_writes.current.elsewhere(path) and "makedirs" not in through:
             raise GridError(hidden_path_message(path, self._setup)) from None
@@ -276,9 +279,6 @@ class Lookups:
         return None
 
 
-def _absolute_argument(call: patches.Call) -> str:
-    """Return the call's path if it was given as an absolute one, and "" otherwise."""
-    path = call.argument(0, "path")
-    return (
-        call.path() if isinstance(path, str | bytes | os.PathLike) and os.path.isabs(path) else ""
-    )
+def _if_absolute(event: Event) -> str:
+    """Return an event's path if it was given as an absolute one, and "" otherwise."""
+    return event.path if event.path and os.path.isabs(event.given) else ""

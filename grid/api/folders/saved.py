@@ -181,7 +181,7 @@ class SavedFiles:
         for change in snapshot.changes:
             if change.kind == WHOLE:
                 _write(path := changes.path_of(root, change.name), change)
-                opens.record(change.before.decode() or open_log.REPLACED, path)
+                opens.record(change.before.decode() or open_log.KEPT, path)
             else:
                 changes.make(root, change)
         _restore_outside(snapshot)

@@ -3,10 +3,10 @@
 When a task leaves a file in these folders, `private.py` returns the file to the user. Scratch files
 should not be returned, however. All workers of a sandbox share the folders, and the kernel doesn't
 say which process wrote a file. One worker could thus return a scratch file that another worker's
-task is about to remove. To prevent that, this module patches Python's file and subprocess
-functions. The patches mark a path as *held* by the running task. Other workers don't return a held
-path to the user. The patches also record which files the job removes, because another machine may
-have a copy of such a file, which must not be returned either.
+task is about to remove. To prevent that, this module follows Python's file and
+subprocess functions, and marks a path as *held* by the running task. Other workers don't return a
+held path to the user. It also records which files the job removes, because another machine may have
+a copy of such a file, which must not be returned either.
 """
 
 from __future__ import annotations
@@ -16,39 +16,33 @@ import functools
 import os
 import re
 import shlex
-import shutil  # noqa: F401 - it must be loaded to be patched
 from collections.abc import Iterator
 from typing import Any
 
 from grid.api import patches
-from grid.api.folders import outside_writes, sandbox_messages
+from grid.api.folders import observer, outside_writes, sandbox_messages
+from grid.api.folders.observer import Action, Event
 from grid.ipc import wire
 
 
 def guard(setup: wire.Setup) -> None:
-    """Install the patches in this process."""
-    for name in ("os.remove", "os.unlink", "shutil.rmtree"):
-        patches.observe(name, before=_before_removal)
-    patches.observe("os.mkdir", before=functools.partial(_before_mkdir, setup), after=_after_mkdir)
+    """Subscribe to the events of this process."""
+    observer.subscribe(Action.REMOVE, before=_before_removal)
+    observer.subscribe(Action.REMOVE_TREE, before=_before_removal)
+    observer.subscribe(Action.MAKE_FOLDER, functools.partial(_before_mkdir, setup), _after_mkdir)
     if setup.role == "worker":
-        patches.observe("os.open", after=_after_open)
-        patches.observe(
-            "os.system", before=lambda call: _hold_paths_in(call.argument(0, "command"))
-        )
-        patches.observe(
-            "subprocess.Popen._execute_child",
-            before=lambda call: _hold_paths_in(call.argument(1, "args")),
-        )
+        observer.subscribe(Action.OPEN, after=_after_open)
+        observer.subscribe(Action.START, before=_hold_paths_in)
 
 
-def _before_removal(call: patches.Call) -> None:
+def _before_removal(event: Event) -> None:
     """Arrange for a removal to be recorded once it succeeds.
 
     The file may exist only on another machine, where a task has left it. In that case, we suppress
     the `FileNotFoundError` and record the removal anyway, so that the file is not returned to the
     user.
     """
-    path = call.path()
+    path = event.path
     is_elsewhere = outside_writes.current.elsewhere(path)
 
     def after(call: patches.Call) -> None:
@@ -59,16 +53,16 @@ def _before_removal(call: patches.Call) -> None:
 
     # With `ignore_errors=True`, `rmtree` succeeds on a missing path. That is not a removal.
     if is_elsewhere or os.access(path, os.F_OK):
-        call.after.append(after)
+        event.call.after.append(after)
 
 
-def _before_mkdir(setup: wire.Setup, call: patches.Call) -> None:
+def _before_mkdir(setup: wire.Setup, event: Event) -> None:
     """Record that the running task uses the folder that is about to be created.
 
     Hidden folders are normally assumed to belong to libraries, and are not returned to the user. If
     the folder's name comes from the job's own code, this function marks the folder to be returned.
     """
-    path = call.path()
+    path = event.path
     outside_writes.current.use_folder(path)
     if "/." in path:
         hidden = {part for part in path.split("/") if part.startswith(".")}
@@ -76,27 +70,27 @@ def _before_mkdir(setup: wire.Setup, call: patches.Call) -> None:
         with contextlib.suppress(Exception):
             if any(
                 not hidden.isdisjoint(text.split("/"))
-                for text in sandbox_messages.texts_from_job(call, setup)
+                for text in sandbox_messages.texts_from_job(event.call, setup)
             ):
                 outside_writes.current.claim(path)
 
 
-def _after_mkdir(call: patches.Call) -> None:
-    if call.error is None:
-        outside_writes.current.hold(f"{call.path()}/")
+def _after_mkdir(event: Event) -> None:
+    if event.call.error is None:
+        outside_writes.current.hold(f"{event.path}/")
 
 
-def _after_open(call: patches.Call) -> None:
+def _after_open(event: Event) -> None:
     # `tempfile` creates its files with O_EXCL, so this flag identifies likely scratch files.
-    if call.error is None and call.argument(1, "flags") & os.O_EXCL:
-        outside_writes.current.hold(call.path())
+    if event.call.error is None and event.flags & os.O_EXCL:
+        outside_writes.current.hold(event.path)
 
 
-def _hold_paths_in(command: Any) -> None:
+def _hold_paths_in(event: Event) -> None:
     """Mark the paths that a command line mentions as held by the running task."""
     # Ignore a malformed command, which will fail by itself.
     with contextlib.suppress(TypeError, ValueError):
-        for path in filter(None, map(_path, _words(command))):
+        for path in filter(None, map(_path, _words(event.given))):
             outside_writes.current.hold(path)
             outside_writes.current.claim(path)
 

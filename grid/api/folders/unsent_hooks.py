@@ -7,30 +7,30 @@ machine that submits the job therefore sends a list of the names that were left 
 
 - A test or a listing by the job's own Python code raises an error. Libraries often probe for
   optional files, such as settings, and such a probe must not make the job fail.
-- Any other lookup, by a library or by another program, gives a warning at the end of the task or
-  the script. A machine that can't see other programs' lookups says so.
+- A library's lookup, or another program's listing, gives a warning at the end of the task or the
+  script. Other programs' lookups can't be seen, so `grid submit` says beforehand what stays behind.
 - If the job itself has created a file under a listed name, the lookup succeeds as usual.
 - Looking for a path only in order to create or remove it is no reason for a message.
 
-Each process of a job calls `guard` at startup. That function also installs this package's other
-patches.
+Each process of a job calls `guard` at startup. That function also makes this package's other
+modules subscribe to the events of `observer.py`.
 """
 
 from __future__ import annotations
 
-import contextlib
 import functools
 import glob
-import importlib
 import json
 import os
 import sys
 from collections.abc import Iterable
-from typing import Any, Final
+from typing import Final
 
 from grid.api import patches
-from grid.api.folders import opens, outside_writes, sandbox_messages, unsent_messages
-from grid.api.folders.merging import lookups, siblings, temporary
+from grid.api.folders import observer, opens, outside_writes, sandbox_messages, unsent_messages
+from grid.api.folders.effects import Read, Reading
+from grid.api.folders.merging import siblings, temporary
+from grid.api.folders.observer import Action, Event
 from grid.ipc import patterns, wire
 from grid.platform import open_log
 
@@ -57,7 +57,7 @@ _unsent: _Unsent | None = None
 
 
 def guard(setup: wire.Setup) -> None:
-    """Install all file-related patches that this process needs according to `setup`."""
+    """Subscribe to all events on files that this process needs according to `setup`."""
     global _unsent
     if setup.base_snapshot and (setup.unsent or setup.role == "worker"):
         _unsent = _Unsent(setup)
@@ -80,11 +80,16 @@ def guard(setup: wire.Setup) -> None:
         tmp_hooks.guard(setup)
 
 
-def review(in_vain: Iterable[tuple[int, str]]) -> None:
+def review(in_vain: Iterable[Read]) -> None:
     """Warn of the unsent files among the results of `lookups.in_vain`."""
     if _unsent is not None:
         for kind, path in in_vain:
-            _unsent.review(path, is_pattern=kind == lookups.LISTED)
+            _unsent.review(path, is_pattern=kind == Reading.LISTED)
+
+
+def names() -> list[str]:
+    """Return the unsent files and folders that the job knows by name, and still lacks."""
+    return [] if _unsent is None else _unsent.lacked()
 
 
 def linked() -> list[str]:
@@ -123,14 +128,13 @@ def _guard_oversized_folders(setup: wire.Setup) -> None:
     """
     left = [os.path.normpath(os.path.join(setup.workdir, name)) for name in setup.unsent_folders]
 
-    def check(call: patches.Call) -> None:
-        where = call.path(default=".")
+    def check(event: Event) -> None:
+        where = event.path
         is_oversized = any(where == folder or where.startswith(folder + "/") for folder in left)
-        if is_oversized and not _is_ours(call):
+        if is_oversized and not _is_ours(event.call):
             raise unsent_messages.error(where, setup)
 
-    patches.observe("os.listdir", before=check)
-    patches.observe("os.scandir", before=check)
+    observer.subscribe(Action.LIST, before=check)
 
 
 def _is_ours(call: patches.Call) -> bool:
@@ -210,7 +214,6 @@ class _Unsent:
     def __init__(self, setup: wire.Setup) -> None:
         self._setup = setup
         self._told: set[str] = set()
-        self._has_run_program = False
 
     @functools.cached_property
     def entries(self) -> list[str]:
@@ -226,6 +229,10 @@ class _Unsent:
         names = [name for name in self.entries if not name.startswith(patterns.LINKED)]
         refused = _Names(self._setup.code, (name for name in names if not name.startswith("./")))
         return refused, _Names(self._setup.code, (name.removeprefix("./") for name in names))
+
+    def lacked(self) -> list[str]:
+        names = self._lists[1]
+        return [name for name in names.all() if not name.endswith("/") and names.is_absent(name)]
 
     def _relative(self, where: str) -> str:
         """Make an absolute path relative to the job's folder. Return "" if it lies outside."""
@@ -255,92 +262,49 @@ class _Unsent:
         raise unsent_messages.error(path, self._setup) from None
 
     def guard(self) -> None:
-        """Patch the functions that test for files or list them."""
-        # A module must be loaded to be patched. These modules are not imported at the top of this
-        # file, because shutil loads all compression modules. That would slow down a script that is
-        # run directly with `python job.py`, which doesn't need them.
-        for module in ("pathlib", "shutil", "subprocess"):
-            importlib.import_module(module)
-        patches.observe("os.stat", after=self._after_stat)
-        patches.observe("os.listdir", before=self._before_listing)
-        patches.observe("os.scandir", before=self._before_listing)
-        # This also covers `glob.glob`, which calls `iglob`.
-        patches.observe("glob.iglob", before=self._before_iglob)
-        patches.observe("pathlib.Path.glob", before=functools.partial(self._before_path_glob, ""))
-        patches.observe(
-            "pathlib.Path.rglob", before=functools.partial(self._before_path_glob, "**")
-        )
+        """Subscribe to the events that test for files or list them."""
+        observer.subscribe(Action.TEST, after=self._after_stat)
+        observer.subscribe(Action.LIST, before=self._before_listing)
+        observer.subscribe(Action.MATCH, before=self._before_matching)
         if self._setup.unsent:
-            patches.observe("shutil.rmtree", before=self._before_rmtree)
-        if (
-            self._setup.unsent or unsent_messages.is_session(self._setup)
-        ) and not opens.sees_programs:
-            patches.observe("os.system", before=self._before_program)
-            patches.observe("subprocess.Popen._execute_child", before=self._before_program)
+            observer.subscribe(Action.REMOVE_TREE, before=self._before_rmtree)
+            observer.subscribe(Action.START, before=lambda _: observer.follow_listings())
 
-    def _after_stat(self, call: patches.Call) -> None:
-        if not isinstance(call.error, FileNotFoundError):
+    def _after_stat(self, event: Event) -> None:
+        if not (event.is_missing and (name := self._relative(event.path))):
             return
-        if not (name := self._relative(path := call.path())):
-            return
-        if _is_asked_by_job(call, self._setup):
+        if _is_asked_by_job(event.call, self._setup):
             if self._lists[0].lacks(name):
                 self._refuse(name)
-            opens.note_missing(path)
-        elif _is_asked_by_library(call):
-            opens.record(open_log.SOUGHT, path, 1)
+            opens.note_missing(event.path)
+        elif _is_asked_by_library(event.call):
+            opens.record(open_log.SOUGHT, event.path, 1)
 
-    def _before_listing(self, call: patches.Call) -> None:
-        if not (name := self._relative(path := call.path(default="."))):
+    def _before_listing(self, event: Event) -> None:
+        if not (name := self._relative(event.path)):
             return
-        if _is_asked_by_job(call, self._setup):
+        if _is_asked_by_job(event.call, self._setup):
             refused = self._lists[0]
             if refused.lacks(name) or refused.matching(f"{glob.escape(name)}/*"):
                 self._refuse(name)
-            opens.record(open_log.LISTED, path)
+            opens.record(open_log.LISTED, event.path)
         # Many libraries list the import path in search of plugins.
-        elif _is_asked_by_library(call) and path not in sys.path:
-            opens.record(open_log.LISTED, path)
+        elif _is_asked_by_library(event.call) and event.path not in sys.path:
+            opens.record(open_log.LISTED, event.path)
 
-    def _before_iglob(self, call: patches.Call) -> None:
-        if call.kwargs.get("dir_fd") is None:
-            self._check_pattern(
-                call, call.kwargs.get("root_dir") or "", call.argument(0, "pathname")
-            )
-
-    def _before_path_glob(self, depth: str, call: patches.Call) -> None:
-        self._check_pattern(call, call.argument(0, "self"), depth, call.argument(1, "pattern"))
-
-    def _check_pattern(self, call: patches.Call, *parts: Any) -> None:
-        path = ""
-        # If the arguments are invalid, the patched function raises its own error.
-        with contextlib.suppress(TypeError, OSError):
-            path = os.path.abspath(os.path.join(*map(os.fsdecode, parts)))
-        if not (pattern := self._relative(path)):
+    def _before_matching(self, event: Event) -> None:
+        if not (pattern := self._relative(event.path)):
             return
-        if _is_asked_by_job(call, self._setup) and self._lists[0].matching(pattern):
+        if _is_asked_by_job(event.call, self._setup) and self._lists[0].matching(pattern):
             self._refuse(pattern)
-        opens.record(open_log.MATCHED, path)
+        opens.record(open_log.MATCHED, event.path)
 
-    def _before_rmtree(self, call: patches.Call) -> None:
+    def _before_rmtree(self, event: Event) -> None:
         """Forget the unsent names in a folder that the job removes. From then on, the job expects
         those files to be missing.
         """
-        if gone := self._relative(call.path()):
+        if gone := self._relative(event.path):
             if self._lists[1].lacks(gone):
-                opens.record(open_log.REMOVED, call.path())
-            for names in self._lists:
-                names.forget(gone)
-
-    def _before_program(self, call: patches.Call) -> None:
-        """Say that this machine can't see what a program looks for.
-
-        Many libraries run a program while they are imported, only to learn about the machine.
-        """
-        callers = (str(frame.f_globals.get("__name__")) for frame in call.callers())
-        if self._has_run_program or any(name.startswith("importlib.") for name in callers):
-            return
-        self._has_run_program = True
-        paths = [os.path.join(self._setup.code, name) for name in self._lists[1].all()]
-        if paths or unsent_messages.is_session(self._setup):
-            outside_writes.current.warn(unsent_messages.unobserved(self._setup, paths))
+                opens.record(open_log.REMOVED, event.path)
+            for each in self._lists:
+                each.forget(gone)

@@ -72,18 +72,6 @@ def missed_in_session(name: str) -> str:
     )
 
 
-def unobserved(setup: wire.Setup, paths: list[str]) -> str:
-    """Return the warning of a machine that can't see whether programs look for these paths."""
-    start = f"{setup.name} can't see which files other programs look for"
-    if is_session(setup):
-        return f"{start}, and grid.connect() doesn't send your files: pass their contents instead"
-    names = [os.path.relpath(path, setup.workdir) for path in paths]
-    return (
-        f"{start}. If they need {first_few(names, SHOWN_MAX)}, which stayed on your machine, "
-        f"send those too, as with --file {shlex.quote(names[0])}"
-    )
-
-
 def is_session(setup: wire.Setup) -> bool:
     """Return True if the job was started by `grid.connect`, and so has no script.
 
@@ -95,7 +83,7 @@ def is_session(setup: wire.Setup) -> bool:
 def _not_sent(path: str, setup: wire.Setup) -> str:
     """Return the rest of a sentence that begins with `path`, such as "was not sent with ..."."""
     if patterns.is_hidden(os.path.basename(path), is_file=True):
-        return "was not sent with the job: files whose names begin with a dot stay on your machine"
+        return "was not sent with the job: a file whose name begins with a dot needs its own --file"
     if is_session(setup):
         return (
             f"is not on peer {setup.name}: grid.connect() doesn't send your files, "

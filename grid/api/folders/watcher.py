@@ -11,12 +11,16 @@ changed. Its callers then scan the whole folder, which is slower but still corre
 
 from __future__ import annotations
 
+import contextlib
 import os
 from collections.abc import Iterable
+from io import FileIO
+from os import listdir  # This is the function without the grid's patches.
 from typing import Final
 
 from grid.platform.notifications import (
     ATTRIB,
+    CLOSE_READ,
     CLOSE_WRITE,
     CREATE,
     DELETE,
@@ -26,6 +30,7 @@ from grid.platform.notifications import (
     OPEN,
     OVERFLOW,
     READ,
+    WALK_MARKER,
     WATCH_ENDED,
     Notifications,
 )
@@ -60,6 +65,9 @@ class Watch:
         """The changed paths in the folders that were passed to `notice`. A value of True means that
         anything below the path may have changed too.
         """
+        self.listings = Listings(root)
+        self._walk_marker: int | None = None
+        self._extra_kinds = 0
         self._events = Notifications()
         self._asked = 0
         self._opens: Notifications | None = None
@@ -74,10 +82,18 @@ class Watch:
         """
         for name in names:
             path = os.path.join(self._root, name)
-            if (number := self._events.watch(path, self._kinds)) is not None:
+            if (number := self._events.watch(path, self._kinds | self._extra_kinds)) is not None:
                 self._folders[number] = name
             elif self._events.active and os.path.isdir(path):
                 self._events.close()
+
+    def follow_listings(self) -> None:
+        """Start to fill `listings`, even if reads are not among the events that `take` returns."""
+        if not self._extra_kinds:
+            self._extra_kinds, self.listings = READ, Listings(self._root)
+            with FileIO(f"{os.path.dirname(self._root)}/{WALK_MARKER}", "a") as marker:
+                self._walk_marker = self._events.watch(str(marker.name), OPEN | CLOSE_READ)
+            self.follow([*self._folders.values()])
 
     def notice(self, folder: str) -> None:
         """Start to watch a folder outside the root. Its changes are collected in `elsewhere`."""
@@ -119,22 +135,74 @@ class Watch:
         found: dict[str, int] = {FOLDERS: 0} if missed else {}
         for number, mask, name in self._events.take():
             missed |= bool(mask & OVERFLOW)
-            if number in self._noticed:
+            if number == self._walk_marker:
+                self.listings.note_walk(has_begun=bool(mask & OPEN))
+            elif number in self._noticed:
                 if mask & WATCH_ENDED:
                     del self._noticed[number]
                 elif name:
                     path = f"{self._noticed[number]}/{name}"
                     is_moved_folder = bool(mask & IS_FOLDER and mask & (MOVED | DELETE))
                     self.elsewhere[path] = self.elsewhere.get(path) or is_moved_folder
-                continue
-            if mask & OVERFLOW or (mask & ATTRIB and not name and self._folders.get(number) == ""):
+            elif mask & OVERFLOW or (
+                mask & ATTRIB and not name and self._folders.get(number) == ""
+            ):
                 found[FOLDERS] = 0
-            if mask & WATCH_ENDED:
+            elif mask & WATCH_ENDED:
                 self._folders.pop(number, None)
-            elif name and number in self._folders:
-                path = os.path.join(self._folders[number], name)
-                found[path] = found.get(path, READ_FIRST if mask & READ else 0) | mask
+            elif number in self._folders:
+                path = os.path.join(self._folders[number], name).rstrip("/")
+                if mask & READ:
+                    self.listings.note_read(path, is_folder=bool(mask & IS_FOLDER))
+                if name and mask & self._kinds and mask != READ | IS_FOLDER:
+                    found[path] = found.get(path, READ_FIRST if mask & READ else 0) | mask
+        self.listings.conclude()
         self.elsewhere |= self._unwatched
         if missed:
             self.elsewhere |= dict.fromkeys(self._noticed.values(), True)
         return found
+
+
+class Listings:
+    """Finds the folders that other programs have listed, among all listings that inotify reports.
+
+    An event doesn't name its process. Three others list folders too, and must be told apart: this
+    process's own Python code, the peer, and another Python interpreter that imports modules.
+    """
+
+    def __init__(self, root: str) -> None:
+        self.found: set[str] = set()
+        self._root = root
+        self._new: set[str] = set()
+        self._expected: set[str] = set()
+        self._is_walking = self._has_read_module = False
+
+    def expect(self, path: str) -> None:
+        """Ignore the listings of the folder at this absolute path until the next `conclude`."""
+        if f"{path}/".startswith(f"{self._root}/"):
+            self._expected.add(path[len(self._root) + 1 :])
+
+    def note_walk(self, has_begun: bool) -> None:
+        if not has_begun and not self._is_walking:
+            # The peer's walk is older than the watch.
+            self._new.clear()
+        self._is_walking = has_begun
+
+    def note_read(self, name: str, is_folder: bool) -> None:
+        if is_folder and not self._is_walking:
+            self._new.add(name)
+        self._has_read_module |= name.endswith(".py")
+
+    def conclude(self) -> None:
+        """Add the listings that were noted since the last call to `found`."""
+        names, self._new, self._expected = self._new - self._expected, set(), set()
+        if self._has_read_module:
+            # Looking for modules lists the folders once more.
+            self._expected, self._has_read_module = names, False
+            names = {name for name in names if not self._has_modules(name)}
+        self.found |= names
+
+    def _has_modules(self, name: str) -> bool:
+        with contextlib.suppress(OSError):
+            return any(entry.endswith(".py") for entry in listdir(f"{self._root}/{name}"))
+        return False

@@ -41,10 +41,10 @@ def finish() -> None:
             session.finish()
     except KeyboardInterrupt:
         session.cancel_all("interrupted")
-        _fail()
+        fail()
     except GridError as error:
         print(f"grid: {error}", file=sys.stderr)
-        _fail()
+        fail()
     finally:
         current.leave(session)
         session.release()
@@ -53,7 +53,7 @@ def finish() -> None:
         outside_writes.current.deliver_leftovers()
     except GridError as error:
         print(f"grid: {error}", file=sys.stderr)
-        _fail()
+        fail()
 
 
 def _keep_modules() -> None:
@@ -73,7 +73,7 @@ def _keep_modules() -> None:
                 vars(module)["__grid_module__"] = module
 
 
-def _fail() -> None:
+def fail() -> None:
     """Make this process exit with status 120, because work was lost.
 
     An exit handler can't set the exit status. But Python exits with 120 if its final flush of

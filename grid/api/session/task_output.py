@@ -1,8 +1,8 @@
 """Shows the printed text of tasks on the calling process's stdout.
 
 A worker captures a task's stdout and sends it with the task's result. It also sends the files that
-the task wrote. Text and files both arrive as `Change` objects. A change without a file name is
-printed text. This module keeps the text and passes the files on to `grid.api.folders`. A task is
+the task wrote. Both arrive in its `TaskEffects`.
+This module keeps the text and passes the files on to `grid.api.folders`. A task is
 identified by a `Key`: the number of the `map` or `submit` call, and the task's index in it.
 
 - The text is written just before the caller gets the result, as if the function had run locally.
@@ -16,13 +16,13 @@ from __future__ import annotations
 
 import io
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from typing import Any
 
 from grid.api.channel import requests
 from grid.api.folders import changes, folder
-from grid.api.folders.changes import Change, Key
-from grid.api.folders.merging import lookups
+from grid.api.folders.changes import Key
+from grid.api.folders.effects import TaskEffects
 from grid.api.settings import warning_hooks
 
 shown_live = False
@@ -36,17 +36,16 @@ _kept: dict[Key, list[tuple[Callable[[Any], None], Any]]] = {}
 """The texts and warnings of each task, each with the function that shows it."""
 
 
-def arrive(found: Sequence[Change], key: Key) -> None:
+def arrive(effects: TaskEffects, key: Key) -> None:
     """Write the files of the task `key`, and keep its printed text for `show`.
 
     Raises GridError if the files can't be written.
     """
-    for each in found:
-        if each.kind == changes.WARNED:
-            _kept.setdefault(key, []).append((warning_hooks.show, each.data))
-        elif not (each.name or shown_live or lookups.is_note(each)):
-            _kept.setdefault(key, []).append((_write, each.data))
-    folder.arrive(found, key)
+    for text in () if shown_live else effects.printed:
+        _kept.setdefault(key, []).append((_write, text))
+    for warning in effects.warnings:
+        _kept.setdefault(key, []).append((warning_hooks.show, warning))
+    folder.arrive(effects, key)
 
 
 class Trail(list[Any]):

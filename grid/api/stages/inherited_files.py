@@ -19,7 +19,7 @@ from collections.abc import Iterable
 from typing import Any, NamedTuple
 
 from grid.api.channel import requests
-from grid.api.folders import folder
+from grid.api.folders import effects, folder
 from grid.api.folders.changes import APPENDED, EDIT, FOLDER, WHOLE, Change
 from grid.api.pickling import serialize
 from grid.api.refs import Ref
@@ -62,7 +62,7 @@ def inherit(dependencies: Iterable[OrderedFuture], seen_until: int) -> tuple[Lay
 
 
 def _store(future: OrderedFuture) -> Layer:
-    changes = [_for_layer(each) for each in future.kept.files(future.index) if is_file(each)]
+    changes = [_for_layer(effects.file_to_wire(each)) for each in future.kept.files(future.index)]
     parts, _ = serialize.dump_segment([changes])
     size = sum(memoryview(part).nbytes for part in parts)
     return Layer(
@@ -72,11 +72,6 @@ def _store(future: OrderedFuture) -> Layer:
         frozenset(each.name for each in changes),
         frozenset(each.name for each in changes if each.kind == APPENDED),
     )
-
-
-def is_file(change: Change) -> bool:
-    """Return True if the change is to the job's folder, unlike printed text or a warning."""
-    return bool(change.name) and change.kind >= WHOLE
 
 
 def _for_layer(change: Change) -> Change:

@@ -28,7 +28,7 @@ from typing import Any, NamedTuple
 
 from grid.api.channel.flusher import FLUSH_S
 from grid.api.errors import GridError, report_unread
-from grid.api.folders import changes
+from grid.api.folders import changes, effects
 from grid.api.folders.merging import siblings
 from grid.api.pickling import exceptions, serialize, unsendable
 from grid.api.session import refusals, task_output
@@ -409,7 +409,7 @@ class MapStage(Stage):
                     return
                 lo, skip = arrived.lo, arrived.skip
                 data = open_results(self.session.requests, arrived.body, arrived.path)
-                files = {} if self._files_arrived else serialize.files_in(data)
+                files = {} if self._files_arrived else effects.in_segment(data)
                 values = serialize.load_results(data, skip, skip + arrived.tasks)
                 del arrived, data
                 if files:
@@ -453,7 +453,7 @@ class MapStage(Stage):
         return arrived
 
     def _with_files(
-        self, values: Sequence[Any], files: dict[int, list[changes.Change]], skip: int, lo: int
+        self, values: Sequence[Any], files: dict[int, effects.TaskEffects], skip: int, lo: int
     ) -> Iterable[Any]:
         """Yield each result after writing the files and the printed text of its task."""
         for offset, value in enumerate(values):
@@ -477,7 +477,7 @@ class MapStage(Stage):
             return []
         data = serialize.map_file(arrived.path) if arrived.path else arrived.body
         keys = []
-        for position, found in sorted(serialize.files_in(data).items()):
+        for position, found in sorted(effects.in_segment(data).items()):
             if arrived.skip <= position < arrived.skip + arrived.tasks:
                 keys.append((self._call, arrived.lo + position - arrived.skip))
                 task_output.arrive(found, keys[-1])

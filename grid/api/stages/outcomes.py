@@ -22,6 +22,7 @@ from typing import Any
 from grid.api.channel import open_stages
 from grid.api.channel.requests import Requests
 from grid.api.errors import BY_KIND, GridError, RemoteTraceback, TaskError
+from grid.api.folders import effects
 from grid.api.pickling import placeholders, serialize
 from grid.api.pickling.values import OUT_OF_BAND_BYTES
 from grid.api.refs import Ref
@@ -156,7 +157,7 @@ class Unloaded(Outcome):
             raise GridError(f"a future's result can't be read: {error}") from error
 
     def files(self, index: int) -> list[Any]:
-        return serialize.files_in(self._view())[index + self.offset]
+        return effects.in_segment(self._view())[index + self.offset].files
 
     def passed_on(self, index: int, refs: list[Ref[Any]]) -> bytes:
         splitter = self._splitter or placeholders.Splitter(self._view())

@@ -31,7 +31,7 @@ from typing import Any
 from grid.api.analysis.captures import Captures
 from grid.api.channel.flusher import FLUSH_S
 from grid.api.errors import GridError
-from grid.api.folders import folder
+from grid.api.folders import effects, folder
 from grid.api.folders.merging import siblings
 from grid.api.pickling import placeholders, serialize
 from grid.api.pickling.values import Pickled, pickle_call
@@ -39,7 +39,6 @@ from grid.api.session import refusals, task_output
 from grid.api.session.session import Session
 from grid.api.stages.dependents import Dependents
 from grid.api.stages.futures import OrderedFuture, next_settled
-from grid.api.stages.inherited_files import is_file
 from grid.api.stages.outcomes import CANCELLED, Failure, Outcome, Unloaded, Values, can_map
 from grid.api.stages.stage import SEGMENT_BYTES, Stage
 from grid.api.stages.stored_results import StoredResult
@@ -262,11 +261,11 @@ class SubmitStage(Stage):
         Return None on success. On failure, return the error that those tasks' futures should get.
         """
         try:
-            for position, found in serialize.files_in(data).items():
+            for position, found in effects.in_segment(data).items():
                 index = lo + position - skip
                 if lo <= index < hi and (future := self._futures.get(index)) is not None:
                     task_output.arrive(found, (future.call, 0))
-                    future.has_files = any(map(is_file, found))
+                    future.has_files = bool(found.files)
         except GridError as error:
             refusals.note(self.name, str(error))
             return Outcome(error=error)

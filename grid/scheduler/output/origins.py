@@ -49,15 +49,13 @@ class Origins:
         first = {entry.kind: entry.number for entry in open_log.parse(data[:READ_BYTES])}
         self._began_ns = first.get(open_log.BEGAN)
         self._origins = open_log.origins(open_log.parse(data))
-        is_complete = open_log.BLIND not in first and len(data) < LOG_BYTES_MAX
-        self._default = open_log.REPLACED if is_complete else open_log.KEPT
 
     def mode_of(self, name: str, mode: int) -> int:
         """Return the value of `OutputFile.mode` for the output file with this name and mode."""
         if not stat.S_ISREG(mode):
             return mode
         mode &= ~(stat.S_ISUID | APPENDED_UNSEEN | MAYBE_UNSEEN)
-        mark = _MARKS.get(self._origins.get(name, self._default), 0)
+        mark = _MARKS.get(self._origins.get(name, open_log.KEPT), 0)
         if mark and not os.path.lexists(os.path.join(self._place.setup.code, name)):
             mode |= mark
         return mode

@@ -292,8 +292,8 @@ async def warn_of_limits(
 
 
 def _count(place: Workspace, root: Path) -> Tally:
-    tally = Tally()
-    with trees.opened(place.folder, str(root.relative_to(place.folder))) as top:
+    tally, name = Tally(), str(root.relative_to(place.folder))
+    with trees.announced_walk(place.folder), trees.opened(place.folder, name) as top:
         for file in _changed(top, root, submitted(place), umask_of(place)):
             tally.add(file)
     return tally

@@ -33,9 +33,11 @@ from grid.api.folders.changes import (
     open_inodes,
 )
 from grid.api.pickling import paths, serialize
+from grid.api.session import interruptions
 from grid.api.session.attempts import Attempt, LoopCheckpoint
 from grid.api.session.session import Session
 from grid.ipc import wire
+from grid.platform.notifications import READ
 from grid.worker.child.open_files import OpenFiles
 from grid.worker.child.prints import Prints
 
@@ -46,6 +48,7 @@ class WorkerAttempt(Attempt):
     def __init__(self, session: Session, prints: Prints, files: OpenFiles, is_kept: bool) -> None:
         super().__init__({})
         self.caller = session.caller
+        self._session = session
         self._requests = session.requests
         self._prints = prints
         self._open = files
@@ -86,6 +89,7 @@ class WorkerAttempt(Attempt):
     def _send(self) -> None:
         if not self._is_kept:
             return
+        interruptions.exit_if_interrupted(self._session)
         # The peer deletes a checkpoint by its hash, so no two checkpoints may have equal bytes.
         loops = [(number, tuple(loop)) for number, loop in self.saved.items()]
         # A pickler passes large bytes to its file without copying them.
@@ -186,6 +190,9 @@ class _LoopFiles:
             was_read = bool(self._folder.copy.since_task.get(name, 0) & watcher.READ_FIRST)
             change = self._change(name, path, state, old if appends else None)
             inside.append(tuple(_File(change, flags, path in opens.missing, was_read)))
+        if self._folder is not None:
+            # Saving has read the files, which must not count as the task's doing.
+            self._folder.copy.poll(ignored=READ | watcher.READ_FIRST)
         outside = [
             (path, self._opened[path], changes.read(path))
             for path in self._outside()

@@ -22,16 +22,18 @@ import threading
 import types
 from typing import Any
 
+from grid.api.errors import tell
 from grid.api.folders import folder, unsent_messages
 from grid.api.folders.private import Private
 from grid.api.pickling.classes import set_namespace
 from grid.api.reuse import keys
-from grid.api.session import current
+from grid.api.session import current, interruptions, shutdown
 from grid.api.session.seeds import stage_seed
 from grid.api.session.session import Session
 from grid.api.stages import ordered_wait
 from grid.ipc import wire
 from grid.ipc.channel import Channel
+from grid.platform import open_filter
 from grid.worker.child import import_path, stacks
 from grid.worker.child.prints import errors_of
 from grid.worker.child.seeding import Seeder
@@ -52,6 +54,7 @@ def main(sock: socket.socket) -> int:
     module = types.ModuleType("__main__")
     module.__dict__.update(__builtins__=builtins)
     sys.modules["__main__"] = module
+    atexit.register(_fail_if_interrupted, os.getpid())
     atexit.register(folder.report_end, os.getcwd())
     try:
         if import_path.module:
@@ -68,6 +71,13 @@ def main(sock: socket.socket) -> int:
     except BaseException as error:
         return report(error, setup)
     return 0
+
+
+def _fail_if_interrupted(script: int) -> None:
+    """Fail the job if a signal has interrupted a paused call of the process `script`."""
+    if os.getpid() == script and open_filter.was_interrupted():
+        tell(interruptions.SCRIPT_FAILED)
+        shutdown.fail()
 
 
 def _attach(channel: Channel, setup: wire.Setup) -> Session:

@@ -9,14 +9,12 @@ flushes them first.
 from __future__ import annotations
 
 import contextlib
+import os
 import weakref
 from collections.abc import Callable
 from typing import IO, Any, Final
 
-from grid.api import patches
-from grid.api.folders import outside_writes
-
-_READING: Final = ("r", "rb", "rt")
+from grid.api.folders import observer, outside_writes
 
 PATHS_MAX: Final = 100_000
 """The number of paths that are remembered for one task. Each checkpoint looks at all of them."""
@@ -49,15 +47,17 @@ class OpenFiles:
 
     def watch(self) -> None:
         """Start to record the files that this process opens for writing."""
-        patches.observe("builtins.open", after=self._opened)
+        observer.subscribe(observer.Action.OPEN, after=self._opened)
 
-    def _opened(self, call: patches.Call) -> None:
-        if call.error is None and (mode := call.argument(1, "mode", "r")) not in _READING:
+    def _opened(self, event: observer.Event) -> None:
+        call, path = event.call, event.path
+        # `os.open` returns a descriptor, which has no buffer.
+        if call.error is None and event.flags & os.O_ACCMODE and not isinstance(call.result, int):
             self.files.add(call.result)
-            outside_writes.current.note(path := call.path("file"))
+            outside_writes.current.note(path)
             paths = self.of_task()
             if path and len(paths) < PATHS_MAX and not path.startswith(self.spool):
-                paths[path] = paths.get(path) or "w" in mode
+                paths[path] = paths.get(path) or bool(event.flags & os.O_TRUNC)
 
     def flush(self) -> None:
         """Flush all open files.

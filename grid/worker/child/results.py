@@ -28,8 +28,8 @@ from types import TracebackType
 from typing import Any, Final
 
 from grid.api.errors import GridError
-from grid.api.folders import changes, outside_writes, unsent_messages
-from grid.api.folders.changes import Change
+from grid.api.folders import effects, outside_writes, unsent_messages
+from grid.api.folders.effects import Read, Reading, TaskEffects
 from grid.api.folders.folder import Folder
 from grid.api.folders.merging import lookups, temporary
 from grid.api.pickling import paths, serialize
@@ -37,6 +37,7 @@ from grid.api.pickling.classes import set_namespace
 from grid.api.pickling.unsendable import unpicklable
 from grid.api.pickling.values import OUT_OF_BAND_BYTES
 from grid.api.ref_cache import cache
+from grid.api.session import interruptions
 from grid.api.session.session import Session
 from grid.ipc import wire
 from grid.ipc.segment_format import IN_BLOB
@@ -129,9 +130,10 @@ class Reporter:
         self._writer = serialize.ResultWriter()
         self._usage = OwnUsage()
         self._folder = folder
-        self._files: list[tuple[int, list[Change]]] = []
-        self._notes: set[Change] = set()
-        """The notes that were sent on the tasks of this bundle."""
+        self._effects: dict[int, TaskEffects] = {}
+        """The effects of the tasks that have not been reported, by index."""
+        self._reads: set[Read] = set()
+        """The reads that were sent for the tasks of this bundle."""
         self._temporary = None
         if folder is not None:
             self._temporary = temporary.Entries(os.stat(folder.copy.base_snapshot).st_mtime_ns)
@@ -144,7 +146,7 @@ class Reporter:
             self._run = run
             self._lo = self.end = run.lo
             self._hi = run.hi
-            self._notes.clear()
+            self._reads.clear()
             self._since_ns = time.monotonic_ns()
             self.flush_at_ns = self._since_ns + FLUSH_NS
 
@@ -231,22 +233,24 @@ class Reporter:
         with self._lock:
             self._folder.store_file = partial(self._store_file, max(index, self._lo))
             try:
-                files = [*self._folder.take(), *self._take_outside(index)]
+                found = self._folder.take()
+                found.extend(self._take_outside(index))
             finally:
                 self._folder.store_file = lambda path, size: None
-            self._attach(index, files)
+            reads, found.reads = found.reads, []
+            self.attach(index, found)
             # The caller must know of every task that has both read and changed a file.
-            changed = {os.fsencode(change.name) for change in files}
-            self._notes.difference_update(n for n in self._folder.notes if n.before in changed)
-            self._attach_notes(index, self._folder.notes)
-        return bool(files)
+            changed = {change.name for change in found.files}
+            self._reads.difference_update(read for read in reads if read.text in changed)
+            self._attach_reads(index, reads)
+        return bool(found)
 
-    def _attach_notes(self, index: int, notes: Iterable[Change]) -> None:
-        """Attach those of these `lookups` notes that are new in this bundle."""
-        new = [note for note in notes if note not in self._notes]
-        new = new[: lookups.NOTES_MAX - len(self._notes)]
-        self._notes.update(new)
-        self._attach(index, new)
+    def _attach_reads(self, index: int, reads: Iterable[Read]) -> None:
+        """Attach those of these reads that are new in this bundle."""
+        new = [read for read in reads if read not in self._reads]
+        if new := new[: lookups.READS_MAX - len(self._reads)]:
+            self._reads.update(new)
+            self.attach(index, TaskEffects(reads=new))
 
     def _store_file(self, index: int, path: str, size: int) -> tuple[str, int] | None:
         """Store a file of task `index` as a blob on this machine, and return its hash and size.
@@ -274,7 +278,7 @@ class Reporter:
                 os.unlink(spooled)
             return None
 
-    def _take_outside(self, index: int) -> list[Change]:
+    def _take_outside(self, index: int) -> TaskEffects:
         return outside_writes.current.take()
 
     def take_prints(self, index: int) -> bool:
@@ -289,28 +293,20 @@ class Reporter:
             text = paths.relocatable_text(data)
             if len(data) >= OUT_OF_BAND_BYTES and text is data:
                 text = pickle.PickleBuffer(data)
-            self._attach(index, [Change("", changes.PRINTED, data=text)])
+            self.attach(index, TaskEffects(printed=[text]))
             return True
 
-    def attach(self, index: int, found: list[Change]) -> None:
-        """Attach changes to the result of task `index`."""
-        with self._lock:
-            self._attach(index, found)
+    def attach(self, index: int, found: TaskEffects) -> None:
+        """Attach effects to the result of task `index`, or else of the first unreported task."""
+        if found:
+            with self._lock:
+                self._effects.setdefault(max(index, self._lo), TaskEffects()).extend(found)
+                if found.size >= FLUSH_BYTES:
+                    self.flush_at_ns = 0
 
-    def _attach(self, index: int, files: list[Change]) -> None:
-        if files:
-            self._files.append((max(index, self._lo), files))
-        if changes.size_of(files) >= FLUSH_BYTES:
-            self.flush_at_ns = 0
-
-    def _attached(self, end: int) -> dict[int, list[Change]]:
-        """Remove and return the changes that are attached to tasks before `end`, by task index."""
-        found: dict[int, list[Change]] = {}
-        for index, files in self._files:
-            if index < end:
-                found.setdefault(index, []).extend(files)
-        self._files = [item for item in self._files if item[0] >= end]
-        return found
+    def _attached(self, end: int) -> dict[int, TaskEffects]:
+        """Remove and return the effects that are attached to tasks before `end`, by task index."""
+        return {index: self._effects.pop(index) for index in [*self._effects] if index < end}
 
     def flush(self, printed: bool = True) -> None:
         """Send the results collected so far.
@@ -346,16 +342,15 @@ class Reporter:
                 self._writer = serialize.ResultWriter()
 
     def _send(self, count: int, now_ns: int) -> None:
+        interruptions.exit_if_interrupted(self._session)
         if self._temporary is not None and (reports := self._temporary.new()):
-            self._attach_notes(
-                self._lo, [lookups.note(lookups.TEMPORARY, each) for each in reports]
-            )
+            self._attach_reads(self._lo, [Read(Reading.TEMPORARY, each) for each in reports])
         lo, self._lo = self._lo, self._lo + count
         elapsed_us = (now_ns - self._since_ns) // 1000
         self._since_ns = now_ns
-        files = self._attached(self._lo) if self._files else {}
-        for index, left in files.items():
-            self._writer.attach(index - lo, left)
+        if self._effects:
+            for index, found in self._attached(self._lo).items():
+                self._writer.attach(index - lo, effects.to_wire(found))
         parts, size = self._writer.finish()
         path = ""
         if size > INLINE_BYTES_MAX:
@@ -423,25 +418,15 @@ class Reporter:
     ) -> None:
         with self._lock:
             self.flush()
-            attached = self._attached(index + 1) if self._files else {}
-            files = [change for found in attached.values() for change in found]
-            if changes.size_of(files) > FAILED_BYTES_MAX:
-                files = [
-                    self._stored(change) if change.kind == changes.PRINTED else change
-                    for change in files
-                ]
-            if changes.size_of(files) > FAILED_BYTES_MAX:
-                kept = [each for each in files if not each.name or each.kind == changes.DEFERRED]
-                text = (
-                    f"grid: the task failed, and the {len(files) - len(kept)} files that it wrote "
-                    "are too large to be sent with its error\n"
-                )
-                self._session.channel.send(wire.Print(self._run.stage, index, 2), text.encode())
-                named = [
-                    change._replace(data=b"") for change in files if change.kind == changes.LEFTOVER
-                ]
-                files = kept + named
-            body = serialize.dump_exception(error, files)
+            interruptions.exit_if_interrupted(self._session)
+            found = TaskEffects()
+            for each in self._attached(index + 1).values():
+                found.extend(each)
+            if found.size > FAILED_BYTES_MAX:
+                found.printed = [*map(self._stored, found.printed)]
+            if found.size > FAILED_BYTES_MAX:
+                self._drop_files(index, found)
+            body = serialize.dump_exception(error, effects.to_wire(found))
             now_ns = time.monotonic_ns()
             elapsed_us = (now_ns - self._since_ns) // 1000
             self._since_ns = now_ns
@@ -450,19 +435,22 @@ class Reporter:
                 index, kind, type_name[:NAME_CHARS_MAX], message[:TEXT_MAX], trace, body, elapsed_us
             )
 
-    def _stored(self, printed: Change) -> Change:
-        """Store a failed task's printed text as a separate file, because the text is too large for
-        the failure's message.
-        """
-        data = (
-            printed.data.encode("utf-8", "surrogateescape")
-            if isinstance(printed.data, str)
-            else printed.data
+    def _stored(self, text: Any) -> tuple[str, int]:
+        """Store a failed task's printed text as a blob, and return its hash and size."""
+        data = memoryview(text.encode("utf-8", "surrogateescape") if type(text) is str else text)
+        return self._session.requests.put([data], data.nbytes), data.nbytes
+
+    def _drop_files(self, index: int, found: TaskEffects) -> None:
+        """Drop the data of the files that a failed task would send with its error, and say so."""
+        stored = [change for change in found.files if change.is_stored]
+        count = len(found.files) - len(stored) + len(found.leftovers)
+        text = (
+            f"grid: the task failed, and the {count} files that it wrote "
+            "are too large to be sent with its error\n"
         )
-        size = memoryview(data).nbytes
-        return printed._replace(
-            kind=changes.DEFERRED, data=(self._session.requests.put([memoryview(data)], size), size)
-        )
+        self._session.channel.send(wire.Print(self._run.stage, index, 2), text.encode())
+        found.files = stored
+        found.leftovers = [each._replace(data=b"") for each in found.leftovers]
 
     def _send_failure(
         self,

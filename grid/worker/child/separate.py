@@ -19,8 +19,7 @@ from collections.abc import Callable, Iterable
 from typing import Any
 
 from grid.api.folders import outside_writes
-from grid.api.folders.changes import LEFTOVER, OUTSIDE, Change
-from grid.api.folders.merging.lookups import TEMPORARY
+from grid.api.folders.effects import Read, Reading, TaskEffects
 from grid.api.pickling.class_table import ClassTable
 from grid.api.pickling.classes import set_namespace
 from grid.api.pickling.serialize import ResultWriter
@@ -58,7 +57,7 @@ class SeparateReporter(Reporter):
             alone = (
                 type(item) is not bytes
                 or len(item) > PLAIN_BYTES_MAX
-                or bool(self._files or self._probe)
+                or bool(self._effects or self._probe)
             )
             if alone:
                 self.flush()
@@ -76,30 +75,28 @@ class SeparateReporter(Reporter):
         # of a result.
         super().flush(printed=False)
 
-    def _take_outside(self, index: int) -> list[Change]:
+    def _take_outside(self, index: int) -> TaskEffects:
         found = super()._take_outside(index)
         # The files that the task left in /tmp or the home folder are not returned, so warn the
         # user. The warning is repeated for each task, because printed output may be dropped on its
         # way to the user.
-        if any(change.kind == LEFTOVER and change.before for change in found):
+        if any(leftover.version for leftover in found.leftovers):
             self._session.channel.send(wire.Print(self._run.stage, index, 2), LEFT_BEHIND)
-        for change in found:
+        for notice in found.notices:
             # The notice about a write outside the job's folder is normally part of the result. But
             # the notice names the machine, and a worker gives each notice only once, with the first
             # task that causes it. It would therefore make equal results differ, so it is sent as
             # printed output instead.
-            if change.kind == OUTSIDE:
-                self._session.channel.send(
-                    wire.Print(self._run.stage, index, 2),
-                    os.fsencode(f"{outside_writes.line(change)}\n"),
-                )
-        return [change for change in found if change.kind not in (LEFTOVER, OUTSIDE)]
+            text = os.fsencode(f"{outside_writes.line(notice)}\n")
+            self._session.channel.send(wire.Print(self._run.stage, index, 2), text)
+        return TaskEffects()
 
-    def _attach_notes(self, index: int, notes: Iterable[Change]) -> None:
-        # Each note is sent only with the first task that causes it, so equal results would differ.
+    def _attach_reads(self, index: int, reads: Iterable[Read]) -> None:
+        # Each read is sent only with the first task that causes it, so equal results would differ.
         # The user gets general warnings instead (see also `siblings.are_unreported`).
-        if self._session.setup.is_remote and any(note.mode == TEMPORARY for note in notes):
+        if self._session.setup.is_remote and any(read.kind == Reading.TEMPORARY for read in reads):
             self._session.channel.send(wire.Print(self._run.stage, index, 2), LEFT_BEHIND)
 
-    def _attach(self, index: int, files: list[Change]) -> None:
-        super()._attach(max(index, self._lo + self._writer.count), files)
+    def attach(self, index: int, found: TaskEffects) -> None:
+        with self._lock:
+            super().attach(max(index, self._lo + self._writer.count), found)

@@ -12,7 +12,6 @@ import warnings
 from collections.abc import Callable
 from typing import Final
 
-from grid.api.folders.changes import WARNED, Change
 from grid.api.pickling import paths, serialize
 from grid.api.pickling.pickler import cloud_dumps
 from grid.api.session import current
@@ -47,15 +46,15 @@ class TaskWarnings:
             )
         print_warning(warning)
 
-    def take(self) -> list[Change]:
-        """Remove the warnings, and return them for the task's result."""
+    def take(self) -> list[bytes]:
+        """Remove the warnings, and return their pickles for the task's result."""
         kept, self._kept, self._bytes = self._kept, [], 0
         if kept:
             # Entering the block makes Python forget which warnings it has shown. Only the caller
             # knows whether the next task's warning is a repetition.
             with warnings.catch_warnings():
                 pass
-        return [Change("", WARNED, data=data) for _, data in kept]
+        return [data for _, data in kept]
 
     def print_all(self) -> None:
         """Remove and print the warnings. An actor's answers have no place for them."""

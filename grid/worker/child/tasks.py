@@ -23,6 +23,7 @@ from typing import Any, Final, NoReturn
 
 from grid.api.errors import tell
 from grid.api.folders import folder, opens, outside_writes
+from grid.api.folders.effects import TaskEffects
 from grid.api.pickling import main_module
 from grid.api.ref_cache import cache
 from grid.api.session import current, initializers, refusals, task_output
@@ -331,7 +332,7 @@ class TaskLoop:
         finally:
             self._attempt = None
             self.reporter.take_prints(self.session.task[1])
-            self.reporter.attach(self.session.task[1], self._warnings.take())
+            self.reporter.attach(self.session.task[1], TaskEffects(warnings=self._warnings.take()))
             self._restore_process()
 
     def _restore_process(self) -> None:

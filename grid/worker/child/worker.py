@@ -17,9 +17,12 @@ import mmap
 import os
 import socket
 import threading
+import time
 from queue import Empty, SimpleQueue
 from typing import Any, Final, NoReturn
 
+from grid.api.folders import folder
+from grid.api.session import interruptions
 from grid.ipc import frames, wire
 from grid.ipc.channel import Channel, ChannelClosed
 from grid.platform.processes import limit_allocations
@@ -83,6 +86,8 @@ class Worker:
         before = threading.stack_size(256 << 10)
         threading.Thread(target=self._clock, name="grid-clock", daemon=True).start()
         threading.stack_size(before)
+        if folder.current is not None:
+            folder.current.fetch_first()
         reading, order = self._session.reading, self._order
         while True:
             if self._bundles:
@@ -133,12 +138,16 @@ class Worker:
         """
         slot, reporter, reading = self._session.slot, self._tasks.reporter, self._session.reading
         assert slot is not None, "a worker's session has no slot"
+        checked_s = time.monotonic()
         with contextlib.suppress(ChannelClosed):
             while True:
                 self._tasks.stopwatch.watch(NESTED_TICK_S if self._session.nested else TICK_S)
                 self._tasks.prints.tick()
                 if not self._busy:
                     continue
+                if time.monotonic() > checked_s + interruptions.CHECK_S:
+                    interruptions.exit_if_interrupted(self._session)
+                    checked_s = time.monotonic()
                 reporter.flush_stale()
                 # This does nothing while the main thread is reading the socket.
                 reading.pump(_never, 0.0)

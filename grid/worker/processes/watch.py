@@ -483,7 +483,8 @@ class Watch:
         # was free after they were written.
         skipped = ("lent/",) if self._limits.scratch_bytes else ("lent/", "inputs/")
         try:
-            used, exact = usage.disk(self._folder, self._threads, self._disk_max, skipped)
+            with trees.announced_walk(self._folder):
+                used, exact = usage.disk(self._folder, self._threads, self._disk_max, skipped)
         except trees.TooDeepError as error:
             # This reads "the job's folders are nested more than N deep on MACHINE".
             raise LimitError(f"the job's {error} on {self._limits.name}") from None

@@ -17,7 +17,8 @@ import pytest
 
 from grid.api.errors import GridError
 from grid.api.folders import changes, layers, watcher
-from grid.api.folders.changes import APPENDED, EDIT, REMOVED, WHOLE, Change
+from grid.api.folders.changes import APPENDED, EDIT, REMOVED, WHOLE, FileChange
+from grid.api.folders.effects import TaskEffects
 from grid.api.folders.folder import Folder
 from grid.api.folders.layers import written
 from grid.api.folders.merging.arrivals import Arrivals
@@ -87,7 +88,7 @@ def test_changes_are_taken_out_and_the_next_task_finds_the_folder_as_it_was(
     assert folder.touched() != HAS_PROC  # without inotify, anything may have changed at any time
     act(root)
     assert folder.touched()
-    assert [(change.name, change.kind) for change in folder.take()] == left
+    assert [(change.name, change.kind) for change in folder.take().files] == left
     assert folder.touched() != HAS_PROC
     assert {path.relative_to(root).as_posix() for path in root.rglob("*")} == {
         "data",
@@ -104,7 +105,7 @@ def test_what_goes_to_a_file_that_stays_open_is_taken_piece_by_piece(folder: Fol
         for line in ("one\n", "two\n"):
             log.write(line)
             log.flush()
-            pieces.append([(change.kind, bytes(change.data)) for change in folder.take()])
+            pieces.append([(change.kind, bytes(change.data)) for change in folder.take().files])
     assert pieces == [[(APPENDED, b"one\n")], [(APPENDED, b"two\n")]]
 
 
@@ -125,7 +126,7 @@ def test_no_result_is_reported_while_its_files_are_being_taken(
     clock = threading.Thread(target=reporter.flush_stale)
     take = folder.take
 
-    def take_slowly() -> list[Change]:
+    def take_slowly() -> TaskEffects:
         found = take()
         clock.start()
         # By now the timer thread is either blocked, or has wrongly reported the result.
@@ -153,7 +154,7 @@ def test_calls_are_known_by_what_their_caller_wrote_not_by_results_that_came_bef
         found = []
         for act in acts:
             if act == "r":
-                caller.copy.arrivals.make([Change("made/result", WHOLE, 0o644, b"1")], (0, 0))
+                caller.copy.arrivals.make([FileChange("made/result", WHOLE, 0o644, b"1")], (0, 0))
             else:
                 (Path(caller.copy.root) / "own").write_text("2")
             found.append(written(caller.layer_builder.capture()))
@@ -168,8 +169,8 @@ def test_without_a_watch_of_the_kernel_everything_is_looked_at(folder: Folder) -
     folder.copy.watch._events.close()
     Path(folder.copy.root, "new").write_text("x")
     assert folder.touched()
-    assert [change.name for change in folder.take()] == ["new"]
-    assert folder.take() == []
+    assert [change.name for change in folder.take().files] == ["new"]
+    assert not folder.take()
 
 
 def test_results_that_arrive_in_any_order_leave_what_the_order_of_the_calls_does(
@@ -179,27 +180,27 @@ def test_results_that_arrive_in_any_order_leave_what_the_order_of_the_calls_does
     for index in (2, 0, 3, 1):
         arrivals.make(
             [
-                Change("log", APPENDED, 0o100644, b"%d" % index),
-                Change("last", WHOLE, 0o100600, b"%d" % index),
+                FileChange("log", APPENDED, 0o100644, b"%d" % index),
+                FileChange("last", WHOLE, 0o100600, b"%d" % index),
             ],
             (0, index),
         )
-    arrivals.make([Change("log", APPENDED, 0o100644, b"next")], (1, 0))
+    arrivals.make([FileChange("log", APPENDED, 0o100644, b"next")], (1, 0))
     assert (tmp_path / "log").read_text() == "0123next"
     assert (tmp_path / "last").read_text() == "3"
     assert (tmp_path / "last").stat().st_mode & 0o777 == 0o600
     # This change arrives late. The text that the next call appended must still come after it.
-    arrivals.make([Change("log", WHOLE, 0o100644, b"anew,")], (0, 4))
+    arrivals.make([FileChange("log", WHOLE, 0o100644, b"anew,")], (0, 4))
     assert (tmp_path / "log").read_text() == "anew,next"
 
 
 def test_two_tasks_that_change_a_file_in_place_are_an_error(tmp_path: Path) -> None:
     arrivals = Arrivals(str(tmp_path))
-    arrivals.make([Change("base", EDIT, 0o100644, b"row 1")], (0, 0))
+    arrivals.make([FileChange("base", EDIT, 0o100644, b"row 1")], (0, 0))
     with pytest.raises(GridError, match="base' in place"):
-        arrivals.make([Change("base", EDIT, 0o100644, b"row 2")], (0, 1))
+        arrivals.make([FileChange("base", EDIT, 0o100644, b"row 2")], (0, 1))
     known = changes.digest(str(tmp_path / "base"))
-    arrivals.make([Change("base", EDIT, 0o100644, b"rows 1, 2", known)], (1, 0))
+    arrivals.make([FileChange("base", EDIT, 0o100644, b"rows 1, 2", digest=known)], (1, 0))
     assert (tmp_path / "base").read_text() == "rows 1, 2"
 
 
@@ -209,7 +210,7 @@ def test_no_name_leads_out_of_the_folder(tmp_path: Path) -> None:
     (root / "link").symlink_to(tmp_path)
     for name in ("../out", "/tmp/out", "link/out", "a/../../out", ""):
         with pytest.raises(GridError, match="leads out"):
-            Arrivals(str(root)).make([Change(name, WHOLE, 0o100644, b"")], (0, 0))
+            Arrivals(str(root)).make([FileChange(name, WHOLE, 0o100644, b"")], (0, 0))
     assert os.listdir(tmp_path) == ["root"]
 
 

@@ -90,7 +90,7 @@ def test_worker_finds_the_folder_of_any_call_and_its_changes_reach_the_caller(
         assert contents(worker.copy.root) == expected
         for _ in range(rng.randrange(6)):
             change_something(worker.copy.root, rng)
-        after, left = contents(worker.copy.root), worker.take()
+        after, left = contents(worker.copy.root), worker.take().files
         assert contents(worker.copy.root) == expected
         shutil.copytree(worker.copy.root, applied := str(tmp_path / "applied"), symlinks=True)
         for change in left:
@@ -112,7 +112,7 @@ def test_calls_do_not_look_at_the_files_that_earlier_calls_have_left(
     for i in range(2 * sent.LAYERS_MAX):
         os.mkdir(f"{worker.copy.root}/out/{i}")
         Path(worker.copy.root, f"out/{i}/result").touch()
-        caller.copy.arrivals.make(worker.take(), (i, 0))
+        caller.copy.arrivals.make(worker.take().files, (i, 0))
         worker.enter(caller.layer_builder.capture())
     assert looked_at
     assert not [path for path in looked_at if "/old/" in path]
@@ -128,7 +128,7 @@ def test_task_may_leave_more_large_files_than_a_process_can_have_open(
         Path(worker.copy.root, f"{i}.bin").write_bytes(bytes([i]) * changes.MAP_BYTES)
     resource.setrlimit(resource.RLIMIT_NOFILE, (len(os.listdir("/dev/fd")) + 50, before[1]))
     try:
-        left = worker.take()
+        left = worker.take().files
     finally:
         resource.setrlimit(resource.RLIMIT_NOFILE, before)
     expected = {f"{i}.bin": bytes([i]) * changes.MAP_BYTES for i in range(100)}

@@ -13,8 +13,8 @@ import pytest
 
 from grid.api.errors import GridError
 from grid.api.folders import private
-from grid.api.folders.changes import Change
 from grid.api.folders.leftovers import Leftovers
+from grid.api.folders.private import Leftover
 from grid.api.folders.watcher import Watch
 from grid.ipc import wire
 from tests import PATIENCE_S
@@ -32,7 +32,7 @@ class Worker:
         sandbox_info = wire.SandboxInfo((), (str(home),), False, (f"{home}/shared",), home.name)
         self.journal = private.Journal(private.Private(setup, sandbox_info), self.watch)
 
-    def task(self, *names: str, data: bytes = LINE) -> list[Change]:
+    def task(self, *names: str, data: bytes = LINE) -> list[Leftover]:
         """Append to these files, and return the changes that are sent with the task's result."""
         for path in map(self.home.joinpath, names):
             path.parent.mkdir(parents=True, exist_ok=True)
@@ -60,7 +60,7 @@ def close(made: Iterable[Worker]) -> None:
         os.close(fd)
 
 
-def delivered(found: Iterable[Change], folder: Path) -> dict[str, bytes]:
+def delivered(found: Iterable[Leftover], folder: Path) -> dict[str, bytes]:
     leftovers = Leftovers()
     for change in found:
         leftovers.arrive(change, "")
@@ -146,7 +146,7 @@ def test_megabytes_come_home_though_the_neighbours_result_is_lost(tmp_path: Path
     close(made)
 
 
-def removal(worker: Worker, name: str) -> list[Change]:
+def removal(worker: Worker, name: str) -> list[Leftover]:
     """Run a task that makes a folder and removes it."""
     (worker.home / name).mkdir()
     (worker.home / name).rmdir()

@@ -109,6 +109,14 @@ def install_tools(folder: str) -> dict[str, str]:
     return env
 
 
+def logs(call: plan.Call, position: int) -> list[str]:
+    """Return the absolute paths of the files that get a command's stdout and stderr."""
+    if not call.slurm:
+        return []
+    batch, variables = Batch(*call.slurm), _variables(call, position)
+    return [os.path.abspath(_path(batch, each, variables)) for each in (batch.output, batch.error)]
+
+
 def report_loss(call: plan.Call, position: int, why: str) -> None:
     """Write the reason into a Slurm script's file, if its output was lost with its worker."""
     if call.slurm:

@@ -6,8 +6,8 @@ as if the tasks had run one after another. These are the rules:
 - If two tasks overwrite the same file, the task that was called later wins.
 - If several tasks append to a file, their bytes appear in the order of the calls. If each of them
   found the file missing and began it with the same header, the header is kept once.
-- If a task's machine could not tell whether the task appended or overwrote, the later task wins,
-  and the other version is kept in the folder `VERSIONS` beside the file.
+- If a task might have appended to a file that it did not see, the later task wins, and the other
+  version is kept in the folder `VERSIONS` beside the file.
 - If two tasks change the same file in place, their changes can't be merged. This raises an error,
   so that no update is lost silently.
 """
@@ -25,7 +25,7 @@ from typing import Final, NamedTuple
 from grid.api.channel import requests
 from grid.api.errors import GridError, tell
 from grid.api.folders import changes, opens
-from grid.api.folders.changes import APPENDED, DEFERRED, EDIT, UNSURE, WHOLE, Change, Key, State
+from grid.api.folders.changes import APPENDED, EDIT, WHOLE, Basis, FileChange, Key, State
 from grid.api.folders.merging import kinds
 from grid.api.folders.merging.siblings import Siblings
 from grid.platform import open_log
@@ -33,6 +33,7 @@ from grid.platform import open_log
 VERSIONS: Final = "grid-versions"
 TOLD_FILES_MAX: Final = 5
 """The number of files that are named in each kind of warning."""
+_DOUBTFUL: Final = Basis.UNSURE, Basis.LOOKED
 
 
 class _Piece(NamedTuple):
@@ -76,7 +77,7 @@ class Arrivals:
         self._pieces: dict[str, list[_Piece]] = {}
         """The pieces of each file, in call order."""
 
-    def make(self, found: Sequence[Change], key: Key, keep_links: bool = False) -> None:
+    def make(self, found: Sequence[FileChange], key: Key, keep_links: bool = False) -> None:
         """Apply the changes of the task at position `key`.
 
         A task may create a folder where `root` has a link to a folder. With `keep_links`, the link
@@ -94,11 +95,12 @@ class Arrivals:
                 # No thread may wait for the peer while it holds the lock, because the thread that
                 # reads the peer's replies may need the lock too.
                 if left:
-                    left[0] = _with_contents(left[0])
+                    data = changes.read(requests.current().fetch(*left[0].data))
+                    left[0] = left[0]._replace(data=data)
         except OSError as error:
             raise GridError(f"a task's file can't be written: {error}") from error
 
-    def _try(self, change: Change, key: Key, keep_links: bool) -> bool:
+    def _try(self, change: FileChange, key: Key, keep_links: bool) -> bool:
         """Apply a change, or return False if the contents of its blob are needed for that."""
         if not change.name.startswith(self.below):
             raise GridError(
@@ -107,8 +109,8 @@ class Arrivals:
         name = change.name.removeprefix(self.below)
         path = changes.path_of(self.root, name)
         exists = os.access(path, os.F_OK)
-        if change.kind == DEFERRED:
-            must_merge = exists and change.before not in (b"", UNSURE)
+        if change.is_stored:
+            must_merge = exists and (change.kind != WHOLE or change.basis is Basis.LOOKED)
             if must_merge or not changes.can_defer(path):
                 return False
         if change.kind != changes.FOLDER:
@@ -137,41 +139,42 @@ class Arrivals:
             self.made[name] = changes.state_of(os.path.join(self.root, name))
             name = os.path.dirname(name)
 
-    def _make(self, change: Change, key: Key, path: str) -> None:
-        if change.before == changes.DAMAGED:
+    def _make(self, change: FileChange, key: Key, path: str) -> None:
+        basis = change.basis
+        if basis is Basis.DAMAGED:
             self._refuse_damaged(change)
             return
-        if change.kind == APPENDED:
+        if change.kind == APPENDED and not change.is_stored:
             change = self._without_header(change, path)
         self._merge(change, key, path)
         if change.name in self.inputs:
             opens.record(open_log.SENT, path)
-        elif change.kind == DEFERRED and changes.header_size(change):
-            opens.record(open_log.CONTINUED, path)
-        elif change.before in (UNSURE, changes.LOOKED, changes.NEW):
+        elif change.basis in _DOUBTFUL or basis is Basis.ASSUMED_HEADER:
             opens.record(open_log.KEPT, path)
+        elif change.is_stored and change.kind != WHOLE:
+            opens.record(open_log.CONTINUED if change.kind == APPENDED else open_log.KEPT, path)
 
-    def _merge(self, change: Change, key: Key, path: str) -> None:
+    def _merge(self, change: FileChange, key: Key, path: str) -> None:
         pieces = self._pieces.setdefault(change.name, [])
         at = bisect(pieces, key, key=lambda piece: piece.key)
         later = pieces[at:]
-        kind = change.kind
-        length = memoryview(change.data).nbytes if kind <= EDIT else 0
-        if kind == DEFERRED and changes.header_size(change):
-            kind, length = APPENDED, change.data[1] - changes.header_size(change)
-        elif kind == DEFERRED:
-            kind = EDIT if change.before == changes.NEW else WHOLE
+        kind, length = change.kind, 0
+        if change.is_stored:
+            length = change.data[1] - change.header_bytes
+        elif kind <= EDIT:
+            length = memoryview(change.data).nbytes
         is_superseded = any(piece.kind != APPENDED for piece in later)
         tail = sum(piece.size for piece in later)
         if kind == WHOLE and self._may_lose_data(change, path):
             if is_superseded:
                 self._keep_version(change, key)
             elif os.path.isfile(path) and os.path.getsize(path) > tail:
-                earlier = Change(change.name, WHOLE, os.stat(path).st_mode, changes.read(path))
+                earlier = FileChange(change.name, WHOLE, os.stat(path).st_mode, changes.read(path))
                 self._keep_version(earlier, pieces[at - 1].key if at else None)
         elif kind == WHOLE and any(_is_rival(piece, key) for piece in pieces):
             self._warn_overwritten(change.name)
-        is_final_edit = change.kind == EDIT and all(piece.kind != WHOLE for piece in later)
+        is_edit = kind == EDIT and not change.is_stored
+        is_final_edit = is_edit and all(piece.kind != WHOLE for piece in later)
         if (is_final_edit and not self._check(change, path)) or is_superseded:
             return
         if tail and kind <= EDIT and os.path.isfile(path):
@@ -187,17 +190,17 @@ class Arrivals:
         else:
             pieces.insert(at, _Piece(key, kind, length))
 
-    def _may_lose_data(self, change: Change, path: str) -> bool:
+    def _may_lose_data(self, change: FileChange, path: str) -> bool:
         """Return True if a whole file might, in a plain loop, have built on another version.
 
         A task that has looked for the file may append to one that it finds. Or it may use that file
         as a cache, and then all versions are usually equal.
         """
-        if change.before == changes.LOOKED and os.path.isfile(path):
+        if change.basis is Basis.LOOKED and os.path.isfile(path):
             return changes.digest(path) != hashlib.blake2b(change.data).digest()[:32]
-        return change.before == UNSURE or change.name in self.inputs
+        return change.basis is Basis.UNSURE or change.name in self.inputs
 
-    def _insert(self, change: Change, path: str, tail: int) -> None:
+    def _insert(self, change: FileChange, path: str, tail: int) -> None:
         """Apply a change before the last `tail` bytes of a file, which later tasks have added."""
         size = os.path.getsize(path)
         with open(path, "r+b") as file:
@@ -206,55 +209,71 @@ class Arrivals:
             file.seek(-len(after), os.SEEK_END)
             file.truncate()
         changes.make(self.root, change)
-        changes.make(self.root, Change(change.name, APPENDED, change.mode, after))
+        changes.make(self.root, FileChange(change.name, APPENDED, change.mode, after))
 
-    def _without_header(self, change: Change, path: str) -> Change:
+    def _without_header(self, change: FileChange, path: str) -> FileChange:
         """Return what remains to be merged of an append, once the file has its header."""
-        size, data = changes.header_size(change), memoryview(change.data)
-        is_empty = not os.path.isfile(path) or not os.path.getsize(path)
-        if not size:
-            line = kinds.first_line(data)
-            if not is_empty and kinds.has_columns(line) and _beginning(path, len(line)) == line:
-                self._warn(
-                    "several tasks appended the line with which {} begins: "
-                    "if that is a header, write it before the tasks start",
-                    change.name,
-                )
-            return change
-        header = bytes(data[:size])
-        if is_empty:
-            changes.make(self.root, change._replace(data=header))
-        elif header.endswith(b"\n") and _beginning(path, size) == header:
+        size, data = change.header_bytes, memoryview(change.data)
+        header = bytes(data[:size]) or kinds.first_line(data)
+        if not os.path.isfile(path) or not os.path.getsize(path):
+            if size:
+                kind = WHOLE if change.basis is Basis.ASSUMED_HEADER else APPENDED
+                changes.make(self.root, change._replace(kind=kind, data=header))
+            return change._replace(data=data[size:])
+        is_repeated = header.endswith(b"\n") and _beginning(path, len(header)) == header
+        if change.basis is Basis.ASSUMED_FIRST_LINE:
+            if not is_repeated:
+                return change
+            self._keep_every_line(change, path)
+        elif is_repeated and size:
             self._warn(
                 "several tasks began {} with the same header, so it is kept once, with the rows of "
                 "all tasks: to avoid this message, write the header before the tasks start",
                 change.name,
             )
-        elif change.before.startswith(changes.FIRST_LINE):
+        elif is_repeated:
+            self._warn(
+                "several tasks appended the line with which {} begins: "
+                "if that is a header, write it before the tasks start",
+                change.name,
+            )
+        elif change.basis is Basis.FIRST_LINE:
             self._warn(
                 "several tasks found {} missing and appended to it: all their lines are kept, but "
                 "may be out of order; create the file before the tasks start",
                 change.name,
             )
-            return change._replace(before=b"")
-        else:
-            return change._replace(kind=WHOLE, before=UNSURE)
-        return change._replace(data=data[size:], before=b"")
+            return change
+        elif size:
+            return change._replace(kind=WHOLE, basis=Basis.UNSURE)
+        return change._replace(data=data[size:])
 
-    def _keep_version(self, change: Change, key: Key | None) -> None:
+    def _keep_every_line(self, change: FileChange, path: str) -> None:
+        """Keep a version with the lines that are taken for headers, since they may be data."""
+        name = _version_name(change.name, "every-line")
+        if name not in self.made:
+            self._make_version(FileChange(name, WHOLE, change.mode, changes.read(path)))
+        self._make_version(change._replace(name=name))
+        self._warn(
+            "several tasks began {} with the same line, so it is kept once, as a header. If it is "
+            "none, take the version in {}/, and create the file before the tasks start",
+            change.name,
+        )
+
+    def _keep_version(self, change: FileChange, key: Key | None) -> None:
         """Keep a version that another replaces. `key` is its task, if it came from one."""
-        folder, base = os.path.split(change.name)
         label = "earlier" if key is None else f"{key[0]}-{key[1]}"
-        name = os.path.join(folder, VERSIONS, f"{base}.~{label}~")
-        changes.make(self.root, change._replace(name=name))
-        self._note_made(name)
-        versions = self.shown(os.path.dirname(name)).replace("{", "{{").replace("}", "}}")
+        self._make_version(change._replace(name=_version_name(change.name, label)))
         self._warn(
             "several tasks wrote {}, and the grid can't tell whether they meant to append: "
-            f"the last task's version is kept, and all others are in {versions}/; "
+            "the last task's version is kept, and all others are in {}/; "
             "give each task its own file",
             change.name,
         )
+
+    def _make_version(self, change: FileChange) -> None:
+        changes.make(self.root, change)
+        self._note_made(change.name)
 
     def _warn_overwritten(self, name: str) -> None:
         self._warn(
@@ -264,13 +283,17 @@ class Arrivals:
         )
 
     def _warn(self, text: str, name: str) -> None:
-        """Print a warning with a file's name in place of "{}", once for each of the first files."""
-        told = self._told.setdefault(text.partition("/")[0], [])
+        """Print a warning about a file, unless it has been given for that file or for several.
+
+        The file's name replaces the first "{}", and the folder of its versions the second.
+        """
+        told = self._told.setdefault(text, [])
         if name not in told and len(told) < TOLD_FILES_MAX:
             told.append(name)
-            tell(text.format(repr(self.shown(name))))
+            versions = os.path.join(os.path.dirname(name), VERSIONS)
+            tell(text.format(repr(self.shown(name)), self.shown(versions)))
 
-    def _check(self, change: Change, path: str) -> bool:
+    def _check(self, change: FileChange, path: str) -> bool:
         """Return True if the file is still the version that this `EDIT` started from.
 
         Otherwise raise GridError, or add the reason to `conflicts` and return False.
@@ -281,9 +304,9 @@ class Arrivals:
         and one of the two increments would be lost.
         """
         now = changes.digest(path) if changes.state_of(path) else b""
-        if now == change.before:
+        if now == change.digest:
             return True
-        if not change.before and now == hashlib.blake2b(change.data).digest()[:32]:
+        if not change.digest and now == hashlib.blake2b(change.data).digest()[:32]:
             self._warn_overwritten(change.name)
             return True
         name = self.shown(change.name)
@@ -297,7 +320,7 @@ class Arrivals:
         self.conflicts.append(f"its change to {name} is lost: another command changed that file")
         return False
 
-    def _refuse_damaged(self, change: Change) -> None:
+    def _refuse_damaged(self, change: FileChange) -> None:
         machine = os.fsdecode(bytes(change.data))
         reason = (
             f"a task changed the large file {self.shown(change.name)!r} in place or set its time, "
@@ -309,12 +332,9 @@ class Arrivals:
         self.conflicts.append(reason)
 
 
-def _with_contents(change: Change) -> Change:
-    """Return the change for which a `DEFERRED` one stands. Raises GridError or OSError."""
-    data = changes.read(requests.current().fetch(*change.data))
-    if change.before == changes.NEW:
-        return change._replace(kind=EDIT, data=data, before=b"")
-    return change._replace(kind=APPENDED if changes.header_size(change) else WHOLE, data=data)
+def _version_name(name: str, label: str) -> str:
+    folder, base = os.path.split(name)
+    return os.path.join(folder, VERSIONS, f"{base}.~{label}~")
 
 
 def _is_rival(piece: _Piece, key: Key) -> bool:

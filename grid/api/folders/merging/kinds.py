@@ -3,6 +3,9 @@
 The flags with which the task opened the file settle that (see `opens.py`). Without them, the kind
 is inferred from the inode, the old contents and the file's format. Where that would be a guess on
 which other tasks' data depends, the change is marked as `UNSURE`, and no version is dropped.
+
+It also matters whether the task has looked for a file before creating it. That is known only for
+Python's own calls, so another program is assumed to have looked.
 """
 
 from __future__ import annotations
@@ -10,10 +13,10 @@ from __future__ import annotations
 import os
 import pickle
 from collections.abc import Container
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 from grid.api.folders import changes, opens, sqlite_wal
-from grid.api.folders.changes import APPENDED, EDIT, LOOKED, UNSURE, WHOLE, Change, State
+from grid.api.folders.changes import APPENDED, EDIT, WHOLE, Basis, FileChange, State
 from grid.platform import open_log
 
 COMPARED_BYTES: Final = 1 << 20
@@ -24,32 +27,32 @@ _DATABASES: Final = *_SQLITE, b"\x89HDF\r\n\x1a\n", b"\xce\x9a\x57\x13", b"\xcf\
 """The first bytes of files that change in place: SQLite, its write-ahead log, HDF5 and GDBM."""
 
 
-class Kind(NamedTuple):
-    """The kind of a change, and the value for `Change.before`."""
-
-    kind: int
-    before: bytes = b""
-
-
-def classify(path: str, state: State, old: State | None, is_read: bool, is_moved: bool) -> Kind:
-    """Return the kind of change that a task made to a closed file.
+def classify(
+    change: FileChange, path: str, state: State, old: State | None, is_read: bool, is_moved: bool
+) -> FileChange:
+    """Return `change`, which is `WHOLE`, with the kind and basis of a task's change to a file.
 
     `state` and `old` are the file's states after and before the task. `is_read` means that the task
     read the file before writing it, so the new contents may depend on the old contents. `is_moved`
     means that a file was renamed to this path.
     """
-    if old is None and (open_log.REMOVED, path) in opens.seen:
-        return Kind(WHOLE)
-    if (old is None or not old.size) and (mark := _header_mark(path, state, old)):
-        return Kind(APPENDED, before=mark)
+    if old is None:
+        opens.recall_appends(path)
+        if (open_log.REMOVED, path) in opens.seen:
+            return change
+    if old is None or not old.size:
+        basis, size = _header(path, state, old)
+        if size:
+            return change._replace(kind=APPENDED, basis=basis, header_bytes=size)
     if old is None and path in opens.missing:
-        return Kind(EDIT)
-    found = _by_flags(path, state, old, is_read)
-    if found.kind != WHOLE or old is not None:
-        return found
+        return change._replace(kind=EDIT)
+    kind = _by_flags(path, state, old, is_read)
+    if kind != WHOLE or old is not None:
+        return change._replace(kind=kind)
     if _is_unsure(path, is_moved):
-        return Kind(WHOLE, before=UNSURE)
-    return Kind(WHOLE, before=LOOKED) if _has_looked(path) else found
+        return change._replace(basis=Basis.UNSURE)
+    may_have_looked = _has_looked(path) or opens.is_by_program(path)
+    return change._replace(basis=Basis.LOOKED) if may_have_looked else change
 
 
 def _has_looked(path: str) -> bool:
@@ -57,69 +60,76 @@ def _has_looked(path: str) -> bool:
     return opens.seen.get((open_log.SOUGHT, path)) == 0 or (open_log.UNREAD, path) in opens.seen
 
 
-def _by_flags(path: str, state: State, old: State | None, is_read: bool) -> Kind:
+def _was_touched(path: str) -> bool:
+    """Return True if the file was created by a call that would have kept an existing one."""
+    return opens.seen.get((open_log.KEPT, path)) == open_log.ABSENT
+
+
+def _by_flags(path: str, state: State, old: State | None, is_read: bool) -> int:
     first, together = opens.opened.get(path, (0, 0))
-    if first & os.O_APPEND and old is not None:
-        is_emptied = bool(first & opens.WAS_EMPTY and old.size)
-        if is_emptied or old.inode != state.inode:
-            # The task has emptied or replaced the file before appending to it.
-            together |= os.O_TRUNC
     if not first:
         is_in_place = old is not None and (is_read or old.inode == state.inode)
-        return Kind(EDIT if is_in_place or is_database(changes.read(path)) else WHOLE)
+        return EDIT if is_in_place or is_database(changes.read(path)) else WHOLE
+    if first & os.O_APPEND:
+        # The task may have emptied or replaced the file before appending to it.
+        if old is None:
+            is_emptied = opens.seen.get((open_log.APPENDED, path)) == 0 and not _was_touched(path)
+        else:
+            is_emptied = bool(first & opens.WAS_EMPTY and old.size) or old.inode != state.inode
+        together |= os.O_TRUNC if is_emptied else 0
     if together & os.O_TRUNC and (old is not None or first & os.O_CREAT):
-        return Kind(EDIT if is_read and old is not None else WHOLE)
+        return EDIT if is_read and old is not None else WHOLE
     if first & os.O_APPEND and old is None:
-        return Kind(APPENDED)
+        return APPENDED
     # An append to an existing file is confirmed by `compared`, since the task may have done more.
-    return Kind(WHOLE if first & os.O_EXCL else EDIT)
+    return WHOLE if first & os.O_EXCL else EDIT
 
 
-def _header_mark(path: str, state: State, old: State | None) -> bytes:
-    """Return the mark for the bytes that a task has written only because it found no file.
+def _header(path: str, state: State, old: State | None) -> tuple[Basis, int]:
+    """Return the basis and size of what a task may have written only because it found no file.
 
-    That is what the file held when the task first appended to it, as after
+    A header is recognized by how it was written. It is what the file held when the task first
+    appended to it, as after
 
         [ -f all.csv ] || echo "id,value" > all.csv
         echo "7,ok" >> all.csv
 
-    If the task has appended all of the file, it is the first of several lines. Programs look at
-    their output for many reasons, so their line must also have the columns of a table.
+    If the task has appended all of the file, it is the first of several lines. Another program
+    must have written those through one call of `open`, as libraries for tables do. Lines that are
+    appended one by one are a log, in which every task may well begin with the same line.
     """
     size = opens.seen.get((open_log.APPENDED, path))
     if size is None or size > state.size:
-        return b""
-    # Nothing shows whether the task has tested an existing file for being empty.
-    may_have_tested = old is not None or (open_log.KEPT, path) in opens.seen
-    if size:
-        is_conditional = may_have_tested or _has_looked(path)
-        return changes.header_mark(changes.HEADER, size) if is_conditional else b""
-    if old is not None or not _has_looked(path) or opens.opened.get(path, (0, 0))[1] & os.O_TRUNC:
-        return b""
-    line = first_line(changes.read(path))
-    if line and (path in opens.missing or has_columns(line)):
-        return changes.header_mark(changes.FIRST_LINE, len(line))
-    return b""
+        return Basis.NONE, 0
+    if size > 0:
+        # Nothing shows whether the task has tested an existing file for being empty.
+        if old is not None or _was_touched(path) or _has_looked(path):
+            return Basis.HEADER, size
+        return Basis.ASSUMED_HEADER, size if opens.is_by_program(path) else 0
+    if old is not None or _by_flags(path, state, old, is_read=False) != APPENDED:
+        return Basis.NONE, 0
+    if _has_looked(path):
+        return Basis.FIRST_LINE, len(first_line(changes.read(path)))
+    if opens.is_by_program(path) and (opens.APPENDED_AGAIN, path) not in opens.seen:
+        return Basis.ASSUMED_FIRST_LINE, len(first_line(changes.read(path)))
+    return Basis.NONE, 0
 
 
 def first_line(data: Any) -> bytes:
-    """Return the first line of these contents with its end, or b"" unless more follows it."""
-    line, end, rest = bytes(memoryview(data)[:LINE_BYTES_MAX]).partition(b"\n")
-    return line + end if rest else b""
-
-
-def has_columns(line: bytes) -> bool:
-    return any(separator in line for separator in (b",", b";", b"\t"))
+    """Return the first line of these contents with its end, or b"" unless another line follows."""
+    text, end, rest = bytes(memoryview(data)[:LINE_BYTES_MAX]).partition(b"\n")
+    line = text + end
+    return line if text and rest and not rest.startswith(line) else b""
 
 
 def _is_unsure(path: str, is_moved: bool) -> bool:
     """Return True if a new file might have kept the contents of an existing one."""
     if path in opens.opened:
         return bool(opens.opened[path][0] & opens.WAS_EMPTY)
-    return (open_log.KEPT, path) in opens.seen or not (opens.sees_programs or is_moved)
+    return _was_touched(path) or not (opens.sees_programs or is_moved)
 
 
-def compared(change: Change, path: str, is_sure: bool) -> Change:
+def compared(change: FileChange, path: str, is_sure: bool) -> FileChange:
     """Refine an EDIT by comparing its data with the contents from before the task, at `path`.
 
     `is_sure` means that the task is known to have changed the file in place. Otherwise the change
@@ -130,14 +140,17 @@ def compared(change: Change, path: str, is_sure: bool) -> Change:
         return change
     before, data = memoryview(changes.read(path)), memoryview(change.data)
     is_appended = bool(opens.opened.get(path, (0, 0))[0] & os.O_APPEND)
+    # A program that keeps the old contents must have opened the file while it had the old size.
     # Every file begins with the contents of an empty one, so that alone proves no append.
-    may_be_appended = not is_sure and (before.nbytes or not opens.sees_programs)
+    sizes = [opens.seen.get((kind, path)) for kind in (open_log.APPENDED, open_log.KEPT)]
+    is_kept = bool(before.nbytes) and before.nbytes in sizes
+    may_be_appended = not is_sure and (is_kept or not opens.sees_programs)
     has_grown = data.nbytes > before.nbytes
     if (is_appended or (has_grown and may_be_appended)) and _begins_with(data, before):
         return change._replace(kind=APPENDED, data=pickle.PickleBuffer(data[before.nbytes :]))
     if is_sure or is_database(data):
-        return change._replace(before=changes.digest(path))
-    return change._replace(kind=WHOLE, before=b"" if before.nbytes else UNSURE)
+        return change._replace(digest=changes.digest(path))
+    return change._replace(kind=WHOLE, basis=Basis.NONE if before.nbytes else Basis.UNSURE)
 
 
 def _begins_with(data: memoryview, start: memoryview) -> bool:

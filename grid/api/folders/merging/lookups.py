@@ -6,8 +6,7 @@ Only the caller can tell whether a task saw what it would have seen in a plain l
 - After `grid.connect`, it works in the user's own folder, of which the tasks have nothing.
 - It knows its own temporary files (`temporary.py`).
 
-A worker therefore attaches *notes* to its results. Earlier releases know no such change, and may
-lead the same job. A note therefore travels as printed text that is empty, which they ignore.
+A worker therefore attaches these reads to its results (see `grid.api.folders.effects`).
 """
 
 from __future__ import annotations
@@ -18,35 +17,22 @@ from collections.abc import Iterable, Iterator
 from typing import Final
 
 from grid.api.folders import opens, outside_writes, unsent_messages
-from grid.api.folders.changes import PRINTED, Change, Key
+from grid.api.folders.changes import Key
+from grid.api.folders.effects import Read, Reading
 from grid.api.folders.merging import siblings, temporary
 from grid.api.folders.merging.arrivals import Arrivals
 from grid.ipc import patterns
 from grid.platform import open_log
 
-READ, MISSED, LISTED, TEMPORARY, READ_ANY, MISSED_ANY = range(1, 7)
-"""The kinds of note. The text of a `TEMPORARY` note is a report of `temporary.Entries`, and that of
-a `LISTED` note is a pattern. `READ_ANY` and `MISSED_ANY` have no text. They say that a task has run
-a program on a machine without inotify, or without a seccomp filter. The other texts are names in
-the job's folder.
-"""
-NOTES_MAX: Final = 10_000
-"""The maximum number of notes on one bundle of tasks."""
+READS_MAX: Final = 10_000
+"""The maximum number of reads that are reported for one bundle of tasks."""
 TOLD_MAX: Final = 5
 """The number of files about which a connected process warns."""
 
 _told: set[str] = set()
 
 
-def note(kind: int, text: str) -> Change:
-    return Change("", PRINTED, kind, before=os.fsencode(text))
-
-
-def is_note(change: Change) -> bool:
-    return change.kind == PRINTED and bool(change.mode)
-
-
-def in_vain() -> Iterator[tuple[int, str]]:
+def in_vain() -> Iterator[Read]:
     """Yield `MISSED` with each path that `opens` has seen missing, and `LISTED` with each pattern.
 
     Many programs look for a file only in order to create or remove it. Such a file therefore counts
@@ -55,33 +41,31 @@ def in_vain() -> Iterator[tuple[int, str]]:
     for kind, path in list(opens.seen):
         if kind == open_log.SOUGHT:
             if (open_log.REMOVED, path) not in opens.seen and not os.access(path, os.F_OK):
-                yield MISSED, path
+                yield Read(Reading.MISSED, path)
         elif kind == open_log.UNREAD:
-            yield MISSED, path
+            yield Read(Reading.MISSED, path)
         elif kind == open_log.LISTED:
-            yield LISTED, f"{glob.escape(path)}/*"
+            yield Read(Reading.LISTED, f"{glob.escape(path)}/*")
         elif kind == open_log.MATCHED:
-            yield LISTED, path
+            yield Read(Reading.LISTED, path)
 
 
-def receive(notes: Iterable[Change], key: Key, arrivals: Arrivals) -> None:
-    """Check the notes of the task at position `key`. Call this before its changes are applied."""
-    for each in notes:
-        text = os.fsdecode(each.before)
+def receive(reads: Iterable[Read], key: Key, arrivals: Arrivals) -> None:
+    """Check the reads of the task at position `key`. Call this before its changes are applied."""
+    for kind, text in reads:
         name = text.removeprefix(arrivals.below)
         is_inside = text.startswith(arrivals.below) and ".." not in name.split("/")
+        is_pattern = kind == Reading.LISTED
         with arrivals.lock:
-            if each.mode == TEMPORARY:
+            if kind == Reading.TEMPORARY:
                 temporary.check(text)
-            elif each.mode == READ_ANY:
+            elif kind == Reading.READ_ANY:
                 arrivals.siblings.read(siblings.ANY_FILE, key)
-            elif each.mode == MISSED_ANY:
-                arrivals.siblings.read(siblings.ANY_NEW_FILE, key)
-            elif is_inside and not name.startswith("/") and "\0" not in name:
-                use = arrivals.siblings.listed if each.mode == LISTED else arrivals.siblings.read
+            elif is_inside and name and not name.startswith("/") and "\0" not in name:
+                use = arrivals.siblings.listed if is_pattern else arrivals.siblings.read
                 use(name, key)
-                if each.mode != READ:
-                    arrivals.check_miss(name, each.mode == LISTED, key)
+                if kind != Reading.READ:
+                    arrivals.check_miss(name, is_pattern, key)
 
 
 def check_own_folder(arrivals: Arrivals, name: str, is_pattern: bool, key: Key) -> None:

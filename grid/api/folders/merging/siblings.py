@@ -27,8 +27,6 @@ TOLD_MAX: Final = 3
 
 ANY_FILE: Final = ""
 """Stands for all existing files, if it is unknown which of them a program has read."""
-ANY_NEW_FILE: Final = "\0"
-"""Stands for all new files, if it is unknown which of them a program has looked for."""
 
 calls = itertools.count()
 """The counter that numbers this process's calls. Tasks' changes are merged in this order."""
@@ -53,6 +51,8 @@ class Siblings:
         self._writers: dict[str, list[_Use]] = {}
         """The keys of both tables are files' names, and folders' names with a final slash."""
         self._told: set[str] = set()
+        self.is_log: Callable[[str, Key], bool] = lambda name, key: False
+        """A function that returns True if the grid itself has written a file for a task."""
 
     def read(self, name: str, key: Key) -> None:
         """Record that a task has read a file, or has looked for it in vain."""
@@ -72,8 +72,8 @@ class Siblings:
                 f"map write, such as {self._shown(name)!r}: read such files only in a later call"
             )
         writer = _Use(key, name, next(calls))
-        groups = (f"{os.path.dirname(name)}/", ANY_NEW_FILE) if is_new else (ANY_FILE,)
-        for place in (name, *groups):
+        group = f"{os.path.dirname(name)}/" if is_new else ANY_FILE
+        for place in (name, group):
             _remember(self._writers, place, writer)
             for reader in self._readers.get(place, ()):
                 self._check(reader, writer, place)
@@ -85,18 +85,11 @@ class Siblings:
 
     def _check(self, reader: _Use, writer: _Use, place: str) -> None:
         is_unseen = writer.key != reader.key and writer.key[0] <= reader.key[0] < writer.seen_from
-        if not is_unseen or place in self._told:
+        if not is_unseen or place in self._told or len(self._told) >= TOLD_MAX:
+            return
+        if place != writer.name and self.is_log(writer.name, writer.key):
             return
         name = self._shown(writer.name)
-        if place == ANY_NEW_FILE:
-            self._told.add(place)
-            tell(
-                "tasks ran programs on a machine that can't see which files they look for. If one "
-                f"of them needs another's new file, such as {name!r}, run it in a later call or job"
-            )
-            return
-        if len(self._told - {ANY_NEW_FILE}) >= TOLD_MAX:
-            return
         if place == ANY_FILE:
             what = f"ran a program that may have read files that other tasks changed, like {name!r}"
         elif not place.endswith("/"):

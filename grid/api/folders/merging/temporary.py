@@ -17,8 +17,8 @@ import os
 from os import listdir, lstat  # These are the functions without the grid's patches.
 from typing import Final
 
-from grid.api import patches
 from grid.api.errors import tell
+from grid.api.folders import observer
 
 NAMES_MAX: Final = 10_000
 """The number of temporary files and folders that a script's process remembers."""
@@ -39,15 +39,16 @@ def _identity(status: os.stat_result) -> str:
 def watch_script() -> None:
     """Start to remember the files and folders that `tempfile` creates in this process."""
 
-    def note(call: patches.Call) -> None:
+    def note(event: observer.Event) -> None:
+        call, path = event.call, event.path
         is_temporary = call.frame is not None and call.frame.f_globals.get("__name__") == "tempfile"
-        if is_temporary and call.error is None and (path := call.path()):
+        if is_temporary and call.error is None and path:
             if len(_own) >= NAMES_MAX:
                 del _own[next(iter(_own))]
             _own[_hash(os.path.basename(path))] = path, _identity(lstat(path))
 
-    patches.observe("os.mkdir", after=note)
-    patches.observe("os.open", after=note)
+    observer.subscribe(observer.Action.MAKE_FOLDER, after=note)
+    observer.subscribe(observer.Action.OPEN, after=note)
 
 
 def check(report: str) -> None:

@@ -5,8 +5,7 @@ import itertools
 import pytest
 
 from grid.api.errors import GridError
-from grid.api.folders import changes
-from grid.api.folders.changes import APPENDED, EDIT, UNSURE, WHOLE, Change
+from grid.api.folders.changes import APPENDED, EDIT, WHOLE, Basis, FileChange
 from grid.api.folders.merging import siblings
 from grid.api.folders.merging.arrivals import Arrivals
 
@@ -20,9 +19,9 @@ def arrivals(tmp_path, monkeypatch):
     return Arrivals(str(tmp_path))
 
 
-def headed(header, row):
-    return Change(
-        "all.csv", APPENDED, FILE, header + row, changes.header_mark(changes.HEADER, len(header))
+def headed(header, row, basis=Basis.HEADER):
+    return FileChange(
+        "all.csv", APPENDED, FILE, header + row, basis=basis, header_bytes=len(header)
     )
 
 
@@ -50,7 +49,9 @@ def test_no_row_is_lost_below_headers_that_differ(arrivals, tmp_path, capsys, or
 @pytest.mark.parametrize("order", ORDERS)
 def test_every_version_is_kept_if_tasks_may_have_appended(arrivals, tmp_path, capsys, order):
     for index in order:
-        arrivals.make([Change("log", WHOLE, FILE, b"%d" % index, UNSURE)], (0, index))
+        arrivals.make(
+            [FileChange("log", WHOLE, FILE, b"%d" % index, basis=Basis.UNSURE)], (0, index)
+        )
     assert ((tmp_path / "log").read_text(), versions(tmp_path)) == ("2", [b"0", b"1"])
     assert capsys.readouterr().err.count("'log'") == 1
 
@@ -59,27 +60,50 @@ def test_tasks_that_looked_for_a_file_keep_their_versions_unless_those_are_equal
     arrivals, tmp_path
 ):
     for index in range(3):
-        arrivals.make([Change("cache", WHOLE, FILE, b"same", changes.LOOKED)], (0, index))
-        arrivals.make([Change("table", WHOLE, FILE, b"%d" % index, changes.LOOKED)], (0, index))
+        arrivals.make([FileChange("cache", WHOLE, FILE, b"same", basis=Basis.LOOKED)], (0, index))
+        arrivals.make(
+            [FileChange("table", WHOLE, FILE, b"%d" % index, basis=Basis.LOOKED)], (0, index)
+        )
     assert versions(tmp_path) == [b"0", b"1"]
 
 
 def test_a_file_that_only_one_task_may_have_appended_to_needs_no_word(arrivals, tmp_path, capsys):
     for index in range(3):
-        arrivals.make([Change(f"log{index}", WHOLE, FILE, b"row", UNSURE)], (0, index))
+        arrivals.make(
+            [FileChange(f"log{index}", WHOLE, FILE, b"row", basis=Basis.UNSURE)], (0, index)
+        )
     assert (len(list(tmp_path.iterdir())), capsys.readouterr().err) == (3, "")
 
 
-def test_a_repeated_header_among_appended_rows_is_kept_and_told(arrivals, tmp_path, capsys):
+@pytest.mark.parametrize("line", [b"a,b\n", b"a b\n", b"a\n"])
+def test_a_repeated_header_among_appended_rows_is_kept_and_told(arrivals, tmp_path, capsys, line):
     for index in range(2):
-        arrivals.make([Change("all.csv", APPENDED, FILE, b"a,b\n%d,1\n" % index)], (0, index))
-    assert (tmp_path / "all.csv").read_text() == "a,b\n0,1\na,b\n1,1\n"
+        arrivals.make([FileChange("all.csv", APPENDED, FILE, line + b"%d\n" % index)], (0, index))
+    assert (tmp_path / "all.csv").read_bytes() == line + b"0\n" + line + b"1\n"
     assert "if that is a header" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("order", ORDERS)
+def test_a_line_that_is_taken_for_a_header_is_also_kept_with_every_task(
+    arrivals, tmp_path, capsys, order
+):
+    for index in order:
+        arrivals.make([headed(b"x y\n", b"%d 1\n" % index, Basis.ASSUMED_FIRST_LINE)], (0, index))
+    assert (tmp_path / "all.csv").read_text() == "x y\n0 1\n1 1\n2 1\n"
+    assert versions(tmp_path) == [b"".join(b"x y\n%d 1\n" % index for index in order)]
+    assert capsys.readouterr().err.count("'all.csv'") == 1
+
+
+def test_first_lines_that_differ_are_rows(arrivals, tmp_path, capsys):
+    for index in range(2):
+        arrivals.make([headed(b"%d\n" % index, b"end\n", Basis.ASSUMED_FIRST_LINE)], (0, index))
+    assert (tmp_path / "all.csv").read_text() == "0\nend\n1\nend\n"
+    assert capsys.readouterr().err == ""
 
 
 def test_a_change_to_a_shared_file_is_an_error_that_names_it(arrivals):
     with pytest.raises(GridError, match="large file 'big' in place"):
-        arrivals.make([Change("big", EDIT, FILE, b"red", changes.DAMAGED)], (0, 0))
+        arrivals.make([FileChange("big", EDIT, FILE, b"red", basis=Basis.DAMAGED)], (0, 0))
 
 
 @pytest.mark.parametrize("reader_first", [True, False])
@@ -87,7 +111,7 @@ def test_a_reader_of_a_file_that_a_sibling_changes_is_told_of(arrivals, capsys, 
     call = next(siblings.calls)
     steps = [
         lambda: arrivals.siblings.read("journal", (call, 1)),
-        lambda: arrivals.make([Change("journal", APPENDED, FILE, b"row")], (call, 0)),
+        lambda: arrivals.make([FileChange("journal", APPENDED, FILE, b"row")], (call, 0)),
     ]
     for step in steps if reader_first else reversed(steps):
         step()
@@ -99,8 +123,10 @@ def test_readers_that_saw_what_a_loop_would_get_no_warning(arrivals, capsys):
     arrivals.siblings.read("state", (earlier, 0))
     arrivals.siblings.read("state", (call, 0))
     arrivals.siblings.listed("out/*.csv", (call, 1))
-    arrivals.make([Change(name, WHOLE, FILE, b"1") for name in ("state", "out/a.txt")], (call, 0))
+    arrivals.make(
+        [FileChange(name, WHOLE, FILE, b"1") for name in ("state", "out/a.txt")], (call, 0)
+    )
     arrivals.siblings.read("state", (next(siblings.calls), 0))
     assert capsys.readouterr().err == ""
-    arrivals.make([Change("out/a.csv", WHOLE, FILE, b"1")], (call, 0))
+    arrivals.make([FileChange("out/a.csv", WHOLE, FILE, b"1")], (call, 0))
     assert "listed 'out' while other tasks wrote 'out/a.csv'" in capsys.readouterr().err

@@ -1,0 +1,183 @@
+"""Defines what a task has done besides returning a value, and how that travels with its result.
+
+Workers fill in a `TaskEffects`, and the task's caller takes it apart. In between, it is a flat list
+of `Change` records, because all releases that share a grid must read each other's results. That
+form packs several meanings into each field. Only `to_wire` and `from_wire` know them:
+
+| Effect   | `name`         | `kind`               | `mode`   | `data`           | `before`        |
+| -------- | -------------- | -------------------- | -------- | ---------------- | --------------- |
+| printed  |                | -1, or `DEFERRED`    |          | text, or a blob  |                 |
+| warning  |                | -4                   |          | pickle           |                 |
+| file     | name           | its own, `DEFERRED`  | mode     | bytes, or a blob | digest, or mark |
+| notice   | text or folder | -2                   |          | machine          |                 |
+| leftover | name           | -3                   |          | last bytes       | version as JSON |
+| read     |                | -1                   | its kind |                  | text            |
+"""
+
+from __future__ import annotations
+
+import enum
+import json
+import os
+from collections.abc import Iterable
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+
+from grid.api.folders.changes import APPENDED, DEFERRED, EDIT, WHOLE, Basis, Change, FileChange
+from grid.api.pickling import serialize
+from grid.ipc.wire import Buffer
+
+if TYPE_CHECKING:
+    from grid.api.folders.private import Leftover
+
+_PRINTED, _NOTICE, _LEFTOVER, _WARNING = -1, -2, -3, -4
+_STORED_EDIT: Final = b"new"
+"""The mark of a `DEFERRED` change that stands for an `EDIT` of an absent file."""
+_MARKS: Final = {
+    Basis.NONE: b"",
+    Basis.UNSURE: b"unsure",
+    Basis.LOOKED: b"looked",
+    Basis.DAMAGED: b"damaged",
+    Basis.HEADER: b"header ",
+    Basis.ASSUMED_HEADER: b"header +",
+    Basis.FIRST_LINE: b"first line ",
+    Basis.ASSUMED_FIRST_LINE: b"assumed line ",
+}
+"""The words for `before`, which the size of a header follows. Release 0.10.0 reads an assumed
+header like any other, and an assumed first line like a plain append.
+"""
+_BASES: Final = {mark: basis for basis, mark in _MARKS.items()}
+
+
+class Reading(enum.IntEnum):
+    """The ways in which a task's result may depend on files. The numbers are sent."""
+
+    READ = 1
+    MISSED = 2
+    LISTED = 3
+    """The text is a pattern."""
+    TEMPORARY = 4
+    """The text is a report of `temporary.Entries`."""
+    READ_ANY = 5
+    """A program ran on a machine without inotify. There is no text."""
+
+
+class Read(NamedTuple):
+    """A use of files that the task's caller must check. The text is usually a file's name."""
+
+    kind: int
+    text: str = ""
+
+
+class Notice(NamedTuple):
+    """A warning for the user. If it has a `machine`, the text is a folder on that machine."""
+
+    text: str
+    machine: str = ""
+
+
+@dataclass
+class TaskEffects:
+    """All that one task sends with its result or its exception."""
+
+    files: list[FileChange] = field(default_factory=list)
+    """The changes to the job's folder, in an order in which they can be applied."""
+    reads: list[Read] = field(default_factory=list)
+    printed: list[Any] = field(default_factory=list)
+    """The pieces of the task's stdout. Each is bytes, or text if it mentions the job's folder, or
+    the hex hash and the size of a blob.
+    """
+    warnings: list[bytes] = field(default_factory=list)
+    """The pickled warnings of Python, for a caller that intercepts them."""
+    notices: list[Notice] = field(default_factory=list)
+    leftovers: list[Leftover] = field(default_factory=list)
+    """The changes to a sandbox's /tmp and home."""
+
+    def extend(self, later: TaskEffects) -> None:
+        """Add further effects of the same task."""
+        for name, values in vars(later).items():
+            getattr(self, name).extend(values)
+
+    def __bool__(self) -> bool:
+        return any(vars(self).values())
+
+    @property
+    def size(self) -> int:
+        """The number of bytes of data that would travel inside the result."""
+        pieces = [*self.printed, *self.warnings]
+        pieces += [file.data for file in self.files]
+        pieces += [leftover.data for leftover in self.leftovers]
+        inline = (each for each in pieces if not isinstance(each, tuple))
+        return sum(
+            len(each) if isinstance(each, str) else memoryview(each).nbytes for each in inline
+        )
+
+
+def to_wire(effects: TaskEffects) -> list[Change]:
+    """Return the form in which a task's effects are pickled with its result."""
+    found = [
+        Change("", DEFERRED if isinstance(text, tuple) else _PRINTED, data=text)
+        for text in effects.printed
+    ]
+    found += [Change("", _WARNING, data=data) for data in effects.warnings]
+    found += map(file_to_wire, effects.files)
+    found += [Change(text, _NOTICE, data=machine) for text, machine in effects.notices]
+    for name, version, data in effects.leftovers:
+        found.append(
+            Change(name, _LEFTOVER, 0, data, json.dumps(version).encode() if version else b"")
+        )
+    found += [
+        Change("", _PRINTED, int(kind), b"", os.fsencode(text)) for kind, text in effects.reads
+    ]
+    return found
+
+
+def file_to_wire(file: FileChange) -> Change:
+    """Return the wire form of one change to the job's folder."""
+    kind, before = file.kind, file.digest or _MARKS[file.basis]
+    if file.header_bytes:
+        before += b"%d" % file.header_bytes
+    if file.is_stored:
+        kind, before = DEFERRED, _STORED_EDIT if kind == EDIT else before
+    return Change(file.name, kind, file.mode, file.data, before, file.time_ns)
+
+
+def from_wire(found: Iterable[Change]) -> TaskEffects:
+    """Return the effects that `to_wire` has encoded, in this release or an earlier one."""
+    effects = TaskEffects()
+    for each in found:
+        if each.kind == _WARNING:
+            effects.warnings.append(each.data)
+        elif each.kind == _NOTICE:
+            effects.notices.append(Notice(each.name, each.data))
+        elif each.kind == _LEFTOVER:
+            # This is imported on demand, because `python job.py` has no sandbox.
+            from grid.api.folders.private import Leftover, Version
+
+            version = Version(*json.loads(each.before)) if each.before else None
+            effects.leftovers.append(Leftover(each.name, version, each.data))
+        elif each.name:
+            effects.files.append(_file_from_wire(each))
+        elif each.mode:
+            effects.reads.append(Read(each.mode, os.fsdecode(each.before)))
+        else:
+            effects.printed.append(each.data)
+    return effects
+
+
+def _file_from_wire(change: Change) -> FileChange:
+    name, kind, mode, data, before, time_ns = change
+    mark = before.rstrip(b"0123456789")
+    if before == _STORED_EDIT:
+        return FileChange(name, EDIT, mode, data, time_ns)
+    if mark not in _BASES:
+        return FileChange(name, kind, mode, data, time_ns, digest=before)
+    header_bytes = int(before.removeprefix(mark) or 0)
+    if kind == DEFERRED:
+        kind = APPENDED if header_bytes else WHOLE
+    return FileChange(name, kind, mode, data, time_ns, _BASES[mark], header_bytes)
+
+
+def in_segment(data: Buffer) -> dict[int, TaskEffects]:
+    """Return the effects in a segment of results, by the position of their result."""
+    return {position: from_wire(found) for position, found in serialize.files_in(data).items()}

@@ -1,0 +1,216 @@
+"""Turns all that shows how a job uses files into events, which the other modules consume.
+
+There are three sources, and no other module has to know which of them it can rely on:
+
+- Patches see the calls of this process's Python code. Each call is one `Event`, however many
+  modules `subscribe` to its `Action`.
+- In a worker, the kernel reports how C code and other programs open files for writing (see
+  `grid.platform.open_filter`).
+- inotify shows that a folder was listed, and which files may have changed (see `watcher.py`).
+
+The last two come too late to act on a call, so `reports` returns them after the fact.
+
+Nothing shows that C code or another program has looked for a file. The kernel could pause those
+calls too, but a signal would then make them fail, and a program would take an existing file for
+missing. Consumers therefore ask `has_run_programs`, and assume that a program has looked.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import enum
+import importlib
+import os
+import stat
+from collections.abc import Callable, Iterator
+from functools import partial
+from os import stat as os_stat  # This is the function without the grid's patches.
+from typing import Any, Final, NamedTuple
+
+from grid.api import patches
+from grid.api.folders.watcher import Watch
+from grid.platform import open_filter, open_log, processes
+from grid.platform.open_log import Entry
+
+
+class Action(enum.Enum):
+    """The things that Python code does with a path. Each value names the functions that do it."""
+
+    OPEN = "builtins.open", "os.open"
+    TEST = ("os.stat",)
+    LIST = "os.listdir", "os.scandir"
+    MATCH = "glob.iglob", "pathlib.Path.glob", "pathlib.Path.rglob"
+    """The path is a pattern. `glob.glob` is covered because it calls `iglob`."""
+    REMOVE = "os.remove", "os.unlink"
+    REMOVE_TREE = ("shutil.rmtree",)
+    MAKE_FOLDER = ("os.mkdir",)
+    TRUNCATE = ("os.truncate",)
+    START = "os.system", "subprocess.Popen._execute_child"
+    """A program is started. The event has no path."""
+
+
+class Event(NamedTuple):
+    """One call of the job's Python code."""
+
+    call: patches.Call
+    given: Any
+    """The path, or the command line, as the caller has passed it."""
+    path: str
+    """The absolute path. It is "" for a descriptor, a path relative to one, or an invalid path."""
+    flags: int = 0
+    """The flags of `os.open`, or those for which the mode of `open` stands."""
+
+    @property
+    def is_missing(self) -> bool:
+        """True after a call that has failed because the path doesn't exist."""
+        return isinstance(self.call.error, FileNotFoundError)
+
+
+Handler = Callable[[Event], object]
+
+_MODE_FLAGS: Final = {
+    "w": os.O_WRONLY | os.O_CREAT | os.O_TRUNC,
+    "a": os.O_WRONLY | os.O_CREAT | os.O_APPEND,
+    "x": os.O_WRONLY | os.O_CREAT | os.O_EXCL,
+    "+": os.O_RDWR,
+}
+
+_handlers: dict[Action, tuple[list[Handler], list[Handler]]] = {}
+_watch: Watch | None = None
+_reaped = 0
+"""The number from `processes.children_state` at the last `forget`."""
+
+
+# ---- Python's calls ----
+
+
+def subscribe(action: Action, before: Handler | None = None, after: Handler | None = None) -> None:
+    """Call the handlers around each call that does `action`, in the order of subscription.
+
+    A handler may raise an error, which the call then raises. Functions are patched only once
+    somebody subscribes, because a script that is run with `python job.py` needs few of them.
+    """
+    if action not in _handlers:
+        _handlers[action] = [], []
+        for name in action.value:
+            importlib.import_module(name.partition(".")[0])
+            patches.observe(name, before=partial(_publish, action, name, *_handlers[action]))
+    for handlers, handler in zip(_handlers[action], (before, after), strict=True):
+        if handler is not None:
+            handlers.append(handler)
+
+
+def _publish(
+    action: Action, name: str, before: list[Handler], after: list[Handler], call: patches.Call
+) -> None:
+    if action is Action.OPEN:
+        event = _opening(call, name)
+    elif action is Action.MATCH:
+        event = _matching(call, name)
+    elif action is Action.START:
+        command = call.argument(0, "command") if name == "os.system" else call.argument(1, "args")
+        event = Event(call, command, "")
+    else:
+        given = call.argument(0, "path", "." if action is Action.LIST else None)
+        event = Event(call, given, _absolute(call, given))
+    # Python would repeat an interrupted `open`. But the grid can't tell that from an interruption
+    # that does harm, and would run the task again.
+    may_pause = action in (Action.OPEN, Action.TRUNCATE) and open_filter.pauses(event.flags)
+    if may_pause and not _is_pipe(event.path):
+        call.context = open_filter.uninterrupted()
+    for handler in before:
+        handler(event)
+    for handler in after:
+        call.after.append(partial(_call_with, handler, event))
+
+
+def _call_with(handler: Handler, event: Event, _call: patches.Call) -> None:
+    handler(event)
+
+
+def _opening(call: patches.Call, name: str) -> Event:
+    if name == "os.open":
+        given, flags = call.argument(0, "path"), call.argument(1, "flags")
+    else:
+        given, mode = call.argument(0, "file"), str(call.argument(1, "mode", "r"))
+        flags = sum(_MODE_FLAGS.get(letter, 0) for letter in mode)
+    return Event(call, given, _absolute(call, given), flags if isinstance(flags, int) else 0)
+
+
+def _is_pipe(path: str) -> bool:
+    """Return True for a named pipe, whose `open` may block until a signal ends the wait."""
+    with contextlib.suppress(OSError):
+        return stat.S_ISFIFO(os_stat(path).st_mode)
+    return False
+
+
+def _matching(call: patches.Call, name: str) -> Event:
+    if name == "glob.iglob":
+        parts = [call.kwargs.get("root_dir") or "", call.argument(0, "pathname")]
+    else:
+        depth = "**" if name.endswith("rglob") else ""
+        parts = [call.argument(0, "self"), depth, call.argument(1, "pattern")]
+    pattern = None
+    with contextlib.suppress(TypeError):
+        pattern = os.path.join(*map(os.fsdecode, parts))
+    return Event(call, pattern, _absolute(call, pattern))
+
+
+def _absolute(call: patches.Call, given: Any) -> str:
+    """Return the value of `Event.path`. The patched function reports an invalid path itself."""
+    try:
+        path = os.fsdecode(given)
+        is_below_descriptor = call.kwargs.get("dir_fd") is not None and not os.path.isabs(path)
+        return (
+            os.path.abspath(path) if path and "\0" not in path and not is_below_descriptor else ""
+        )
+    except (TypeError, OSError):
+        return ""
+
+
+# ---- C code and other programs ----
+
+
+def follow(watch: Watch) -> None:
+    """Include the listings that `watch` sees in `reports`, except for Python's own."""
+    global _watch
+    _watch = watch
+    subscribe(Action.LIST, before=lambda event: expect_listing(event.path))
+
+
+def follow_listings() -> None:
+    """Begin to notice listings. The script puts that off, because it means watching reads."""
+    if _watch is not None:
+        _watch.follow_listings()
+
+
+def expect_listing(path: str) -> None:
+    """Keep a program's listing of the folder at this absolute path out of the next `reports`."""
+    if _watch is not None:
+        _watch.listings.expect(path)
+
+
+def has_run_programs() -> bool:
+    """Return True if this process has had a child since the last `forget`, however it began."""
+    reaped, has_children = processes.children_state()
+    return has_children or reaped != _reaped
+
+
+def has_reports(log: str) -> bool:
+    """Return True if `reports` may have something new."""
+    return bool(_watch and _watch.listings.found) or os.access(log, os.F_OK)
+
+
+def reports(log: str, remove: bool) -> Iterator[Entry]:
+    """Yield the entries of this process's log, and one for each folder that a program listed."""
+    yield from open_log.read(log, remove)
+    if _watch is not None and _watch.listings.found and has_run_programs():
+        yield from (Entry(open_log.LISTED, name or ".") for name in sorted(_watch.listings.found))
+
+
+def forget() -> None:
+    """Forget what programs have done so far, as at the end of a task."""
+    global _reaped
+    _reaped, _ = processes.children_state()
+    if _watch is not None:
+        _watch.listings.found.clear()

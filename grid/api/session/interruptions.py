@@ -1,0 +1,48 @@
+"""Keeps a signal that has interrupted a paused call from leading to a wrong result.
+
+The kernel pauses some calls, so that the grid can see appends and fill stubs. If a signal arrives
+at that moment, the call may fail, and a careless program goes on without its file. The grid learns
+only that some call was interrupted (see `grid.platform.open_filter`), so it assumes the worst:
+
+- A worker asks before anything that its task has computed leaves the process. After an
+  interruption it exits instead, and its tasks run again.
+- The same would probably happen again. From then on, the job's new workers on this machine have no
+  filter, and fetch their files first.
+- Those workers can't see how a program opens a file. The interrupted worker therefore leaves them
+  the appends that it has seen, in the log `opens.interrupted_log`.
+- The script's process can't take back what it has printed, so the job fails. That process is paused
+  only if it has stubs, and its own Python code is never interrupted.
+"""
+
+from __future__ import annotations
+
+import os
+from typing import Final
+
+from grid.api.folders import opens
+from grid.api.session.session import Session
+from grid.ipc import wire
+from grid.platform import open_filter
+
+CHECK_S: Final = 10.0
+"""The interval at which a long task is checked. That bounds the work that is done in vain, and ends
+a task that waits for the effect of a call which has failed.
+"""
+SCRIPT_FAILED: Final = (
+    "a signal interrupted C code or a program of the script while the grid was checking whether "
+    "to fetch a large file for it, so the job's results may be wrong: run that step as a task, "
+    "as with grid.submit(step).result(), which the grid can repeat"
+)
+
+
+def exit_if_interrupted(session: Session) -> None:
+    """End this worker if a paused call was interrupted, so that its tasks run again."""
+    if open_filter.was_interrupted():
+        opens.pass_on_appends()
+        text = (
+            "grid: a signal interrupted a call that the grid had paused, so this task runs again, "
+            "and the job's new workers on its machine are not paused\n"
+        )
+        session.channel.send(wire.Print(*session.task[:2], 2), text.encode())
+        session.channel.send(wire.Tainted())
+        os._exit(0)
