@@ -18,7 +18,7 @@ daemon.
 - `memory.py` creates and shares in-memory files.
 - `notifications.py` watches folders for changes.
 - `nvidia.py` asks NVIDIA's driver about the GPUs.
-- `open_filter.py` pauses the calls by which C code and other programs reach files.
+- `open_filter.py` pauses the calls that append to files or open stubs.
   `open_monitor.py` answers them with the help of `paused_call.py`, and `open_log.py` is the format
   in which it reports them.
 - `pipes.py` reads a child's stdout and stderr in the order in which they were written.
@@ -27,6 +27,7 @@ daemon.
 - `processes.py` inspects this process and controls its children.
 - `proxies.py` reads the variables that name this machine's proxies and certificates.
 - `resources.py` measures memory use.
+- `signals.py` keeps signals from interrupting a process's own paused calls.
 - `sockets.py` has helpers for Unix sockets.
 
 Users' processes import this package, so it depends only on the standard library. The exceptions are

@@ -8,9 +8,10 @@ from __future__ import annotations
 
 import functools
 import os
-from io import FileIO
 from types import ModuleType
 from typing import Any, Final
+
+from grid.platform.signals import open_raw
 
 VARIABLE: Final = "GRID_FORCE_FALLBACKS"
 FORCED: Final = os.environ.get(VARIABLE, "") not in ("", "0")
@@ -50,7 +51,7 @@ def read_kernel_file(path: str) -> bytes:
         return b""
     try:
         # We avoid `open`, because the user's script may have replaced it.
-        with FileIO(path) as file:
+        with open_raw(path) as file:
             return file.readall()
     except OSError:
         return b""

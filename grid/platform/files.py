@@ -22,6 +22,7 @@ from os import listdir
 from typing import Final
 
 from grid.platform.features import HAS_PROC, optional
+from grid.platform.signals import open_raw
 
 COPY_BYTES: Final = 1 << 20
 """The size of one read when the kernel can't copy between the files directly."""
@@ -124,7 +125,7 @@ def shared_lock(path: str, start: int, length: int) -> Iterator[None]:
     if not HAS_PROC or optional(fcntl, "F_OFD_SETLK") is None:
         yield
         return
-    with FileIO(path) as file:
+    with open_raw(path) as file:
         fcntl.fcntl(
             file,
             fcntl.F_OFD_SETLK,

@@ -15,7 +15,7 @@ calls without which data would be wrong or lost, and never a mere lookup such as
 
 A signal can interrupt a paused call, which then fails with EINTR unless the signal's handler has
 SA_RESTART. No program expects that of `open`, and the kernel offers no way to prevent it. A process
-can protect its own calls with `uninterrupted`. For all others, `was_interrupted` finds out
+can protect its own calls with `signals.delayed`. For all others, `was_interrupted` finds out
 afterwards.
 
 A process installs a filter, which its threads and all programs that it starts inherit. It passes
@@ -42,11 +42,10 @@ import socket
 import struct
 import sys
 import threading
-from _signal import SIG_BLOCK, SIG_SETMASK, pthread_sigmask, valid_signals  # type: ignore[import-not-found]
-from collections.abc import Iterator
 from os import open as os_open  # This is the function without the grid's patches.
 from typing import Final, NamedTuple, TypeAlias
 
+from grid.platform import signals
 from grid.platform.features import HAS_PROC, libc, read_kernel_file
 from grid.platform.paused_call import ABI, LINK, OPEN, USE, Abi, Call
 
@@ -77,7 +76,6 @@ WAITS_KILLABLY: Final = _VERSION >= (5, 19)
 """True if signals can't interrupt a call any more once the fork server has received it."""
 _WRITING: Final = os.O_ACCMODE | os.O_CREAT
 _NOT_KEEPING: Final = os.O_TRUNC | os.O_EXCL | os.O_DIRECTORY
-_SIGNALS: Final = valid_signals()
 
 _Program: TypeAlias = list[tuple[int, int, int, int]]
 """BPF instructions. Each holds a code, two jump distances and an operand. The first distance
@@ -150,7 +148,7 @@ def is_supported() -> bool:
 
 _connection: socket.socket | None = None
 _watched = Watched()
-_is_installed = _is_wide = _was_interrupted = False
+_is_wide = _was_interrupted = False
 
 
 def connect(descriptor: int) -> None:
@@ -168,10 +166,9 @@ def start(watched: Watched) -> bool:
 
 def _begin(kind: str) -> bool:
     """Install a filter for all threads of this process, and return False if that is impossible."""
-    global _is_installed
     if _connection is None or not _install(_connection, kind, _ALL_THREADS):
         return False
-    _is_installed = True
+    signals.has_filter = True
     # This call shows the fork server at which number the filter's calls begin.
     was_interrupted()
     return True
@@ -180,19 +177,7 @@ def _begin(kind: str) -> bool:
 def pauses(flags: int) -> bool:
     """Return True if this process's filter would pause an `open` with these flags."""
     keeps_content = flags & _WRITING and not flags & _NOT_KEEPING
-    return _is_wide or bool(_is_installed and keeps_content)
-
-
-@contextlib.contextmanager
-def uninterrupted() -> Iterator[None]:
-    """Delay this thread's signals until the block ends."""
-    # Blocking the signals runs pending handlers, which may raise. The mask is therefore read first.
-    mask = pthread_sigmask(SIG_BLOCK, ())
-    try:
-        pthread_sigmask(SIG_BLOCK, _SIGNALS)
-        yield
-    finally:
-        pthread_sigmask(SIG_SETMASK, mask)
+    return _is_wide or bool(signals.has_filter and keeps_content)
 
 
 def was_interrupted() -> bool:
@@ -201,8 +186,8 @@ def was_interrupted() -> bool:
     The kernel doesn't tell whether the call has then failed, or was restarted without harm.
     """
     global _was_interrupted
-    if _is_installed:
-        with uninterrupted():
+    if signals.has_filter:
+        with signals.delayed():
             try:
                 os_open("", CHECK_FLAGS)
             except OSError as error:

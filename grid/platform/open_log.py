@@ -11,8 +11,9 @@ from __future__ import annotations
 import contextlib
 import os
 from collections.abc import Iterable, Iterator
-from io import FileIO
 from typing import Final, NamedTuple
+
+from grid.platform.signals import open_raw
 
 ABSENT: Final = -1
 """The size of a file that doesn't exist."""
@@ -86,7 +87,7 @@ def path_for(root: str) -> str:
 
 def add(log: str, entry: Entry) -> None:
     """Append an entry to a log, and create the log if necessary. Raises OSError."""
-    with FileIO(log, "a") as file:
+    with open_raw(log, "a") as file:
         file.write(entry.encode())
 
 
@@ -111,7 +112,7 @@ def read(log: str, remove: bool) -> Iterator[Entry]:
     """Return the entries of a log, which may be absent, and optionally remove the log."""
     if not os.access(log, os.F_OK):
         return iter(())
-    with FileIO(log) as file:
+    with open_raw(log) as file:
         if remove:
             os.unlink(log)
         return parse(file.readall())

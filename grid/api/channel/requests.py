@@ -20,6 +20,7 @@ from collections.abc import Callable, Sequence
 
 from grid.api.errors import GridError
 from grid.ipc import wire
+from grid.platform.signals import open_raw
 
 
 class Requests:
@@ -135,7 +136,7 @@ class Requests:
         path = self.spool_path()
         try:
             # We avoid `open`, whose hooks would treat the file as one that a task has written.
-            with io.BufferedWriter(io.FileIO(path, "w")) as file:
+            with io.BufferedWriter(open_raw(path, "w")) as file:
                 file.writelines(parts)
         except OSError as error:
             with contextlib.suppress(OSError):

@@ -7,8 +7,10 @@ Each process has its own copy of the job's folder. These modules synchronize the
 
 - `folder.py` explains the design, collects a task's changes, and resets the copy afterwards.
 - `layers.py` packs the changes of a script or task, to be sent with the tasks that it submits.
+- `observer.py` turns patches, the kernel's reports and inotify (`watcher.py`) into events.
 - `changes.py` describes one change to a file, and `merging/` combines the changes of many tasks.
-- `local_copy.py` finds the changed files, using the kernel's events from `watcher.py`.
+- `effects.py` holds all that a task sends with its result, and converts it to the wire form.
+- `local_copy.py` finds the changed files.
 - `large_files.py` gives a process large files without copying them, and `digests.py` finds
   hidden edits of those files.
 - `opens.py` records how a task opened its files, and which ones it failed to find.

@@ -29,7 +29,7 @@ from typing import Any, Final, NamedTuple
 
 from grid.api import patches
 from grid.api.folders.watcher import Watch
-from grid.platform import open_filter, open_log, processes
+from grid.platform import open_filter, open_log, processes, signals
 from grid.platform.open_log import Entry
 
 
@@ -113,11 +113,9 @@ def _publish(
     else:
         given = call.argument(0, "path", "." if action is Action.LIST else None)
         event = Event(call, given, _absolute(call, given))
-    # Python would repeat an interrupted `open`. But the grid can't tell that from an interruption
-    # that does harm, and would run the task again.
     may_pause = action in (Action.OPEN, Action.TRUNCATE) and open_filter.pauses(event.flags)
     if may_pause and not _is_pipe(event.path):
-        call.context = open_filter.uninterrupted()
+        call.context = signals.delayed()
     for handler in before:
         handler(event)
     for handler in after:

@@ -16,7 +16,7 @@ from collections.abc import Iterator
 
 from grid.api.errors import GridError
 from grid.api.folders import sandbox_messages
-from grid.ipc import patterns, wire
+from grid.ipc import wire
 from grid.ipc.phrases import first_few
 
 CHAIN_MAX = 20
@@ -82,17 +82,10 @@ def is_session(setup: wire.Setup) -> bool:
 
 def _not_sent(path: str, setup: wire.Setup) -> str:
     """Return the rest of a sentence that begins with `path`, such as "was not sent with ..."."""
-    if patterns.is_hidden(os.path.basename(path), is_file=True):
-        return "was not sent with the job: a file whose name begins with a dot needs its own --file"
     if is_session(setup):
         return (
             f"is not on peer {setup.name}: grid.connect() doesn't send your files, "
             "so pass their contents to the tasks"
-        )
-    if patterns.is_hidden(path, is_file=True):
-        return (
-            "was not sent with the job: the files in a folder whose name begins with a dot "
-            "are sent only if you name them, or that folder, with --file"
         )
     script = shlex.quote(os.path.relpath(setup.script, setup.workdir))
     if spec := getattr(sys.modules.get("__main__"), "__spec__", None):

@@ -14,7 +14,6 @@ from __future__ import annotations
 import contextlib
 import os
 from collections.abc import Iterable
-from io import FileIO
 from os import listdir  # This is the function without the grid's patches.
 from typing import Final
 
@@ -34,6 +33,7 @@ from grid.platform.notifications import (
     WATCH_ENDED,
     Notifications,
 )
+from grid.platform.signals import open_raw
 
 READ_FIRST: Final = 1 << 16
 """An extra bit in a file's event mask, which means that the file's first event was a read."""
@@ -91,7 +91,7 @@ class Watch:
         """Start to fill `listings`, even if reads are not among the events that `take` returns."""
         if not self._extra_kinds:
             self._extra_kinds, self.listings = READ, Listings(self._root)
-            with FileIO(f"{os.path.dirname(self._root)}/{WALK_MARKER}", "a") as marker:
+            with open_raw(f"{os.path.dirname(self._root)}/{WALK_MARKER}", "a") as marker:
                 self._walk_marker = self._events.watch(str(marker.name), OPEN | CLOSE_READ)
             self.follow([*self._folders.values()])
 

@@ -23,7 +23,6 @@ import pickle
 import struct
 import types
 from collections.abc import Callable, Iterable, Sequence
-from io import FileIO
 from typing import Any, NamedTuple
 
 from grid.api.errors import UnpicklableResult
@@ -55,6 +54,7 @@ from grid.ipc.segment_format import (
 )
 from grid.ipc.wire import Buffer, Read
 from grid.platform.memory import keep_freed_memory
+from grid.platform.signals import open_raw
 
 EXCEPTION_BYTES_MAX = 1 << 20
 """The size limit for a pickled exception, which has to fit into a single message. If an exception
@@ -398,7 +398,7 @@ def map_file(path: str, private: bool = True) -> memoryview:
     If `private` is true, the memory is writable, but writes never reach the file. Otherwise the
     memory is read-only.
     """
-    with FileIO(path) as file:
+    with open_raw(path) as file:
         if not os.fstat(file.fileno()).st_size:
             return memoryview(b"")
         return memoryview(

@@ -28,6 +28,7 @@ from grid.api.remote_files import fs_link
 from grid.api.scratch import scratch
 from grid.api.session.current import current
 from grid.ipc import file_requests, wire
+from grid.platform.signals import open_raw
 
 AHEAD_BYTES_MIN = 64 << 10
 """The fewest bytes to fetch after a seek. It covers the footer of most Parquet files."""
@@ -182,7 +183,7 @@ def _open(extent: Extent) -> tuple[io.FileIO, bool]:
     else:
         into = "" if isinstance(extent.source, os.PathLike) else current().requests.spool_path()
     path = _fetch(extent, into)
-    file = io.FileIO(path)
+    file = open_raw(path)
     if path == into:
         os.unlink(path)
     return file, path != into

@@ -36,16 +36,7 @@ OPEN = "; if the script writes it: close it before the call"
         (lambda: os.stat("a.csv"), f"a.csv {UNSENT} a.csv job.py{OPEN}"),
         (lambda: os.stat(b"/jobs/code/desk/x/a.csv"), f"x/a.csv {UNSENT} x/a.csv job.py{OPEN}"),
         (lambda: os.stat("/jobs/code/a.csv"), f"../a.csv {UNSENT} ../a.csv job.py{OPEN}"),
-        (
-            lambda: os.stat(".env"),
-            ".env was not sent with the job: "
-            "files whose names begin with a dot stay on your machine",
-        ),
-        (
-            lambda: os.stat(".aws/config"),
-            ".aws/config was not sent with the job: the files in a folder whose name begins with a"
-            " dot are sent only if you name them, or that folder, with --file",
-        ),
+        (lambda: os.stat(".env"), f".env {UNSENT} .env job.py{OPEN}"),
         (chained, f"my data.csv {UNSENT} 'my data.csv' job.py{OPEN}"),
         (
             lambda: os.stat("/nowhere/a.csv"),

@@ -6,6 +6,7 @@ import sys
 import pytest
 
 from grid.platform import open_filter
+from grid.platform.features import HAS_PROC
 from grid.worker.sandbox.probe import probe
 from tests import PATIENCE_S
 from tests.e2e.grids import Grid, runs
@@ -36,31 +37,90 @@ def peer(two, tmp_path):
 
 
 def warnings_in(done):
-    return [line for line in done.err.splitlines() if "--file" in line]
+    """Return the lines that advise a `--file`, apart from the one about all that stays at home."""
+    lines = [line for line in done.err.splitlines() if line.startswith(("grid: ", "warning: "))]
+    return [line for line in lines if "--file" in line]
+
+
+def advised(done):
+    return sorted(each.rpartition("--file ")[2] for each in warnings_in(done))
 
 
 @sees_programs
-def test_commands_are_told_what_they_missed_and_destroy_nothing(peer):
-    line = 'n=1; cat "$(echo $0 bai | tr " " .)"; test -f done$n; ls data$n; echo new >> rows$n'
-    line += "; test -f out$n || echo new > out$n"
+def test_commands_destroy_nothing_that_they_may_have_looked_for(peer):
+    line = "n=1; echo new >> rows$n; test -f out$n || echo new > out$n; echo old > done$n"
     done = peer("submit", "--each", "*.bam", "--", "sh", "-c", line, "{}")
-    added = sorted(each.rpartition("--file ")[2] for each in warnings_in(done))
-    assert (done.status, added) == (0, ["a.bam.bai", "data1", "done1", "out1", "rows1"]), done.err
+    assert (done.status, advised(done)) == (0, ["out1", "rows1"]), done.err
     assert (peer.folder / "rows1").read_text() == "old\n"
-    assert [path.read_text() for path in peer.folder.glob("grid-*/previous/out1")] == ["old\n"]
+    kept = {path.name: path.read_text() for path in peer.folder.glob("grid-*/previous/*")}
+    assert kept == {"out1": "old\n"}
     assert [path.read_text() for path in peer.folder.glob("grid-*/rows1")] == ["new\n"]
 
 
-@sees_programs
+@pytest.mark.parametrize(
+    ("line", "name"),
+    [
+        ('cat "$(echo $0 bai | tr " " .)"', "a.bam.bai"),
+        ("n=1; cat $PWD/data$n/x.csv", "data1"),
+        ("n=1; ls data$n", "data1"),
+        ("cat \"$(echo 'eert_ym' | rev | tr _ ' ')\"", "'my tree'"),
+    ],
+)
+def test_a_failed_command_is_told_of_the_unsent_file_that_its_error_names(peer, line, name):
+    (peer.folder / "my tree").touch()
+    done = peer("submit", "--each", "*.bam", "--", "sh", "-c", line, "{}")
+    assert (done.status, advised(done)) == (1, [name]), done.err
+
+
+def test_a_failed_command_is_told_of_another_commands_file_that_its_error_names(peer):
+    (peer.folder / "data1/y.csv").touch()
+    line = 'cat "$(echo $0 | tr x y)"'
+    done = peer("submit", "--each", "data1/*", "--", "sh", "-c", line, "{}")
+    assert (done.status, advised(done)) == (1, ["data1/y.csv"]), done.err
+
+
+# The peer's own walks can hide a single listing.
+LIST_OFTEN = "for n in $(seq 50); do ls $(dirname $0) >/dev/null; done"
+
+
+@pytest.mark.skipif(not HAS_PROC, reason="needs inotify")
+@pytest.mark.parametrize("caller", ["a command", "the script"])
+def test_a_program_that_lists_a_folder_with_unsent_files_is_told(peer, caller):
+    (peer.folder / "data1/y.csv").touch()
+    words = ["--", "sh", "-c", LIST_OFTEN.replace("$0", "$(echo 1atad | rev)/x")]
+    if caller == "the script":
+        words = [peer.script(f"import os; os.system({words[-1]!r})")]
+    done = peer("submit", "--file", "data1/x.csv", *words)
+    assert (done.status, advised(done)) == (0, ["data1"]), done.err
+
+
+def test_the_peers_own_listings_cause_no_warning(peer):
+    # The command ends once the peer has walked the job's folders, which it does only in a sandbox.
+    if probe().why or not HAS_PROC:
+        pytest.skip("the peer measures only the folders of a sandbox")
+    script = """
+import ctypes, os
+libc = ctypes.CDLL(None)
+queue = libc.inotify_init()
+libc.inotify_add_watch(queue, b".", 1)
+os.read(queue, 4096)
+"""
+    done = peer("submit", "--", sys.executable, "-I", "-S", "-c", script)
+    assert (done.status, warnings_in(done)) == (0, []), done.err
+
+
+@pytest.mark.skipif(not HAS_PROC, reason="needs inotify")
 def test_a_command_is_told_of_the_files_that_only_other_commands_get(peer):
     (peer.folder / "data1/y.csv").touch()
-    done = peer("submit", "--each", "data1/*", "--", "sh", "-c", 'ls "$(dirname $0)"', "{}")
+    done = peer(
+        "submit", "--each", "data1/*", "--", "sh", "-c", f"{LIST_OFTEN}; ls $(dirname $0)", "{}"
+    )
     runs(done, "x.csv\ny.csv\n")
-    assert [each.rpartition("--file ")[2] for each in warnings_in(done)] == ["data1/y.csv"]
+    assert advised(done) == ["data1/y.csv"]
 
 
 @sees_programs
-def test_a_job_that_only_replaces_earlier_outputs_gets_no_message(peer):
+def test_earlier_outputs_that_a_program_replaces_are_kept_with_one_message(peer):
     (peer.folder / "helper.py").write_text("ROW = 'new'\n")
     script = """
 import os, helper
@@ -69,9 +129,27 @@ print(helper.ROW)
 """
     done = peer("submit", "--array", "1-1", "--", "python", peer.script(script, "fit.py"), "{}")
     runs(done, "new\n")
-    assert warnings_in(done) == []
+    assert len(warnings_in(done)) == 1, done.err
+    assert sorted(path.name for path in peer.folder.glob("grid-*/previous/*")) == ["done1", "out1"]
     names = ("gone1", "out1", "done1")
     assert [(peer.folder / name).read_text() for name in names] == ["new\n", script, "\n\n"]
+
+
+def test_earlier_outputs_that_python_replaces_need_no_message(peer):
+    script = """
+import os, grid
+def write(direct, renamed):
+    for name in direct[::-1], "part":
+        with open(name, "w") as file:
+            file.write("new")
+    os.replace("part", renamed[::-1])
+write("1swor", "1enod")
+grid.submit(write, "1tuo", "1enog").result()
+"""
+    done = peer.job(script)
+    assert (done.status, warnings_in(done)) == (0, []), done.err
+    names = ("rows1", "done1", "out1", "gone1")
+    assert [(peer.folder / name).read_text() for name in names] == ["new"] * 4
 
 
 def test_a_script_that_appends_to_an_unsent_file_leaves_it_alone(peer):
@@ -147,6 +225,53 @@ list(grid.map(add, range(3)))
 """
     runs(peer.job(script), "")
     assert (peer.folder / "table").read_text() == "number\n0\n1\n2\n"
+
+
+@sees_programs
+@pytest.mark.parametrize("header", ["run value", "run", "run|value"])
+def test_a_header_is_recognized_by_how_it_was_written(peer, header):
+    table = f"h=; [ -f table ] || h='{header}\\n'; printf \"$h%s\\n\" $0 >> table"
+    log = "echo start >> log; echo $0 >> log"
+    done = peer("submit", "--array", "1-3", "--", "sh", "-c", f"{table}; {log}", "{}")
+    assert (peer.folder / "table").read_text() == f"{header}\n1\n2\n3\n"
+    assert (peer.folder / "log").read_text() == "start\n1\nstart\n2\nstart\n3\n"
+    assert "several tasks began 'table' with the same line" in done.err
+
+
+def test_no_version_is_lost_if_programs_create_a_file_that_they_would_append_to(peer):
+    line = "if [ -f all ]; then echo row$0 >> all; else echo row$0 > all; fi"
+    done = peer("submit", "--array", "1-3", "--", "sh", "-c", line, "{}")
+    paths = [peer.folder / "all", *peer.folder.glob("grid-versions/*")]
+    assert sorted(path.read_text() for path in paths) == ["row1\n", "row2\n", "row3\n"]
+    assert "several tasks wrote 'all'" in done.err
+
+
+@pytest.mark.parametrize("content", [None, "", "first\n"])
+@pytest.mark.parametrize(
+    "use",
+    [
+        "file = open('ids', 'a+'); file.seek(0); print(len(file.read()), file=file); file.close()",
+        "file = open('ids', 'a+'); print(n, file=file); file.seek(0); file.read(); file.close()",
+        pytest.param(
+            "os.system('''perl -e 'open F, \"+>>ids\"; seek F, 0, 0; <F>; print F \"x\"' ''')",
+            marks=sees_programs,
+        ),
+    ],
+    ids=["reads first", "appends first", "program"],
+)
+def test_a_task_that_reads_through_its_appending_descriptor_is_told(peer, use, content):
+    create = "" if content is None else f"with open('ids', 'w') as file: file.write({content!r})"
+    script = f"import os, grid\n{create}\ndef use(n):\n    {use}\nlist(grid.map(use, range(3)))"
+    done = peer.job(script)
+    assert "'ids' while other tasks changed that file" in done.err
+
+
+def test_a_listing_is_not_blamed_for_missing_the_logs_of_slurm(peer):
+    (peer.folder / "job.sh").write_text(
+        "#!/bin/bash\n#SBATCH --array=1-3 -o run-%a.log -e run-%a.err\necho case_*\n"
+    )
+    done = peer("submit", "job.sh")
+    assert (done.status, "did not see" in done.err) == (0, False), done.err
 
 
 def test_tasks_that_meet_outside_the_rule_are_told(peer):

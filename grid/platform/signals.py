@@ -1,0 +1,44 @@
+"""Keeps signals from interrupting this process's own calls while the kernel may pause them.
+
+Python would repeat an interrupted `open`. But the grid can't tell that from an interruption that
+does harm (see `open_filter.py`), and would run the task again.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from _signal import (  # type: ignore[import-not-found]
+    SIG_BLOCK,
+    SIG_SETMASK,
+    pthread_sigmask,
+    valid_signals,
+)
+from collections.abc import Iterator
+from io import FileIO
+from typing import Final
+
+_ALL: Final = valid_signals()
+"""The module `signal` is avoided, because it takes a microsecond to wrap each of these numbers."""
+
+has_filter = False
+"""True if the kernel pauses some calls of this process."""
+
+
+@contextlib.contextmanager
+def delayed() -> Iterator[None]:
+    """Delay this thread's signals until the block ends."""
+    # Blocking the signals runs pending handlers, which may raise. The mask is therefore read first.
+    mask = pthread_sigmask(SIG_BLOCK, ())
+    try:
+        pthread_sigmask(SIG_BLOCK, _ALL)
+        yield
+    finally:
+        pthread_sigmask(SIG_SETMASK, mask)
+
+
+def open_raw(path: str, mode: str = "r") -> FileIO:
+    """Open one of the grid's own files, unseen by patches and undisturbed by signals."""
+    if not has_filter:
+        return FileIO(path, mode)
+    with delayed():
+        return FileIO(path, mode)
