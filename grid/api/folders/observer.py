@@ -36,7 +36,8 @@ from grid.platform.open_log import Entry
 class Action(enum.Enum):
     """The things that Python code does with a path. Each value names the functions that do it."""
 
-    OPEN = "builtins.open", "os.open"
+    OPEN = ("builtins.open",)
+    OPEN_DESCRIPTOR = ("os.open",)
     TEST = ("os.stat",)
     LIST = "os.listdir", "os.scandir"
     MATCH = "glob.iglob", "pathlib.Path.glob", "pathlib.Path.rglob"
@@ -68,6 +69,7 @@ class Event(NamedTuple):
 
 Handler = Callable[[Event], object]
 
+_PAUSED: Final = Action.OPEN, Action.OPEN_DESCRIPTOR, Action.TRUNCATE
 _MODE_FLAGS: Final = {
     "w": os.O_WRONLY | os.O_CREAT | os.O_TRUNC,
     "a": os.O_WRONLY | os.O_CREAT | os.O_APPEND,
@@ -103,17 +105,21 @@ def subscribe(action: Action, before: Handler | None = None, after: Handler | No
 def _publish(
     action: Action, name: str, before: list[Handler], after: list[Handler], call: patches.Call
 ) -> None:
+    flags = 0
     if action is Action.OPEN:
-        event = _opening(call, name)
+        given, mode = call.argument(0, "file"), str(call.argument(1, "mode", "r"))
+        flags = sum(_MODE_FLAGS.get(letter, 0) for letter in mode)
+    elif action is Action.OPEN_DESCRIPTOR:
+        given, flags = call.argument(0, "path"), call.argument(1, "flags")
     elif action is Action.MATCH:
-        event = _matching(call, name)
+        given = _pattern(call, name)
     elif action is Action.START:
-        command = call.argument(0, "command") if name == "os.system" else call.argument(1, "args")
-        event = Event(call, command, "")
+        given = call.argument(0, "command") if name == "os.system" else call.argument(1, "args")
     else:
         given = call.argument(0, "path", "." if action is Action.LIST else None)
-        event = Event(call, given, _absolute(call, given))
-    may_pause = action in (Action.OPEN, Action.TRUNCATE) and open_filter.pauses(event.flags)
+    path = "" if action is Action.START else _absolute(call, given)
+    event = Event(call, given, path, flags if isinstance(flags, int) else 0)
+    may_pause = action in _PAUSED and open_filter.pauses(event.flags)
     if may_pause and not _is_pipe(event.path):
         call.context = signals.delayed()
     for handler in before:
@@ -126,15 +132,6 @@ def _call_with(handler: Handler, event: Event, _call: patches.Call) -> None:
     handler(event)
 
 
-def _opening(call: patches.Call, name: str) -> Event:
-    if name == "os.open":
-        given, flags = call.argument(0, "path"), call.argument(1, "flags")
-    else:
-        given, mode = call.argument(0, "file"), str(call.argument(1, "mode", "r"))
-        flags = sum(_MODE_FLAGS.get(letter, 0) for letter in mode)
-    return Event(call, given, _absolute(call, given), flags if isinstance(flags, int) else 0)
-
-
 def _is_pipe(path: str) -> bool:
     """Return True for a named pipe, whose `open` may block until a signal ends the wait."""
     with contextlib.suppress(OSError):
@@ -142,16 +139,15 @@ def _is_pipe(path: str) -> bool:
     return False
 
 
-def _matching(call: patches.Call, name: str) -> Event:
+def _pattern(call: patches.Call, name: str) -> str:
     if name == "glob.iglob":
         parts = [call.kwargs.get("root_dir") or "", call.argument(0, "pathname")]
     else:
         depth = "**" if name.endswith("rglob") else ""
         parts = [call.argument(0, "self"), depth, call.argument(1, "pattern")]
-    pattern = None
     with contextlib.suppress(TypeError):
-        pattern = os.path.join(*map(os.fsdecode, parts))
-    return Event(call, pattern, _absolute(call, pattern))
+        return os.path.join("", *map(os.fsdecode, parts))
+    return ""
 
 
 def _absolute(call: patches.Call, given: Any) -> str:

@@ -19,7 +19,7 @@ import functools
 import os
 import stat
 from collections.abc import Callable
-from io import FileIO, IOBase
+from io import FileIO
 from typing import Final
 
 from grid.api.folders import large_files, observer
@@ -158,6 +158,7 @@ def _see(kind: str, path: str, number: int) -> None:
 def note_modes() -> None:
     """Start to record how Python opens the job's files, including attempts that fail."""
     observer.subscribe(Action.OPEN, before=_before_open, after=_after_open)
+    observer.subscribe(Action.OPEN_DESCRIPTOR, before=_before_open)
     observer.subscribe(Action.REMOVE, after=_after_removal)
 
 
@@ -182,8 +183,8 @@ def _before_open(event: Event) -> None:
 def _after_open(event: Event) -> None:
     if event.is_missing:
         record(open_log.UNREAD, event.path)
-    # The mode "x" refuses an existing file. `os.open` gets that flag mostly for random names.
-    elif event.flags & os.O_EXCL and isinstance(event.call.result, IOBase):
+    elif event.flags & os.O_EXCL and event.call.error is None:
+        # The mode "x" would have refused an existing file.
         record(open_log.SOUGHT, event.path)
         record(open_log.KEPT, event.path)
 

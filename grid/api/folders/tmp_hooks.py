@@ -31,7 +31,7 @@ def guard(setup: wire.Setup) -> None:
     observer.subscribe(Action.REMOVE_TREE, before=_before_removal)
     observer.subscribe(Action.MAKE_FOLDER, functools.partial(_before_mkdir, setup), _after_mkdir)
     if setup.role == "worker":
-        observer.subscribe(Action.OPEN, after=_after_open)
+        observer.subscribe(Action.OPEN_DESCRIPTOR, after=_after_open)
         observer.subscribe(Action.START, before=_hold_paths_in)
 
 

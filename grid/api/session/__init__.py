@@ -12,6 +12,7 @@ which runs the job's tasks. Start with `session.py`.
 - `setups.py` records the functions passed to `grid.setup`, and calls them in workers.
 - `attempts.py` holds the checkpoints of the running task.
 - `call_counts.py` numbers a caller's calls, so that actors can recognise a rerun.
+- `interruptions.py` ends a worker in which a signal has interrupted a paused call.
 - `seeds.py` derives the random seed of each task.
 - `task_output.py` writes the stdout of tasks when their results are read.
 - `callers.py` shows the output of tasks in the notebook cell that started them.

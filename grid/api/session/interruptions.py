@@ -11,7 +11,7 @@ only that some call was interrupted (see `grid.platform.open_filter`), so it ass
 - Those workers can't see how a program opens a file. The interrupted worker therefore leaves them
   the appends that it has seen, in the log `opens.interrupted_log`.
 - The script's process can't take back what it has printed, so the job fails. That process is paused
-  only if it has stubs, and its own Python code is never interrupted.
+  only if it has stubs, and the opens of its own Python code are never interrupted.
 """
 
 from __future__ import annotations

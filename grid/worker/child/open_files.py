@@ -51,8 +51,7 @@ class OpenFiles:
 
     def _opened(self, event: observer.Event) -> None:
         call, path = event.call, event.path
-        # `os.open` returns a descriptor, which has no buffer.
-        if call.error is None and event.flags & os.O_ACCMODE and not isinstance(call.result, int):
+        if call.error is None and event.flags & os.O_ACCMODE:
             self.files.add(call.result)
             outside_writes.current.note(path)
             paths = self.of_task()

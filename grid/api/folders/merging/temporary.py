@@ -48,7 +48,7 @@ def watch_script() -> None:
             _own[_hash(os.path.basename(path))] = path, _identity(lstat(path))
 
     observer.subscribe(observer.Action.MAKE_FOLDER, after=note)
-    observer.subscribe(observer.Action.OPEN, after=note)
+    observer.subscribe(observer.Action.OPEN_DESCRIPTOR, after=note)
 
 
 def check(report: str) -> None:
