@@ -37,6 +37,7 @@ from grid.ipc.errors import PackError
 from grid.ipc.temporary import TemporaryFolder
 from grid.peer.home import Home, parse_size
 from grid.protocol import features
+from grid.protocol.job import JobKind
 
 SCRIPT = """# /// script
 # dependencies = {requirements}
@@ -235,7 +236,8 @@ def _run_on_grid(
         with staging_folder(home.staging) as staging:
             with contextlib.chdir(script.parent):
                 submission = pack_job(Job(script, [], options, None, False, None), staging) | {
-                    "lay_out": False
+                    "lay_out": False,
+                    "kind": JobKind.QUERY,
                 }
             needs = features.TABLES, features.SQL_GUARDS
             submission["needs"] = [*submission.get("needs", ()), *needs]

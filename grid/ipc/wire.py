@@ -23,6 +23,7 @@ any third-party package except msgspec.
 
 from __future__ import annotations
 
+import enum
 import struct
 from functools import reduce
 from operator import or_
@@ -183,6 +184,19 @@ ANSWERED_AHEAD = Parcel(b"")
 # ---- peer → child ----
 
 
+class JobKind(enum.StrEnum):
+    """The way in which a job was submitted. `grid.protocol.job.kind_of` reads it from a spec."""
+
+    SCRIPT = "script"
+    """A Python script or module of `grid submit`."""
+    SESSION = "session"
+    """A process that has called `grid.connect()`. It has no script, and sends no data files."""
+    COMMANDS = "commands"
+    """Programs or shell scripts, which a generated script runs."""
+    QUERY = "query"
+    """A query of `grid sql`, which a generated script runs."""
+
+
 class Setup(ToChild, tag=1, frozen=True):
     """The first message to every child, which gives the child its role and describes its job."""
 
@@ -297,6 +311,8 @@ class Setup(ToChild, tag=1, frozen=True):
     """True if `workdir` is the user's own folder, which the job's machines share. `code` then has
     none of the user's files.
     """
+    kind: JobKind | None = None
+    """The job's kind. A running peer of an earlier release gives none."""
 
 
 class Function(ToChild, tag=2, frozen=True):

@@ -12,7 +12,7 @@ from grid.packing.imports import Imports
 from grid.packing.packages.choose import Wanted
 from grid.packing.packages.shipment import Shipment
 from grid.protocol import features
-from grid.protocol.job import InPlace
+from grid.protocol.job import InPlace, JobKind
 
 TARBALL = "code.tar"
 """The name of the job's tarball in the staging folder."""
@@ -74,6 +74,7 @@ class Submission:
     """The kinds of machine that can load the job's compiled code. Empty means any machine."""
     in_place: InPlace | None = None
     """The folder of a job with `--in-place`."""
+    kind: JobKind = JobKind.SCRIPT
 
 
 def merge_options(header: dict[str, Any], line: Mapping[str, Any]) -> dict[str, Any]:

@@ -21,6 +21,7 @@ from blake3 import blake3
 from dht.core.identity import Identity, PeerId, peer_id, verify
 from dht.core.membership import Certificate, Chain, Role
 from grid.ipc.units import PRIORITY_MAX as PRIORITY_MAX
+from grid.ipc.wire import JobKind as JobKind
 from grid.protocol import codec, features
 from grid.protocol.branches import Branch
 from grid.protocol.errors import RefusedError
@@ -43,6 +44,9 @@ WHEEL_NAME: Final = re.compile(r"(?=.{,255}\Z)\w[\w.]*-[\w.+!]+(-[\w.]+){3,4}\.w
 
 STEPS_MAX: Final = 256
 """The maximum number of earlier jobs that one job waits for or takes files from."""
+
+SESSION_SCRIPT: Final = "session/session"
+"""The `script` of a `grid.connect()` session in every release. No such file exists."""
 
 PENDING: Final = "pending"
 RUNNING: Final = "running"
@@ -210,6 +214,8 @@ class JobSpec(msgspec.Struct, array_like=True, frozen=True):
     """The folder in which the job works on every machine. See `grid.worker.in_place`."""
     after: Steps = ()
     """The jobs for which this one waits. Each comes after those for which it has waited itself."""
+    kind: JobKind | None = None
+    """The job's kind, which a signed spec may leave out. Read it only through `kind_of`."""
 
     @classmethod
     def from_earlier_layout(cls, payload: bytes) -> JobSpec | None:
@@ -240,6 +246,20 @@ class JobSpec(msgspec.Struct, array_like=True, frozen=True):
         return msgspec.structs.replace(spec, needs=(features.FORMAT_1,))
 
 
+def kind_of(spec: JobSpec) -> JobKind:
+    """Return the kind that the job was given when it was submitted."""
+    return spec.kind or _implied_kind(spec)
+
+
+def _implied_kind(spec: JobSpec) -> JobKind:
+    """Return the kind of a spec that states none, as those of releases up to 0.10 never do."""
+    if features.COMMANDS in spec.needs:
+        return JobKind.COMMANDS
+    if features.TABLES in spec.needs and not spec.lay_out:
+        return JobKind.QUERY
+    return JobKind.SESSION if spec.script == SESSION_SCRIPT else JobKind.SCRIPT
+
+
 def is_format_1(payload: bytes) -> bool:
     """Return whether the first release (commit 19180a6) wrote this spec."""
     return JobSpec.from_earlier_layout(payload) is not None
@@ -262,7 +282,10 @@ def sign_spec(spec: JobSpec, identity: Identity, chain: Chain) -> SignedSpec:
     """Encode a spec and sign it with `identity`, which must be the submitter's."""
     assert spec.submitter == identity.public
     # Trailing fields that the second release lacks are left out if they are unused. A job that uses
-    # nothing new thus has the same bytes and the same id in every release.
+    # nothing new thus has the same bytes and the same id in every release. For the same reason,
+    # the kind is left out if the other fields imply it.
+    if spec.kind is _implied_kind(spec):
+        spec = msgspec.structs.replace(spec, kind=None)
     fields = list(msgspec.structs.astuple(spec))
     while len(fields) > FORMAT_2_FIELDS and not fields[-1]:
         fields.pop()

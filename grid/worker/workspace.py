@@ -38,7 +38,7 @@ from grid.platform import executables, open_filter
 from grid.platform.placeholders import Table, can_exist_in
 from grid.protocol import features
 from grid.protocol.errors import PeerError, RefusedError, in_one_line
-from grid.protocol.job import JobId, JobSpec, first_leader
+from grid.protocol.job import JobId, JobKind, JobSpec, first_leader, kind_of
 from grid.protocol.limits import HEARTBEAT_S
 from grid.protocol.policy import Refusal
 from grid.protocol.reports import trace
@@ -321,6 +321,7 @@ class _Builder:
     ) -> None:
         """Create the workspace's folder, and connect the job's `data` to it."""
         self._job, self._spec, self._services, self._data = job, spec, services, data
+        self._kind = kind_of(spec)
         self._sandbox_spec, self._spare = sandbox_spec, spare
         self._processes: JobProcesses | None = None
         self._runner: TaskRunner | None = None
@@ -366,14 +367,13 @@ class _Builder:
         inputs.room_bytes = min(
             services.limits.scratch_bytes or math.inf, services.store.quota_bytes
         )
-        inputs.has_commands = features.COMMANDS in spec.needs
+        inputs.has_commands = self._kind is JobKind.COMMANDS
         inputs.links = self.stubs is not None
         is_large = await trio.to_thread.run_sync(lambda: inputs.is_large)
         if is_large and self.stubs is not None:
             await inputs.defer(self.stubs)
         # The tasks of `grid sql` ask for each of their files, and never look into the folder.
-        is_query = features.TABLES in spec.needs and not spec.lay_out
-        if leads or inputs.is_deferred or not is_query:
+        if leads or inputs.is_deferred or self._kind is not JobKind.QUERY:
             place = partial(_place, self._code, os.path.dirname(spec.script).lstrip("/"))
             await inputs.lay_out(place, replaces=inherited is not None)
 
@@ -444,6 +444,7 @@ class _Builder:
             worker_copy_bytes=copy_bytes // max(self._services.slots.total, 1),
             defers_inputs=data.inputs is not None and data.inputs.is_deferred,
             in_place=spec.in_place is not None,
+            kind=self._kind,
         )
 
     def _copy_bytes(self) -> int:
@@ -472,7 +473,7 @@ class _Builder:
             spare=self._spare,
             gpu_variables=gpu_variables,
         )
-        if features.COMMANDS in self._spec.needs:
+        if self._kind is JobKind.COMMANDS:
             await self._processes.require(self._spec.argv)
         return self._processes
 
@@ -488,7 +489,7 @@ class _Builder:
         stores_results: Callable[[], bool] = bool
         # The leader must compare verified results, and can't restart a connected process in order
         # to compute a lost one again.
-        if not spec.options.verify and not _is_connected(spec):
+        if not spec.options.verify and self._kind is not JobKind.SESSION:
             stores_results = partial(_needs_futures, services, spec)
         runner = self._runner = TaskRunner(
             services.slots,
@@ -503,7 +504,7 @@ class _Builder:
         )
         runner.tracer.open(data.lane)
         runner.is_exclusive = spec.in_place is not None
-        runner.runs_commands = features.COMMANDS in spec.needs
+        runner.runs_commands = self._kind is JobKind.COMMANDS
         runner.separates_gpu_tasks = not self._all_see_gpus
         processes.free_idle = partial(idle.free, runner.workers)
         processes.on_exceeded = lambda error: nursery.start_soon(_give_up, error)
@@ -527,7 +528,7 @@ class _Builder:
     def _all_see_gpus(self) -> bool:
         """True if all processes have the GPUs, as with a GPU tag or in a `grid.connect` session."""
         return visible.asks_for_gpu(self._services.slots.tags) and (
-            _is_connected(self._spec) or visible.asks_for_gpu(self._spec.options.tags)
+            self._kind is JobKind.SESSION or visible.asks_for_gpu(self._spec.options.tags)
         )
 
     async def aclose(self) -> None:
@@ -561,11 +562,6 @@ def _check_accepted(spec: JobSpec, services: Services, caller: Caller | None) ->
     foreign = [executables.why_foreign(each, "the job's code") for each in spec.platforms]
     if foreign and all(foreign):
         raise RefusedError(foreign[0])
-
-
-def _is_connected(spec: JobSpec) -> bool:
-    """Return True for the job of a `grid.connect` session."""
-    return os.path.basename(spec.script) == "session"
 
 
 def _needs_futures(services: Services, spec: JobSpec) -> bool:

@@ -50,6 +50,7 @@ from grid.packing.path_literals import UNKNOWN
 from grid.packing.staging import Recipient
 from grid.packing.submission import TARBALL, Submission, assemble, merge_options, wanted_by
 from grid.protocol import features
+from grid.protocol.job import JobKind
 from grid.worker.processes.conda import home
 
 SCRIPT: Final = ".grid/commands.py"
@@ -155,6 +156,7 @@ def pack_command(
         lay_out=True,
         unsent=unsent_list,
         needs=[*needs, *shipment.needs],
+        kind=JobKind.COMMANDS,
     )
     add_inputs(submission, copies.among_inputs(names), staging, recipient)
     return submission

@@ -38,7 +38,7 @@ from grid.packing.submission import (
     wanted_by,
 )
 from grid.protocol import features
-from grid.protocol.job import InPlace
+from grid.protocol.job import InPlace, JobKind
 
 
 class _Folders(FolderSnapshot):
@@ -106,6 +106,7 @@ class InPlacePacker:
         argv = commands.required_by(command)
         submission = assemble(str(merged["name"]), commands.SCRIPT, argv, merged, shipment, staging)
         submission.notes, submission.needs = notes, [*needs, *shipment.needs]
+        submission.kind = JobKind.COMMANDS
         return self._finish(submission, snapshot, collector, found, specs, files | generated)
 
     def _finish(

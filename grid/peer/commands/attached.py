@@ -28,7 +28,7 @@ from dht.core.identity import PeerId
 from grid.ipc import wire
 from grid.packing import notebook
 from grid.peer.control import Call
-from grid.protocol.job import CANCELLED, FAILED, FINISHED, Outcome, job_id
+from grid.protocol.job import CANCELLED, FAILED, FINISHED, SESSION_SCRIPT, JobKind, Outcome, job_id
 from grid.scheduler.driver import serve_driver
 from grid.scheduler.job_run import JobRun
 from grid.scheduler.scheduler import Scheduler
@@ -107,7 +107,8 @@ async def run_attached(
         )
         submission = {
             "name": name,
-            "script": f"{notebook.FOLDER}/session",
+            "kind": JobKind.SESSION,
+            "script": SESSION_SCRIPT,
             "argv": [],
             "code": str(tarball),
             "python": minor,

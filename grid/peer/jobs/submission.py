@@ -44,6 +44,7 @@ from grid.protocol.job import (
     WHEELS_MAX,
     BlobRef,
     InPlace,
+    JobKind,
     JobOptions,
     JobSpec,
     SignedSpec,
@@ -353,6 +354,7 @@ class Submissions:
             platforms=msgspec.convert(submission.get("platforms") or (), features.Names),
             in_place=msgspec.convert(submission.get("in_place"), InPlace | None),
             after=msgspec.convert(options.get("after") or (), Steps),
+            kind=msgspec.convert(submission.get("kind"), JobKind | None),
         )
         return spec, blobs
 

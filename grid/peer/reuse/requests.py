@@ -28,7 +28,7 @@ from grid.peer.archive.archive import REMOVED
 from grid.peer.reuse import differences
 from grid.protocol import codec, features
 from grid.protocol.errors import RefusedError
-from grid.protocol.job import FINAL, BlobRef, JobId, JobSpec, SignedSpec, job_id
+from grid.protocol.job import FINAL, BlobRef, JobId, JobKind, JobSpec, SignedSpec, job_id, kind_of
 from grid.storage.blobs.blob import BLOB_ERRORS, BlobId
 
 if TYPE_CHECKING:
@@ -243,9 +243,10 @@ def _check_kept(
     job: JobId, old: JobSpec, new: JobSpec, earlier: book.Earlier, kept: Sequence[str]
 ) -> None:
     """Raise ControlError if `--keep-results-of` names a function that the job didn't call."""
-    if features.COMMANDS in old.needs and features.COMMANDS in new.needs:
+    kinds = {kind_of(old), kind_of(new)}
+    if kinds == {JobKind.COMMANDS}:
         return
-    is_script = features.COMMANDS not in (*old.needs, *new.needs)
+    is_script = JobKind.COMMANDS not in kinds
     names = list(dict.fromkeys(stage.name for stage in earlier.stages if is_script))
     for each in kept:
         if not any(book.is_named(name, [each]) for name in names):

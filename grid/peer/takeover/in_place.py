@@ -22,8 +22,9 @@ from typing import TYPE_CHECKING, Final
 
 import trio
 
-from grid.protocol import features, limits
+from grid.protocol import limits
 from grid.protocol.errors import NotLeadingError
+from grid.protocol.job import JobKind, kind_of
 from grid.replication.state.events import Restarted
 from grid.scheduler.tasks.fence import Fence
 from grid.worker.in_place.marker import LAST_RUN, Marker
@@ -49,7 +50,7 @@ RESTARTED: Final = (
 
 def always_starts_afresh(spec: JobSpec) -> bool:
     """Return True for a job in which no result may outlast a change of leader."""
-    return spec.in_place is not None and features.COMMANDS not in spec.needs
+    return spec.in_place is not None and kind_of(spec) is not JobKind.COMMANDS
 
 
 async def await_other_leaders(marker: Marker) -> None:
