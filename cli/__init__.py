@@ -18,6 +18,7 @@ daemon that `grid join` runs on each machine, and they print the answer.
 - `download.py` fetches a job's output files, and `destination.py` writes them safely.
   `project_files.py` recognizes those that would choose a later submission's packages.
   `aside.py` keeps both versions of a file that the job's must not simply replace.
+  `dead_paths.py` warns of files that contain paths into the job's workspace.
   `staging.py` keeps large files hidden while they arrive, so that a download can resume.
 """
 

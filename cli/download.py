@@ -28,6 +28,7 @@ from blake3 import blake3
 from msgspec.structs import replace
 
 from cli.aside import Aside, unseen_flag
+from cli.dead_paths import DeadPaths
 from cli.destination import Destination, has_content, home_folder, lies_within, names_inside
 from cli.display.console import console
 from cli.display.text import clean, files_line, listed
@@ -252,6 +253,7 @@ class _Download:
         self._job = job
         self._staging = staging
         self._packs = Packs(client, job, staging)
+        self._dead_paths = DeadPaths()
         self._uses = Counter[str]()
         """The number of files that still need each large blob."""
         self._present: set[str] = set()
@@ -295,7 +297,8 @@ class _Download:
                 if not has_content(path, self._packs.bodies(file)):
                     project_files[path] = file
             elif not fresh and destination.is_run_automatically(path):
-                self.startup.append(clean(name))
+                if not has_content(path, self._packs.bodies(file)):
+                    self.startup.append(clean(name))
             elif aside.would_lose_rows(path, file):
                 appended[path] = file
             elif self._place(destination, path, file):
@@ -310,6 +313,7 @@ class _Download:
             self.refused += aside.write_project_files(project_files)
         if appended:
             self.refused += aside.write_appended(appended)
+        self._dead_paths.warn()
         if (self._uses or self._present) and not (self.lost or self.refused or self.startup):
             # A peer of an earlier release lacks this method, and has sent the blobs itself.
             with contextlib.suppress(ControlError):
@@ -354,7 +358,7 @@ class _Download:
             self._uses[file.blob] -= 1
             is_last = not self._uses[file.blob]
         staged = self._staging.path(file.blob) if is_last and file.size == file.whole else None
-        bodies = self._packs.bodies(file)
+        bodies = self._dead_paths.search(file.name, self._packs.bodies(file))
         is_placed = destination.place(path, _mode(file), file.time_ns or 0, bodies, staged)
         if is_last:
             self._staging.drop(file.blob)

@@ -12,8 +12,9 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
+from blake3 import blake3
 
-from cli import download
+from cli import dead_paths, download
 from cli.errors import Failure
 from grid.ipc.answers.following import File
 from grid.protocol import limits, listing
@@ -144,3 +145,46 @@ def test_setgid_folder_and_default_acl_work_as_for_plain_python(tmp_path: Path, 
     for _ in ("new", "overwritten"):
         assert fetch(tmp_path, {"job/file": 0o666}) == {"job/file": 0o660}
         assert (rights("job"), rights("job/file")) == (rights("plain"), rights("plain/file"))
+
+
+def fetch_contents(into: Path, contents: dict[str, bytes], mode: int = 0o666) -> None:
+    """Fetch files that each have a blob of their own."""
+    blobs = {name: BlobRef(blake3(data).digest(), len(data)) for name, data in contents.items()}
+    client: Any = SimpleNamespace(stream=lambda _, name, **place: [("", {}, contents[name])])
+    files = [OutputFile(name, blob, mode, 0, blob.size) for name, blob in blobs.items()]
+    download.fetch(client, "job", [*map(listing.entry_of, files)], into)
+
+
+DEAD = b"/srv/a peer/workspaces/12/work/worker-3/desk/a.dat"
+
+
+def test_one_warning_names_the_files_with_paths_into_the_workspace(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    contents = {
+        "a.list": b"x\n" * 50_000 + DEAD,
+        "b.json": b'{"in": "/h/workspaces/0/work/driver-1/w"}',
+        "similar": b"/workspaces/1/work/a workspaces/x/work/worker-1/ /work/worker-2/w/a",
+        "slurm-5_1.out": DEAD,
+        "late": bytes(dead_paths.SEARCHED_BYTES_MAX) + DEAD,
+    }
+    fetch_contents(tmp_path, contents)
+    (warning,) = (line for line in capsys.readouterr().err.splitlines() if "warning:" in line)
+    assert warning.startswith("warning: the paths in a.list and b.json lead into")
+    assert {name: (tmp_path / name).read_bytes() for name in contents} == contents
+
+
+def test_link_into_another_workers_copy_is_explained(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    with pytest.raises(Failure, match="not written: latest"):
+        fetch_contents(tmp_path, {"latest": DEAD}, stat.S_IFLNK)
+    assert "the paths in latest lead into" in capsys.readouterr().err
+
+
+def test_startup_file_is_refused_only_if_the_job_has_changed_it(tmp_path: Path) -> None:
+    (tmp_path / ".Rprofile").write_text("mine")
+    fetch_contents(tmp_path, {".Rprofile": b"mine"})
+    with pytest.raises(Failure, match=r"not written: \.Rprofile"):
+        fetch_contents(tmp_path, {".Rprofile": b"theirs"})
+    assert (tmp_path / ".Rprofile").read_text() == "mine"
