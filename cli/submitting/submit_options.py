@@ -85,6 +85,7 @@ class SubmitFlags(msgspec.Struct, frozen=True):
         _need(
             metavar="PATH",
             help="Send this file, folder or pattern with the job. Open it with grid.files(). "
+            "A dotfile needs its exact name. "
             "hf://ORG/MODEL sends a model from Hugging Face. Repeatable.",
         ),
     ] = None

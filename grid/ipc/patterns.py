@@ -37,7 +37,7 @@ secret key, so it is never sent as an input.
 RECOVERY_KEY = "gridkey1"
 """The first line of a key file from `grid keys export`. Such a file is never sent as an input."""
 ZARR_METADATA = frozenset({".zarray", ".zattrs", ".zgroup", ".zmetadata"})
-"""The only dotfiles that are sent with a job. A Zarr store can't be read without them."""
+"""The only dotfiles that are sent unasked. A Zarr store can't be read without them."""
 LINKED = ".//"
 """The prefix of a linked file in the list of unsent names (see `grid.packing.unsent`)."""
 _INSTALLED = frozenset({"site-packages", "dist-packages"})
@@ -106,7 +106,7 @@ def split(pattern: str) -> tuple[str, str]:
 
 
 def is_hidden(path: str, is_file: bool) -> bool:
-    """Return whether a dot at the start of one of its parts keeps `path` from being sent.
+    """Return whether a dot at the start of one of its parts keeps `path` from being sent unasked.
 
     `is_file` says whether the path leads to a regular file. Only that can be Zarr's metadata.
     """
@@ -114,6 +114,11 @@ def is_hidden(path: str, is_file: bool) -> bool:
     if is_file and parts[-1] in ZARR_METADATA:
         parts.pop()
     return any(part.startswith(".") and part not in (".", "..") for part in parts)
+
+
+def is_peer_home(folder: str | os.PathLike[str]) -> bool:
+    """Return whether the folder is a peer's home."""
+    return all(os.path.exists(f"{folder}/{name}") for name in PEER_HOME)
 
 
 Skipped: TypeAlias = Callable[[str, str], None]

@@ -63,6 +63,7 @@ OWN_FOLDER_PREFIX = re.compile(r"\$(?:\w+|\{[^{}/]*\}|\([^()]*\))/")
 """Matches a prefix such as `$DIR/` or `$(dirname $0)/`, with which shell scripts and makefiles
 refer to their own folder.
 """
+NAME = re.compile(r"[\w.+-]+")
 SUFFIXED = re.compile(r"\.\w{1,10}\Z")
 
 
@@ -120,7 +121,9 @@ class FileCollector:
     they exist.
     """
     hidden: dict[str, None] = field(default_factory=dict)
-    """Mentioned files that exist, but are not sent because their names begin with a dot."""
+    """Mentioned paths that exist, but that a leading dot keeps from being sent unasked."""
+    words: set[str] = field(default_factory=set)
+    """The words and the parts of paths in all text that was searched, to rank the unsent files."""
     argument_paths: list[Path] = field(default_factory=list)
     """Paths in the script's arguments. They may be sent even from outside the base folders."""
     _known: dict[tuple[str, str], dict[str, int] | None] = field(default_factory=dict)
@@ -145,6 +148,7 @@ class FileCollector:
 
         If there are none, record the reason, so that the user can be warned.
         """
+        self._note_words(text)
         found = self._search(text, near)
         for path in found:
             group = self._add(path, is_input)
@@ -163,6 +167,9 @@ class FileCollector:
                     dict.fromkeys(path for path in self._places(text, near) if os.path.isfile(path))
                 )
         return bool(found)
+
+    def _note_words(self, text: str) -> None:
+        self.words.update(NAME.findall(text))
 
     def _add(self, path: str, is_input: bool = False) -> Group:
         group = self.groups.get(path)
@@ -185,6 +192,7 @@ class FileCollector:
         text = Path(path).read_text("utf-8", "replace")
         if "\0" in text:
             return
+        self._note_words(text)
         self.variables.update(dict.fromkeys(SHELL_VARIABLE.findall(text)))
         for word in [*dict.fromkeys(WORDS.split(OWN_FOLDER_PREFIX.sub(" ", text)))][:WORDS_MAX]:
             is_name = path.endswith(SETTINGS) or "." in word or "/" in word
@@ -547,9 +555,5 @@ def _is_hidden_below(folder: str | Path, path: str) -> bool:
 
 def _is_secret(path: str, base: str) -> bool:
     """Return whether the path lies in a peer's home, which holds its secret key."""
-    folder = Path(path)
-    while folder != Path(base).parent:
-        if all((folder / name).exists() for name in patterns.PEER_HOME):
-            return True
-        folder = folder.parent
-    return False
+    folders = Path(path), *Path(path).parents
+    return any(patterns.is_peer_home(each) for each in folders if each.is_relative_to(base))

@@ -8,14 +8,13 @@ from __future__ import annotations
 import os
 import re
 import shlex
-from collections.abc import Iterable, Mapping
+from collections.abc import Container, Iterable, Mapping
 from fnmatch import fnmatch
 from itertools import islice
 from pathlib import Path
 from typing import Any
 
 from grid.ipc.errors import PackError
-from grid.ipc.phrases import first_few
 from grid.packing import locale
 from grid.packing.auto_files import SHOWN_MAX, FileCollector
 from grid.platform import proxies
@@ -26,20 +25,6 @@ PREFIX_MIN = 3
 """The minimum length of a prefix of environment variable names. A string in the script, such as
 "APP_", counts as a prefix if it has at least this length and ends with an underscore.
 """
-SIDECARS = {
-    ".bam": (".bam.bai", ".bai", ".bam.csi"),
-    ".cram": (".cram.crai", ".crai"),
-    ".bcf": (".bcf.csi",),
-    ".gz": (".gz.tbi", ".gz.csi", ".gz.fai", ".gz.gzi"),
-    ".fa": (".fa.fai",),
-    ".fna": (".fna.fai",),
-    ".fasta": (".fasta.fai",),
-    ".shp": (".shx", ".dbf", ".prj", ".cpg"),
-    ".tif": (".tfw", ".tif.aux.xml", ".tif.ovr", ".tif.msk"),
-    ".img": (".hdr",),
-    ".asc": (".prj",),
-}
-"""The files that htslib and GDAL read together with a file, by the suffixes of both."""
 PARSERS = re.compile(
     r"\bparse_args"
     r"|\b(?:import|from)\b.*\b(?:click|typer|fire|docopt|getopt|absl|hydra|tyro|cyclopts)\b"
@@ -47,23 +32,18 @@ PARSERS = re.compile(
 """Matches source code that uses an argument parser, which rejects unknown options by itself."""
 
 
-def check_hidden(collector: FileCollector, env: Mapping[str, str], notes: list[str]) -> None:
-    """Add a note about the dotfiles that the script mentions, but that are not sent.
+def check_dotenv(collector: FileCollector, env: Mapping[str, str], inputs: Container[str]) -> None:
+    """Raise PackError if the script mentions `.env`, but gets neither it nor any variables.
 
-    Raises PackError if the script mentions `.env` but the user has passed no environment variables.
     The script would otherwise silently run without its settings.
     """
-    names = [os.path.relpath(path, collector.cwd) for path in collector.hidden]
-    if any(os.path.basename(name) == ".env" for name in names) and not env:
+    paths = [path for path in collector.hidden if path.endswith("/.env")]
+    if paths and not env and not any(path in inputs for path in paths):
         raise PackError(
             "the script reads variables from .env, which is not sent: it may contain secrets",
             "pass the variables that the job needs: "
-            f"grid submit --env NAME=VALUE {collector.typed}",
-        )
-    if names:
-        notes.append(
-            f"not sent because its name begins with a dot: {', '.join(names)}: "
-            "copy it to another name to have it sent"
+            f"grid submit --env NAME=VALUE {collector.typed}. If all members of the grid may read "
+            f"the file, add --file {shlex.quote(os.path.relpath(paths[0]))}",
         )
 
 
@@ -119,24 +99,6 @@ def check_absolute(collector: FileCollector, notes: list[str]) -> None:
             f"each machine has its own {', '.join(collector.absolute_folders)}: "
             "to get a file back, have the job write it to a relative path. "
             "Files that it writes in its sandbox's /tmp or ~ are returned in grid-outside/"
-        )
-
-
-def check_sidecars(sent: list[str], notes: list[str]) -> None:
-    """Add a note if files that belong to the `sent` ones stay on this machine.
-
-    A running job reports what Python and other programs have missed. It can't see the lookups of a
-    C library in its own process, and GDAL would silently read a map without its projection.
-    """
-    missed: set[str] = set()
-    for stem, suffix in map(os.path.splitext, sent):
-        missed.update(stem + other for other in SIDECARS.get(suffix, ()))
-    if paths := sorted(filter(os.path.isfile, missed.difference(sent))):
-        names = [os.path.relpath(path) for path in paths]
-        options = " ".join(f"--file {shlex.quote(name)}" for name in names[:SHOWN_MAX])
-        notes.append(
-            f"not sent, although libraries read them together with the job's files: "
-            f"{first_few(names, SHOWN_MAX)}; if the job needs them, send them, as with {options}"
         )
 
 

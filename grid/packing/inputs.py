@@ -2,9 +2,9 @@
 
 The header is a block of comments in the script that holds the job's settings.
 
-Symbolic links are followed, and the only dotfiles that are included are Zarr's metadata. Anything
-that is not a regular file is skipped with a note for the user. `grid.ipc.patterns.manifest_name`
-defines the form of the names. `staging.py` then copies the files.
+Symbolic links are followed. A dotfile is included only if it is named exactly, or if it is Zarr's
+metadata. Anything that is not a regular file is skipped with a note for the user.
+`grid.ipc.patterns.manifest_name` defines the form of the names. `staging.py` then copies the files.
 """
 
 from __future__ import annotations
@@ -58,7 +58,8 @@ def find(
         if not matched:
             raise PackError(
                 f"no file matches --file {spec}",
-                "a pattern or path is relative to the folder you are in",
+                "a pattern or path is relative to the folder you are in, and a dotfile needs its "
+                "exact name",
             )
     return found
 
@@ -136,12 +137,13 @@ def expand(spec: str, base: Path, notes: list[str]) -> Iterator[str]:
             for relative, _ in patterns.walk(target, _noter(notes, target))
         )
     elif os.path.isfile(target):
-        if patterns.is_hidden(os.path.basename(target), is_file=True):
+        if patterns.is_peer_home(os.path.dirname(os.path.realpath(target))):
             raise PackError(
-                f"{spec} can't be sent, because the file's own name begins with a dot "
-                "and it isn't Zarr's metadata",
-                "copy it to a name that doesn't start with a dot",
+                f"{spec} can't be sent: it lies in a peer's home folder, which holds a secret key",
+                "leave it out",
             )
+        if patterns.is_hidden(os.path.basename(target), is_file=True):
+            notes.append(f"all members of the grid can read {spec}, which is sent with the job")
         yield target
     elif os.path.lexists(target) and not patterns.has_magic(spec):
         raise PackError(

@@ -33,6 +33,7 @@ from grid.packing import (
     inputs,
     job_path,
     libraries,
+    sent_line,
     unsent,
 )
 from grid.packing.auto_files import FileCollector, Group
@@ -105,13 +106,14 @@ def pack(
         merged["stdin"] = str(path.absolute().parent / merged["stdin"])
     _check_script(text, collector, merged, placed, notes)
 
-    snapshot, large, oversized = _snapshot(collector, code, placed, notes, "after" in merged)
+    sent: list[str] = []
+    snapshot, large, oversized = _snapshot(collector, code, placed, sent, notes, "after" in merged)
     copies = databases.Copies([*map(str, snapshot.files), *large, *input_files.values()], staging)
     large |= copies.into_tarball(snapshot)
     apart = [*large, *copies.superseded]
-    unsent_list = unsent.write(snapshot, staging, collector.bases, apart, oversized=oversized)
-    if shipment.lock:
-        checks.check_sidecars([*map(str, snapshot.files), *large], notes)
+    scan = unsent.Scan(snapshot, collector.bases, apart, oversized=oversized)
+    unsent_list = scan.write(staging)
+    notes += sent_line.describe(sent, scan, collector)
     needs = needs_of_script(merged, shipment) + job_path.add(snapshot, collector, found, staging)
     snapshot.hide_header_urls(real, staging)
     snapshot.write(staging / TARBALL)
@@ -170,7 +172,7 @@ def _check_script(
     """Add notes about what the script with this `text` will miss on the grid. Raises PackError."""
     if script_header.seeds_generator(text) and "seed" not in options:
         notes.append(script_header.UNSEEDED)
-    checks.check_hidden(collector, options["env"], notes)
+    checks.check_dotenv(collector, options["env"], placed)
     checks.check_outside(collector, placed, notes)
     checks.check_absolute(collector, notes)
     checks.check_variables(collector, options, notes)
@@ -180,10 +182,11 @@ def _snapshot(
     collector: FileCollector,
     modules: Iterable[Path],
     placed: Mapping[str, int],
+    sent: list[str],
     notes: list[str],
     has_steps: bool,
 ) -> tuple[archive.FolderSnapshot, dict[str, int], set[str]]:
-    """Choose the files for the tarball, and add notes about the choice.
+    """Choose the files for the tarball. Describe the choice in `sent`, and its gaps in `notes`.
 
     The second result has the sizes of the files that go into packs instead (see `inputs.bulky`).
     The third has the files and folders that are too large to send.
@@ -213,7 +216,7 @@ def _snapshot(
     large |= {path: mentioned[path] for path in sorted(bulky)}
     chosen += add_libraries(collector, {*known, *chosen}, placed, (included, omitted), notes)
     if included:
-        notes.append("sent with the job: " + auto_files.listed(included))
+        sent.append(auto_files.listed(included))
     for group in omitted:
         if group.is_listed:
             raise PackError(

@@ -3,7 +3,7 @@
 A program may look for a file that was not packed, list its folder, or append to it. On another
 machine it would find nothing, and might silently compute a wrong result. Every job therefore
 carries the names of such files. Names that begin with a dot are never listed, and neither are
-virtual environments and peers' homes.
+virtual environments, peers' homes, and the logs and folders that earlier jobs have left.
 
 The list covers all that lies below the base folders, such as the working folder. It also covers the
 entries of any other folder that the job's copy has, except for the tarball's root. It is a JSON
@@ -29,6 +29,7 @@ from __future__ import annotations
 import contextlib
 import json
 import os
+import re
 import stat
 from collections import deque
 from collections.abc import Collection, Iterable, Sequence
@@ -36,7 +37,7 @@ from itertools import islice
 from pathlib import Path
 from typing import Final
 
-from grid.ipc.patterns import LINKED, PEER_HOME
+from grid.ipc.patterns import LINKED, is_peer_home
 from grid.packing.archive import FolderSnapshot
 
 NAMES_MAX: Final = 5_000
@@ -47,40 +48,8 @@ ENTRIES_MAX: Final = 100_000
 """The scan also stops when it has read this many unsent entries, which takes well under a second.
 Folders that are too large to list would otherwise cost time without bringing it nearer to its end.
 """
-
-
-def write(
-    snapshot: FolderSnapshot,
-    staging: Path,
-    bases: Sequence[Path],
-    files: Iterable[str],
-    *,
-    folders: Iterable[str] = (),
-    oversized: Collection[str] = (),
-) -> str | None:
-    """Write the list into `staging`, and return its path, or None if everything is sent.
-
-    The empty folders below `bases` are added to `snapshot` instead of the list. The job gets
-    `files` and `folders` apart from the tarball. `oversized` are the files and folders that are too
-    large to send. All paths are absolute.
-    """
-    sent = {*map(str, snapshot.files), *files}
-    scan = _Scan(bases, sent, [*map(str, snapshot.folders), *folders], oversized)
-    scan.run(str(snapshot.top))
-    snapshot.folders.update(map(Path, scan.empty))
-    created = _with_parents(scan.empty)
-    names = [
-        prefix + snapshot.name(Path(path)) + suffix
-        for prefix, path, suffix in scan.names
-        if suffix or path not in created
-    ]
-    linked = (Path(path) for path in _linked(sent) if Path(path).is_relative_to(snapshot.root))
-    names += [LINKED + snapshot.name(path) for path in islice(linked, NAMES_MAX)]
-    if not names:
-        return None
-    file = staging / "unsent.json"
-    file.write_text(json.dumps(names), "ascii")
-    return str(file)
+LEFTOVER: Final = re.compile(r"grid-([0-9a-f]{8}(-\d+)?|versions|outside)|slurm-[\d_]+\.out")
+"""Matches the names of the folders and logs that the grid itself leaves beside the user's files."""
 
 
 def _linked(paths: Iterable[str]) -> list[str]:
@@ -99,26 +68,81 @@ def _linked(paths: Iterable[str]) -> list[str]:
     return sorted(found)
 
 
-class _Scan:
+class Scan:
     """A search for unsent names, whose cost is bounded apart from one look at each sent file."""
 
     def __init__(
-        self, bases: Sequence[Path], files: set[str], folders: list[str], oversized: Collection[str]
+        self,
+        snapshot: FolderSnapshot,
+        bases: Sequence[Path],
+        files: Iterable[str],
+        *,
+        folders: Iterable[str] = (),
+        oversized: Collection[str] = (),
+        logs: str = "",
     ) -> None:
-        self.names: list[tuple[str, str, str]] = []
+        """Scan the folders, beginning with those in which a job most likely looks.
+
+        The job gets `files` and `folders` apart from the tarball. `oversized` are the files and
+        folders that are too large to send. The regular expression `logs` matches the job's own
+        logs, which are ignored. All paths are absolute.
+        """
+        self.sent = {*map(str, snapshot.files), *files}
+        self.missing: list[str] = []
+        """The unsent files that were seen, including dotfiles. A path that ends with a slash is a
+        folder which may hold more.
+        """
+        self._snapshot = snapshot
+        self._names: list[tuple[str, str, str]] = []
         """The prefix, the absolute path and the suffix of each entry of the list."""
-        self.empty: list[str] = []
+        self._empty: list[str] = []
         self._bases = dict.fromkeys(map(str, bases))
-        self._files = files
-        self._folders = _with_parents([*map(os.path.dirname, files), *folders, *self._bases])
+        self._occupied = _with_parents([*map(os.path.dirname, self.sent), *self._bases])
+        """The base folders, and the folders of which something is sent."""
+        self._folders = self._occupied | _with_parents([*map(str, snapshot.folders), *folders])
         """The folders of the job's copy."""
-        self._oversized = oversized
+        self.oversized = oversized
+        self._logs = re.compile(logs)
         self._waiting: deque[str] = deque()
         """The folders that are still to be scanned, and that the job doesn't have."""
         self._read = 0
+        self._run(str(snapshot.top))
 
-    def run(self, root: str) -> None:
-        """Scan the folders below `root`, beginning with those in which a job most likely looks."""
+    def write(self, staging: Path) -> str | None:
+        """Write the list into `staging`, and return its path, or None if everything is sent.
+
+        The empty folders below the base folders are added to the snapshot instead of the list.
+        """
+        snapshot = self._snapshot
+        snapshot.folders.update(map(Path, self._empty))
+        created = _with_parents(self._empty)
+        names = [
+            prefix + snapshot.name(Path(path)) + suffix
+            for prefix, path, suffix in self._names
+            if suffix or path not in created
+        ]
+        linked = (
+            path for path in map(Path, _linked(self.sent)) if path.is_relative_to(snapshot.root)
+        )
+        names += [LINKED + snapshot.name(path) for path in islice(linked, NAMES_MAX)]
+        if not names:
+            return None
+        file = staging / "unsent.json"
+        file.write_text(json.dumps(names), "ascii")
+        return str(file)
+
+    def lacks(self, path: str) -> bool:
+        """Return whether nothing of a file or folder is sent, although it could be."""
+        absent = _with_parents([path]) - self._occupied
+        return bool(absent) and path not in self.sent and not any(map(_is_private, absent))
+
+    def outermost(self, path: str) -> str:
+        """Return the highest folder above `path` of which nothing is sent, or else `path`."""
+        while (folder := os.path.dirname(path)) not in self._occupied:
+            path = folder
+        return path
+
+    def _run(self, root: str) -> None:
         folders = self._folders_of_job(root)
         near = dict.fromkeys(filter(self._is_near, folders))
         for folder in near:
@@ -128,23 +152,28 @@ class _Scan:
         for folder in reversed(folders):
             if folder not in near:
                 self._scan_present(folder, "./")
+        self.missing += [path + suffix for _, path, suffix in self._names if suffix]
 
     def _folders_of_job(self, root: str) -> list[str]:
         """Return the folders of the job's copy whose entries may be listed, with parents first."""
         found = {root: None, **self._bases}
         for path in sorted(self._folders):
             parent, name = os.path.split(path)
-            if parent in found and _is_listable(name) and not _is_private(path):
+            if (
+                parent in found
+                and not name.startswith((".", "__pycache__"))
+                and not _is_private(path)
+            ):
                 found[path] = None
         return [folder for folder in found if folder != root or folder in self._bases]
 
     def _is_near(self, folder: str) -> bool:
         """Return whether a folder lies in a base folder, and not in one that is too large."""
         above = _with_parents([folder])
-        return not above.isdisjoint(self._bases) and not any(p in self._oversized for p in above)
+        return not above.isdisjoint(self._bases) and not any(p in self.oversized for p in above)
 
     def _has_room(self) -> bool:
-        return len(self.names) < NAMES_MAX and self._read < ENTRIES_MAX
+        return len(self._names) < NAMES_MAX and self._read < ENTRIES_MAX
 
     def _scan_present(self, folder: str, prefix: str) -> None:
         """List what the job lacks in a folder that it has, or else note that it lacks something."""
@@ -154,44 +183,53 @@ class _Scan:
             entries, room = self._entries(folder, 1), 0
         self._add(entries[:room], prefix)
         if len(entries) > room:
-            self.names.append(("./", folder, "/"))
+            self._names.append(("./", folder, "/"))
 
     def _scan_absent(self, folder: str) -> None:
         """List all entries of a folder that the job doesn't have, or none."""
         if self._has_room() and len(entries := self._entries(folder, NAMES_MAX + 1)) <= NAMES_MAX:
             self._add(entries, "")
             if not entries:
-                self.empty.append(folder)
+                self._empty.append(folder)
         else:
-            self.names.append(("", folder, "/"))
+            self._names.append(("", folder, "/"))
 
     def _add(self, entries: Iterable[os.DirEntry[str]], prefix: str) -> None:
         for entry in entries:
-            if entry.path in self._oversized:
-                self.names.append(("./", entry.path, ""))
+            if entry.path in self.oversized:
+                self._names.append(("./", entry.path, ""))
             elif not entry.is_dir():
-                self.names.append((prefix, entry.path, ""))
+                self._names.append((prefix, entry.path, ""))
             elif not _is_private(entry.path):
-                self.names.append((prefix, entry.path, ""))
+                self._names.append((prefix, entry.path, ""))
                 if prefix or entry.is_symlink():
-                    self.names.append((prefix, entry.path, "/"))
+                    self._names.append((prefix, entry.path, "/"))
                 else:
                     self._waiting.append(entry.path)
 
     def _entries(self, folder: str, most: int) -> list[os.DirEntry[str]]:
-        """Return at most `most` of a folder's unsent entries, sorted by name."""
+        """Return at most `most` of a folder's unsent entries without a dot, sorted by name."""
+        entries = []
         with contextlib.suppress(OSError), os.scandir(folder) as found:
-            entries = [*islice(filter(self._is_unsent, found), most)]
-            self._read += len(entries)
-            return sorted(entries, key=lambda entry: entry.name)
-        return []
+            for entry in filter(self._is_unsent, found):
+                self._read += 1
+                is_dotted = entry.name.startswith(".")
+                if (is_dotted or len(entries) < NAMES_MAX) and entry.is_file():
+                    self.missing.append(entry.path)
+                if not is_dotted:
+                    entries.append(entry)
+                if len(entries) == most:
+                    break
+        return sorted(entries, key=lambda entry: entry.name)
 
     def _is_unsent(self, entry: os.DirEntry[str]) -> bool:
-        if entry.path in self._files or entry.path in self._folders or not _is_listable(entry.name):
+        if entry.path in self.sent or entry.path in self._folders:
+            return False
+        if LEFTOVER.fullmatch(entry.name) or self._logs.fullmatch(entry.path):
             return False
         # These checks raise OSError for a symbolic link that points to itself.
         with contextlib.suppress(OSError):
-            return entry.is_dir() or entry.is_file()
+            return entry.is_file() or (entry.is_dir() and entry.name != "__pycache__")
         return False
 
 
@@ -206,12 +244,7 @@ def _with_parents(paths: Iterable[str]) -> set[str]:
     return found
 
 
-def _is_listable(name: str) -> bool:
-    return not name.startswith((".", "__pycache__"))
-
-
 def _is_private(folder: str) -> bool:
     """Return whether the folder is a virtual environment or a peer's home. Neither is ever sent."""
-    return os.path.exists(f"{folder}/pyvenv.cfg") or all(
-        os.path.exists(f"{folder}/{name}") for name in PEER_HOME
-    )
+    marks = f"{folder}/pyvenv.cfg", f"{folder}/conda-meta"
+    return any(map(os.path.exists, marks)) or is_peer_home(folder)

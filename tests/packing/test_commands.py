@@ -238,4 +238,5 @@ def test_dotfiles_and_absolute_paths_are_not_sent():
     other = os.path.abspath("../other/a.txt")
     calls, shared, notes = packed(Command(read("cat").program, [(".secret",), (other,)]))
     assert ([call.files for call in calls], shared) == ([{}, {}], set())
-    assert [note.split(": ")[1] for note in notes] == [".secret", other]
+    assert notes[0].startswith(f"not sent because its path is absolute: {other}: ")
+    assert notes[1:] == ["not sent: 1 file. If the job needs any, add --file .secret"]

@@ -16,7 +16,7 @@ from grid.packing.commands.pack import pack_command
 from grid.packing.pack import Submission
 from grid.worker.archive import unpack
 from tests.compiler import compile_c, compile_library
-from tests.packing.test_pack import desk, members, packed, write
+from tests.packing.test_pack import desk, members, packed, told, write
 
 __all__ = ["desk"]
 
@@ -62,7 +62,7 @@ def test_neighbours_travel_transitively_and_system_libraries_stay(
         "job.py",
         "libfront.so",
     ]
-    assert submission.notes == [
+    assert told(submission) == [
         "sent with the job: libfront.so, ../lib/libcore.so.1, ../lib/.libs/libdeep.so"
     ]
     assert output_elsewhere(submission, desk) == "7\n"
@@ -94,7 +94,7 @@ def test_library_that_other_machines_would_not_find_is_named_with_the_remedy(
     assert warning.endswith("link libfront.so with -Wl,-rpath,'$ORIGIN/lib'")
 
     front(desk / "libfront.so", needed, *absolute, "-Wl,-rpath,$ORIGIN/lib")
-    assert packed(desk, LOADS).notes == ["sent with the job: libfront.so, lib/libcore.so.1"]
+    assert told(packed(desk, LOADS)) == ["sent with the job: libfront.so, lib/libcore.so.1"]
 
 
 def test_library_that_would_be_loaded_twice_gets_a_warning(desk: Path) -> None:
@@ -109,9 +109,9 @@ def test_neighbour_that_does_not_fit_can_be_sent_as_an_input(
     front(desk / "libfront.so", needed := core(desk), "-Wl,-rpath,$ORIGIN")
     monkeypatch.setattr(archive, "BYTES_MAX", 1 << 20)
     os.truncate(needed, 2 << 20)
-    assert packed(desk, LOADS).notes[-1].endswith("to send it, add --file libcore.so.1")
+    assert packed(desk, LOADS).notes[-2].endswith("to send it, add --file libcore.so.1")
     submission = packed(desk, LOADS, files=["libcore.so.1"])
-    assert (submission.notes, submission.lay_out) == (["sent with the job: libfront.so"], True)
+    assert (told(submission), submission.lay_out) == (["sent with the job: libfront.so"], True)
 
 
 def test_compiled_command_brings_its_libraries(desk: Path) -> None:
@@ -120,7 +120,7 @@ def test_compiled_command_brings_its_libraries(desk: Path) -> None:
     staging = desk.parent / "command"
     staging.mkdir()
     job = pack_command(Command(programs.program_of(["./prog"]), None), {"name": "prog"}, staging)
-    assert job.notes == ["sent with the job: ../lib/libcore.so.1"]
+    assert told(job) == ["sent with the job: ../lib/libcore.so.1"]
     unpack(Path(job.code), folder := desk.parent / "elsewhere")
     assert subprocess.call([folder / job.cwd / "prog"]) == 7
 

@@ -17,7 +17,7 @@ from grid.packing.own_code import runnable
 from grid.packing.pack import Submission, pack
 from grid.protocol import features
 from tests.packing.projects import environment, install_editable
-from tests.packing.test_pack import desk, members, packed, refused, write
+from tests.packing.test_pack import desk, members, packed, refused, told, write
 
 __all__ = ["desk"]
 
@@ -233,7 +233,7 @@ def test_dynamic_version_comes_from_a_source_distribution_or_is_missed_aloud(des
     write(desk, "PKG-INFO", "Name: lab-tool\nVersion: 3.1\n")
     submission = packed(desk, "import labtool")
     assert ".grid/site/lab_tool-3.1.dist-info/METADATA" in generated(submission)
-    assert submission.notes == []
+    assert told(submission) == []
 
 
 def test_project_that_reads_its_manifest_does_not_send_all_that_it_names(desk):

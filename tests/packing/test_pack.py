@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import json.decoder
 import os
+import re
 import tarfile
 from pathlib import Path
 from typing import Any
@@ -52,6 +53,12 @@ def refused(desk: Path, text: str, **options: Any) -> PackError:
         packed(desk, text, **options)
     assert "\n" not in str(caught.value)
     return caught.value
+
+
+def told(submission: Submission) -> list[str]:
+    """Return the notes without what they say about the rest of the folder."""
+    notes = (re.sub(r"(^|; )not sent: .*", "", note) for note in submission.notes)
+    return [*filter(None, notes)]
 
 
 def members(submission: Submission) -> list[str]:
@@ -317,7 +324,7 @@ def test_inputs_by_file_folder_and_pattern(desk: Path) -> None:
         "corpus/deep/b.txt": b"bb",
         "corpus/link.txt": b"o",
     }
-    assert sorted(note.split("corpus/")[1] for note in two.notes) == [
+    assert sorted(note.split("corpus/")[1] for note in told(two)) == [
         "broken: not a regular file",
         "loop: the link leads back to a parent folder",
         "pipe: not a regular file",
@@ -359,7 +366,7 @@ def test_inputs_relative_to_where_the_user_stands(
         ("nothing.txt", "no file matches --file nothing.txt"),
         ("*.nothing", "no file matches"),
         ("empty", "no file matches"),
-        (".env", "own name begins with a dot"),
+        (".e*", "no file matches"),
         ("pipe", "is not a regular file"),
         ("gone", "is a broken link"),
     ],

@@ -9,7 +9,7 @@ import pytest
 
 from grid.ipc.errors import PackError
 from grid.packing.pack import pack
-from tests.packing.test_pack import desk, manifest, members, packed, refused, write
+from tests.packing.test_pack import desk, manifest, members, packed, refused, told, write
 
 __all__ = ["desk"]
 
@@ -158,10 +158,10 @@ def test_files_that_a_shell_script_names_go_along(home: Path) -> None:
 
 def test_one_line_says_what_was_sent(home: Path) -> None:
     text = "open('config.json'); open(f'data/{1 + 1}.csv'); import os; os.listdir('photos')"
-    assert packed(home, text).notes == [
+    assert told(packed(home, text)) == [
         "sent with the job: config.json, photos/ (2 files, 24 B), data/ (3 files, 35 B)"
     ]
-    assert packed(home, "print()").notes == []
+    assert told(packed(home, "print()")) == []
 
 
 def test_folders_that_are_written_to_are_there(home: Path) -> None:
@@ -172,15 +172,16 @@ def test_folders_that_are_written_to_are_there(home: Path) -> None:
 
 
 def test_hidden_files_that_are_named_are_told(home: Path) -> None:
-    assert packed(home, "import os\nos.path.exists('.secret.json')").notes == [
-        "not sent because its name begins with a dot: .secret.json: copy it to another name to have it sent"
-    ]
+    (note,) = packed(home, "import os\nos.path.exists('.secret.json')").notes
+    assert "add --file .secret.json " in note
     text = "def load_dotenv(): pass\nload_dotenv()"
-    assert packed(home, text).notes == []
+    assert told(packed(home, text)) == []
     write(home, ".env", "KEY=1")
     with pytest.raises(PackError, match=r"reads variables from \.env, which is not sent") as error:
         packed(home, text)
     assert "--env" in error.value.hint
+    assert error.value.hint.endswith("--file .env")
+    assert ".env" in members(packed(home, text, files=[".env"]))
     assert packed(home, text, env={"KEY": "1"}).env == {"KEY": "1"}
 
 
@@ -190,9 +191,9 @@ def test_too_much_stays_at_home_and_is_named(home: Path, monkeypatch: pytest.Mon
     write(home, "photos/large.jpg", "x" * 4000)
     done = packed(home, "open('config.json')\nopen(f'data/{1 + 1}.csv')\nopen('photos/large.jpg')")
     assert members(done) == ["config.json", "data/a.csv", "data/b.csv", "job.py"]
-    assert done.notes == [
-        "sent with the job: config.json, data/*.csv (2 files, 20 B)",
+    assert told(done) == [
         "too large to send automatically: photos/large.jpg; to send it, add --file photos/large.jpg",
+        "sent with the job: config.json, data/*.csv (2 files, 20 B)",
     ]
 
 
@@ -231,7 +232,7 @@ def test_links_that_lead_out_stay_at_home(home: Path) -> None:
 def test_link_that_stays_at_home_is_told_of(home: Path, text: str) -> None:
     (home / "data/far").symlink_to(write(home.parent, "lab/a.csv").parent)
     assert "add --file data/far" in str(packed(home, text).notes)
-    assert "not sent" not in str(packed(home, text, files=["data/far"]).notes)
+    assert "data/far" not in str(packed(home, text, files=["data/far"]).notes)
 
 
 def test_peers_home_never_goes_along(home: Path) -> None:
@@ -289,7 +290,7 @@ def test_inputs_lie_at_their_places(home: Path, monkeypatch: pytest.MonkeyPatch)
             lay_out,
             ["data/a.csv", "data/b.csv", "data/deep/c.csv", "job.py"],
         ), text
-        assert done.notes == []
+        assert told(done) == []
 
 
 # ---- modules ----
@@ -430,7 +431,7 @@ def test_variables_that_are_read_in_other_ways_are_told(
     write(desk, "run.sh", "tool $APP_A ${APP_B}")
     for name in ("APP_A", "APP_B", "OTHER"):
         monkeypatch.setenv(name, "x")
-    notes = packed(desk, f"import os\nprint({text})").notes
+    notes = told(packed(desk, f"import os\nprint({text})"))
     assert [note for note in notes if "sent with the job" not in note] == [
         "the script reads environment variables that are set here but not for the job: "
         "APP_A, APP_B; to send them, add --env APP_A --env APP_B"

@@ -14,7 +14,7 @@ import pytest
 
 from cli.submitting import slurm_scripts
 from cli.submitting.submit_options import SubmitFlags
-from grid.packing import archive, checks, unsent
+from grid.packing import archive, unsent
 from grid.packing.commands.pack import pack_command
 from grid.packing.pack import Submission
 from tests.packing.test_commands import read
@@ -156,13 +156,3 @@ def test_sent_files_that_have_other_names_are_marked(desk: Path) -> None:
     os.link(desk / "in/hard", desk / ".backup")
     linked = {"target", "soft", "hard", "run/log", "latest/log"}
     assert names(packed(desk, "", files=["in"])) == {f".//in/{name}" for name in linked}
-
-
-def test_files_that_a_library_would_read_beside_the_sent_ones_are_named(desk: Path) -> None:
-    fill(desk, "a.bam", "a.bam.bai", "b.bam.bai", "roads.shp", "roads.shx", "roads.prj", "a.csv")
-    notes: list[str] = []
-    checks.check_sidecars([str(desk / name) for name in ("a.bam", "roads.shp", "roads.shx")], notes)
-    assert len(notes) == 1
-    assert notes[0].endswith("as with --file a.bam.bai --file roads.prj")
-    checks.check_sidecars([str(desk / name) for name in ("a.bam", "a.bam.bai", "a.csv")], notes)
-    assert len(notes) == 1

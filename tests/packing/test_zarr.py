@@ -73,8 +73,9 @@ def test_folder_with_the_name_of_metadata_is_no_item() -> None:
     assert not call.files
 
 
-def test_other_dotfile_is_refused(desk: Path) -> None:
-    assert "isn't Zarr's metadata" in str(refused(desk, "", files=["sea.zarr/.zarray.old"]))
+def test_other_dotfile_needs_its_exact_name(desk: Path) -> None:
+    assert "no file matches" in str(refused(desk, "", files=["sea.zarr/.zarray.ol?"]))
+    assert "sea.zarr/.zarray.old" in members(packed(desk, "", files=["sea.zarr/.zarray.old"]))
 
 
 def test_metadata_is_no_data_for_tasks_or_queries(

@@ -36,6 +36,10 @@ class Command(NamedTuple):
     """The names of the items' columns, or None if `{1}` and `{name}` are ordinary text."""
     lines_file: str = ""
     """This names the file of `--commands`, if there is one. Each item is then a shell command."""
+    sent: Sequence[str] = ()
+    """Describes the files that were added to the option "files" for a Slurm script."""
+    logs: str = ""
+    """A regular expression for the absolute paths of a Slurm script's logs, from any run."""
 
     @property
     def name(self) -> str:

@@ -8,7 +8,7 @@ A job of commands has two kinds of input:
 - A command's *own files* are its item, and the files that its words with placeholders name. Only
   the machine that runs the command fetches them (see `grid.api.commands.task`).
 
-As for a script, absolute paths and dotfiles other than Zarr's metadata are never sent.
+As for a script, absolute paths are never sent, and a dotfile needs `--file`.
 """
 
 from __future__ import annotations
@@ -36,6 +36,7 @@ from grid.packing import (
     imports,
     inputs,
     job_path,
+    sent_line,
     unsent,
 )
 from grid.packing.auto_files import FileCollector
@@ -110,14 +111,15 @@ def pack_command(
         misplaced = [word for word in program.words if word in option_names]
         checks.check_misplaced(misplaced, code, notes)
 
-    in_tarball, large = _choose(collector, specs, code, notes, template.own_paths)
+    sent = [*command.sent]
+    in_tarball, large = _choose(collector, specs, code, sent, notes, template.own_paths)
     # A single command gets real copies of its large files, in place of read-only links.
     linked, copied = (large, []) if has_items else ([], [*map(os.path.relpath, large)])
     sizes = {path: os.path.getsize(path) for path in (*in_tarball, *large)}
     bulky = inputs.bulky(sizes, cwd) - {*map(str, code)}
     linked += [path for path in in_tarball if path in bulky]
     in_tarball = [path for path in in_tarball if path not in bulky]
-    own = _OwnFiles({*in_tarball, *linked}, notes)
+    own = _OwnFiles({*in_tarball, *linked}, collector.hidden)
     calls = [*calls_of(command, lambda call, words: own.call(call, [*words, *copied]))]
     if "after" in merged:
         # The earlier jobs may replace or remove any file, so all files lie in the job's folder.
@@ -129,14 +131,18 @@ def pack_command(
         for call in calls:
             for path in [each for each in call.files if os.path.abspath(each) in copies.superseded]:
                 del call.files[path]
-    generated, needs = write_plan(command, calls, merged, staging, notes)
-    own.report([*collector.hidden], program.words[1:])
+    if merged.get("stdin") and (size := os.path.getsize(merged["stdin"])):
+        sent.append(f"stdin ({format_size(size)})")
+    generated, needs = write_plan(command, calls, merged, staging)
+    notes += _about_absolute(own.absolute, program.words[1:])
 
     snapshot = _snapshot(collector, found, own, in_tarball, "after" in merged)
     linked += copies.into_tarball(snapshot)
     apart = [*linked, *map(os.path.abspath, own.files), *copies.superseded]
     own_folders = map(os.path.abspath, own.folders)
-    unsent_list = unsent.write(snapshot, staging, [cwd], apart, folders=own_folders)
+    scan = unsent.Scan(snapshot, [cwd], apart, folders=own_folders, logs=command.logs)
+    unsent_list = scan.write(staging)
+    notes += sent_line.describe(sent, scan, collector)
     add_script(snapshot, staging)
     if program.file in in_tarball and (runnable := runnable_copy(program, staging, notes)):
         snapshot.substitutes[snapshot.name(script)] = runnable
@@ -163,11 +169,7 @@ def pack_command(
 
 
 def write_plan(
-    command: Command,
-    calls: list[plan.Call],
-    options: dict[str, Any],
-    staging: Path,
-    notes: list[str],
+    command: Command, calls: list[plan.Call], options: dict[str, Any], staging: Path
 ) -> tuple[dict[str, str], list[str]]:
     """Write the plan, and take the commands' stdin out of `options`.
 
@@ -176,8 +178,6 @@ def write_plan(
     has_items, files = command.items is not None, {plan.PLAN: str(staging / "plan")}
     if stdin := options.pop("stdin", None):
         files[plan.STDIN] = str(stdin)
-        if size := os.path.getsize(stdin):
-            notes.append(f"sent with the job: stdin ({format_size(size)})")
     retries, timeout_s = options.get("retries") or 0, options.get("task-timeout") or 0.0
     settings = plan.Settings(has_items, bool(stdin), retries, timeout_s)
     pace = plan.Pace(command.limit, command.fails_fast) if has_items else plan.Pace()
@@ -318,10 +318,26 @@ def _about_conda(script: str, has_conda: bool) -> list[str]:
     return [f"warning: `{found[1]}` needs conda on each machine: {advice}"] if found else []
 
 
+def _about_absolute(paths: list[str], arguments: list[str]) -> list[str]:
+    """Return a note about the first of the absolute `paths`, or of those among the `arguments`."""
+    typed = [
+        word
+        for word in arguments
+        if word.startswith("/") and not word.startswith(auto_files.SYSTEMS)
+        if word.strip("/") and os.path.exists(word)
+    ]
+    return [
+        f"not sent because its path is absolute: {path}: "
+        "use a relative path, unless each machine shares it (grid set --share)"
+        for path in [*paths, *typed][:1]
+    ]
+
+
 def _choose(
     collector: FileCollector,
     specs: list[tuple[str, Path]],
     code: list[Path],
+    sent: list[str],
     notes: list[str],
     own_paths: list[str],
 ) -> tuple[list[str], list[str]]:
@@ -329,7 +345,7 @@ def _choose(
 
     The files of `specs`, the `code`, and the files that are arguments are sent whatever their size.
     A file that a script merely mentions is sent only if it fits. One that matches `own_paths`
-    reaches its command anyway. Raises PackError.
+    reaches its command anyway. `sent` gets a description of the choice. Raises PackError.
     """
     given = inputs.find(specs, collector.cwd, notes)
     sizes = inputs.placed(given)
@@ -341,14 +357,14 @@ def _choose(
     checks.check_outside(collector, sizes, notes)
     sizes |= {str(path): path.stat().st_size for path in code}
     in_tarball, room = archive.fit(sizes, archive.BYTES_MAX)
-    chosen, sent, omitted = collector.choose(room, sizes)
+    chosen, included, omitted = collector.choose(room, sizes)
     large = dict.fromkeys(sorted(sizes.keys() - in_tarball))
-    chosen += add_libraries(collector, {*in_tarball, *chosen}, large, (sent, omitted), notes)
+    chosen += add_libraries(collector, {*in_tarball, *chosen}, large, (included, omitted), notes)
     for group in omitted:
         label = shlex.quote(group.label.rstrip("/"))
         if Path(group.path) in collector.argument_paths:
             large |= dict.fromkeys(inputs.expand(group.path, collector.cwd, notes))
-            sent.append(group)
+            included.append(group)
         elif group.is_listed and not given:
             raise PackError(
                 f"the command names {auto_files.listed([group])}, "
@@ -360,8 +376,8 @@ def _choose(
                 f"warning: too large to send automatically: {auto_files.listed([group])}; "
                 f"to send it, add --file {label}"
             )
-    if sent:
-        notes.append(f"sent with the job: {auto_files.listed(sent)}")
+    if included:
+        sent.append(auto_files.listed(included))
     packed = dict.fromkeys([*in_tarball, *chosen])
     return [*packed], [path for path in large if path not in packed]
 
@@ -413,17 +429,18 @@ def runnable_copy(program: Program, staging: Path, notes: list[str]) -> Path | N
 class _OwnFiles:
     """Finds each command's own files. Paths are relative to the working folder."""
 
-    def __init__(self, shared: set[str], notes: list[str]) -> None:
+    def __init__(self, shared: set[str], hidden: dict[str, None]) -> None:
+        """`hidden` gets the absolute paths of the dotfiles that the commands name."""
         self.files: dict[str, int] = {}
         """Maps the own files of all commands to their sizes."""
         self.folders: set[str] = set()
         self.shared = shared
         """The absolute paths of the files that every command sees."""
-        self._notes = notes
+        self.absolute: list[str] = []
+        """The first absolute path that a command names, if there is one."""
         self._cwd = os.getcwd()
         self._count = 0
-        self._hidden: list[str] = []
-        self._absolute: list[str] = []
+        self._hidden = hidden
 
     def call(self, call: plan.Call, words: Iterable[str]) -> plan.Call:
         """Return a plan's entry with its files. `words` are the texts that may name them.
@@ -435,10 +452,13 @@ class _OwnFiles:
         folders: dict[str, None] = {}
         for word in filter(None, words):
             path = os.path.normpath(word)
-            if os.path.isabs(path) or patterns.is_hidden(path, os.path.isfile(path)):
-                barred = self._absolute if os.path.isabs(path) else self._hidden
-                if not barred and os.path.exists(path):
-                    barred.append(path)
+            if os.path.isabs(path):
+                if not self.absolute and os.path.exists(path):
+                    self.absolute.append(path)
+                continue
+            if patterns.is_hidden(path, os.path.isfile(path)):
+                if os.path.exists(path):
+                    self._hidden[os.path.abspath(path)] = None
                 continue
             is_folder = os.path.isdir(path)
             folder = path if is_folder else os.path.dirname(path)
@@ -463,25 +483,3 @@ class _OwnFiles:
             )
         found = os.stat(path)
         files[path], self.files[path] = found.st_mode & 0o777 | stat.S_IRUSR, found.st_size
-
-    def report(self, hidden: list[str], arguments: list[str]) -> None:
-        """Add a note for each reason why files are not sent, with the first such file.
-
-        `hidden` lists further dotfiles, and `arguments` are checked for further absolute paths.
-        """
-        if dotfiles := [*self._hidden, *map(os.path.relpath, hidden)]:
-            self._notes.append(
-                f"not sent because its name begins with a dot: {dotfiles[0]}: "
-                "copy it to another name to have it sent"
-            )
-        typed = [
-            word
-            for word in arguments
-            if word.startswith("/") and not word.startswith(auto_files.SYSTEMS)
-            if word.strip("/") and os.path.exists(word)
-        ]
-        if absolute := [*self._absolute, *typed]:
-            self._notes.append(
-                f"not sent because its path is absolute: {absolute[0]}: "
-                "use a relative path, unless each machine shares it (grid set --share)"
-            )

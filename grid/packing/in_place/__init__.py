@@ -100,7 +100,7 @@ class InPlacePacker:
                 call.argv[len(program.interpreter)] = name
         elif program.file:
             notes += _outside([Path(program.file), *found.files])
-        generated, needs = commands.write_plan(command, calls, merged, staging, notes)
+        generated, needs = commands.write_plan(command, calls, merged, staging)
         snapshot = _Folders()
         commands.add_script(snapshot, staging)
         argv = commands.required_by(command)

@@ -291,3 +291,12 @@ def test_option_after_the_script_is_told_of_unless_the_script_knows_it(one: Peer
 
 def test_status_shows_roles(peer: Peer) -> None:
     until(lambda: {"admin", "member"} <= {*peer("status").out.split()}, "both roles are listed")
+
+
+def test_dotfile_reaches_another_machine_and_its_paths_get_a_warning(peer: Peer) -> None:
+    (peer.folder / ".settings").write_text("strict\n")
+    line = "cat .settings; realpath .settings > where.txt"
+    done = peer("submit", "--tag", "away", "--file", ".settings", "--", "sh", "-c", line)
+    runs(done, "strict\n")
+    assert "all members of the grid can read .settings" in done.err
+    assert done.err.count("warning: the paths in where.txt lead into") == 1

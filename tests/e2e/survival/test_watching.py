@@ -18,8 +18,8 @@ pytestmark = [pytest.mark.real, pytest.mark.clocks("failures")]
 
 COUNT = 4 * PART
 OUT = printed(COUNT)
-USUAL = re.compile(r"job [0-9a-f]{64}")
-"""Matches the line that `grid submit` prints for every job."""
+USUAL = re.compile(r"job [0-9a-f]{64}|not sent: .*")
+"""Matches the lines that `grid submit` prints for every job."""
 LINES_MAX = 3
 """The most extra lines on stderr. They say where the job moved, that it ended, and how to get its
 output.

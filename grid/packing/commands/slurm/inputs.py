@@ -65,8 +65,8 @@ def is_inside(path: str) -> bool:
 
 def find(
     program: Program, words: list[str], directory: str, options: dict[str, Any], notes: list[str]
-) -> list[str]:
-    """Return the texts that may name the script's inputs, with INDEX for the array's index.
+) -> tuple[list[str], list[str]]:
+    """Return the values of `Command.named`, with INDEX for the array's index, and `Command.sent`.
 
     `words` are further candidates. The script starts in `directory`. Single files that the
     script or a list names are added to the option "files", and so are sent whatever their size.
@@ -97,10 +97,11 @@ def find(
         if os.path.isfile(path) and os.access(path, os.R_OK)
         if is_inside(path) and not is_hidden(path, is_file=True)
     }
+    sent = []
     if files:
         options["files"] = [*options.get("files", ()), *files]
         size = format_size(sum(files.values()))
-        notes.append(f"sent with the job: {first_few([*files], SHOWN_MAX)} ({size})")
+        sent.append(f"{first_few([*files], SHOWN_MAX)} ({size})")
     unseen = [word for word in (*words, *listed) if word not in STARTUP_FILES]
     if absolute := next(filter(ABSOLUTE.fullmatch, unseen), None):
         shown = re.sub(f"[{UNKNOWN}{INDEX}]", "*", absolute)
@@ -110,7 +111,7 @@ def find(
             "To work in a shared folder, add --in-place"
         )
     checks.check_variables(collector, {"env": {}} | options, notes)
-    return [*paths, *(path for path in entries if path not in files)]
+    return [*paths, *(path for path in entries if path not in files)], sent
 
 
 def _words(text: str, arguments: list[str]) -> Iterator[str]:

@@ -99,7 +99,9 @@ def as_batch(
     words = [
         formats.SYMBOL.sub(lambda match: symbols.get(match[0], UNKNOWN), each) for each in read
     ]
-    named = [] if in_place else inputs.find(program, words, batch.directory, options, lines.notes)
+    named, sent = (
+        ([], []) if in_place else inputs.find(program, words, batch.directory, options, lines.notes)
+    )
     if not program.is_python and "requirements" not in options and LOADS_MODULE.search(text):
         lines.notes.append(
             "`module load` does nothing on the grid: each machine needs the programs on its PATH. "
@@ -114,7 +116,21 @@ def as_batch(
             argv[len(program.interpreter)] = f"./{os.path.relpath(program.file, batch.directory)}"
         return call._replace(argv=argv, slurm=batch)
 
-    return command._replace(adjust=adjust, named=[_as_input(each, array) for each in named])
+    named = [_as_input(each, array) for each in named]
+    return command._replace(adjust=adjust, named=named, sent=sent, logs=_logs(batch))
+
+
+def _logs(batch: Batch) -> str:
+    """Return the value of `Command.logs`."""
+    varying = {"SLURM_JOB_ID": INDEX, "SLURM_ARRAY_TASK_ID": INDEX, "SLURMD_NODENAME": UNKNOWN}
+    names = (
+        formats.file_name(each, batch.variables | varying) for each in (batch.output, batch.error)
+    )
+    paths = "|".join(
+        re.escape(os.path.abspath(os.path.join(batch.directory, name))) for name in names if name
+    )
+    # A symbol with a width, such as %4a, has put zeros before its number.
+    return re.sub(f"0*{INDEX}", "[0-9]+", paths).replace(UNKNOWN, "[^/]+")
 
 
 def _as_input(path: str, array: str | None) -> str:

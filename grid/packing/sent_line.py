@@ -1,0 +1,135 @@
+"""Writes the line of `grid submit` that says what is sent, and what stays on the user's machine.
+
+A running job can't tell when a C library or another program misses a file, and such a program may
+silently give another result. The user therefore learns beforehand how many files stay, with the
+options that would send the likeliest of them:
+
+    sent with the job: a.bam; not sent: 1 file. If the job needs any, add --file a.bam.bai
+
+The line is printed only on the user's machine, so it may name dotfiles, unlike the list that the
+job carries. Both come from the bounded scan of `unsent.py`.
+"""
+
+from __future__ import annotations
+
+import enum
+import glob
+import os
+import re
+import shlex
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+from typing import Final
+
+from grid.ipc.patterns import is_hidden
+from grid.ipc.phrases import plural
+from grid.packing import unsent
+from grid.packing.auto_files import FileCollector
+
+COMPANIONS_MAX: Final = 6
+"""The line names this many files that share a stem with an input. An index of bwa has six."""
+OTHERS_MAX: Final = 4
+"""Each further rank adds at most this many names, so that none crowds out a later one."""
+OF_TOOLS: Final = re.compile(
+    r"/(\.(git\w*|hg\w*|svn|jj|tox|idea|vscode|editorconfig|DS_Store|\w*history|[^/]*\.swp)"
+    r"|__pycache__|node_modules|[^/]*\.egg-info)(/|\Z)"
+)
+"""Matches a path of version control, an editor or a package manager. The line ignores these."""
+
+
+class _Rank(enum.IntEnum):
+    """The reasons why a job may need an unsent file, with the strongest first."""
+
+    COMPANION = enum.auto()
+    """It shares its folder and its stem with an input, as a.bai does with a.bam."""
+    MENTIONED = enum.auto()
+    """Its name, or that of its unsent folder, occurs in the job's code, arguments or text files."""
+    DOTFILE = enum.auto()
+    """Programs read such files without being told, as R does with .Rprofile."""
+    OTHER = enum.auto()
+
+
+def describe(sent: Sequence[str], scan: unsent.Scan, collector: FileCollector) -> list[str]:
+    """Return the line as a list of notes, which is empty if there is nothing to say.
+
+    `sent` describes the files that are sent although the user has not asked for them.
+    """
+    parts = [f"sent with the job: {', '.join(sent)}"] if sent else []
+    ranks: dict[str, _Rank] = {}
+    count, is_partial = 0, False
+    for path, shown, rank in _ranked(scan, collector):
+        # A partly sent folder has no name to show, and what is too large has a note of its own.
+        if not (shown.endswith("/") or path in scan.oversized or shown in scan.oversized):
+            ranks[shown] = min(rank, ranks.get(shown, rank))
+        if path.endswith("/"):
+            is_partial = True
+        else:
+            count += 1
+    if ranks:
+        amount = plural(min(count, unsent.NAMES_MAX) if is_partial else count, "file")
+        if is_partial:
+            amount = f"more than {amount}" if count else "some files"
+        parts.append(f"not sent: {amount}. If the job needs any, add {_options(ranks)}")
+    return ["; ".join(parts)] if parts else []
+
+
+def _ranked(scan: unsent.Scan, collector: FileCollector) -> Iterator[tuple[str, str, _Rank]]:
+    """Yield each unsent path, the path by which the line would name it, and its rank.
+
+    A folder of which nothing is sent stands for its files, except for the dotfiles that its option
+    would not send. Outside the working folder and the script's, only companions and mentioned
+    dotfiles count.
+    """
+    script, top = collector.script, os.path.commonpath(collector.bases)
+    homes = f"{collector.cwd}/", f"{collector.cwd if collector.module else script.parent}/"
+    stems = {_stem(path) for path in scan.sent - {str(script)} if not path.endswith(".py")}
+    for path in dict.fromkeys([*scan.missing, *filter(scan.lacks, collector.hidden)]):
+        if OF_TOOLS.search(path, len(top)):
+            continue
+        name, outermost = os.path.basename(path), scan.outermost(path)
+        if path in collector.hidden:
+            yield path, path, _Rank.MENTIONED
+        elif is_hidden(name, is_file=True):
+            if path.startswith(homes):
+                yield path, path, _Rank.DOTFILE if path == outermost else _Rank.OTHER
+        elif _stem(outermost) in stems:
+            yield path, outermost, _Rank.COMPANION
+        elif path.startswith(homes):
+            is_mentioned = {name, os.path.basename(outermost)} & collector.words
+            yield path, outermost, _Rank.MENTIONED if is_mentioned else _Rank.OTHER
+
+
+def _stem(path: str) -> str:
+    """Return a path without all its suffixes."""
+    folder, _, name = path.rpartition("/")
+    return f"{folder}/{name.partition('.')[0]}"
+
+
+def _options(ranks: dict[str, _Rank]) -> str:
+    """Return the options that send the likeliest paths.
+
+    Within a rank, the rarest suffix in a folder comes first, because many files of one kind are
+    often old outputs. Many companions of one kind are named by a pattern.
+    """
+    kinds: defaultdict[tuple[_Rank, str, str], list[str]] = defaultdict(list)
+    for path, rank in sorted(ranks.items()):
+        kinds[rank, os.path.dirname(path), path.removeprefix(_stem(path))].append(path)
+    by_rank: dict[_Rank, list[str]] = {rank: [] for rank in _Rank}
+    for (rank, folder, suffix), paths in sorted(kinds.items(), key=lambda kind: len(kind[1])):
+        if rank is _Rank.COMPANION and suffix and len(paths) > OTHERS_MAX:
+            by_rank[rank].append(f"{glob.escape(os.path.relpath(folder))}/*{glob.escape(suffix)}")
+        else:
+            by_rank[rank] += paths
+    options, rest = [], ""
+    for rank, paths in by_rank.items():
+        most = COMPANIONS_MAX if rank is _Rank.COMPANION else OTHERS_MAX
+        options += map(_option, paths[:most])
+        if len(paths) > most:
+            rest = " and so on"
+    return " ".join(options) + rest
+
+
+def _option(path: str) -> str:
+    """Return the option for a path, with "?" for each character that would garble the line."""
+    name = os.path.relpath(path) + ("/" if os.path.isdir(path) else "")
+    return "--file " + shlex.quote("".join(char if char.isprintable() else "?" for char in name))
