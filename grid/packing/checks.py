@@ -53,24 +53,24 @@ def check_outside(collector: FileCollector, inputs: Mapping[str, int], notes: li
     Such files are not sent. Without a note, a script that searches for them would silently find
     none.
     """
+
+    def note(path: str, reason: str) -> None:
+        name = os.path.relpath(path, collector.cwd)
+        notes.append(
+            f"not sent because it {reason} the script's folder: {name}; to send it, "
+            f"add --file {shlex.quote(name)}"
+        )
+
     for head in collector.outside:
-        name = os.path.relpath(head, collector.cwd)
         if not any(Path(sent).is_relative_to(head) or fnmatch(sent, head) for sent in inputs):
-            notes.append(
-                f"not sent because it lies outside the script's folder: {name}; to send it, "
-                f"add --file {shlex.quote(name)}"
-            )
+            note(head, "lies outside")
     links = (
         link
         for link in collector.links
         if link not in inputs and not any(sent.startswith(f"{link}/") for sent in inputs)
     )
     for link in islice(links, SHOWN_MAX):
-        name = os.path.relpath(link, collector.cwd)
-        notes.append(
-            f"not sent because it is a link out of the script's folder: {name}; to send it, "
-            f"add --file {shlex.quote(name)}"
-        )
+        note(link, "is a link out of")
 
 
 def check_misplaced(options: list[str], modules: Iterable[Path], notes: list[str]) -> None:

@@ -12,7 +12,6 @@ from __future__ import annotations
 import os
 from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
-from typing import Any
 
 from grid.ipc import patterns
 from grid.ipc.errors import PackError
@@ -27,11 +26,6 @@ NOTES_MAX = 5
 """The number of skipped files that are reported by name."""
 MODEL_SCHEME = "hf://"
 """The beginning of a model's URL. The package `models` handles such inputs."""
-
-
-def specs_of(options: Mapping[str, Any], base: Path) -> list[tuple[str, Path]]:
-    """Return the specs for `find` in the option "files", whose paths are relative to `base`."""
-    return [(spec, base) for spec in options.get("files") or ()]
 
 
 def find(

@@ -19,7 +19,7 @@ import os
 import shlex
 from collections.abc import Callable, Container, Iterable, Mapping
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from grid.ipc import patterns, script_header
 from grid.ipc.errors import PackError
@@ -45,10 +45,10 @@ from grid.packing.submission import (
     TARBALL,
     Submission,
     assemble,
-    merge_options,
-    needs_of_script,
     wanted_by,
+    with_header,
 )
+from grid.protocol import features
 
 __all__ = ["PackError", "Submission", "pack"]
 
@@ -76,63 +76,95 @@ def pack(
 
     Raises PackError if the script can't be submitted as it is.
     """
-    path = Path(script)
-    is_installed = module is not None and module.package is None
-    text, tree = read_script(path, module)
-    header = script_header.read(path, text)
-    merged = merge_options(header.options, options)
-    real = path.resolve() if module is None else module.file
-    collector = FileCollector(Path.cwd(), real, module.name if module else "")
-    found = imports.walk(tree, collector, declared_by(header, options), module)
-    code = list(found.files) if is_installed else [real, *found.files]
-    args = list(args)
-    for word in args:
+    text, collector, found, code, specs, submission = prepare(
+        Path(script), args, options, staging, cache, peers_index, module
+    )
+    real, notes = collector.script, submission.notes
+    for word in submission.argv:
         collector.take_argument(word)
-
-    wanted = wanted_by(path, header, options, found, implied.requirements(code))
-    wanted.typed = collector.typed if module else ""
-    wanted.runs_script = True
-    shipment = pack_packages(wanted, staging, cache, peers_index)
-    merged["env"] = {**shipment.env, **merged["env"]}
-    notes = [*shipment.notes, *found.notes]
-    words = dict.fromkeys(word.partition("=")[0] for word in args)
+    words = dict.fromkeys(word.partition("=")[0] for word in submission.argv)
     checks.check_misplaced([word for word in words if word in option_names], code, notes)
 
-    specs = inputs.specs_of(options, Path.cwd())
-    specs += inputs.specs_of(header.options, path.absolute().parent)
     input_files = inputs.find(specs, real.parent, notes)
     placed = inputs.placed(input_files)
-    if merged.get("stdin") and "stdin" not in options:
-        merged["stdin"] = str(path.absolute().parent / merged["stdin"])
-    _check_script(text, collector, merged, placed, notes)
+    if script_header.seeds_generator(text) and "seed" not in submission.options:
+        notes.append(script_header.UNSEEDED)
+    checks.check_dotenv(collector, submission.env, placed)
+    checks.check_outside(collector, placed, notes)
+    checks.check_absolute(collector, notes)
+    checks.check_variables(collector, submission.options | {"env": submission.env}, notes)
 
     sent: list[str] = []
-    snapshot, large, oversized = _snapshot(collector, code, placed, sent, notes, "after" in merged)
+    has_steps = "after" in submission.options
+    snapshot, large, oversized = _snapshot(collector, code, placed, sent, notes, has_steps)
     copies = databases.Copies([*map(str, snapshot.files), *large, *input_files.values()], staging)
     large |= copies.into_tarball(snapshot)
-    apart = [*large, *copies.superseded]
-    scan = unsent.Scan(snapshot, collector.bases, apart, oversized=oversized)
-    unsent_list = scan.write(staging)
+    scan = unsent.Scan(snapshot, collector.bases, [*large, *copies.superseded], oversized=oversized)
+    submission.unsent = scan.write(staging)
     notes += sent_line.describe(sent, scan, collector)
-    needs = needs_of_script(merged, shipment) + job_path.add(snapshot, collector, found, staging)
+    submission.needs += job_path.add(snapshot, collector, found, staging)
     snapshot.hide_header_urls(real, staging)
     snapshot.write(staging / TARBALL)
-    name = str(merged.get("name") or collector.module or path.name)
     submission = dataclasses.replace(
-        assemble(name, snapshot.name(real), args, merged, shipment, staging),
-        notes=notes,
+        submission,
+        script=snapshot.name(real),
         cwd=snapshot.name(collector.cwd),
         lay_out=_must_lay_out(collector, large),
         models=inputs.models(specs),
         left=snapshot.left,
         platforms=libraries.platforms([*snapshot.files, *placed]),
-        unsent=unsent_list,
-        needs=needs,
     )
     if specs or large:
         files = copies.among_inputs(_by_name(input_files, large, real.parent))
         add_inputs(submission, files, staging, recipient)
     return submission
+
+
+class Prepared(NamedTuple):
+    """A script whose imports and packages are known, but whose files have not been chosen."""
+
+    text: str
+    collector: FileCollector
+    found: imports.Imports
+    code: list[Path]
+    """The script and its local modules."""
+    specs: list[tuple[str, Path]]
+    """The input files of the command line and of the header, as `inputs.find` takes them."""
+    submission: Submission
+    """The submission so far, whose `script` is still an absolute path."""
+
+
+def prepare(
+    path: Path,
+    args: Iterable[str],
+    options: Mapping[str, Any],
+    staging: Path,
+    cache: Path | None,
+    peers_index: Callable[[], str] | None,
+    module: Runnable | None,
+) -> Prepared:
+    """Take the steps of `pack` that a job with `--in-place` needs too. Raises PackError."""
+    is_installed = module is not None and module.package is None
+    text, tree = ("", ast.parse("")) if is_installed else _read_script(path)
+    header = script_header.read(path, text)
+    merged, specs = with_header(header, options, path.absolute().parent)
+    real = path.resolve() if module is None else module.file
+    collector = FileCollector(Path.cwd(), real, module.name if module else "")
+    found = imports.walk(tree, collector, declared_by(header, options), module)
+    code = list(found.files) if is_installed else [real, *found.files]
+    wanted = wanted_by(path, header, options, found, implied.requirements(code))
+    wanted.typed = collector.typed if module else ""
+    wanted.runs_script = True
+    shipment = pack_packages(wanted, staging, cache, peers_index)
+    name = str(merged.get("name") or collector.module or path.name)
+    submission = assemble(name, str(real), list(args), merged, shipment, staging)
+    submission.notes = [*shipment.notes, *found.notes]
+    submission.needs += shipment.needs
+    # Even `--gpus 0` counts. It is for jobs whose tasks call `grid.options(gpus=1)`, which an
+    # earlier release would reject before the call could declare its need.
+    if "gpus" in merged:
+        submission.needs.append(features.GPUS)
+    return Prepared(text, collector, found, code, specs, submission)
 
 
 def add_inputs(
@@ -160,22 +192,6 @@ def _by_name(named: Mapping[str, str], large: Iterable[str], folder: Path) -> di
         names.get(path) or patterns.manifest_name(os.path.relpath(path, folder)): path
         for path in large
     }
-
-
-def _check_script(
-    text: str,
-    collector: FileCollector,
-    options: Mapping[str, Any],
-    placed: Mapping[str, int],
-    notes: list[str],
-) -> None:
-    """Add notes about what the script with this `text` will miss on the grid. Raises PackError."""
-    if script_header.seeds_generator(text) and "seed" not in options:
-        notes.append(script_header.UNSEEDED)
-    checks.check_dotenv(collector, options["env"], placed)
-    checks.check_outside(collector, placed, notes)
-    checks.check_absolute(collector, notes)
-    checks.check_variables(collector, options, notes)
 
 
 def _snapshot(
@@ -295,10 +311,8 @@ def _must_lay_out(collector: FileCollector, large: Mapping[str, int]) -> bool:
     )
 
 
-def read_script(path: Path, module: Runnable | None) -> tuple[str, ast.Module]:
-    """Return the script's text and syntax tree, which are empty for an installed module."""
-    if module is not None and module.package is None:
-        return "", ast.parse("")
+def _read_script(path: Path) -> tuple[str, ast.Module]:
+    """Return the script's text and syntax tree. Raises PackError."""
     if not path.exists():
         raise PackError(
             f"no such script: {path}",

@@ -120,7 +120,8 @@ def _options(ranks: dict[str, _Rank]) -> str:
             by_rank[rank].append(f"{glob.escape(os.path.relpath(folder))}/*{glob.escape(suffix)}")
         else:
             by_rank[rank] += paths
-    options, rest = [], ""
+    options: list[str] = []
+    rest = ""
     for rank, paths in by_rank.items():
         most = COMPANIONS_MAX if rank is _Rank.COMPANION else OTHERS_MAX
         options += map(_option, paths[:most])

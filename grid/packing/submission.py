@@ -11,7 +11,6 @@ from grid.ipc.script_header import Header
 from grid.packing.imports import Imports
 from grid.packing.packages.choose import Wanted
 from grid.packing.packages.shipment import Shipment
-from grid.protocol import features
 from grid.protocol.job import InPlace, JobKind
 
 TARBALL = "code.tar"
@@ -77,13 +76,21 @@ class Submission:
     kind: JobKind = JobKind.SCRIPT
 
 
-def merge_options(header: dict[str, Any], line: Mapping[str, Any]) -> dict[str, Any]:
+def with_header(
+    header: Header, line: Mapping[str, Any], folder: Path
+) -> tuple[dict[str, Any], list[tuple[str, Path]]]:
     """Combine the options in a script's header with those on the command line.
 
-    The command line overrides the header, except that the variables of "env" are merged.
+    The command line overrides the header, except that the variables of "env" are merged. The second
+    result has the input files of both, as `inputs.find` takes them. The header's paths are relative
+    to the script's `folder`.
     """
-    merged = header | {key: value for key, value in line.items() if value is not None}
-    return merged | {"env": {**header.get("env", {}), **(line.get("env") or {})}}
+    merged = header.options | {key: value for key, value in line.items() if value is not None}
+    merged["env"] = {**header.options.get("env", {}), **(line.get("env") or {})}
+    if merged.get("stdin") and "stdin" not in line:
+        merged["stdin"] = str(folder / merged["stdin"])
+    specs = [(spec, Path.cwd()) for spec in line.get("files") or ()]
+    return merged, specs + [(spec, folder) for spec in header.options.get("files", ())]
 
 
 def wanted_by(
@@ -104,16 +111,6 @@ def wanted_by(
         conditional=found.conditional,
         eager=found.eager,
     )
-
-
-def needs_of_script(options: Mapping[str, Any], shipment: Shipment) -> list[str]:
-    """Return the features that a script's options and packages need.
-
-    Even `--gpus 0` counts. It is for jobs whose tasks call `grid.options(gpus=1)`, which an earlier
-    release would reject before the call could declare its need.
-    """
-    needs = [features.GPUS] if "gpus" in options else []
-    return needs + shipment.needs
 
 
 def assemble(

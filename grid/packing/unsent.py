@@ -209,7 +209,7 @@ class Scan:
 
     def _entries(self, folder: str, most: int) -> list[os.DirEntry[str]]:
         """Return at most `most` of a folder's unsent entries without a dot, sorted by name."""
-        entries = []
+        entries: list[os.DirEntry[str]] = []
         with contextlib.suppress(OSError), os.scandir(folder) as found:
             for entry in filter(self._is_unsent, found):
                 self._read += 1

@@ -49,7 +49,7 @@ from grid.packing.packages.choose import Wanted, declared_by
 from grid.packing.packages.shipment import pack_packages
 from grid.packing.path_literals import UNKNOWN
 from grid.packing.staging import Recipient
-from grid.packing.submission import TARBALL, Submission, assemble, merge_options, wanted_by
+from grid.packing.submission import TARBALL, Submission, assemble, wanted_by, with_header
 from grid.protocol import features
 from grid.protocol.job import JobKind
 from grid.worker.processes.conda import home
@@ -95,8 +95,7 @@ def pack_command(
     program, cwd = command.program, Path.cwd()
     script = Path(program.file) if program.file else cwd / SCRIPT.replace("/", "-")
     collector = FileCollector(cwd, script)
-    specs = inputs.specs_of(options, cwd)
-    merged, wanted, found = python_needs(program, options, collector, specs)
+    merged, specs, wanted, found = python_needs(program, options, collector)
     code = [script, *found.files] if program.file else []
     shipment = pack_packages(wanted, staging, peers_index=peers_index)
     notes = [*shipment.notes, *found.notes]
@@ -249,32 +248,26 @@ def _snapshot(
 
 
 def python_needs(
-    program: Program,
-    options: Mapping[str, Any],
-    collector: FileCollector,
-    specs: list[tuple[str, Path]],
-) -> tuple[dict[str, Any], Wanted, imports.Imports]:
-    """Return the job's options, the packages that it wants, and its script's imports.
+    program: Program, options: Mapping[str, Any], collector: FileCollector
+) -> tuple[dict[str, Any], list[tuple[str, Path]], Wanted, imports.Imports]:
+    """Return the job's options and input files, the packages that it wants, and its imports.
 
-    A Python script brings its modules, and the packages and options in its header. The header's
-    files are added to `specs`. Any other program gets only the packages of `--with` and `-r`.
+    A Python script brings its modules, and the packages, files and options in its header. Any other
+    program gets only the packages of `--with` and `-r`.
     """
-    script, merged, found = collector.script, dict(options), imports.Imports()
+    script, found = collector.script, imports.Imports()
     header = script_header.Header(exists=False)
     if program.is_python:
         text, tree = imports.parse(script)
         header = script_header.read(script, text)
-        merged = merge_options(header.options, options)
-        specs += inputs.specs_of(header.options, script.parent)
-        if merged.get("stdin"):
-            merged["stdin"] = str(script.parent / merged["stdin"])
         found = imports.walk(tree, collector, declared_by(header, options))
         if found.uses_grid:
             raise PackError(
                 f"{script.name} imports grid, so it can't run once for each item",
                 "have the script call grid.map, and submit it by itself",
             )
-    return merged, wanted_by(Path(os.path.relpath(script)), header, options, found), found
+    merged, specs = with_header(header, options, script.parent)
+    return merged, specs, wanted_by(Path(os.path.relpath(script)), header, options, found), found
 
 
 def _collect(

@@ -16,27 +16,18 @@ from pathlib import Path
 from typing import Any
 
 from grid.api.commands import plan
-from grid.ipc import script_header
 from grid.ipc.errors import PackError
 from grid.ipc.phrases import first_few
-from grid.packing import implied, imports, inputs, job_path
+from grid.packing import imports, inputs, job_path
 from grid.packing.archive import FolderSnapshot
 from grid.packing.auto_files import FileCollector
 from grid.packing.commands import pack as commands
 from grid.packing.commands.command import Command
 from grid.packing.own_code.runnable import Runnable
-from grid.packing.pack import add_inputs, read_script
-from grid.packing.packages.choose import declared_by
+from grid.packing.pack import add_inputs, prepare
 from grid.packing.packages.shipment import pack_packages
 from grid.packing.staging import Recipient
-from grid.packing.submission import (
-    TARBALL,
-    Submission,
-    assemble,
-    merge_options,
-    needs_of_script,
-    wanted_by,
-)
+from grid.packing.submission import TARBALL, Submission, assemble
 from grid.protocol import features
 from grid.protocol.job import InPlace, JobKind
 
@@ -62,33 +53,17 @@ class InPlacePacker:
 
     def script(self, path: Path, args: list[str], module: Runnable | None) -> Submission:
         """Return the submission of a Python job. Raises PackError."""
-        options = self.options
-        text, tree = read_script(path, module)
-        header = script_header.read(path, text)
-        merged = merge_options(header.options, options)
-        real = path.resolve() if module is None else module.file
-        collector = FileCollector(Path.cwd(), real, module.name if module else "")
-        found = imports.walk(tree, collector, declared_by(header, options), module)
-        is_installed = module is not None and module.package is None
-        code = list(found.files) if is_installed else [real, *found.files]
-        wanted = wanted_by(path, header, options, found, implied.requirements(code))
-        wanted.typed, wanted.runs_script = collector.typed if module else "", True
-        shipment = pack_packages(wanted, self.staging, peers_index=self.peers_index)
-        if merged.get("stdin") and "stdin" not in options:
-            merged["stdin"] = str(path.absolute().parent / merged["stdin"])
-        name = str(merged.get("name") or collector.module or path.name)
-        submission = assemble(name, str(real), args, merged, shipment, self.staging)
-        submission.notes = [*shipment.notes, *found.notes, *_outside(code)]
-        submission.needs = needs_of_script(merged, shipment)
-        specs = inputs.specs_of(options, Path.cwd()) + inputs.specs_of(header.options, real.parent)
+        _, collector, found, code, specs, submission = prepare(
+            path, args, self.options, self.staging, None, self.peers_index, module
+        )
+        submission.notes += _outside(code)
         return self._finish(submission, _Folders(), collector, found, specs, {})
 
     def command(self, command: Command) -> Submission:
         """Return the submission of a job of commands. Raises PackError."""
         program, cwd, staging = command.program, Path.cwd(), self.staging
         collector = FileCollector(cwd, Path(program.file) if program.file else cwd / "-")
-        specs = inputs.specs_of(self.options, cwd)
-        merged, wanted, found = commands.python_needs(program, self.options, collector, specs)
+        merged, specs, wanted, found = commands.python_needs(program, self.options, collector)
         shipment = pack_packages(wanted, staging, peers_index=self.peers_index)
         notes = [*shipment.notes, *found.notes]
         calls, files = [*commands.calls_of(command)], {}
