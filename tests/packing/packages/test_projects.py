@@ -9,6 +9,7 @@ import pytest
 from grid.packing import project as projects
 from tests.doubles.packages import project, serve, wheel
 from tests.packing.packages.test_indexes import ACME, index_table, pinned_to, write_project
+from tests.packing.test_pack import told
 
 OLD = {"acme": "public 1.0", "tool": "public 1.0"}
 
@@ -27,7 +28,7 @@ def environment(desk, *words, name=".venv"):
 def test_versions_come_from_uv_lock_which_stays_unchanged(desk):
     locked(desk, "acme", "tool")
     assert desk.packages("import acme", script="scripts/job.py") == OLD
-    assert desk.last.notes == ["packages come from uv.lock"]
+    assert told(desk.last) == ["packages come from uv.lock"]
     before = (desk.folder / "uv.lock").read_text()
     wheel(desk.public.folder, "added", "new")
     desk.project("acme", "tool", "added")
@@ -89,7 +90,7 @@ def test_file_without_exact_versions_gets_the_installed_ones(desk, name):
     assert desk.packages("import acme") == OLD | {"acme": "public 2.0"}
     environment(desk, "acme==1.0")
     assert desk.packages("import acme") == OLD
-    assert desk.last.notes == [f"packages come from {name}"]
+    assert told(desk.last) == [f"packages come from {name}"]
     assert not (desk.folder / "uv.lock").exists()
 
 
@@ -105,7 +106,7 @@ def test_active_environment_gives_the_imported_packages_and_what_they_need(desk,
     environment(desk, "user", "acme==1.0", "tool==1.0", name="../active")
     monkeypatch.setenv("VIRTUAL_ENV", str(desk.folder.parent / "active"))
     assert desk.packages("import user") == {"user": "user", "acme": "public 1.0"}
-    assert desk.last.notes == [f"packages come from the environment {desk.folder.parent}/active"]
+    assert told(desk.last) == [f"packages come from the environment {desk.folder.parent}/active"]
     assert desk.travelling == []
     assert "tool" in desk.packages("import user\ntry: import tool\nexcept ImportError: pass")
 
