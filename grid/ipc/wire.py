@@ -970,10 +970,10 @@ class Unmapped(FromChild, tag=37, frozen=True):
 
 
 class Tainted(FromChild, tag=49, frozen=True):
-    """Reports that a worker is exiting because a task has changed a shared object from `grid.put`.
+    """Reports that a worker is exiting because the results of its unreported tasks may be wrong.
 
-    Another task may have seen the change. The worker's unreported tasks must therefore run again,
-    without `Run.checks_late`.
+    Either a task has changed a shared object from `grid.put`, or a signal has interrupted a paused
+    call. The tasks must run again, without `Run.checks_late`.
     """
 
 

@@ -73,11 +73,11 @@ def missed_in_session(name: str) -> str:
 
 
 def is_session(setup: wire.Setup) -> bool:
-    """Return True if the job was started by `grid.connect`, and so has no script.
-
-    The peer gives such a job the dummy script name "session".
-    """
-    return os.path.basename(setup.script) == "session"
+    """Return True if the job was started by `grid.connect`, and so has no script."""
+    if setup.kind is None:
+        # A running peer of an earlier release gives no kind, but such a job has this dummy script.
+        return bool(setup.home) and setup.script.endswith("/session")
+    return setup.kind is wire.JobKind.SESSION
 
 
 def _not_sent(path: str, setup: wire.Setup) -> str:

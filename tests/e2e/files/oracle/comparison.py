@@ -21,16 +21,14 @@ from typing import Literal
 from tests.e2e.files.oracle.hazards import HOME_FILE
 from tests.e2e.files.oracle.programs import Hazard, Program, seeds_in
 from tests.e2e.files.oracle.runs import Entry, Run
-from tests.e2e.files.oracle.setups import Setup
 
 MESSAGE = re.compile(r"^(?:grid|warning|error|note|Traceback)\b.*(?:\n(?:[ \t]|hint:).*)*", re.M)
 """Matches a warning or an error with its continuation lines, and no line about the job's course."""
 REMOVED = re.compile(r"removed.*only from the job's cop")
 SCRATCH = re.compile(r"several tasks wrote")
-UNSEEN = re.compile(r"can(?:'t|not) see which files")
-"""Matches the general note of a machine that has no seccomp filter."""
-MAY_HAVE_SOUGHT = re.compile(r"needs another's new file")
-"""Matches the note of a machine without a filter on tasks whose programs create files."""
+STAYS = re.compile(r"^.*not sent: .*", re.M)
+"""Matches the line with which `grid submit` names the files that stay at home."""
+REPEATED = re.compile(r"a signal interrupted a call that the grid had paused")
 MAY_HAVE_READ = re.compile(r"ran a program that may have read")
 """Matches the warning of a machine without inotify, which can't tell what a program has read."""
 KEPT_VERSIONS = re.compile(r"(?:x\d+/)?grid-(?:versions|[0-9a-f]{8,})(?:/|$)")
@@ -64,16 +62,13 @@ class Judgement:
         return "wrong" if self.differences else "told" if self.is_told else "exact"
 
 
-def judge(
-    program: Program, serial: Run, job: Run, has_inotify: bool = True, has_filter: bool = True
-) -> Judgement:
+def judge(program: Program, serial: Run, job: Run, has_inotify: bool = True) -> Judgement:
     """Return the judgement of one of a job's programs. See also `judge_whole_job`."""
     hazard = program.hazard
     messages = MESSAGE.findall(job.stderr)
-    if not has_filter:
-        # This note names an arbitrary file, so it is no fault and excuses none.
-        messages = [each for each in messages if not MAY_HAVE_SOUGHT.search(each)]
     telling = [each for each in messages if hazard and _tells(each, hazard)]
+    if hazard and hazard.is_unseen:
+        telling += [line for line in STAYS.findall(job.stderr) if _tells(line, hazard)]
     excused = hazard if telling else None
     found = list(_lost_at_home(program, serial, job))
     if job.status:
@@ -87,7 +82,6 @@ def judge(
         if program.seed in seeds_in(message)
         and not (hazard and any(_names(message, path) for path in hazard.paths))
         and message not in telling
-        and (has_filter or not UNSEEN.search(message))
         and (has_inotify or not MAY_HAVE_READ.search(message))
         and not _is_documented(message, program, serial)
     ]
@@ -100,19 +94,16 @@ def judge(
     return Judgement(differences, bool(telling), bool(differences) and not with_excuse(hazard))
 
 
-def judge_whole_job(
-    programs: Sequence[Program], serial: Run, job: Run, setup: Setup
-) -> list[Difference]:
+def judge_whole_job(programs: Sequence[Program], serial: Run, job: Run) -> list[Difference]:
     """Return the needless messages and the changed files that belong to none of the programs."""
     if job.status:
         return []
-    has_home_files = any(not file.is_sent for each in programs for file in each.inputs.values())
     found = [
         Difference("needless message", message)
         for message in MESSAGE.findall(job.stderr)
         if not seeds_in(message)
         and not (REMOVED.search(message) and serial.before.keys() - serial.after.keys())
-        and not (UNSEEN.search(message) and has_home_files and not setup.has_filter)
+        and not (REPEATED.search(message) and programs[0].style.has_signals)
     ]
     for path in sorted(job.before.keys() | job.after.keys()):
         old, new = job.before.get(path), job.after.get(path)
@@ -133,8 +124,6 @@ def _tells(message: str, hazard: Hazard) -> bool:
             return True
         is_named = any(_names(message, path) for path in hazard.paths)
         return is_named and not REMOVED.search(message)
-    if hazard.is_unseen and UNSEEN.search(message):
-        return True
     (path,) = hazard.paths
     advised = {word.rstrip("/.,;)") for word in re.findall(r"--file[ =]'?([^\s'`]+)", message)}
     return bool(advised & {path, posixpath.dirname(path)})

@@ -196,7 +196,7 @@ class _Generator:
     def _add_scratch(self, stage: int) -> None:
         """Make each task of a map write one name, read it, and perhaps remove it."""
         path, is_shell = self._name(self.model.root, "scratch"), self._is_shell()
-        stays = self.rng.random() < 0.5 and (self.setup.has_filter or not is_shell)
+        stays = self.rng.random() < 0.5 and not is_shell
         if is_shell:
             template = "yes {word} | head -c {size} > {path}; cksum < {path}"
             template += "" if stays else "; rm {path}"

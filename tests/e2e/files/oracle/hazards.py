@@ -22,8 +22,7 @@ def plant(program: Program, setup: Setup, rng: random.Random) -> None:
     planter = _Planter(program, setup, rng)
     choices = [planter.sibling_read, planter.hard_link, planter.home_file, planter.heading] * 2
     choices.append(planter.unused_home_file)
-    if not setup.has_filter:
-        choices += [planter.unseen_appends] * 2
+    choices += [planter.unseen_appends] * 2
     if program.style.weight == "heavy":
         choices.append(planter.open_reader)
         if not setup.fetches_on_demand:
@@ -69,8 +68,8 @@ class _Planter:
 
     def sibling_read(self) -> Hazard:
         if self._rng.random() < 0.3:
-            # Only a filter can see a program look for a file.
-            if self._is_shell and not self._setup.has_filter:
+            # Nothing can see a program look for a file.
+            if self._is_shell:
                 return self.heading()
             self._append(FIRST_MAP, 0)
             step = self._look(FIRST_MAP, 1)
@@ -98,7 +97,9 @@ class _Planter:
         self._program.inputs[self._path] = Input(40, is_sent=False)
         stages = [FIRST_MAP - 1, FIRST_MAP, SECOND_MAP] if self._is_script else [FIRST_MAP]
         stage, use = self._rng.choice(stages), self._rng.choice(["append", "read", "look", "list"])
-        is_unseen = self._is_shell and not self._setup.has_filter
+        # Of a program's uses of the file, the grid sees at most a listing and a task's append.
+        is_seen_append = use == "append" and self._setup.has_filter and stage % 2 == 1
+        is_unseen = self._is_shell and not is_seen_append
         hazard = Hazard(HOME_FILE, (self._path,), may_fail=True, is_unseen=is_unseen)
         if use == "append":
             self._append(stage, 0)
@@ -123,7 +124,11 @@ class _Planter:
 
     def unseen_appends(self) -> Hazard:
         self._is_shell = True
-        shell = self._rng.choice(["", "echo {row} >> {path}", "echo {row} > {path}"])
+        shells = ["if [ -f {path} ]; then echo {row} >> {path}; else echo {row} > {path}; fi"]
+        shells.append("echo {row} > {path}")
+        if not self._setup.has_filter:
+            shells += ["", "echo {row} >> {path}"]
+        shell = self._rng.choice(shells)
         if shell:
             for task in range(len(self._rows)):
                 self._add(FIRST_MAP, task, "", shell)

@@ -64,7 +64,7 @@ class Hazard:
     """The lines that must be somewhere below the user's folder, unless the job fails."""
     may_fail: bool = False
     is_unseen: bool = False
-    """True if the machine can't see the hazard, so that its general note has to do."""
+    """True if the machine can't see the hazard, so that a general note has to do."""
 
 
 @dataclass

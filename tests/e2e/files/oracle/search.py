@@ -70,11 +70,10 @@ class Search:
     def _together(self, programs: Sequence[Program]) -> list[Result]:
         serial, job = self._run(programs)
         seeds = [program.seed for program in programs]
-        rules = self._setup.rules_for(programs[0].style)
-        abilities = rules.has_inotify, rules.has_filter
-        judged = [comparison.judge(each, serial, job, *abilities) for each in programs]
+        has_inotify = self._setup.has_inotify
+        judged = [comparison.judge(each, serial, job, has_inotify) for each in programs]
         results = [Result(*pair, seeds) for pair in zip(programs, judged, strict=True)]
-        unclaimed = comparison.judge_whole_job(programs, serial, job, rules)
+        unclaimed = comparison.judge_whole_job(programs, serial, job)
         if len(programs) == 1:
             results[0].judgement.differences += unclaimed
             return results

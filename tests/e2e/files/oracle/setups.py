@@ -28,7 +28,7 @@ class Setup:
     fetches_on_demand: bool
     """False if the machine fetches files first, and its workers share the large ones."""
     has_filter: bool
-    """True if a seccomp filter shows the product which files a child program opens."""
+    """True if a seccomp filter shows the product how a child program opens files for writing."""
     has_sandbox: bool = True
     has_inotify: bool = True
     variables: dict[str, str] = field(default_factory=dict)

@@ -32,7 +32,7 @@ def verdict(hazard: Hazard | None = None, files: dict | None = None, **changes: 
         program.add(0, 0, "pass", is_shell=False)
     after = {path: entry for path, entry in (EXACT.after | (files or {})).items() if entry}
     job = replace(EXACT, after=after, **changes)
-    if judge_whole_job([program], SERIAL, job, SETUPS["sandbox"]):
+    if judge_whole_job([program], SERIAL, job):
         return "wrong"
     return judge(program, SERIAL, job).verdict
 
