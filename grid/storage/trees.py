@@ -13,6 +13,7 @@ All functions block.
 from __future__ import annotations
 
 import errno
+import fcntl
 import os
 import stat
 from collections.abc import Iterator
@@ -22,7 +23,6 @@ from pathlib import Path
 from typing import Final
 
 from grid.platform.files import grant_rights
-from grid.platform.notifications import WALK_MARKER
 
 DEPTH_MAX: Final = 128
 """The limit on the nesting of open folders. Each level takes two file descriptors and a stack
@@ -78,11 +78,19 @@ def open_file(folder: int, name: str) -> FileIO:
 
 
 @contextmanager
-def announced_walk(workspace: Path) -> Iterator[None]:
-    """Let a running job know that its folders are listed by the peer, and not by its programs."""
+def announced_walk(workspace: Path, marker: str) -> Iterator[None]:
+    """Let a running job know that its folders are listed by the peer, and not by its programs.
+
+    `marker` is one of `notifications.WALK_MARKERS`. A job that obstructs it harms only itself.
+    """
+    flags = os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW | os.O_NONBLOCK
     with ExitStack() as stack:
         with suppress(OSError), opened(workspace, "work") as work:
-            stack.enter_context(open_file(work, WALK_MARKER))
+            file = os.open(marker, flags, 0o600, dir_fd=work)
+            stack.callback(os.close, file)
+            with suppress(BlockingIOError):
+                fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            os.utime(file)
         yield
 
 

@@ -12,6 +12,7 @@ changed. Its callers then scan the whole folder, which is slower but still corre
 from __future__ import annotations
 
 import contextlib
+import fcntl
 import os
 from collections.abc import Iterable
 from os import listdir  # This is the function without the grid's patches.
@@ -19,7 +20,6 @@ from typing import Final
 
 from grid.platform.notifications import (
     ATTRIB,
-    CLOSE_READ,
     CLOSE_WRITE,
     CREATE,
     DELETE,
@@ -29,11 +29,10 @@ from grid.platform.notifications import (
     OPEN,
     OVERFLOW,
     READ,
-    WALK_MARKER,
+    WALK_MARKERS,
     WATCH_ENDED,
     Notifications,
 )
-from grid.platform.signals import open_raw
 
 READ_FIRST: Final = 1 << 16
 """An extra bit in a file's event mask, which means that the file's first event was a read."""
@@ -66,7 +65,7 @@ class Watch:
         anything below the path may have changed too.
         """
         self.listings = Listings(root)
-        self._walk_marker: int | None = None
+        self._markers: set[int | None] = set()
         self._extra_kinds = 0
         self._events = Notifications()
         self._asked = 0
@@ -91,9 +90,20 @@ class Watch:
         """Start to fill `listings`, even if reads are not among the events that `take` returns."""
         if not self._extra_kinds:
             self._extra_kinds, self.listings = READ, Listings(self._root)
-            with open_raw(f"{os.path.dirname(self._root)}/{WALK_MARKER}", "a") as marker:
-                self._walk_marker = self._events.watch(str(marker.name), OPEN | CLOSE_READ)
+            for name in WALK_MARKERS:
+                self._follow_marker(f"{os.path.dirname(self._root)}/{name}")
             self.follow([*self._folders.values()])
+
+    def _follow_marker(self, path: str) -> None:
+        """Learn of the peer's walks from now on, and of one that is in progress."""
+        marker = os.open(path, os.O_RDONLY | os.O_CREAT, 0o600)
+        self._markers.add(number := self._events.watch(path, ATTRIB | CLOSE_WRITE))
+        try:
+            fcntl.flock(marker, fcntl.LOCK_SH | fcntl.LOCK_NB)
+        except OSError:
+            self.listings.walks.add(number)
+        finally:
+            os.close(marker)
 
     def notice(self, folder: str) -> None:
         """Start to watch a folder outside the root. Its changes are collected in `elsewhere`."""
@@ -135,8 +145,9 @@ class Watch:
         found: dict[str, int] = {FOLDERS: 0} if missed else {}
         for number, mask, name in self._events.take():
             missed |= bool(mask & OVERFLOW)
-            if number == self._walk_marker:
-                self.listings.note_walk(has_begun=bool(mask & OPEN))
+            if number in self._markers:
+                note = self.listings.walks.add if mask & ATTRIB else self.listings.walks.discard
+                note(number)
             elif number in self._noticed:
                 if mask & WATCH_ENDED:
                     del self._noticed[number]
@@ -172,24 +183,20 @@ class Listings:
 
     def __init__(self, root: str) -> None:
         self.found: set[str] = set()
+        self.walks: set[int | None] = set()
+        """The watches of those `WALK_MARKERS` that are open."""
         self._root = root
         self._new: set[str] = set()
         self._expected: set[str] = set()
-        self._is_walking = self._has_read_module = False
+        self._has_read_module = False
 
     def expect(self, path: str) -> None:
         """Ignore the listings of the folder at this absolute path until the next `conclude`."""
         if f"{path}/".startswith(f"{self._root}/"):
             self._expected.add(path[len(self._root) + 1 :])
 
-    def note_walk(self, has_begun: bool) -> None:
-        if not has_begun and not self._is_walking:
-            # The peer's walk is older than the watch.
-            self._new.clear()
-        self._is_walking = has_begun
-
     def note_read(self, name: str, is_folder: bool) -> None:
-        if is_folder and not self._is_walking:
+        if is_folder and not self.walks:
             self._new.add(name)
         self._has_read_module |= name.endswith(".py")
 

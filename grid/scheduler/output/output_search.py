@@ -32,6 +32,7 @@ import trio
 
 from grid.api.folders import changes
 from grid.ipc import umask
+from grid.platform.notifications import COUNTING
 from grid.protocol import limits
 from grid.storage import trees
 from grid.storage.blobs.extract import mode_of
@@ -293,7 +294,7 @@ async def warn_of_limits(
 
 def _count(place: Workspace, root: Path) -> Tally:
     tally, name = Tally(), str(root.relative_to(place.folder))
-    with trees.announced_walk(place.folder), trees.opened(place.folder, name) as top:
+    with trees.announced_walk(place.folder, COUNTING), trees.opened(place.folder, name) as top:
         for file in _changed(top, root, submitted(place), umask_of(place)):
             tally.add(file)
     return tally

@@ -31,6 +31,7 @@ import trio
 
 from grid.ipc.phrases import format_limit
 from grid.platform import capacity, memory, resources
+from grid.platform.notifications import MEASURING
 from grid.protocol.errors import PeerError
 from grid.storage import trees
 from grid.storage.disk_health import DiskError
@@ -483,7 +484,7 @@ class Watch:
         # was free after they were written.
         skipped = ("lent/",) if self._limits.scratch_bytes else ("lent/", "inputs/")
         try:
-            with trees.announced_walk(self._folder):
+            with trees.announced_walk(self._folder, MEASURING):
                 used, exact = usage.disk(self._folder, self._threads, self._disk_max, skipped)
         except trees.TooDeepError as error:
             # This reads "the job's folders are nested more than N deep on MACHINE".
