@@ -39,7 +39,7 @@ class Pipes:
         self.open = {end: stream for stream, (end, _) in enumerate(pairs)}
         """Maps each pipe that has not ended yet to 0 for stdout, or to 1 for stderr."""
         for end in self.open:
-            stack.callback(os.close, end)
+            stack.enter_context(FileIO(end))
             self._poll.register(end, self._events)
             if epoll:
                 fcntl.fcntl(end, fcntl.F_SETPIPE_SZ, 1)

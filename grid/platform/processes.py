@@ -15,6 +15,7 @@ import sys
 import time
 from collections.abc import Callable
 from contextlib import suppress
+from os import close  # The grid patches `os.close`, to check a worker's streams after each call.
 
 from grid.platform import ENVIRONMENT_AT_IMPORT
 from grid.platform.features import c_function, libc, optional, read_kernel_file
@@ -99,7 +100,7 @@ def wait_for_exit(pid: int, timeout_s: float) -> bool:
         poll.register(descriptor, select.POLLIN)
         poll.poll(1000 * timeout_s)
     finally:
-        os.close(descriptor)
+        close(descriptor)
     return True
 
 

@@ -56,7 +56,7 @@ class OwnFiles:
     def is_log(self, name: str, key: Key) -> bool:
         """Return True if a file holds what the Slurm script at `key` has printed."""
         call = plan.Call(*json.loads(self._lines[key[1]]))
-        return os.path.join(self._root, name) in slurm.logs(call, key[1])
+        return os.path.join(self._root, name) in slurm.log_paths(call, key[1])
 
     def check_errors(self, position: int, stderr: Any) -> None:
         """Warn of the files that a failed command lacked, and that its error output names."""

@@ -6,6 +6,8 @@
   folder of the worker's next task.
 - At its time limit, the command and its descendants get SIGTERM, so that they can save their state.
   A command that has been told that its time is up has timed out, whatever its own exit status.
+- The process is started with `posix_spawn`. `subprocess` takes longer than a small program does,
+  and its patches would make the worker check all its settings after each command.
 """
 
 from __future__ import annotations
@@ -15,14 +17,13 @@ import errno
 import math
 import os
 import signal
-import subprocess
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from io import FileIO
 from typing import IO, Any, Final, NamedTuple
 
 from grid.api import patches
-from grid.api.folders import changes
+from grid.api.folders import changes, tmp_hooks
 from grid.api.scratch import scratch
 from grid.api.session.current import current
 from grid.ipc import wire
@@ -75,6 +76,37 @@ class Notice(NamedTuple):
     ahead_s: float
     is_for_script: bool
     """True if only the command's own process gets the signal, and False if only its steps do."""
+
+
+class _Child:
+    """A command's running process. The constructor raises OSError if it can't be started."""
+
+    def __init__(self, argv: list[str], streams: list[FileIO], env: Mapping[str, str]) -> None:
+        actions = [(os.POSIX_SPAWN_DUP2, file.fileno(), fd) for fd, file in enumerate(streams)]
+        # Python ignores these signals, and a program would inherit that.
+        defaults = signal.SIGPIPE, signal.SIGXFSZ
+        self.pid = os.posix_spawnp(argv[0], argv, env, file_actions=actions, setsigdef=defaults)
+        self.status: int | None = None
+        """The exit status once the process has been reaped. A signal gives a negative one."""
+
+    def reap(self) -> bool:
+        """Reap all children that have ended, and return True if the command itself has."""
+        while ended := processes.reap(lambda _: None):
+            if ended[0] == self.pid:
+                self.status = ended[1]
+        return self.status is not None
+
+    def kill_all(self) -> None:
+        """Kill the command, and all processes that it has left behind."""
+        if self.status is None:
+            os.kill(self.pid, signal.SIGKILL)
+            self.status = os.waitstatus_to_exitcode(os.waitpid(self.pid, 0)[1])
+        # This process adopts the children of each process that it kills, so repeat until none is
+        # left.
+        while processes.may_have_children() and (orphans := processes.children(os.getpid())):
+            for pid in orphans:
+                os.kill(pid, signal.SIGKILL)
+                os.waitpid(pid, 0)
 
 
 class _Limit:
@@ -159,36 +191,37 @@ def execute(
     logs: Sequence[IO[bytes] | None] = (None, None),
     notice: Notice | None = None,
     steps: Callable[[], list[int]] = list,
-    **options: Any,
+    env: Mapping[str, str] = os.environ,
+    folder: str = "",
 ) -> Ended:
     """Run a command to its end, with the file at the path `stdin` as its input.
 
     The command is stopped after `timeout_s`, unless that is 0. The two `logs` get copies of its
     stdout and its stderr while it runs, and may be the same file. `steps` returns the process
-    groups of its running Slurm steps. `options` are for `Popen`. Raises OSError if its output can't
-    be stored.
+    groups of its running Slurm steps. It starts in `folder`, if that is given. Raises OSError if
+    its output can't be stored.
     """
     processes.adopt_orphans()
     # Scripts often stop their children with `kill 0`, which signals the worker too. A handler is
     # used because the command would inherit SIG_IGN. The worker runs only commands, so it is spared
     # the work of restoring its handlers after each.
     patches.original("_signal.signal")(signal.SIGTERM, lambda *_: None)
+    tmp_hooks.hold_paths_in(argv)
     with contextlib.ExitStack() as stack:
         source = stack.enter_context(FileIO(stdin))
         pipes = Pipes(stack, is_ordered=logs[0] is logs[1] is not None)
         try:
-            with pipes.writers[0] as stdout, pipes.writers[1] as stderr:
-                process = subprocess.Popen(
-                    argv, stdin=source, stdout=stdout, stderr=stderr, **options
-                )
+            place = contextlib.chdir(folder) if folder else contextlib.nullcontext()
+            with pipes.writers[0] as stdout, pipes.writers[1] as stderr, place:
+                process = _Child(argv, [source, stdout, stderr], env)
         except OSError as error:
             status = NOT_FOUND if error.errno == errno.ENOENT else NOT_RUNNABLE
             return Ended(status, f"{argv[0]} can't be started: {error.strerror}")
-        stack.callback(_kill_all, process)
+        stack.callback(process.kill_all)
         out, err = _Capture(1, stack, logs[0]), _Capture(2, stack, logs[1])
         limit = _Limit(process.pid, timeout_s, notice, steps)
         _read(process, pipes, [out, err], limit)
-        status, why = process.returncode, limit.why
+        status, why = process.status or 0, limit.why
         if why:
             status = TIMED_OUT
         elif status < 0:
@@ -196,12 +229,7 @@ def execute(
         return Ended(status, why, out.take(), err.take())
 
 
-def _read(
-    process: subprocess.Popen[bytes],
-    pipes: Pipes,
-    captures: list[_Capture],
-    limit: _Limit,
-) -> None:
+def _read(process: _Child, pipes: Pipes, captures: list[_Capture], limit: _Limit) -> None:
     """Read from the pipes until the command has ended, or has used up its time after SIGTERM."""
     began_s = time.monotonic()
     due_s = math.inf
@@ -209,24 +237,21 @@ def _read(
         if age_s > LIVE_AFTER_S:
             for capture in captures:
                 capture.show()
-        if process.poll() is None:
+        has_ended = process.reap()
+        if not has_ended:
             limit.apply(age_s)
         if limit.is_reached:
             due_s = min(due_s, age_s + KILL_AFTER_S)
             # A shell without a trap ends at once, while its programs may still be saving.
-            while processes.reap(lambda _: None):
-                pass
-            if not (pipes.open or process.poll() is None or processes.children(os.getpid())):
+            if has_ended and not (pipes.open or processes.children(os.getpid())):
                 return
-        elif process.returncode is not None:
+        elif has_ended:
             if not pipes.open:
                 return
             due_s = min(due_s, age_s + LINGER_S)
         elif not pipes.open:
-            # `Popen.wait` polls if it has a timeout, which would add a pause to most commands.
             if not processes.wait_for_exit(process.pid, LOOK_S):
-                with contextlib.suppress(subprocess.TimeoutExpired):
-                    process.wait(LOOK_S)
+                time.sleep(min(age_s, LOOK_S) / 2)
             continue
         for stream, data in pipes.read(LOOK_S):
             captures[stream].add(data)
@@ -244,14 +269,3 @@ def _groups() -> list[int]:
         with contextlib.suppress(OSError):
             groups.append(os.getpgid(pid))
     return [*dict.fromkeys(groups)]
-
-
-def _kill_all(process: subprocess.Popen[bytes]) -> None:
-    """Kill the command, and all processes that it has left behind."""
-    process.kill()
-    process.wait()
-    # This process adopts the children of each process that it kills, so repeat until none is left.
-    while processes.may_have_children() and (orphans := processes.children(os.getpid())):
-        for pid in orphans:
-            os.kill(pid, signal.SIGKILL)
-            os.waitpid(pid, 0)

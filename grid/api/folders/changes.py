@@ -42,7 +42,7 @@ WHOLE, APPENDED, EDIT, FOLDER, LINK, REMOVED, DEFERRED = range(7)
 - `DEFERRED`: like `WHOLE`, but the contents are in a blob. Where the system allows it, the file
   becomes a stub, and the blob is downloaded only if the file is opened.
 """
-MAP_BYTES: Final = 64 << 10
+MAP_BYTES: Final = 1 << 20
 """Contents of at least this size are memory-mapped instead of read."""
 MAPS_MAX: Final = 256
 """The maximum number of files that are mapped at once. Each mapping holds a descriptor, so further

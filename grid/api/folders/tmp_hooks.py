@@ -32,7 +32,7 @@ def guard(setup: wire.Setup) -> None:
     observer.subscribe(Action.MAKE_FOLDER, functools.partial(_before_mkdir, setup), _after_mkdir)
     if setup.role == "worker":
         observer.subscribe(Action.OPEN_DESCRIPTOR, after=_after_open)
-        observer.subscribe(Action.START, before=_hold_paths_in)
+        observer.subscribe(Action.START, before=lambda event: hold_paths_in(event.given))
 
 
 def _before_removal(event: Event) -> None:
@@ -86,11 +86,11 @@ def _after_open(event: Event) -> None:
         outside_writes.current.hold(event.path)
 
 
-def _hold_paths_in(event: Event) -> None:
+def hold_paths_in(command: Any) -> None:
     """Mark the paths that a command line mentions as held by the running task."""
     # Ignore a malformed command, which will fail by itself.
     with contextlib.suppress(TypeError, ValueError):
-        for path in filter(None, map(_path, _words(event.given))):
+        for path in filter(None, map(_path, _words(command))):
             outside_writes.current.hold(path)
             outside_writes.current.claim(path)
 

@@ -28,6 +28,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 import trio
 
 from grid.ipc import frames
+from grid.platform.notifications import COUNTING
 from grid.platform.placeholders import Content
 from grid.protocol import codec, listing
 from grid.protocol.errors import PeerError, in_one_line
@@ -167,7 +168,8 @@ def blobs_by_name(place: Workspace, root: Path) -> dict[str, bytes]:
 
     Raises OSError, PeerError or `trees.TooDeepError`.
     """
-    with trees.opened(place.folder, str(root.relative_to(place.folder))) as top:
+    name = str(root.relative_to(place.folder))
+    with trees.announced_walk(place.folder, COUNTING), trees.opened(place.folder, name) as top:
         found = left_in(top, root, submitted(place), umask_of(place), Tally())
         blobs = {name: content.blob for name, content in _stubs(place, top, found).items()}
     return {name: blobs.get(name, b"") for name, *_ in found}

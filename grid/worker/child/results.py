@@ -28,7 +28,7 @@ from types import TracebackType
 from typing import Any, Final
 
 from grid.api.errors import GridError
-from grid.api.folders import effects, outside_writes, unsent_messages
+from grid.api.folders import changes, effects, outside_writes, unsent_messages
 from grid.api.folders.effects import Read, Reading, TaskEffects
 from grid.api.folders.folder import Folder
 from grid.api.folders.merging import lookups, temporary
@@ -132,6 +132,7 @@ class Reporter:
         self._folder = folder
         self._effects: dict[int, TaskEffects] = {}
         """The effects of the tasks that have not been reported, by index."""
+        self._effects_bytes = 0
         self._reads: set[Read] = set()
         """The reads that were sent for the tasks of this bundle."""
         self._temporary = None
@@ -301,7 +302,10 @@ class Reporter:
         if found:
             with self._lock:
                 self._effects.setdefault(max(index, self._lo), TaskEffects()).extend(found)
-                if found.size >= FLUSH_BYTES:
+                self._effects_bytes += found.size
+                # A message for each small file would cost more than the file does. A mapped file
+                # can't wait, because the next task may change it.
+                if self._effects_bytes >= changes.MAP_BYTES:
                     self.flush_at_ns = 0
 
     def _attached(self, end: int) -> dict[int, TaskEffects]:
@@ -349,6 +353,7 @@ class Reporter:
         elapsed_us = (now_ns - self._since_ns) // 1000
         self._since_ns = now_ns
         if self._effects:
+            self._effects_bytes = 0
             for index, found in self._attached(self._lo).items():
                 self._writer.attach(index - lo, effects.to_wire(found))
         parts, size = self._writer.finish()

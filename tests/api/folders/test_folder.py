@@ -170,7 +170,7 @@ def test_without_a_watch_of_the_kernel_everything_is_looked_at(folder: Folder) -
     Path(folder.copy.root, "new").write_text("x")
     assert folder.touched()
     assert [change.name for change in folder.take().files] == ["new"]
-    assert not folder.take()
+    assert folder.take().files == []
 
 
 def test_results_that_arrive_in_any_order_leave_what_the_order_of_the_calls_does(

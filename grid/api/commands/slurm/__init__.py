@@ -75,9 +75,8 @@ def execute(call: plan.Call, argv: list[str], stdin: str, timeout_s: float) -> p
         source = _path(batch, batch.input, variables) if batch.input else stdin
         notice = process.Notice(*batch.notice) if batch.notice else None
         steps = partial(step.groups, own)
-        ended = process.execute(
-            argv, source, timeout_s, (out, err), notice, steps, env=env, cwd=batch.directory
-        )
+        logs = out, err
+        ended = process.execute(argv, source, timeout_s, logs, notice, steps, env, batch.directory)
         if ended.why:
             err.write(os.fsencode(f"grid: {ended.why}\n"))
         return ended
@@ -109,7 +108,7 @@ def install_tools(folder: str) -> dict[str, str]:
     return env
 
 
-def logs(call: plan.Call, position: int) -> list[str]:
+def log_paths(call: plan.Call, position: int) -> list[str]:
     """Return the absolute paths of the files that get a command's stdout and stderr."""
     if not call.slurm:
         return []
