@@ -27,6 +27,7 @@ import trio
 
 from dht.address import format_address
 from dht.core.backoff import Backoff
+from dht.core.callbacks import Clock
 from dht.core.datagram import Kind
 from dht.core.identity import ID_BYTES, PeerId
 from dht.core.membership import Chain, Membership, MembershipError
@@ -99,7 +100,7 @@ class Node:
         address: Address,
         advertise: Address | None = None,
         rng: random.Random | None = None,
-        clock: Callable[[], float] = time.time,
+        clock: Clock = time.time,
         state_path: Path | None = None,
         info: Callable[[], bytes] = bytes,
         tuning: Tuning | None = None,
@@ -341,7 +342,7 @@ class Node:
         protocol.keep(record, self.membership.chain)
         return await self._store(record)
 
-    async def lookup(self, key: bytes, kind: str | None = None) -> list[Record]:
+    async def lookup(self, key: bytes, kind: str = "") -> list[Record]:
         """Ask the peers nearest to `key`, and return each issuer's newest record of each kind."""
         protocol = self._protocol
         crawls: list[ValueCrawl] = []
@@ -354,7 +355,7 @@ class Node:
                     protocol.router.find_neighbors(place),
                     REPLICAS,
                     key,
-                    kind or "",
+                    kind,
                 )
                 crawls.append(crawl)
                 if await crawl.collect():
@@ -366,7 +367,7 @@ class Node:
             for place in places(protocol, key):
                 nursery.start_soon(collect, place)
         found = [record for crawl in crawls for record in crawl.records.values()]
-        return newest([*found, *self.held(key, kind or "")])
+        return newest([*found, *self.held(key, kind)])
 
     def held(self, key: bytes, kind: str) -> list[Record]:
         """Return the records under `key` from this peer's own storage."""

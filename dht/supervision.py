@@ -15,7 +15,7 @@ import contextlib
 import logging
 import traceback
 from collections.abc import Awaitable, Callable, Iterator
-from typing import Final, Protocol
+from typing import Final, Protocol, TypeAlias
 
 import trio
 
@@ -23,11 +23,13 @@ AGAIN_S: Final = 1.0
 """The pause before `Overseer.keep` restarts a function that has raised an exception."""
 log = logging.getLogger(__name__)
 
+AsyncFunction: TypeAlias = Callable[..., Awaitable[object]]
+
 
 class Nursery(Protocol):
     """An object that can start tasks: a `trio.Nursery` or an `Overseer`."""
 
-    def start_soon(self, function: Callable[..., Awaitable[object]], /, *arguments: object) -> None:
+    def start_soon(self, function: AsyncFunction, /, *arguments: object) -> None:
         """Run `function(*arguments)` in a task."""
 
 
@@ -80,23 +82,19 @@ class Overseer:
         """True while the nursery has a task. A nursery without tasks may have closed already."""
         return bool(self._nursery.child_tasks)
 
-    def start_soon(self, function: Callable[..., Awaitable[object]], /, *arguments: object) -> None:
+    def start_soon(self, function: AsyncFunction, /, *arguments: object) -> None:
         """Run `function(*arguments)` in a task."""
         self._nursery.start_soon(self._run, function, arguments)
 
-    def keep(self, function: Callable[..., Awaitable[object]], /, *arguments: object) -> None:
+    def keep(self, function: AsyncFunction, /, *arguments: object) -> None:
         """Run `function(*arguments)` in a task, and restart it whenever it raises an exception."""
         self._nursery.start_soon(self._repeat, function, arguments)
 
-    async def _run(
-        self, function: Callable[..., Awaitable[object]], arguments: tuple[object, ...]
-    ) -> None:
+    async def _run(self, function: AsyncFunction, arguments: tuple[object, ...]) -> None:
         with contained(_name(function)):
             await function(*arguments)
 
-    async def _repeat(
-        self, function: Callable[..., Awaitable[object]], arguments: tuple[object, ...]
-    ) -> None:
+    async def _repeat(self, function: AsyncFunction, arguments: tuple[object, ...]) -> None:
         while True:
             with contained(_name(function)) as faults:
                 await function(*arguments)

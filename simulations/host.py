@@ -73,6 +73,10 @@ class LocalCall:
         self._event(name, plain(data or {}), body)
         await trio.lowlevel.checkpoint()
 
+    async def note(self, text: str) -> None:
+        """See `Call.note`."""
+        await self.event("note", {"text": text})
+
     async def reply(self, result: Any = None) -> None:
         """See `Call.reply`."""
         await trio.lowlevel.checkpoint()

@@ -11,6 +11,7 @@ Start with `identity.py` (a peer's key and id) and `membership.py` (certificates
 - `codec.py`, `datagram.py` and `messages.py` define the wire format.
 - `records.py` defines the signed values that the DHT stores.
 - `tokens.py` and `rates.py` protect against forged source addresses and floods.
+- `callbacks.py` names the types of common callbacks, such as a clock.
 - `bounded.py` and `backoff.py` are the table of limited size and the doubling pause that the whole
   peer uses.
 """

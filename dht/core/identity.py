@@ -32,6 +32,21 @@ def peer_id(public: bytes) -> PeerId:
     return PeerId(hashlib.blake2b(public, digest_size=ID_BYTES).digest())
 
 
+def peer_from_hex(text: str) -> PeerId:
+    """Return the id that `text` spells out. Raises ValueError if it is not hexadecimal."""
+    return PeerId(bytes.fromhex(text))
+
+
+def short_id(id_: bytes, digits: int = 8) -> str:
+    """Return the first hexadecimal digits of a peer's or a job's id, as messages show it."""
+    return id_.hex()[:digits]
+
+
+def short_hash(blob: bytes) -> str:
+    """Return the first hexadecimal digits of a blob's hash, as messages show it."""
+    return blob.hex()[:12]
+
+
 def _message(domain: str, payload: bytes) -> bytes:
     return domain.encode("ascii") + b"\0" + payload
 
@@ -65,7 +80,7 @@ class Identity:
 
     # The seed is secret and must be left out, because a repr can end up in a log.
     def __repr__(self) -> str:
-        return f"Identity({self.id.hex()[:8]})"
+        return f"Identity({short_id(self.id)})"
 
 
 def verify(public: bytes, domain: str, payload: bytes, signature: bytes) -> None:

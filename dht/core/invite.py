@@ -32,7 +32,7 @@ from typing import Annotated
 import msgspec
 
 from dht.core.codec import Bytes32, Bytes64, CodecError, Seconds, Struct, decode, encode
-from dht.core.identity import BadSignature, Identity, verify
+from dht.core.identity import BadSignature, Identity, short_id, verify
 from dht.core.membership import (
     Amendments,
     Chain,
@@ -133,7 +133,7 @@ class Invite(Struct, frozen=True):
 
     # The seed is secret and must be left out, because a repr can end up in a log.
     def __repr__(self) -> str:
-        return f"Invite({self.key.id.hex()[:8]})"
+        return f"Invite({short_id(self.key.id)})"
 
     def check(self, now_s: float) -> None:
         """Raise `InviteError` if the invite has expired."""

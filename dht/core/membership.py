@@ -183,7 +183,7 @@ def verify_link(grid: bytes, above: Certificate | None, certificate: Certificate
     `above` is the previous certificate in the chain, or None if the issuer must be the root.
     """
     issuer, held, owner = (
-        (grid, ALL_ROLES, bytes(certificate.owner))
+        (grid, ALL_ROLES, certificate.owner)
         if above is None
         else (above.key, Role(above.roles), above.owner)
     )

@@ -17,7 +17,7 @@ from kademlia.node import Node as KademliaNode
 from dht.address import format_address
 from dht.core.bounded import BoundedTable
 from dht.core.datagram import NO_TOKEN
-from dht.core.identity import PeerId, peer_id
+from dht.core.identity import PeerId, peer_id, short_id
 from dht.network import Address
 
 PEERS_REMEMBERED_MAX = 4_096
@@ -57,7 +57,7 @@ class Contact(KademliaNode):  # type: ignore[misc]
         return hash(self.key)
 
     def __repr__(self) -> str:
-        return f"Contact({self.id.hex()[:8]} at {format_address(self.address)})"
+        return f"Contact({short_id(self.id)} at {format_address(self.address)})"
 
 
 class Target(KademliaNode):  # type: ignore[misc]

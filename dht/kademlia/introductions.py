@@ -13,11 +13,12 @@ chain. `dht.kademlia.protocol` starts an introduction when either side does not 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 
 import trio
 
+from dht.core.callbacks import Clock
 from dht.core.codec import CodecError, decode, encode
 from dht.core.datagram import Kind
 from dht.core.membership import Certificate, Chain, Membership, MembershipError
@@ -43,7 +44,7 @@ class Introductions:
         trust: Trust,
         rpc: Rpc,
         storage: Storage,
-        clock: Callable[[], float],
+        clock: Clock,
     ) -> None:
         self._trust = trust
         self._rpc = rpc

@@ -26,6 +26,7 @@ import trio
 from kademlia.protocol import KademliaProtocol
 
 from dht.core.bounded import BoundedTable
+from dht.core.callbacks import Clock
 from dht.core.codec import CodecError, Struct, decode, encode
 from dht.core.datagram import BODY_BYTES_MAX, Kind, Packet
 from dht.core.identity import PeerId
@@ -112,7 +113,7 @@ class Protocol(KademliaProtocol):  # type: ignore[misc]
         tunnel: Tunnel,
         *,
         rng: random.Random,
-        clock: Callable[[], float],
+        clock: Clock,
         info_for: Callable[[PeerId], bytes],
         advertise: Address | None,
     ) -> None:
@@ -448,12 +449,13 @@ class Protocol(KademliaProtocol):  # type: ignore[misc]
         """Convert another peer's report into contacts, preferring addresses from our own table."""
         contacts, report, size = [], Report(source.id, trio.current_time()), len(self.router)
         for named in (Contact(key, (host, port)) for key, host, port in infos):
+            if named.id == self.source_node.id:
+                continue
             held = self.router.get(named)
-            if held is None and named.id != self.source_node.id:
+            if held is None:
                 self.meet(named)
                 self.hearsay.reported(named.id, report, size)
-            if named.id != self.source_node.id:
-                contacts.append(held or named)
+            contacts.append(held or named)
         return contacts
 
 

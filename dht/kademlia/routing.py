@@ -13,14 +13,13 @@ from __future__ import annotations
 
 import bisect
 import heapq
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 
 from kademlia.node import Node as KademliaNode
 from kademlia.routing import KBucket, RoutingTable
 
+from dht.core.callbacks import Clock
 from dht.kademlia.contact import Contact
-
-Clock = Callable[[], float]
 
 ID_BITS = 160
 LONELY_S = 3_600.0

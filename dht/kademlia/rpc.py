@@ -326,12 +326,12 @@ class Rpc:
         _, packet = await self._exchange(contact, contact.address, kind, body)
         return packet
 
-    async def tell(self, contact: Contact, kind: Kind, body: bytes = b"") -> None:
+    async def tell(self, contact: Contact, kind: Kind) -> None:
         """Send a datagram once, without waiting for an answer."""
         id_ = self._rng.randbytes(ID_LENGTH)
         if self.is_tunnelled(contact.id):
-            self.tunnel.send(contact.id, self._seal(kind, id_, contact, body, TUNNEL), 0)
-        await self._send(self._seal(kind, id_, contact, body, contact.address), contact.address)
+            self.tunnel.send(contact.id, self._seal(kind, id_, contact, b"", TUNNEL), 0)
+        await self._send(self._seal(kind, id_, contact, b"", contact.address), contact.address)
 
     def _keep_token(self, contact: Contact, packet: Packet, tunnelled: bool = False) -> None:
         state = self.states.of(contact.id)

@@ -13,9 +13,9 @@ the record. Each record has a signed expiry time, and is dropped when it expires
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from dataclasses import dataclass
 
+from dht.core.callbacks import Clock
 from dht.core.codec import encode
 from dht.core.membership import Chain
 from dht.core.records import Record, RecordError, Validator, antipode, supersedes
@@ -45,7 +45,7 @@ class _Share:
 class Storage:
     """The records, indexed by key and then by issuer and kind. `clock` returns the Unix time."""
 
-    def __init__(self, own_id: bytes, clock: Callable[[], float]) -> None:
+    def __init__(self, own_id: bytes, clock: Clock) -> None:
         self._own = int.from_bytes(own_id, "big")
         self._clock = clock
         self._keys: dict[bytes, dict[tuple[bytes, str], Record]] = {}

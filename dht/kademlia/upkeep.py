@@ -260,8 +260,9 @@ class Upkeep:
         own = self._protocol.source_node.long_id
         async with trio.open_nursery() as nursery:
             for depth in range(SUBTREES_ASKED):
-                rest = self._protocol.rng.getrandbits(ID_BITS - 1 - depth)
-                target = ((own >> (ID_BITS - 1 - depth)) ^ 1) << (ID_BITS - 1 - depth) | rest
+                free_bits = ID_BITS - 1 - depth
+                rest = self._protocol.rng.getrandbits(free_bits)
+                target = ((own >> free_bits) ^ 1) << free_bits | rest
                 nursery.start_soon(self._ask_about, contact, target)
 
     async def _ask_about(self, contact: Contact, target: int) -> None:
@@ -338,18 +339,16 @@ class Upkeep:
         protocol, now_s, target = self._protocol, trio.current_time(), self._place(key)
         me = protocol.source_node
         nearest = protocol.router.find_neighbors(target, REPLICAS)
-        own_place = sum(target.distance_to(c) < target.distance_to(me) for c in nearest)
+        closer = [c for c in nearest if target.distance_to(c) < target.distance_to(me)]
         holders: dict[bytes, None] = {c.id: None for c in nearest}
         placed = self._placed.setdefault(key, _Placed(holders, now_s))
-        if own_place >= REPLICAS:
+        if len(closer) >= REPLICAS:
             placed.holders = holders
             return []
         if now_s - placed.offered_s > self._tuning.reoffer_s:
             placed.holders, placed.offered_s = {}, now_s
         before = placed.holders
-        nearer = sum(
-            target.distance_to(c) < target.distance_to(me) for c in nearest if c.id in before
-        )
+        nearer = sum(c.id in before for c in closer)
         new = [c for c in nearest if c.id not in before]
         placed.holders = holders
         return new if nearer < RESPONSIBLE else []

@@ -13,7 +13,7 @@ import sys
 import types
 from types import TracebackType
 
-from grid.api.errors import GridError
+from grid.api.errors import GridError, tell
 from grid.api.folders import folder, outside_writes
 from grid.api.pickling.module_origin import is_installed
 from grid.api.session import current, task_output
@@ -139,7 +139,7 @@ def connect(
         modules.MODULES.on_import = _pickle_by_value
         _connection = Connection(session, home, network)
         for note in notes:
-            print(f"grid: {note}", file=sys.stderr)
+            tell(note)
         return _connection
 
 

@@ -58,10 +58,7 @@ def report_unread(failed: int, name: str, error: object) -> None:
     """
     what = f"{failed} tasks of {name}" if failed else f"the input of {name}"
     first = f"{type(error).__name__}: {error}".splitlines()[0]
-    print(
-        f"grid: {what} failed and nobody read the results; the first error: {first}",
-        file=sys.stderr,
-    )
+    tell(f"{what} failed and nobody read the results; the first error: {first}")
 
 
 def type_name(kind: type) -> str:

@@ -24,7 +24,7 @@ import logging
 from collections import Counter
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Any, Final
+from typing import Any, Final, TypeAlias
 
 import trio
 from msgspec.structs import replace
@@ -33,7 +33,7 @@ from dht.core.identity import PeerId
 from grid.filesystem import witnesses
 from grid.filesystem.events import Content, Operation, Outcome, WritePacked
 from grid.filesystem.group import Group
-from grid.filesystem.messages import VOTERS, Commit, Count, Found, List, Locate, Status
+from grid.filesystem.messages import VOTERS, Commit, Count, Found, List, Locate, Statuses
 from grid.filesystem.peers import NoAnswer, Peers
 from grid.protocol.signed import Signed
 
@@ -63,13 +63,14 @@ IF_UNUSED: Final = (
 
 log = logging.getLogger(__name__)
 
+GrantsOf: TypeAlias = Callable[[bytes], tuple[Signed, ...]]
+"""Returns the signed grants which prove that this peer works for the given job."""
+
 
 class CatalogueClient:
     """This peer's access to the catalogue, wherever its leader is."""
 
-    def __init__(
-        self, peers: Peers, group: Group, grants: Callable[[bytes], tuple[Signed, ...]]
-    ) -> None:
+    def __init__(self, peers: Peers, group: Group, grants: GrantsOf) -> None:
         self.leader: PeerId | None = None
         """The peer that was last known to lead the catalogue."""
         self.grants = grants
@@ -136,7 +137,7 @@ class CatalogueClient:
             + self._peers.explain(IF_UNUSED),
         )
 
-    def _is_conclusive(self, statuses: dict[PeerId, Status]) -> bool:
+    def _is_conclusive(self, statuses: Statuses) -> bool:
         """Return whether a survey has covered enough members that one of them would know of a
         catalogue.
 

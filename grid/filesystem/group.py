@@ -37,19 +37,27 @@ from __future__ import annotations
 import logging
 import random
 import time
-from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
 import trio
 
+from dht.core.callbacks import Entropy
 from dht.core.identity import PeerId
 from dht.supervision import Overseer
 from grid.filesystem import keepers, witnesses
 from grid.filesystem.catalogue import CONFLICTS, Catalogue
 from grid.filesystem.events import Confirmed, Event, Merge, Operation, Outcome
-from grid.filesystem.messages import VOTERS, Commit, Enlist, Seen, Standing, Status, masked
+from grid.filesystem.messages import (
+    VOTERS,
+    Commit,
+    Enlist,
+    Seen,
+    Standing,
+    Statuses,
+    masked,
+)
 from grid.filesystem.peers import NoAnswer, Peers
 from grid.filesystem.replica import CatalogueReplica, open_journal
 from grid.protocol.branches import Branch
@@ -103,7 +111,7 @@ class Group:
         post: Post,
         disk: Disk,
         rng: random.Random,
-        entropy: Callable[[int], bytes],
+        entropy: Entropy,
         overseer: Overseer,
     ) -> None:
         self.replica: CatalogueReplica | None = None
@@ -408,7 +416,7 @@ class Group:
         )
         await self._create(state)
 
-    async def _confirm(self, replica: CatalogueReplica, statuses: dict[PeerId, Status]) -> None:
+    async def _confirm(self, replica: CatalogueReplica, statuses: Statuses) -> None:
         if replica.state.awaited and keepers.are_back(
             replica.state.awaited, replica.history, statuses, self._peers.members.revoked()
         ):
@@ -481,9 +489,7 @@ def _is_to_branch(replica: CatalogueReplica, standings: list[Standing]) -> bool:
     return verdict.step is survey.Step.OPEN
 
 
-def _resign_to_better_connected(
-    replica: CatalogueReplica, statuses: dict[PeerId, Status], me: PeerId
-) -> None:
+def _resign_to_better_connected(replica: CatalogueReplica, statuses: Statuses, me: PeerId) -> None:
     """Hand the leadership to the voter with the most connections, if that has more than `me`."""
     voters = (PeerId(node.peer) for node in replica.raft.log.config.voters)
     counts = {peer: statuses[peer].connections for peer in voters if peer in statuses}
@@ -492,9 +498,7 @@ def _resign_to_better_connected(
         replica.loop.push(fx.Resign((best,)))
 
 
-async def _repair_members(
-    replica: CatalogueReplica, peers: Peers, statuses: dict[PeerId, Status]
-) -> bool:
+async def _repair_members(replica: CatalogueReplica, peers: Peers, statuses: Statuses) -> bool:
     """Make the next change of members, if one is due. Return True if the group is complete.
 
     A group is complete when it has `VOTERS` voters, or when no further peer is willing to join.
@@ -528,7 +532,7 @@ async def _repair_members(
 
 
 def _member_to_remove(
-    replica: CatalogueReplica, statuses: dict[PeerId, Status], has_spare: bool
+    replica: CatalogueReplica, statuses: Statuses, has_spare: bool
 ) -> NodeId | None:
     """Return a member to remove from the group, or None.
 

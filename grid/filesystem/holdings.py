@@ -32,7 +32,7 @@ from typing import Final, NamedTuple
 
 import trio
 
-from dht.core.identity import PeerId
+from dht.core.identity import PeerId, short_hash
 from grid.filesystem.events import Content
 from grid.filesystem.peers import NoAnswer, each
 from grid.platform.files import uncache
@@ -202,7 +202,7 @@ class Holdings:
                 await arrivals.send(_Fetched(blob, path, content.size, cold))
             except (*BLOB_ERRORS, OSError) as error:
                 log.debug(
-                    "this machine could not store a copy of blob %s: %s", blob.hex()[:12], error
+                    "this machine could not store a copy of blob %s: %s", short_hash(blob), error
                 )
                 self._reserved_bytes -= reserved.pop(blob)
                 failures.append(error)
@@ -260,7 +260,7 @@ class Holdings:
                 secured.append((blob, path.stat()))
             except OSError as error:
                 log.debug(
-                    "this machine could not store a copy of blob %s: %s", blob.hex()[:12], error
+                    "this machine could not store a copy of blob %s: %s", short_hash(blob), error
                 )
         return secured
 

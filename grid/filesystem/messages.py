@@ -120,6 +120,10 @@ class Status(_Value, frozen=True):
         return self.quota_bytes > 0 and not self.leaving
 
 
+Statuses: TypeAlias = dict[PeerId, Status]
+"""The result of a survey: the status of each peer that has answered."""
+
+
 class Row(_Value, frozen=True, gc=False):
     """One entry of a listing, which is a folder if `content` is None.
 

@@ -23,13 +23,14 @@ from typing import Any, Final
 import trio
 from msgspec.structs import replace
 
+from dht.core.callbacks import Entropy
 from dht.core.codec import decode
 from dht.core.identity import PeerId
 from dht.supervision import Overseer
 from grid.filesystem import access, answers, repair
 from grid.filesystem import messages as asked
 from grid.filesystem.catalogue import CONFLICTS, PACKED, covers
-from grid.filesystem.client import CatalogueClient
+from grid.filesystem.client import CatalogueClient, GrantsOf
 from grid.filesystem.events import Event, Merge, Outcome, WritePacked
 from grid.filesystem.group import CHANGING_S, Group
 from grid.filesystem.holdings import Holdings
@@ -38,7 +39,6 @@ from grid.filesystem.peers import NoAnswer, Peers
 from grid.filesystem.replica import CatalogueReplica
 from grid.filesystem.scrub import Scrubber
 from grid.protocol import codec, messages
-from grid.protocol.signed import Signed
 from grid.replication.replica import boot_time_s
 from grid.storage.blobs.blob import BlobId
 from grid.storage.blobs.disk import Disk, sync_folder
@@ -71,10 +71,10 @@ class FileNode:
         works_for: access.WorksFor,
         journal_disk: Disk,
         rng: random.Random,
-        entropy: Callable[[int], bytes],
+        entropy: Entropy,
         overseer: Overseer,
         *,
-        grants: Callable[[bytes], tuple[Signed, ...]] = lambda job: (),
+        grants: GrantsOf = lambda job: (),
         is_borrowed: bool = False,
     ) -> None:
         self.peers = peers

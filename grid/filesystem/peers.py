@@ -16,8 +16,9 @@ from typing import TYPE_CHECKING, Any, Final, Protocol, TypeVar
 
 import trio
 
+from dht.core.callbacks import PeerPredicate
 from dht.core.identity import PeerId
-from grid.filesystem.messages import Request, Standing, Status, Survey
+from grid.filesystem.messages import Request, Standing, Status, Statuses, Survey
 from grid.ipc.phrases import series
 from grid.protocol import codec, features, messages
 from grid.protocol.errors import PeerError
@@ -84,7 +85,7 @@ class Peers:
         self,
         mesh: Mesh,
         contacts: Callable[[], Iterable[PeerId]],
-        may_submit: Callable[[PeerId], bool],
+        may_submit: PeerPredicate,
         members: Members,
     ) -> None:
         self.me = mesh.id
@@ -94,7 +95,7 @@ class Peers:
         jobs. It can answer for the local peer and for connected peers.
         """
         self.members = members
-        self._last: tuple[float, list[PeerId], dict[PeerId, Status]] = -RECENT_S, [], {}
+        self._last: tuple[float, list[PeerId], Statuses] = -RECENT_S, [], {}
         self._contacts = contacts
         self._silent: dict[PeerId, float] = {}
 
@@ -116,9 +117,7 @@ class Peers:
         except (TransportError, trio.TooSlowError, codec.CodecError) as error:
             raise NoAnswer(str(error) or "the peer did not answer in time") from error
 
-    async def survey(
-        self, standing: Standing | None = None, *, founding: bool = False
-    ) -> dict[PeerId, Status]:
+    async def survey(self, standing: Standing | None = None, *, founding: bool = False) -> Statuses:
         """Ask all reachable peers for their status, and return the answers sorted by peer id.
 
         The local peer is included.
@@ -127,7 +126,7 @@ class Peers:
         `standing` describes that group. `standing` is sent with each request, so the surveyed peers
         learn who leads. `founding` is explained at `Survey`.
         """
-        found: dict[PeerId, Status] = {}
+        found: Statuses = {}
         now_s, connected = boot_time_s(), self.mesh.connected()
         # A machine that is switched off stays among the known contacts for a while. A peer that
         # failed to answer is therefore skipped for some time, so that it does not delay every
@@ -144,7 +143,7 @@ class Peers:
         self._last = now_s, connected, dict(sorted(found.items()))
         return self._last[2]
 
-    async def recent(self) -> dict[PeerId, Status]:
+    async def recent(self) -> Statuses:
         """Return the last survey, or run a new one if it is old or the connections changed."""
         at_s, connected, found = self._last
         return (

@@ -29,7 +29,7 @@ import trio
 from dht.core.identity import PeerId
 from grid.filesystem.events import Collected, Content, Placed
 from grid.filesystem.group import Group
-from grid.filesystem.messages import BLOBS_MAX, Hold, Inventory, Release, Status
+from grid.filesystem.messages import BLOBS_MAX, Hold, Inventory, Release, Statuses
 from grid.filesystem.peers import ANSWER_S, NoAnswer, Peers, each
 from grid.filesystem.plan import PlacementPlan
 from grid.filesystem.replica import CatalogueReplica
@@ -149,9 +149,7 @@ class Repair:
     def _garbage_waits(self, now_s: float) -> bool:
         return any(now_s - since_s < GARBAGE_S for since_s in self._garbage_s.values())
 
-    async def _reconcile_holders(
-        self, before: list[Content], statuses: dict[PeerId, Status]
-    ) -> dict[PeerId, Status]:
+    async def _reconcile_holders(self, before: list[Content], statuses: Statuses) -> Statuses:
         """Correct the catalogue from the peers' lists of copies. Return the statuses of the peers
         that sent their lists.
 
@@ -159,7 +157,7 @@ class Repair:
         those entries can be recorded as lost. A copy that was made later might be missing from its
         peer's list just because the list is older than the copy.
         """
-        known: dict[PeerId, Status] = {}
+        known: Statuses = {}
         contents, now_s = self._replica.state.contents, trio.current_time()
         self._inventories = {
             peer: found for peer, found in self._inventories.items() if peer in statuses
@@ -201,9 +199,7 @@ class Repair:
             self._inventories[peer] = version, dict.fromkeys(held)
         return self._inventories[peer][1]
 
-    async def _free(
-        self, plan: PlacementPlan, statuses: dict[PeerId, Status], now_s: float
-    ) -> None:
+    async def _free(self, plan: PlacementPlan, statuses: Statuses, now_s: float) -> None:
         """Have peers delete surplus copies, garbage and orphans.
 
         All peers are told to delete a garbage blob, not only its recorded holders, because a peer

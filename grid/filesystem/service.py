@@ -14,13 +14,13 @@ from __future__ import annotations
 import errno
 import json
 import os
-from collections.abc import Awaitable, Callable
 from contextlib import ExitStack, suppress
 from typing import Any, Final
 
 import msgspec
 import trio
 
+from dht.core.callbacks import NameOf, SendNote
 from dht.core.identity import PeerId
 from dht.core.membership import Membership
 from grid.filesystem import views
@@ -59,9 +59,7 @@ class FileService:
     The function `name` returns a peer's machine name, which is used in reports.
     """
 
-    def __init__(
-        self, node: FileNode, membership: Membership, name: Callable[[PeerId], str]
-    ) -> None:
+    def __init__(self, node: FileNode, membership: Membership, name: NameOf) -> None:
         self.node = node
         self._name = name
         self._contents = Contents(node, membership)
@@ -218,7 +216,7 @@ class FileService:
             unreachable=self._unreachable(),
         )
 
-    async def leave(self, note: Callable[[str], Awaitable[None]], strict: bool) -> None:
+    async def leave(self, note: SendNote, strict: bool) -> None:
         """Hand this peer's part of the file system over to other peers, and wait until that is
         done.
 
@@ -254,7 +252,7 @@ class FileService:
             node.leaving = False
             raise
 
-    async def _hand_over(self, note: Callable[[str], Awaitable[None]]) -> tuple[int, bool]:
+    async def _hand_over(self, note: SendNote) -> tuple[int, bool]:
         """Wait until the handover is complete or has stalled.
 
         Return (count, alone). `count` is the number of files that still exist only on this peer.

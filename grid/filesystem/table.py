@@ -36,6 +36,7 @@ from msgspec.structs import replace
 
 from grid.filesystem.events import SIGNATURE_BYTES_MAX, Offset, Part, Signature
 from grid.filesystem.views import is_view
+from grid.ipc.ranges import Range
 from grid.protocol import codec
 from grid.storage.blobs.blob import BLOB_BYTES_MAX, BlobId
 
@@ -143,7 +144,7 @@ class Table:
     def _entry(self, key: str) -> Entry:
         return self._files.get(key) or self._blocks[key]
 
-    def _span(self, folder: str) -> tuple[int, int]:
+    def _span(self, folder: str) -> Range:
         """Return the range of positions in the sorted `_keys` that lie below `folder`."""
         if not folder:
             return 0, len(self._keys)
@@ -222,7 +223,7 @@ class Table:
                 del self._keys[(at := bisect_left(self._keys, share[0])) : at + len(share)]
                 self.link(share[0], block)
 
-    def _isolate(self, path: str) -> tuple[int, int]:
+    def _isolate(self, path: str) -> Range:
         """Return the positions of the entries of a file or folder, after opening the blocks that
         it shares with other files.
         """

@@ -19,15 +19,14 @@ I/O.
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Iterable, Mapping
 
+from dht.core.callbacks import PeerPredicate
 from dht.core.identity import PeerId
 from grid.filesystem.messages import VOTERS, Standing, Status
 
 
-def believed(
-    statuses: Mapping[PeerId, Status], may_submit: Callable[[PeerId], bool]
-) -> list[Standing]:
+def believed(statuses: Mapping[PeerId, Status], may_submit: PeerPredicate) -> list[Standing]:
     """Return the standings in a survey, except those of doubtful leaders and their followers.
 
     A leader counts as one of its own followers. Its claim is accepted only if no rival in its

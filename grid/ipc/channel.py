@@ -66,16 +66,15 @@ class Channel:
             except OSError as error:
                 raise ChannelClosed("the grid's peer closed the channel") from error
 
-    def ready(self, timeout_s: float | None = 0.0, also: socket.socket | None = None) -> bool:
+    def ready(self, timeout_s: float | None = 0.0) -> bool:
         """Wait for incoming data, and return whether there is some to receive.
 
-        The wait also ends after `timeout_s`, or when the socket `also` becomes readable.
+        The wait also ends after `timeout_s`.
         """
         if self._buffer:
             return True
         try:
-            wanted = [self._socket] if also is None else [self._socket, also]
-            return self._socket in select.select(wanted, [], [], timeout_s)[0]
+            return bool(select.select([self._socket], [], [], timeout_s)[0])
         except (OSError, ValueError):
             # The socket is closed, which `receive` will report.
             return True

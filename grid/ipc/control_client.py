@@ -29,7 +29,7 @@ from grid.ipc import frames, release
 from grid.ipc.channel import Channel, ChannelClosed
 from grid.ipc.errors import CodedError
 from grid.platform.host import machine_id
-from grid.platform.sockets import short_address
+from grid.platform.sockets import StrPath, short_address
 
 T = TypeVar("T")
 
@@ -94,7 +94,7 @@ class NotAMember(NoPeer):
     """The peer has stopped because its membership has ended, so restarting it would not help."""
 
 
-def _check_membership(home: str | os.PathLike[str]) -> None:
+def _check_membership(home: StrPath) -> None:
     """Raise NotAMember if the home has the marker file `OUT`."""
     with contextlib.suppress(FileNotFoundError):
         raise NotAMember(Path(home, OUT).read_text(encoding="utf-8"), OUT_HINT) from None
@@ -171,12 +171,12 @@ def plain(answer: object) -> Any:
     return msgspec.to_builtins(answer, builtin_types=(bytes,))
 
 
-def socket_address(home: str | os.PathLike[str]) -> contextlib.AbstractContextManager[str]:
+def socket_address(home: StrPath) -> contextlib.AbstractContextManager[str]:
     """Return a context manager that provides the control socket's address. Raises OSError."""
     return short_address(home, SOCKET_NAME)
 
 
-def _address_of_peer(home: str | os.PathLike[str]) -> contextlib.AbstractContextManager[str]:
+def _address_of_peer(home: StrPath) -> contextlib.AbstractContextManager[str]:
     """Like `socket_address`, but also find the socket of an old peer (see `POINTER_NAME`)."""
     if not os.path.exists(os.path.join(home, SOCKET_NAME)):
         with contextlib.suppress(OSError, ValueError):
@@ -190,7 +190,7 @@ def _address_of_peer(home: str | os.PathLike[str]) -> contextlib.AbstractContext
 class Client:
     """A connection to the control socket of this machine's peer."""
 
-    def __init__(self, connection: socket.socket, home: str | os.PathLike[str]) -> None:
+    def __init__(self, connection: socket.socket, home: StrPath) -> None:
         self._home = home
         self._socket = connection
         self._channel = Channel(connection, from_peer_decoder)
@@ -198,7 +198,7 @@ class Client:
         self._version = ""
 
     @classmethod
-    def open(cls, home: str | os.PathLike[str]) -> Client:
+    def open(cls, home: StrPath) -> Client:
         """Connect to the peer whose home folder is `home`. Raises NoPeer."""
         connection = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
         connection.settimeout(CONNECT_TIMEOUT_S)
@@ -408,7 +408,7 @@ class Stream:
         return self.result
 
 
-def home_folder(path: str | os.PathLike[str] | None = None) -> Path:
+def home_folder(path: StrPath | None = None) -> Path:
     """Return the peer's home: `path` if given, else $GRID_HOME, else this machine's default."""
     chosen = os.fspath(path) if path else os.environ.get("GRID_HOME", "")
     if chosen:

@@ -16,6 +16,8 @@ from typing import NamedTuple, TypeAlias
 
 Range: TypeAlias = tuple[int, int]
 """A pair (lo, hi) that stands for the integers i with lo <= i < hi."""
+StageRange: TypeAlias = tuple[int, int, int]
+"""The tasks [lo, hi) of a stage, as the plain tuple (stage, lo, hi). A `TaskRange` is one too."""
 
 COMPACT_RANGES_MAX = 1 << 20
 """The maximum number of ranges in an encoded set. Only a faulty or hostile peer would send more."""
@@ -257,7 +259,7 @@ class RangeSet:
             found.count += length
         return found
 
-    def _overlapping(self, lo: int, hi: int) -> tuple[int, int]:
+    def _overlapping(self, lo: int, hi: int) -> Range:
         """Return the list positions [first, last) of the stored ranges that overlap [lo, hi)."""
         if lo >= hi:
             _checked(lo, hi)
@@ -269,3 +271,7 @@ def _checked(lo: int, hi: int) -> bool:
     if lo > hi:
         raise ValueError(f"reversed range [{lo}, {hi})")
     return True
+
+
+StageTasks: TypeAlias = dict[int, RangeSet]
+"""Some tasks of each stage, by the number of the stage."""

@@ -29,6 +29,7 @@ from msgspec import Struct
 import grid
 from dht.supervision import contained, log_fault
 from grid.ipc import frames
+from grid.ipc.answers.following import Note
 from grid.ipc.control_client import (
     REQUEST_BYTES_MAX,
     ControlError,
@@ -43,6 +44,7 @@ from grid.ipc.control_client import (
 from grid.peer.home import ConfigError, Home
 from grid.peer.params import VERSION_HINT, Params
 from grid.platform.sockets import peer_uid
+from grid.protocol.job import JobId
 
 CLIENTS_MAX = 64
 """The number of clients that are served at once. Each may hold one frame in the peer's memory."""
@@ -81,6 +83,10 @@ class Call:
         """
         assert not self._answered, f"the event {name!r} follows the reply to {self.method!r}"
         await self._client.send(Event(self._id, name, plain(data or {})), body)
+
+    async def note(self, text: str) -> None:
+        """Send a remark that the command shows to the user."""
+        await self.event("note", Note(text))
 
     async def reply(self, result: Any = None) -> None:
         """Send the reply before the handler returns. A handler that stops the peer needs this."""
@@ -322,3 +328,8 @@ def _same_user(sock: trio.socket.SocketType) -> bool:
     folder.
     """
     return peer_uid(sock) in (None, os.getuid())
+
+
+def job_in(params: Mapping[str, Any]) -> JobId:
+    """Return the job whose full id is a request's parameter `job`."""
+    return JobId(bytes.fromhex(str(params["job"])))

@@ -25,16 +25,17 @@ import socket
 import stat
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeAlias
 
 import msgspec
 
-from dht.address import DEFAULT_PORT, UNSPECIFIED, format_address, parse_address_option
+from dht.address import DEFAULT_PORT, UNSPECIFIED, Address, format_address, parse_address_option
 from dht.address import parse_address as parse_offered_address
 from grid.ipc import units
 from grid.ipc.control_client import OUT, SOCKET_NAME, ControlError, home_folder
 from grid.platform import capacity
 from grid.platform.host import machine_id, network_cards
+from grid.platform.sockets import StrPath
 from grid.storage.disk import sync_folder, write_file
 
 FORMAT = 3
@@ -52,6 +53,9 @@ user wanted to keep.
 """
 SETTINGS_BYTES_MAX = 64 << 10
 """The maximum number of bytes read from a settings file. Valid files are smaller than 1 KiB."""
+
+_Json: TypeAlias = dict[str, Any]
+"""A JSON object, as a file of the home holds it."""
 
 
 class ConfigError(ControlError):
@@ -79,7 +83,7 @@ def _parsed(parse: Callable[[str], float], text: str) -> float:
         raise ConfigError("usage", message, hint) from None
 
 
-def parse_address(text: str) -> tuple[str, int]:
+def parse_address(text: str) -> Address:
     """Return (host, port) of "HOST:PORT", "[V6]:PORT", "HOST" or ":PORT". Raises ConfigError."""
     address = parse_address_option(text)
     if address is None:
@@ -97,7 +101,7 @@ def _is_malformed_ip(host: str) -> bool:
     return False
 
 
-def parse_remote(text: str) -> tuple[str, int]:
+def parse_remote(text: str) -> Address:
     """Return (host, port) of another machine's address as a user typed it. Raises ConfigError.
 
     The port is optional. An IPv6 address needs brackets only if a port follows.
@@ -117,7 +121,7 @@ def parse_remote(text: str) -> tuple[str, int]:
     return address
 
 
-def parse_advertised(text: str, listening_port: int, own_host: str = "0.0.0.0") -> tuple[str, int]:
+def parse_advertised(text: str, listening_port: int, own_host: str = "0.0.0.0") -> Address:
     """Return (host, port) of a value of `--advertise`. A bare host gets `listening_port`, and a
     bare port or a wildcard host gets `own_host`.
 
@@ -154,7 +158,7 @@ class JoinOptions(msgspec.Struct, frozen=True):
 
     home: Path | None = None
     invite: str | None = None
-    via: tuple[tuple[str, int], ...] = ()
+    via: tuple[Address, ...] = ()
     """The addresses of members that the user knows, in addition to those in the invite."""
     wait: bool = False
     """True if the machine waits for a member to dial it: first to be admitted, and then for a
@@ -295,7 +299,7 @@ class Home:
         self.control = path / SOCKET_NAME
 
     @classmethod
-    def open(cls, path: str | os.PathLike[str] | None = None, *, create: bool = False) -> Home:
+    def open(cls, path: StrPath | None = None, *, create: bool = False) -> Home:
         """Return the home at `path`, which defaults to `home_folder()`.
 
         If `create` is true, a missing home and its subfolders are created. Raises ConfigError if
@@ -430,7 +434,7 @@ class Home:
         else:
             found = _try_reading(self.settings, _decode_settings)
         saved = found or {}
-        known: dict[str, Any] = {
+        known: _Json = {
             name: saved[name]
             for name in SAVED
             if saved.get(name) is not None and name not in options.reset
@@ -517,16 +521,16 @@ class Home:
             os.close(file)
 
 
-def _host() -> dict[str, Any]:
+def _host() -> _Json:
     """Return the host name and network cards, which tell apart machines that share a machine id."""
     return {"host": socket.gethostname(), "cards": network_cards()}
 
 
-def _decode_object(data: bytes) -> dict[str, Any]:
+def _decode_object(data: bytes) -> _Json:
     return msgspec.convert(json.loads(data), dict[str, Any])
 
 
-def _decode_settings(data: bytes) -> dict[str, Any]:
+def _decode_settings(data: bytes) -> _Json:
     """Return saved settings. Raises ValueError if they are not JSON, or one has the wrong type."""
     saved = _decode_object(data)
     # Releases up to 0.2.0 saved one address under "advertise". They didn't check that it could be
@@ -538,7 +542,7 @@ def _decode_settings(data: bytes) -> dict[str, Any]:
     return saved
 
 
-def read_json(path: Path) -> dict[str, Any]:
+def read_json(path: Path) -> _Json:
     """Return the object in a small JSON file, or {} if the file is missing or damaged.
 
     A caller that will overwrite the file should use `grid.replication.aside.read` instead, which
@@ -547,7 +551,7 @@ def read_json(path: Path) -> dict[str, Any]:
     return _try_reading(path, _decode_object) or {}
 
 
-def _try_reading(path: Path, decode: Callable[[bytes], dict[str, Any]]) -> dict[str, Any] | None:
+def _try_reading(path: Path, decode: Callable[[bytes], _Json]) -> _Json | None:
     try:
         with path.open("rb") as file:
             return decode(file.read(SETTINGS_BYTES_MAX))

@@ -32,7 +32,8 @@ import msgspec
 import trio
 from msgspec.structs import replace
 
-from dht.core.identity import PeerId
+from dht.core.callbacks import NamesOf
+from dht.core.identity import PeerId, short_id
 from grid.ipc.answers.jobs import Conflict, Description, JobRow
 from grid.ipc.phrases import series
 from grid.peer.archive import folders
@@ -122,7 +123,7 @@ KnownJob: TypeAlias = JobRun | ArchivedJob | HostedJob
 
 
 def _short_ids(peers: Iterable[PeerId]) -> str:
-    return series(peer.hex()[:8] for peer in peers)
+    return series(short_id(peer) for peer in peers)
 
 
 class JobRegistry:
@@ -135,7 +136,7 @@ class JobRegistry:
         board: JobBoard,
         unpin: Callable[[str], None],
         pin: Callable[[str, Any], None] = lambda owner, blob: None,
-        names: Callable[[Iterable[PeerId]], str] = _short_ids,
+        names: NamesOf = _short_ids,
         keep_s: float = KEEP_S,
         owners: Owners | None = None,
     ) -> None:

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from typing import Final
 
 import trio
 
+from dht.core.callbacks import SendNote
 from grid.ipc.phrases import plural
 from grid.peer.asking import for_each
 from grid.peer.home import Home
@@ -38,7 +38,7 @@ class Leaving:
     repair: Repair
     leave_filesystem: Leave
 
-    async def hand_over_files(self, note: Callable[[str], Awaitable[None]], strict: bool) -> None:
+    async def hand_over_files(self, note: SendNote, strict: bool) -> None:
         """Hand over this machine's last copies of ended jobs, and its part of grid://.
 
         With `strict`, raise ControlError and stay in the grid if files would be lost.
@@ -56,7 +56,7 @@ class Leaving:
             self.repair.holdings.is_leaving = False
             raise
 
-    async def leave(self, note: Callable[[str], Awaitable[None]], forget: bool) -> None:
+    async def leave(self, note: SendNote, forget: bool) -> None:
         """Hand over the jobs that are led here, stop taking tasks, and deliver outstanding results.
 
         `note` shows progress to the user. If `forget` is true, the membership is deleted too.

@@ -30,7 +30,6 @@ from dht.kademlia.saved import decode_contacts
 from dht.network import Address, Network, RealNetwork
 from dht.node import Node
 from dht.supervision import Overseer
-from grid.ipc.answers.following import Note
 from grid.ipc.control_client import DISPLACED, DISPLACED_TEXT, ControlError
 from grid.peer.assembly.connections import Connections
 from grid.peer.assembly.leadership import Leadership
@@ -205,7 +204,7 @@ class Peer:
             names = ", ".join(run.spec.name for run in attached)
             text = f"a restart would end {names}, whose script runs here with grid.connect()"
             raise ControlError("jobs-here", text, "try again when it has ended, or add --force")
-        await call.event("note", Note("Restarting the peer"))
+        await call.note("Restarting the peer")
         self.successor = msgspec.convert(call.params.get("options"), JoinOptions | None)
         try:
             # A peer that has begun to hand over takes no work, so it must stop even after Ctrl-C.
@@ -256,4 +255,4 @@ class Peer:
 async def _note(call: Call, text: str) -> None:
     """Show progress to the command, which may have gone."""
     with suppress(*UNREACHABLE):
-        await call.event("note", Note(text))
+        await call.note(text)

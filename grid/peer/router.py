@@ -18,7 +18,8 @@ from typing import TYPE_CHECKING, Any
 
 import trio
 
-from dht.core.identity import BadSignature, PeerId
+from dht.core.callbacks import NameOf
+from dht.core.identity import BadSignature, PeerId, short_id
 from dht.core.membership import Chain, MembershipError
 from dht.supervision import log_fault
 from grid.ipc.control_client import ControlError
@@ -51,7 +52,7 @@ class MessageRouter:
         wiring: Wiring,
         check: Callable[[PeerId, Message], None],
         admit: Callable[[Hello], Awaitable[Chain]],
-        name: Callable[[PeerId], str],
+        name: NameOf,
     ) -> None:
         """Create a router that calls nothing until `ready` is set.
 
@@ -79,7 +80,7 @@ class MessageRouter:
     async def on_down(self, peer: PeerId, why: str) -> None:
         """Pass the end of a connection to its listeners."""
         await self.ready.wait()
-        log.debug("connection to %s ended: %s", peer.hex()[:8], why)
+        log.debug("connection to %s ended: %s", short_id(peer), why)
         for listener in self._wiring.on_down:
             listener(peer)
         self._wiring.lost(peer)
@@ -106,7 +107,7 @@ class MessageRouter:
             await self._handle(self.messages, peer, decode(message))
         except SENDER_ERRORS as error:
             self.counters[type(error).__name__] += 1
-            log.debug("a message from %s was dropped: %s", peer.hex()[:8], error)
+            log.debug("a message from %s was dropped: %s", short_id(peer), error)
         # Either this machine's disk has failed, or the job has ended here in the meantime.
         except OSError as error:
             log.warning("a message from %s could not be handled: %s", self._name(peer), error)

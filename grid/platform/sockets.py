@@ -11,7 +11,7 @@ import os
 import socket
 import struct
 from collections.abc import Iterator
-from typing import Final, Protocol
+from typing import Final, Protocol, TypeAlias
 
 from grid.platform.features import HAS_PROC, optional
 
@@ -21,6 +21,8 @@ and 104 on macOS, including the final zero.
 """
 _CREDENTIALS: Final = struct.Struct("iII")
 
+StrPath: TypeAlias = str | os.PathLike[str]
+
 
 class Connected(Protocol):
     """A connected socket of the standard library or of trio."""
@@ -29,7 +31,7 @@ class Connected(Protocol):
 
 
 @contextlib.contextmanager
-def short_address(folder: str | os.PathLike[str], name: str) -> Iterator[str]:
+def short_address(folder: StrPath, name: str) -> Iterator[str]:
     """Yield an address for the socket `name` in `folder`.
 
     The address fits the system's length limit, however long the folder's path is. It can be used to

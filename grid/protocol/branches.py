@@ -38,7 +38,7 @@ from typing import Final, Literal, TypeAlias
 import msgspec
 from blake3 import blake3
 
-from dht.core.identity import Identity, PeerId, peer_id, verify
+from dht.core.identity import Identity, PeerId, peer_id, short_id, verify
 from grid.protocol import codec
 from grid.protocol.errors import RefusedError
 
@@ -227,14 +227,14 @@ def check_leader_proof(
             f"{len(proof.endorsements)} endorsements (at most {VOTERS_MAX} of each)"
         )
     if leader not in voters:
-        raise RefusedError(f"the leader {leader.hex()[:8]} is not a voter in its own leader proof")
+        raise RefusedError(f"the leader {short_id(leader)} is not a voter in its own leader proof")
     known = frozenset(known)
     endorsed: set[bytes] = set()
     for endorsement in proof.endorsements:
         voter = peer_id(endorsement.key)
         if voter not in voters or voter in endorsed:
             raise RefusedError(
-                f"peer {voter.hex()[:8]} is not among the voters, or has endorsed the leader twice"
+                f"peer {short_id(voter)} is not among the voters, or has endorsed the leader twice"
             )
         endorsed.add(check_endorsement(endorsement, job, branch, epoch, leader))
     if 2 * len(endorsed) <= len(voters):

@@ -8,7 +8,7 @@ Every other value has the same bytes in both codecs.
 
 from __future__ import annotations
 
-from typing import Annotated, Final, TypeVar
+from typing import Annotated, Final, TypeAlias, TypeVar
 
 import msgspec
 
@@ -25,6 +25,11 @@ Time = Annotated[float, msgspec.Meta(ge=0, le=1 << 36)]
 
 encode: Final = msgpack.Encoder("sorted").encode
 """Return the canonical encoding of a value. Raises TypeError if msgpack cannot represent it."""
+
+SizedBlob: TypeAlias = tuple[bytes, int]
+"""The hash of a blob, and its size in bytes."""
+BlobSizes: TypeAlias = dict[bytes, int]
+"""The size in bytes of each of several blobs, by their hashes."""
 
 
 def decode(data: bytes | bytearray | memoryview, type_: type[T]) -> T:

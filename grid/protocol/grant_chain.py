@@ -33,7 +33,7 @@ from contextlib import suppress
 from typing import Final, NamedTuple
 
 from dht.core.identity import BadSignature, PeerId
-from grid.ipc.ranges import Range, RangeSet, TaskRange
+from grid.ipc.ranges import Range, RangeSet, StageRange, StageTasks, TaskRange
 from grid.protocol import limits
 from grid.protocol.codec import CodecError
 from grid.protocol.errors import RefusedError
@@ -65,6 +65,10 @@ class Link(NamedTuple):
     signer: PeerId
     grant: Grant
     signed: Signed
+
+    def is_from(self, leaders: Container[Leadership]) -> bool:
+        """Return True if one of `leaders` has signed the grant, in its own epoch."""
+        return (self.signer, self.grant.epoch) in leaders
 
     def touches(self, tasks: Mapping[int, RangeSet]) -> bool:
         """Return whether the grant includes any of `tasks`, which maps stages to task numbers."""
@@ -98,9 +102,9 @@ def open_chain(chain: Sequence[Signed], job: bytes) -> list[Link]:
     return links
 
 
-def by_stage(works: Iterable[tuple[int, int, int]]) -> dict[int, RangeSet]:
+def by_stage(works: Iterable[StageRange]) -> StageTasks:
     """Group ranges (stage, lo, hi) into one set of task numbers for each stage."""
-    table: dict[int, RangeSet] = {}
+    table: StageTasks = {}
     for stage, lo, hi in works:
         table.setdefault(stage, RangeSet()).add(lo, hi)
     return table
@@ -110,12 +114,12 @@ class GrantTable:
     """A record of the tasks that each peer is known to have been granted."""
 
     def __init__(self) -> None:
-        self._granted: dict[bytes, dict[int, RangeSet]] = {}
+        self._granted: dict[bytes, StageTasks] = {}
 
     def __contains__(self, peer: bytes) -> bool:
         return peer in self._granted
 
-    def add(self, peer: bytes, works: Iterable[tuple[int, int, int]]) -> None:
+    def add(self, peer: bytes, works: Iterable[StageRange]) -> None:
         """Record that `peer` was granted the ranges (stage, lo, hi) in `works`."""
         for stage, lo, hi in works:
             self._granted.setdefault(peer, {}).setdefault(stage, RangeSet()).add(lo, hi)
@@ -157,7 +161,7 @@ class GrantTable:
             for stage in list(filter(is_over, table)):
                 del table[stage]
 
-    def withdraw(self, works: Iterable[tuple[int, int, int]]) -> None:
+    def withdraw(self, works: Iterable[StageRange]) -> None:
         """Remove these tasks from all entries, so that only a later grant covers them."""
         for stage, lo, hi in works:
             for table in self._granted.values():
@@ -175,17 +179,10 @@ class GrantTable:
 def check_chain(links: Sequence[Link], leaders: Container[Leadership]) -> None:
     """Raise RefusedError unless the last grant's tasks and arguments come from one of `leaders`."""
     grant, table = links[-1].grant, GrantTable()
-    table.prove(
-        links[-1].signer, links[:-1], lambda link, stage: (link.signer, link.grant.epoch) in leaders
-    )
+    table.prove(links[-1].signer, links[:-1], lambda link, stage: link.is_from(leaders))
     if not all(table.covers(links[-1].signer, *work) for work in grant.works):
         raise RefusedError("the grant passes on tasks that its signer was not granted")
-    named = {
-        ref
-        for link in links
-        if (link.signer, link.grant.epoch) in leaders
-        for ref in link.grant.segments
-    }
+    named = {ref for link in links if link.is_from(leaders) for ref in link.grant.segments}
     if not named.issuperset(grant.segments):
         raise RefusedError("the grant has arguments that no leader has named")
 
@@ -199,7 +196,7 @@ def was_granted(
         table.prove(
             peer,
             open_chain(chain, job),
-            lambda link, stage: (link.signer, link.grant.epoch) in leaders,
+            lambda link, stage: link.is_from(leaders),
         )
     return peer in table
 

@@ -28,6 +28,7 @@ import msgspec
 from grid import msgpack
 from grid.ipc.answers.following import File
 from grid.protocol import limits
+from grid.protocol.codec import SizedBlob
 
 if TYPE_CHECKING:
     from grid.protocol.job import OutputFile
@@ -46,8 +47,8 @@ TOO_MANY_REMOVED: Final = b"?"
 """The value of `Outcome.removed` if the names don't fit into the outcome."""
 
 _Count = Annotated[int, msgspec.Meta(ge=0)]
-_page: Final[msgpack.Decoder[list[tuple[str, tuple[bytes, int], int, int, int, int]]]] = (
-    msgpack.Decoder(list[tuple[str, tuple[bytes, _Count], _Count, _Count, _Count, _Count]])
+_page: Final[msgpack.Decoder[list[tuple[str, SizedBlob, int, int, int, int]]]] = msgpack.Decoder(
+    list[tuple[str, tuple[bytes, _Count], _Count, _Count, _Count, _Count]]
 )
 _names: Final[msgpack.Decoder[list[str]]] = msgpack.Decoder(list[str])
 
@@ -94,9 +95,7 @@ def unpack_removed(data: bytes) -> list[str] | None:
         return None
 
 
-def _entry(
-    name: str, blob: tuple[bytes, int], mode: int, start: int, size: int, time_ns: int
-) -> File:
+def _entry(name: str, blob: SizedBlob, mode: int, start: int, size: int, time_ns: int) -> File:
     return File(
         name=name,
         size=size,

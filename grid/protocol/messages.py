@@ -32,12 +32,14 @@ import msgspec
 from dht.core.membership import Chain
 from dht.core.statements import Claim
 from grid import msgpack
+from grid.ipc.ranges import Range, StageRange
 from grid.protocol import codec, features
 from grid.protocol.branches import Branch, Endorsement, LeaderProof
+from grid.protocol.codec import SizedBlob
 from grid.protocol.grant_chain import LEADERS_MAX, Leadership
 from grid.protocol.job import WHEELS_MAX, BlobRef, SignedSpec, WheelRef
 from grid.protocol.lineage import Lineage
-from grid.protocol.occupancy import Occupancy
+from grid.protocol.occupancy import Amount, Occupancy
 from grid.protocol.policy import Policy
 from grid.protocol.reports.stacks import Stack
 from grid.protocol.reports.trace import LANES_MAX, Count, LaneKey, PackedLane
@@ -51,12 +53,11 @@ class Message(msgspec.Struct, array_like=True, frozen=True):
     """The base class of all messages between peers."""
 
 
-Ranges: TypeAlias = tuple[tuple[int, int], ...]
+Ranges: TypeAlias = tuple[Range, ...]
 """Sorted, half-open ranges (lo, hi) of task numbers or stage numbers."""
 
 Position: TypeAlias = Annotated[int, msgspec.Meta(ge=-1, le=1 << 62)]
 
-_Attempt: TypeAlias = Annotated[int, msgspec.Meta(ge=0, le=1 << 62)]
 
 # ---- gossip ----
 
@@ -303,11 +304,11 @@ class Claims(Message, tag=15, frozen=True):
     """The reason why the helper cannot run the job's tasks, if any. `grid explain` shows it."""
     installing: bool = False
     """True while the helper is still installing the job's packages."""
-    returned: tuple[tuple[int, int, int], ...] = ()
+    returned: tuple[StageRange, ...] = ()
     """The ranges (stage, lo, hi) that the helper has just given up. The leader queues them at once.
     A leader of an earlier release does so when it finds that no helper lists them.
     """
-    running: tuple[tuple[int, int, _Attempt], ...] = ()
+    running: tuple[tuple[int, int, Amount], ...] = ()
     """The tasks that have begun, each as (stage, task, attempt). Earlier releases list none."""
 
 
@@ -681,7 +682,7 @@ class Enlist(Message, tag=50, frozen=True):
 
     spec: SignedSpec
     branch: Branch
-    blobs: tuple[tuple[bytes, int], ...] = ()
+    blobs: tuple[SizedBlob, ...] = ()
     """The hash and size of each blob that a peer needs in order to lead the job. The receiver
     downloads these blobs in the background, so that it can take over if necessary.
     """
@@ -840,7 +841,7 @@ class Keep(Message, tag=58, frozen=True):
     """
 
     job: bytes
-    blobs: tuple[tuple[bytes, int], ...]
+    blobs: tuple[SizedBlob, ...]
     holders: tuple[bytes, ...] = ()
     files: tuple[bytes, ...] = ()
     """Those of `blobs` that hold input or output files. Only the disk limits such copies."""
@@ -998,7 +999,7 @@ class Adopt(Message, tag=162, frozen=True):
     age_s: codec.Time
     """The part of the job's retention period that has passed."""
     is_fetched: bool
-    parts: Annotated[tuple[tuple[bytes, int], ...], msgspec.Meta(max_length=PARTS_ADOPTED_MAX)]
+    parts: Annotated[tuple[SizedBlob, ...], msgspec.Meta(max_length=PARTS_ADOPTED_MAX)]
     """The name and the size of each part."""
     sources: Annotated[tuple[bytes, ...], msgspec.Meta(max_length=PARTS_ADOPTED_MAX)]
     """The peers besides the sender that have some of the parts."""

@@ -22,7 +22,7 @@ from typing import Any, Final, TypeVar
 import msgspec
 
 from dht.core.identity import Identity, PeerId, peer_id, verify
-from grid.ipc.ranges import TaskRange
+from grid.ipc.ranges import Range, StageRange, TaskRange
 from grid.protocol import codec, limits
 from grid.protocol.errors import FencedError, RefusedError
 from grid.protocol.resources import Gpus, Resources
@@ -124,7 +124,7 @@ class Grant(msgspec.Struct, array_like=True, frozen=True):
     to: bytes
     number: int
     """The giver's serial number for the grant, which the acknowledgement repeats."""
-    works: tuple[tuple[int, int, int], ...]
+    works: tuple[StageRange, ...]
     """The tasks, as half-open ranges (stage, lo, hi)."""
     segments: tuple[SegmentRef, ...]
     """References to the arguments of all those tasks."""
@@ -136,7 +136,7 @@ class Grant(msgspec.Struct, array_like=True, frozen=True):
     """The time for which the receiver must not pass the tasks on. It is set when the receiver
     already stores the data that the tasks read, so that the tasks stay with their data.
     """
-    probed: tuple[tuple[int, int, int], ...] = ()
+    probed: tuple[StageRange, ...] = ()
     """The ranges (stage, lo, hi) of tasks that gave different results on different machines. Only
     `--verify` compares results in this way. The worker watches these tasks for causes of the
     difference, such as reading the clock (see `wire.Run.probe`).
@@ -245,7 +245,7 @@ def check_grant(
         raise RefusedError("the grant belongs to another job")
     if grant.epoch != epoch:
         raise FencedError(f"the grant is for epoch {grant.epoch}, not {epoch}")
-    covered: dict[int, list[tuple[int, int]]] = {}
+    covered: dict[int, list[Range]] = {}
     for segment in sorted(grant.segments, key=lambda s: (s.stage, s.first)):
         if (
             segment.count <= 0

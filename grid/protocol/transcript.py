@@ -14,6 +14,8 @@ from typing import Annotated, TypeAlias
 
 import msgspec
 
+from grid.ipc.answers.values import Count
+
 DIGEST_BYTES = 16
 SPANS_MAX = 4
 """The maximum number of spans in one request. Each of stdout and stderr may have two: one for the
@@ -22,8 +24,8 @@ output shown before this machine's peer was restarted, and one for the output sh
 
 Span: TypeAlias = tuple[
     Annotated[int, msgspec.Meta(ge=1, le=2)],
-    Annotated[int, msgspec.Meta(ge=0, le=1 << 62)],
-    Annotated[int, msgspec.Meta(ge=0, le=1 << 62)],
+    Count,
+    Count,
     Annotated[str, msgspec.Meta(max_length=2 * DIGEST_BYTES)],
 ]
 """A piece of output that was shown: the stream (1 for stdout, 2 for stderr), the start and end

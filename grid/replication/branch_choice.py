@@ -39,11 +39,12 @@ deletes its own branch.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Collection, Iterable
 from typing import Final
 
 import msgspec
 
+from dht.core.callbacks import Clock
 from dht.core.identity import PeerId
 from grid.protocol.branches import LONE, Branch, Standing, precedes, wins
 from grid.protocol.errors import RefusedError
@@ -68,7 +69,7 @@ class BranchChoice:
     """The rules by which this peer keeps, replaces or stops its replicas of a job."""
 
     def __init__(
-        self, me: PeerId, client: ReplicaClient, knowledge: Knowledge, clock: Callable[[], float]
+        self, me: PeerId, client: ReplicaClient, knowledge: Knowledge, clock: Clock
     ) -> None:
         self._me = me
         self._client = client

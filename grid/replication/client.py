@@ -17,7 +17,8 @@ from typing import Final
 import trio
 from msgspec.structs import replace
 
-from dht.core.identity import BadSignature, Identity, PeerId
+from dht.core.callbacks import Clock, PeerPredicate
+from dht.core.identity import BadSignature, Identity, PeerId, short_id
 from grid.protocol.branches import Endorsement, LeaderProof, check_endorsement, endorse
 from grid.protocol.codec import CodecError
 from grid.protocol.job import JobSpec, job_id
@@ -71,9 +72,9 @@ class ReplicaClient:
         self,
         identity: Identity,
         links: Mesh,
-        clock: Callable[[], float],
-        wall: Callable[[], float],
-        has_left: Callable[[PeerId], bool],
+        clock: Clock,
+        wall: Clock,
+        has_left: PeerPredicate,
         runs: Callable[[PeerId, JobSpec], bool],
     ) -> None:
         """Create a client that sends over `links`.
@@ -169,7 +170,7 @@ class ReplicaClient:
         except (TransportError, OSError, CodecError, trio.TooSlowError) as error:
             log.debug(
                 "peer %s sent no valid reply to %s: %s",
-                peer.hex()[:8],
+                short_id(peer),
                 type(message).__name__,
                 error,
             )

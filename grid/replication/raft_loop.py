@@ -33,6 +33,7 @@ from typing import Final
 
 import trio
 
+from dht.core.callbacks import Clock
 from dht.core.identity import PeerId
 from grid.protocol.messages import Mail
 from grid.replication.batch import Batch
@@ -94,7 +95,7 @@ class RaftLoop:
         journal: Journal,
         batch: Batch,
         post: Post,
-        clock: Callable[[], float],
+        clock: Clock,
     ) -> None:
         """Prepare to drive `raft`.
 

@@ -32,7 +32,8 @@ from typing import Final, Protocol
 
 import trio
 
-from dht.core.identity import PeerId
+from dht.core.callbacks import Clock, NameOf
+from dht.core.identity import PeerId, short_id
 from grid.protocol import codec
 from grid.protocol.branches import Branch, Position, Standing, path, precedes
 from grid.protocol.job import JobId
@@ -104,14 +105,14 @@ class QuorumRecovery:
     def __init__(
         self,
         replica: Replica,
-        clock: Callable[[], float],
+        clock: Clock,
         client: ReplicaClient,
         open_branch: Callable[
             [Replica, Branch, bytes, tuple[bytes, ...], list[PeerId]], Awaitable[Replica | None]
         ],
         knowledge: Knowledge,
         found: bool,
-        name: Callable[[PeerId], str],
+        name: NameOf,
     ) -> None:
         """Prepare to watch `replica`. `found` is true if the replica was loaded from disk.
 
@@ -250,7 +251,7 @@ class QuorumRecovery:
         self.waiting = "; ".join(filter(None, lines))
         log.debug(
             "job %s has no leader (recovery step: %s): %s",
-            replica.job.hex()[:8],
+            short_id(replica.job),
             verdict.step.value,
             self.waiting,
         )
@@ -295,7 +296,7 @@ class QuorumRecovery:
         log.warning(
             "job %s: a majority of its replicas is gone; the job continues from this machine's "
             "replica (entry %d of epoch %d)",
-            replica.job.hex()[:8],
+            short_id(replica.job),
             raft_log.last_index,
             raft_log.last_term,
         )
@@ -340,7 +341,7 @@ def standing(replica: Replica, knowledge: Knowledge) -> Standing:
     return replica.standing_branch, *base(replica, knowledge), replica.job_state.outcome is not None
 
 
-def _waiting_message(replica: Replica, verdict: Verdict, name: Callable[[PeerId], str]) -> str:
+def _waiting_message(replica: Replica, verdict: Verdict, name: NameOf) -> str:
     """Return a line that tells users why the job is waiting."""
     voters = replica.raft.log.config.voters
     revoked = replica.revoked()

@@ -44,12 +44,12 @@ Confirming and ending:
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from contextlib import suppress
 from typing import Final
 
 import trio
 
+from dht.core.callbacks import Clock
 from dht.core.identity import PeerId
 from grid.protocol.branches import VOTERS_MAX
 from grid.protocol.errors import NotLeadingError
@@ -107,7 +107,7 @@ ORPHAN_S: Final = 60.0
 class GroupRepair:
     """The maintenance task of one replica. It changes the group only while the replica leads."""
 
-    def __init__(self, replica: Replica, clock: Callable[[], float], client: ReplicaClient) -> None:
+    def __init__(self, replica: Replica, clock: Clock, client: ReplicaClient) -> None:
         self._replica = replica
         self._clock = clock
         self._client = client

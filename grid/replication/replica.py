@@ -29,7 +29,8 @@ from typing import Final, Protocol
 import msgspec
 import trio
 
-from dht.core.identity import PeerId, peer_id
+from dht.core.callbacks import Clock
+from dht.core.identity import PeerId, peer_id, short_id
 from grid.ipc.phrases import format_size
 from grid.platform.host import BOOT_CLOCK
 from grid.protocol.branches import Branch, LeaderProof, Position
@@ -134,7 +135,7 @@ class Replica:
         spec: JobSpec,
         hooks: Hooks,
         post: Post,
-        clock: Callable[[], float],
+        clock: Clock,
         rng: random.Random,
         *,
         collect: Callable[[Replica, int], object],
@@ -209,7 +210,7 @@ class Replica:
         self.loop = RaftLoop(self.raft, first, journal, self._batch, post, clock)
 
     def __repr__(self) -> str:
-        return f"<{self.job.hex()[:8]} {self.raft!r}>"
+        return f"<{short_id(self.job)} {self.raft!r}>"
 
     # ---- properties ----
 
@@ -454,7 +455,7 @@ class Replica:
         except* InvariantError as broken:
             log.exception(
                 "job %s: the local replica violated an invariant and was stopped",
-                self.job.hex()[:8],
+                short_id(self.job),
                 exc_info=broken,
             )
             self.fate = "broken"
@@ -532,7 +533,7 @@ class Replica:
         if missing := [name for name in needs if name not in self.needs.own]:
             log.warning(
                 "job %s needs %s: update peergrid on this machine",
-                self.job.hex()[:8],
+                short_id(self.job),
                 in_words(missing),
             )
             self.stop(aside.FAILED)
@@ -560,7 +561,7 @@ class Replica:
         if len(data) > SNAPSHOT_BYTES_MAX // 2:
             log.warning(
                 "job %s: its log can't be shortened, because its state takes %s",
-                self.job.hex()[:8],
+                short_id(self.job),
                 format_size(len(data)),
             )
             return

@@ -30,11 +30,12 @@ from typing import Final
 import trio
 from msgspec.structs import replace
 
-from dht.core.identity import Identity, PeerId
+from dht.core.callbacks import Clock, Entropy, NameOf, PeerPredicate
+from dht.core.identity import Identity, PeerId, short_id
 from dht.supervision import Overseer
 from grid.protocol import codec, sealing
 from grid.protocol.branches import Branch, Standing, endorse
-from grid.protocol.codec import CodecError
+from grid.protocol.codec import CodecError, SizedBlob
 from grid.protocol.errors import PeerError, RefusedError
 from grid.protocol.gossip.needs import NeedTable, in_words
 from grid.protocol.job import JobId, JobSpec, SignedSpec, job_id
@@ -109,11 +110,11 @@ class Environment:
 
     disk: Disk
     rng: random.Random
-    entropy: Callable[[int], bytes]
+    entropy: Entropy
     """A function that returns the given number of unpredictable bytes."""
-    wall: Callable[[], float]
+    wall: Clock
     """A function that returns the Unix time."""
-    clock: Callable[[], float] = boot_time_s
+    clock: Clock = boot_time_s
     """A monotonic clock that keeps running while the machine is suspended."""
     at: FaultHook = no_fault
     """A hook that is called at each step of a disk write, so that a test can fake a crash there."""
@@ -125,7 +126,7 @@ class Admission:
 
     check: Callable[[SignedSpec], tuple[JobId, JobSpec]]
     """A function that verifies a job's signed description, and returns its id and its content."""
-    has_left: Callable[[PeerId], bool]
+    has_left: PeerPredicate
     """A function that returns whether a peer has announced that it is leaving the grid."""
     runs: Callable[[PeerId, JobSpec], bool] = lambda peer, spec: True
     """A function that returns whether a peer is allowed to run a job."""
@@ -149,7 +150,7 @@ class ReplicaManager:
         knowledge: Knowledge,
         environment: Environment,
         admission: Admission,
-        name: Callable[[PeerId], str] = lambda peer: peer.hex()[:8],
+        name: NameOf = short_id,
     ) -> None:
         self.me = identity.id
         self.changed = trio.lowlevel.ParkingLot()
@@ -316,7 +317,7 @@ class ReplicaManager:
                 await replica.run()
                 nursery.cancel_scope.cancel()
         except Exception:
-            log.exception("job %s: this machine's replica failed", replica.job.hex()[:8])
+            log.exception("job %s: this machine's replica failed", short_id(replica.job))
             replica.fate = aside.FAILED
         finally:
             del self._recoveries[replica]
@@ -341,7 +342,7 @@ class ReplicaManager:
         unreadable = replica.fate == aside.BROKEN and self._store.holds_data(place)
         if replica.fate not in KEPT_FATES and not unreadable:
             log.debug(
-                "job %s: this peer's replica was removed: %s", replica.job.hex()[:8], replica.fate
+                "job %s: this peer's replica was removed: %s", short_id(replica.job), replica.fate
             )
             has_successor = any(not (each.empty or each.fate) for each in self._of(replica.job))
             is_done = replica.empty or replica.job_state.outcome is not None
@@ -410,11 +411,10 @@ class ReplicaManager:
 
     async def found(
         self,
-        spec: JobSpec,
         signed: SignedSpec,
         candidates: Sequence[PeerId],
         *,
-        blobs: Sequence[tuple[bytes, int]] = (),
+        blobs: Sequence[SizedBlob] = (),
         key: bytes = b"",
     ) -> Replica:
         """Found a job's group, with this peer as its first leader, and return the replica here.
@@ -526,7 +526,7 @@ class ReplicaManager:
                 return await self._found(info, [*survivors, *others][: wanted - 1], state, payloads)
             except OSError as error:
                 log.warning(
-                    "job %s can't continue on this machine: %s", parent.job.hex()[:8], error
+                    "job %s can't continue on this machine: %s", short_id(parent.job), error
                 )
                 return None
 
@@ -540,9 +540,12 @@ class ReplicaManager:
             del self._busy[idle]
         return self._busy.setdefault(job, trio.Lock())
 
+    def _of_branch(self, job: bytes, branch: bytes) -> Replica | None:
+        return self._held.get(JobId(job), {}).get(branch)
+
     def _endorse(self, peer: PeerId, request: Endorse) -> Endorsed:
         """Sign a statement that `peer` is the job's leader. Raises RefusedError if it is not."""
-        replica = self._held.get(JobId(request.job), {}).get(request.branch)
+        replica = self._of_branch(request.job, request.branch)
         if (
             replica is None
             or replica.term != request.epoch
@@ -563,7 +566,7 @@ class ReplicaManager:
             case Mail():
                 self._deliver(peer, message)
             case Dismissed(job=job, branch=branch, incarnation=incarnation):
-                replica = self._held.get(JobId(job), {}).get(branch)
+                replica = self._of_branch(job, branch)
                 if replica is not None and replica.node.incarnation == incarnation:
                     if self._branches.may_end(peer, replica):
                         replica.stop("dismissed")
@@ -581,7 +584,7 @@ class ReplicaManager:
     def _deliver(self, peer: PeerId, mail: Mail) -> None:
         """Pass a Raft message to its replica, or dismiss a sender that is not a member any more."""
         sender = NodeId(peer, mail.sender)
-        replica = self._held.get(JobId(mail.job), {}).get(mail.branch)
+        replica = self._of_branch(mail.job, mail.branch)
         if replica is None or replica.node.incarnation != mail.to:
             if (mail.job, mail.branch, mail.to) in self._given_up:
                 self._client.dismiss(mail.job, mail.branch, sender)
@@ -617,7 +620,7 @@ class ReplicaManager:
 
     def _surveyed(self, survey: Survey) -> Surveyed:
         job = JobId(survey.job)
-        replica = self._held.get(job, {}).get(survey.branch)
+        replica = self._of_branch(job, survey.branch)
         steady = replica in self._recoveries and self._recoveries[replica].steady
         is_final = self._knowledge.is_final(job, (survey.branch, survey.term, survey.index))
         return surveyed(self._of(job), survey, is_final, steady)

@@ -35,6 +35,7 @@ import trio
 from grid.ipc import wire
 from grid.ipc.ranges import RangeSet
 from grid.protocol import limits
+from grid.protocol.codec import BlobSizes
 from grid.protocol.errors import NotLeadingError, in_one_line
 from grid.protocol.job import Stored
 from grid.replication.state.events import Checkpointed
@@ -246,7 +247,7 @@ class LoggedCheckpoints(Checkpoints):
         if state.provisional is None and scheduler.ledger.next_stage == next_stage:
             self._release([*message.used, *(stored.blob for stored in state.blobs())])
 
-    async def _replicate(self, blobs: dict[bytes, int], count: int) -> str:
+    async def _replicate(self, blobs: BlobSizes, count: int) -> str:
         """Copy a checkpoint's blobs to a majority of the replicas. Return why that failed, or "".
 
         The checkpoint refers to `count` blobs. `blobs` has the size of each one that is known to

@@ -17,7 +17,7 @@ it. A feature that must see tasks has its own place in the scheduler, such as th
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import TYPE_CHECKING, Any, Protocol, TypeAlias
 
 if TYPE_CHECKING:
     from dht.core.identity import PeerId
@@ -33,6 +33,9 @@ RequestHandler = Callable[[Callable[["wire.ToChild"], None], Any, bytes], Awaita
 MessageHandler = Callable[["PeerId", Any, Callable[["Message"], object]], None]
 """Gets a helper, its message, and a function that answers the helper."""
 
+DeleteBlobs: TypeAlias = Callable[[list[bytes]], Awaitable[None]]
+"""Deletes blobs that the job has no more use for, as `Checkpoints.free` does."""
+
 
 class Run(Protocol):
     """The part of a `JobRun` that features may use. `JobRun` documents these members."""
@@ -41,7 +44,7 @@ class Run(Protocol):
     spec: JobSpec
     epoch: int
     replica: Replica | None
-    copies: CopyManager | None
+    copies: CopyManager
 
     def end(self, state: str, exit_code: int | None, why: str, code: str = "failed") -> None:
         """End the job early."""

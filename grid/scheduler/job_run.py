@@ -32,7 +32,7 @@ from typing import TYPE_CHECKING, NamedTuple
 import msgspec
 import trio
 
-from dht.core.identity import BadSignature, PeerId
+from dht.core.identity import BadSignature, PeerId, short_id
 from grid.ipc.answers.jobs import Description
 from grid.protocol import codec, features
 from grid.protocol.branches import Branch
@@ -71,6 +71,7 @@ from grid.storage.disk import write_file
 from grid.storage.disk_health import has_room
 from grid.storage.job_blobs import JobData
 from grid.storage.job_output import JobOutput
+from grid.storage.stored_blobs import Task
 from grid.worker.workspace import Caller, Services, Workspace, open_workspace
 
 if TYPE_CHECKING:
@@ -121,7 +122,7 @@ def reason_for(job: JobId, error: Exception) -> str:
     cause = cause_of(error)
     if isinstance(cause, PeerError | OSError):
         return str(cause)
-    log.error("job %s", job.hex()[:8], exc_info=error)
+    log.error("job %s", short_id(job), exc_info=error)
     return in_one_line(error)
 
 
@@ -192,7 +193,7 @@ class JobRun:
         start. The job may need more features later. A job with a log records those in the log, and
         not here.
         """
-        self.copies: CopyManager | None = None
+        self.copies: CopyManager
         """The object that keeps copies of the job's blobs on other peers. The peer sets this
         attribute before it calls `run`.
         """
@@ -356,7 +357,7 @@ class JobRun:
         try:
             await self._write_outcome(outcome)
         except Exception as error:
-            log.exception("job %s: its outcome can't be recorded", self.job.hex()[:8])
+            log.exception("job %s: its outcome can't be recorded", short_id(self.job))
             why = f"the job's outcome can't be kept: {in_one_line(error)}"
             await self._write_outcome(Outcome(FAILED, outcome.exit_code, why, code="failed"))
 
@@ -379,11 +380,11 @@ class JobRun:
                     alone_in = await self._weigh_failure(recorder)
                     outcome = msgspec.structs.replace(outcome, alone_in=alone_in)
                 outcome = self._final(outcome, recorder.length)
-                if self.copies is not None and outcome.files:
+                if outcome.files:
                     await self._secure_files(outcome.files, self.copies, self.replica)
-                if self.copies is not None and outcome.state == FINISHED:
+                if outcome.state == FINISHED:
                     await self.copies.finish_inputs()
-                elif self.copies is not None:
+                else:
                     # The last results may still be queued, and then no copy is pending yet.
                     await recorder.drain()
                     await self.copies.caught_up(RESULT_COPIES_S)
@@ -578,8 +579,8 @@ class JobRun:
             replica,
             self._services.store,
             place.spool,
-            copies.made if copies is not None else None,
-            copies.spread if copies is not None else None,
+            copies.made,
+            copies.spread,
         )
         place.data.stored = partial(recorder.stored, self._services.me)
         nursery.start_soon(recorder.run)
@@ -595,30 +596,25 @@ class JobRun:
         self._execution.written = DriverOutput(
             recorder, replica.job_state, self.output, self.disk_failed
         )
-        if copies is not None:
-            restart = partial(start_again, replica, recorder, why="", times_max=LOST_MAX)
-            lost_blobs = self._execution.lost_blobs = LostBlobs(
-                replica.job_state,
-                scheduler.ledger,
-                copies,
-                restart,
-                place.data.counts,
-                recorder.flushed,
-            )
-            place.data.recover = lost_blobs.recover
+        restart = partial(start_again, replica, recorder, why="", times_max=LOST_MAX)
+        lost_blobs = self._execution.lost_blobs = LostBlobs(
+            replica.job_state,
+            scheduler.ledger,
+            copies,
+            restart,
+            place.data.counts,
+            recorder.flushed,
+        )
+        place.data.recover = lost_blobs.recover
 
-    def _discard(
-        self, helpers: Helpers, freed: Mapping[bytes, Sequence[tuple[int, int]]]
-    ) -> list[bytes]:
+    def _discard(self, helpers: Helpers, freed: Mapping[bytes, Sequence[Task]]) -> list[bytes]:
         """Tell all peers to delete the blobs of a `grid.discard`, and return the affected blobs.
 
         `freed` maps each blob to the tasks that stored it. The job's input files are never deleted.
         Each deletion is recorded in the job's log. Without that record, a new leader would assume
         that the blobs were lost. It would then rerun the tasks that stored them.
         """
-        holders = (
-            self.copies.discard(freed) if self.copies is not None else {blob: [] for blob in freed}
-        )
+        holders = self.copies.discard(freed)
         helpers.discard(holders)
         if stored := tuple((*task, blob) for blob in holders for task in freed[blob]):
             helpers.scheduler.recorder.again(Discarded(stored))
@@ -636,14 +632,13 @@ class JobRun:
                 helpers.handle(peer, message)
             except (PeerError, BadSignature, CodecError) as error:
                 log.debug(
-                    "job %s: ignoring an invalid early message: %s", self.job.hex()[:8], error
+                    "job %s: ignoring an invalid early message: %s", short_id(self.job), error
                 )
 
     async def find(self, blob: bytes) -> list[PeerId]:
         """Return the other peers that may have a blob of the job, the most likely ones first."""
         found = self.helpers.holders(blob) if self.helpers is not None else []
-        if self.copies is not None:
-            found = [*found, *self.copies.sources(blob)]
+        found = [*found, *self.copies.sources(blob)]
         if self.replica is not None:
             found = [*found, *self.replica.voters]
         return [peer for peer in dict.fromkeys(found) if peer != self._services.me]
@@ -654,12 +649,12 @@ class JobRun:
         The list only grows during one run, and begins with the files of earlier leaders. A file may
         be listed twice, and may since have been removed or overwritten.
         """
-        if self._recorder is None or self.copies is None:
+        if self._recorder is None:
             return []
         files = self._recorder.files[first : first + count]
         return [(file.blob, file.size, self.copies.holders(file.blob)) for file in files]
 
-    def runs_again(self, task: tuple[int, int], blob: bytes) -> bool:
+    def runs_again(self, task: Task, blob: bytes) -> bool:
         """Return True if `task` should be retried, and False if it should fail.
 
         The task ran on another peer, and could not obtain `blob` there.
@@ -783,7 +778,7 @@ class JobRun:
         else:
             refs = list(kept.contents)
         # Peers of earlier releases keep output files only if they are replicas.
-        if refs and self.copies is not None and await recorder.allows(features.OUTPUTS):
+        if refs and await recorder.allows(features.OUTPUTS):
             for ref in refs:
                 execution.spread[ref.id] = None
                 self.copies.spread(ref.id, ref.size)
@@ -795,7 +790,7 @@ class JobRun:
         If a task can write a lost file again, the script restarts and this call doesn't return.
         """
         execution = self._execution
-        if self.copies is None or execution.lost_blobs is None or execution.kept is None:
+        if execution.lost_blobs is None or execution.kept is None:
             return ""
         await self.copies.settled(execution.spread)
         refs = (ref for ref in execution.kept.contents if ref.id in execution.spread)
@@ -837,7 +832,7 @@ class JobRun:
             known.needs = [*self.replica.job_state.needs]
             known.replicas = [peer.hex() for peer in self.replica.voters]
             known.branch = self.replica.branch.name.hex()
-            known.uncopied_bytes = self.copies.uncopied_bytes if self.copies is not None else 0
+            known.uncopied_bytes = self.copies.uncopied_bytes
         if self.scheduler is not None:
             last = self._last_progress if stages_max is None else None
             progress = last or progress_of(self.scheduler, stages_max)

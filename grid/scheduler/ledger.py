@@ -17,12 +17,21 @@ from __future__ import annotations
 
 from collections.abc import Collection, Reversible
 from dataclasses import dataclass, field
+from typing import TypeAlias
 
 from grid.ipc import wire
-from grid.ipc.ranges import RangeSet, size_of
+from grid.ipc.ranges import Range, RangeSet, size_of
 from grid.protocol import limits
 from grid.protocol.errors import RefusedError
 from grid.protocol.signed import StageOptions
+from grid.storage.stored_blobs import Task
+
+Table: TypeAlias = list[tuple[int, int, bytes]]
+"""The segments that the script sends together (a page). Each is described by its number of tasks,
+its size in bytes and its BLAKE3 hash.
+"""
+Pieces: TypeAlias = list[tuple[int, int, tuple[bytes, ...]]]
+"""The segments of a page, each with its number of tasks, its size and the blobs it refers to."""
 
 
 @dataclass(slots=True)
@@ -36,7 +45,7 @@ class StageState:
     function: bytes
     """The function's identifier, which is the same in every run of the script."""
     function_size: int
-    parent: tuple[int, int] | None = None
+    parent: Task | None = None
     """The stage and number of the task that opened this stage, or None if the script opened it."""
     place: tuple[int, int] = (-1, -1)
     """The stage's place among those of its opener, which is the same in every run. See
@@ -70,7 +79,7 @@ class StageState:
             self.reserved and self.reserved.touches(lo, hi)
         )
 
-    def runnable(self, lo: int, hi: int) -> list[tuple[int, int]]:
+    def runnable(self, lo: int, hi: int) -> list[Range]:
         """Return the parts of [lo, hi) that are neither settled nor reserved."""
         gaps = self.settled.gaps(lo, hi)
         if not self.reserved:
@@ -163,7 +172,7 @@ class Ledger:
         options: StageOptions,
         function: bytes,
         function_size: int,
-        parent: tuple[int, int] | None = None,
+        parent: Task | None = None,
         index: int | None = None,
     ) -> StageState:
         """Add a stage and return it.
@@ -182,9 +191,7 @@ class Ledger:
         self.opened.add(index, index + 1)
         return stage
 
-    def add_segments(
-        self, index: int, first: int, pieces: list[tuple[int, int, tuple[bytes, ...]]]
-    ) -> tuple[int, int]:
+    def add_segments(self, index: int, first: int, pieces: Pieces) -> Range:
         """Declare tasks from number `first` on, and return their range [lo, hi).
 
         `pieces` describes consecutive segments, which are blocks of pickled arguments. Each is
@@ -230,7 +237,7 @@ class Ledger:
             )
         stage.total = total
 
-    def complete(self, index: int, function: bytes, lo: int, hi: int) -> list[tuple[int, int]]:
+    def complete(self, index: int, function: bytes, lo: int, hi: int) -> list[Range]:
         """Mark tasks [lo, hi) as done, and return the ranges that were not settled before.
 
         Raises RefusedError if the stage calls a different function or has no such tasks.
@@ -279,7 +286,7 @@ class Ledger:
         stage = self.stage(index)
         return sum(table.get(task, 0) for table in (stage.attempts, stage.lost, stage.reruns))
 
-    def cancel(self, index: int, lo: int, hi: int) -> list[tuple[int, int]]:
+    def cancel(self, index: int, lo: int, hi: int) -> list[Range]:
         """Cancel tasks [lo, hi), and return the ranges that were not settled before.
 
         If `hi` is -1, the whole rest of the stage is cancelled, including tasks that are declared
@@ -299,7 +306,7 @@ class Ledger:
         stage.reserved.remove(lo, hi)
         return stage.settled.add(lo, hi)
 
-    def missing(self, index: int) -> list[tuple[int, int]]:
+    def missing(self, index: int) -> list[Range]:
         """Return the tasks that have arguments and are not settled."""
         stage = self.stage(index)
         return stage.runnable(0, stage.declared) if stage.declared else []

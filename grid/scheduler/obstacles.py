@@ -13,9 +13,10 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Final
+from typing import Final, TypeAlias
 
-from dht.core.identity import PeerId
+from dht.core.callbacks import NameOf, PeerPredicate
+from dht.core.identity import PeerId, short_id
 from grid.ipc.answers.jobs import Holding, Reason
 from grid.ipc.phrases import format_duration, format_limit, plural, series
 from grid.protocol.job import JobId, JobSpec
@@ -28,6 +29,9 @@ LINES_MAX: Final = 8
 """The most reasons of one kind, such as jobs that hold slots. The largest holders are listed."""
 NOTHING: Final = Resources()
 
+_Holders: TypeAlias = Mapping[bytes, Mapping[PeerId, Holder]]
+"""What each job holds on each machine."""
+
 
 @dataclass(frozen=True)
 class Machines:
@@ -37,9 +41,9 @@ class Machines:
     spec: JobSpec
     accounts: Mapping[PeerId, Occupancy | None]
     """Each machine's account, or None if it has not answered."""
-    may_run: Callable[[PeerId], bool]
+    may_run: PeerPredicate
     """A function that returns True if a machine is reachable and accepts this job."""
-    name: Callable[[PeerId], str]
+    name: NameOf
     spec_of: Callable[[JobId], JobSpec | None]
     now_s: float
     """The current Unix time."""
@@ -115,7 +119,7 @@ class Machines:
         working, untold = [], []
         for peer in dict.fromkeys(peers):
             account = self.accounts[peer]
-            assert account is not None, f"peer {peer.hex()[:8]} has given no account"
+            assert account is not None, f"peer {short_id(peer)} has given no account"
             if account.rests_because:
                 resting.setdefault(account.rests_because, []).append(peer)
             elif account.busy >= account.slots and not account.holders:
@@ -145,7 +149,7 @@ class Machines:
             for holder in account.holders
         ]
 
-    def _held(self, jobs: Mapping[bytes, Mapping[PeerId, Holder]]) -> list[Reason]:
+    def _held(self, jobs: _Holders) -> list[Reason]:
         """Return a reason for each other job that holds resources, with the largest first."""
         found: list[tuple[Holding, str]] = []
         for job, places in jobs.items():
@@ -173,7 +177,7 @@ class Machines:
             reasons[LINES_MAX:] = [Reason("busy", text)]
         return reasons
 
-    def _held_back(self, jobs: Mapping[bytes, Mapping[PeerId, Holder]]) -> list[Reason]:
+    def _held_back(self, jobs: _Holders) -> list[Reason]:
         reasons = []
         for job, places in jobs.items():
             if peers := [peer for peer, each in places.items() if each.awaited_slots]:
@@ -185,7 +189,7 @@ class Machines:
                 reasons.append(Reason("held-back", text))
         return reasons[:LINES_MAX]
 
-    def _outranked(self, jobs: Mapping[bytes, Mapping[PeerId, Holder]]) -> list[Reason]:
+    def _outranked(self, jobs: _Holders) -> list[Reason]:
         reasons = []
         for job, places in jobs.items():
             holder = next(iter(places.values()))
@@ -202,9 +206,9 @@ class Machines:
         if job == self.job:
             return "this job"
         if (spec := self.spec_of(JobId(job))) is None:
-            return f"job {job.hex()[:8]}"
+            return f"job {short_id(job)}"
         owner = self.owner_label(spec.owner.hex(), spec.owner_name)
-        return f"{owner}'s {spec.name} ({job.hex()[:8]})"
+        return f"{owner}'s {spec.name} ({short_id(job)})"
 
 
 def in_words(needs: Resources) -> str:

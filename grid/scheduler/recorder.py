@@ -37,6 +37,7 @@ from dht.core.identity import PeerId
 from grid.ipc import wire
 from grid.ipc.segment_format import MAGIC, MANY, ONE
 from grid.protocol import codec, features, limits
+from grid.protocol.codec import BlobSizes
 from grid.protocol.errors import NotLeadingError
 from grid.protocol.grant_chain import LEADERS_MAX, Leadership
 from grid.protocol.job import Stored
@@ -64,7 +65,9 @@ from grid.replication.state.exposure import Exposure
 from grid.storage import payload as payloads
 from grid.storage.blobs.blob import BLOB_BYTES_MAX, StoreFull
 from grid.storage.copies import owner_of
+from grid.storage.disk_health import has_room
 from grid.storage.payload import FileSlice, Payload
+from grid.storage.stored_blobs import Task
 
 if TYPE_CHECKING:
     from grid.protocol.job import JobId
@@ -227,7 +230,7 @@ class Recorder:
         """
 
     def stored(
-        self, peer: PeerId, task: tuple[int, int], blob: bytes, size: int, is_file: bool = False
+        self, peer: PeerId, task: Task, blob: bytes, size: int, is_file: bool = False
     ) -> None:
         """Note a blob that a running task has stored on `peer`, to record it with the result.
 
@@ -245,10 +248,10 @@ class Recorder:
         """Record the cancellation of tasks [lo, hi), or of the rest of the stage if `hi` is -1."""
         self._append(RangeCancelled(stage, lo, hi))
 
-    def handed_over(self, task: tuple[int, int], blobs: Container[bytes]) -> None:
+    def handed_over(self, task: Task, blobs: Container[bytes]) -> None:
         """Note that blobs which a task has stored belong to an actor, and not to its result."""
 
-    def actor(self, event: ActorEvent, blobs: dict[bytes, int]) -> None:
+    def actor(self, event: ActorEvent, blobs: BlobSizes) -> None:
         """Record an event about an actor, once the replicas have `blobs`, which it refers to."""
 
     def again(self, event: JobEvent) -> None:
@@ -290,7 +293,7 @@ class EventRecorder(Recorder):
         """The number of bytes recorded for stdout (key 1) and stderr (key 2)."""
         self.lost = False
         """True once this peer has lost the leadership."""
-        self.keep: Callable[[dict[bytes, int]], Awaitable[None]] | None = None
+        self.keep: Callable[[BlobSizes], Awaitable[None]] | None = None
         """A function that gets the blobs of actors onto the replicas.
 
         `ActorKeeping` assigns it, because that extension is built on this recorder.
@@ -490,7 +493,7 @@ class EventRecorder(Recorder):
         )
 
     def stored(
-        self, peer: PeerId, task: tuple[int, int], blob: bytes, size: int, is_file: bool = False
+        self, peer: PeerId, task: Task, blob: bytes, size: int, is_file: bool = False
     ) -> None:
         if not 0 <= size <= BLOB_BYTES_MAX or (
             is_file and self._file_count >= limits.OUTPUT_FILES_MAX
@@ -507,7 +510,7 @@ class EventRecorder(Recorder):
                 Stored(blob, size, 0, size, (peer,), is_file)
             )
 
-    def handed_over(self, task: tuple[int, int], blobs: Container[bytes]) -> None:
+    def handed_over(self, task: Task, blobs: Container[bytes]) -> None:
         if stored := self._blobs.get(task[0], {}).pop(task[1], None):
             if rest := [each for each in stored if each.blob not in blobs]:
                 self._blobs[task[0]][task[1]] = rest
@@ -546,7 +549,7 @@ class EventRecorder(Recorder):
             )
         )
 
-    def actor(self, event: ActorEvent, blobs: dict[bytes, int]) -> None:
+    def actor(self, event: ActorEvent, blobs: BlobSizes) -> None:
         self._append(_Uncopied(event, blobs) if blobs else event)
 
     def tell(self, key: str, text: str) -> None:
@@ -566,14 +569,13 @@ class EventRecorder(Recorder):
 
         Raises OSError if the output exceeds its limit or the disk is nearly full.
         """
-        if self.length[fd] + len(data) > limits.LOG_BYTES_MAX:
+        start = self.length[fd]
+        end = start + len(data)
+        if end > limits.LOG_BYTES_MAX:
             # The user reads: "the job's output can't be kept: it is larger than N MiB".
             raise OSError(errno.EFBIG, f"it is larger than {limits.LOG_BYTES_MAX >> 20} MiB")
-        is_due = (
-            self.length[fd] // OUTPUT_CHECK_BYTES
-            < (self.length[fd] + len(data)) // OUTPUT_CHECK_BYTES
-        )
-        if is_due and self._store.leave_free(limits.FREE_BYTES_MIN) < limits.FREE_BYTES_MIN:
+        is_due = start // OUTPUT_CHECK_BYTES < end // OUTPUT_CHECK_BYTES
+        if is_due and not has_room(self._store):
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
         for at in range(0, len(data), OUTPUT_BYTES_MAX):
             part = data[at : at + OUTPUT_BYTES_MAX]
@@ -754,7 +756,7 @@ class _Uncopied(NamedTuple):
     """An event that waits until the replicas have the blobs that it refers to."""
 
     event: ActorEvent
-    blobs: dict[bytes, int]
+    blobs: BlobSizes
 
 
 @dataclass(slots=True, eq=False)

@@ -23,7 +23,7 @@ import trio
 
 from dht.core.identity import PeerId
 from grid.ipc import wire
-from grid.ipc.ranges import RangeSet, TaskRange
+from grid.ipc.ranges import Range, RangeSet, TaskRange
 from grid.protocol import limits
 from grid.protocol.errors import RefusedError
 from grid.protocol.job import JobId, Stored
@@ -180,7 +180,7 @@ class Scheduler(Dispatcher):
         """True if no task and no call to an actor is unfinished."""
         return self.unsettled == len(self.actors.hosts) and not self.actors.is_busy
 
-    def retire(self, kept: RangeSet, calls: tuple[int, int] = (0, 0)) -> None:
+    def retire(self, kept: RangeSet, calls: Range = (0, 0)) -> None:
         """End any replay, and mark all stages except `kept` as obsolete, as well as the script's
         `calls` to actors. Call this when the script saves a checkpoint.
         """

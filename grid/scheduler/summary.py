@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Final
 from msgspec import UNSET, to_builtins
 from msgspec.structs import replace
 
-from dht.core.identity import PeerId
+from dht.core.identity import PeerId, peer_from_hex
 from grid.ipc.answers.following import Ending, Problem
 from grid.ipc.answers.jobs import Description, EarlierJob, JobRow, Stage, Tally, Verification
 from grid.ipc.answers.values import NAME_CHARS_MAX
@@ -94,7 +94,7 @@ def machines_in(shown: Description) -> list[PeerId]:
     found = {shown.leader, *shown.replicas, *shown.peers, *(verify.quarantined or ())}
     found.update(each.peer for each in verify.failing or ())
     found.update(shown.kept_on or (), shown.left_out or ())
-    return [PeerId(bytes.fromhex(peer)) for peer in sorted(found) if peer]
+    return [peer_from_hex(peer) for peer in sorted(found) if peer]
 
 
 def pack_shown(shown: Description) -> bytes:

@@ -30,7 +30,7 @@ from __future__ import annotations
 
 import contextlib
 import itertools
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final, NamedTuple
 
@@ -44,12 +44,13 @@ from grid.protocol import codec, features, limits
 from grid.protocol.errors import NotLeadingError
 from grid.protocol.messages import TaskCheckpoint, TaskResume, TaskSaved
 from grid.protocol.signed import segment_name
-from grid.replication.state.events import DIGEST_BYTES
+from grid.replication.state.events import DIGEST_BYTES, Notes
 from grid.replication.state.job_state import TASK_CHECKPOINT_NOTE as NOTE
 from grid.scheduler.extension import Extension
 from grid.scheduler.replay import items
 from grid.storage import payload as payloads
 from grid.storage.blobs.blob import BLOB_BYTES_MAX
+from grid.storage.stored_blobs import Task
 
 if TYPE_CHECKING:
     from grid.scheduler.scheduler import Scheduler
@@ -83,7 +84,7 @@ class Key(NamedTuple):
 class Lineage(NamedTuple):
     """The identity of a call that a task has made, which is the same when that task runs again."""
 
-    root: tuple[int, int]
+    root: Task
     """The stage and number of the script's own task from which the call descends."""
     digest: bytes
     """A digest of the call's path from that task, and of its key apart from the task's number."""
@@ -124,7 +125,7 @@ class TaskCheckpoints(Extension):
         data: JobData,
         nursery: trio.Nursery,
         copies: CopyManager | None,
-        notes: Mapping[str, bytes],
+        notes: Notes,
     ) -> None:
         """Serve this machine's workers, and take over the checkpoints in the log's `notes`."""
         self.tasks = [self._run]

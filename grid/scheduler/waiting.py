@@ -10,13 +10,14 @@ from __future__ import annotations
 from collections import Counter
 from typing import TYPE_CHECKING, Final
 
+from dht.core.callbacks import NamesOf
 from dht.core.identity import PeerId
 from grid.ipc.answers.jobs import Reason
 from grid.scheduler.obstacles import Machines, in_words
 from grid.scheduler.output import pauses
 
 if TYPE_CHECKING:
-    from collections.abc import Callable, Iterable, Iterator
+    from collections.abc import Iterable, Iterator
 
     from grid.protocol.resources import Lack, Resources
     from grid.replication.state.job_state import JobState
@@ -54,9 +55,7 @@ def leaderless(why: str, job_state: JobState | None) -> list[Reason]:
     return [Reason("no-leader", text, tasks)]
 
 
-def why_held(
-    lead: JobRun, names: Callable[[Iterable[PeerId]], str], what: str = "its output is shown"
-) -> str:
+def why_held(lead: JobRun, names: NamesOf, what: str = "its output is shown") -> str:
     """Return why the output of a job is being held back, or "" if it is not.
 
     Several machines store a replica of the job's log. If most of them become unreachable, the rest
@@ -82,7 +81,7 @@ def why_held(
     )
 
 
-def some(peers: list[PeerId], names: Callable[[Iterable[PeerId]], str]) -> str:
+def some(peers: list[PeerId], names: NamesOf) -> str:
     """Return the names of the machines, or only their number if there are many."""
     return names(peers) if len(peers) <= NAMED_MAX else f"{len(peers)} other machines"
 
@@ -90,7 +89,7 @@ def some(peers: list[PeerId], names: Callable[[Iterable[PeerId]], str]) -> str:
 def explain(
     lead: JobRun,
     here: str,
-    names: Callable[[Iterable[PeerId]], str],
+    names: NamesOf,
     machines: Machines | None = None,
 ) -> list[Reason]:
     """Return the reasons why tasks are waiting in a job that this peer leads.
@@ -145,7 +144,7 @@ def _under_way(
     runner: TaskRunner,
     helpers: Helpers | None,
     here: str,
-    names: Callable[[Iterable[PeerId]], str],
+    names: NamesOf,
 ) -> Iterator[Reason]:
     """Yield the reasons for the unfinished tasks that are not in the leader's own queue."""
     running = runner.assigned_tasks
@@ -167,7 +166,7 @@ def _elsewhere(
     tasks: int,
     scheduler: Scheduler,
     helpers: Helpers | None,
-    names: Callable[[Iterable[PeerId]], str],
+    names: NamesOf,
 ) -> Reason:
     """Return the reason for the tasks that the leader has handed out."""
     peers = list(filter(scheduler.claims.total, scheduler.claims.peers()))

@@ -33,7 +33,9 @@ from typing import TYPE_CHECKING, Final
 import trio
 
 from dht.core.bounded import BoundedTable
-from dht.core.identity import PeerId
+from dht.core.callbacks import PeerPredicate
+from dht.core.identity import PeerId, short_hash, short_id
+from grid.protocol.codec import BlobSizes, SizedBlob
 from grid.protocol.job import JobId, Stored
 from grid.protocol.messages import Have, Keep, Message, Release
 from grid.protocol.reports.lane_recorder import LaneRecorder
@@ -157,7 +159,7 @@ class CopyHolder:
         self,
         peer: PeerId,
         message: Keep,
-        blobs: Sequence[tuple[bytes, int]],
+        blobs: Sequence[SizedBlob],
         sources: Sequence[PeerId],
     ) -> None:
         job = JobId(message.job)
@@ -195,8 +197,8 @@ class CopyHolder:
         ):
             log.debug(
                 "blob %s of job %s is not kept: the disk space allowed for copies is used up",
-                blob.hex()[:12],
-                job.hex()[:8],
+                short_hash(blob),
+                short_id(job),
             )
             return False
         scopes = self._scopes.setdefault(job, {})
@@ -209,7 +211,7 @@ class CopyHolder:
                 await trio.lowlevel.checkpoint_if_cancelled()
             except (*BLOB_ERRORS, OSError) as error:
                 log.debug(
-                    "blob %s of job %s is not kept: %s", blob.hex()[:12], job.hex()[:8], error
+                    "blob %s of job %s is not kept: %s", short_hash(blob), short_id(job), error
                 )
             else:
                 self._count_kept(job, blob, counted)
@@ -326,7 +328,7 @@ class CopyManager:
         copies: int,
         result_copies: int = core.RESULT_COPIES,
         submitter: PeerId | None = None,
-        may_run: Callable[[PeerId], bool] = lambda peer: True,
+        may_run: PeerPredicate = lambda peer: True,
     ) -> None:
         """Create a manager. No copies are requested until `run` is running.
 
@@ -339,7 +341,7 @@ class CopyManager:
         self.job = job
         self.lane = LaneRecorder(time.time)
         """This machine's part of the job's trace, in which `fetch` records its downloads."""
-        self.inputs: dict[bytes, int] = {}
+        self.inputs: BlobSizes = {}
         """The sizes of the spread blobs that hold the job's input files."""
         self.has_all_inputs = trio.Event()
         """The caller sets this once `inputs` is complete."""
@@ -437,7 +439,7 @@ class CopyManager:
                 holders=[*here, *map(PeerId, stored.peers)],
             )
 
-    def watched(self) -> dict[bytes, int]:
+    def watched(self) -> BlobSizes:
         """Return the size of each tracked blob, by name."""
         return self._plan.sizes()
 
@@ -755,7 +757,7 @@ class CopyManager:
                 self._wake.unpark_all()
             return await self._body(stored)
         except (BlobUnavailable, BlobMissing, BadBlob, ValueError) as error:
-            log.debug("stored data of job %s could not be fetched: %s", self.job.hex()[:8], error)
+            log.debug("stored data of job %s could not be fetched: %s", short_id(self.job), error)
             return None
 
     async def _body(self, stored: Stored) -> Payload:
@@ -804,7 +806,7 @@ class CopyManager:
                 # After any network error, we treat the peer as not having the blob.
                 except Exception as error:
                     log.debug(
-                        "peer %s does not have blob %s: %s", peer.hex()[:8], blob.hex()[:12], error
+                        "peer %s does not have blob %s: %s", short_id(peer), short_hash(blob), error
                     )
                 else:
                     found.append(peer)

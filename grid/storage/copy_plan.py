@@ -34,13 +34,15 @@ from __future__ import annotations
 
 import hashlib
 import math
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from itertools import chain, islice
 from typing import Final, NamedTuple
 
 from dht.core.backoff import Backoff
+from dht.core.callbacks import PeerPredicate
 from dht.core.identity import PeerId
+from grid.protocol.codec import BlobSizes, SizedBlob
 
 COPY_BYTES_PER_S: Final = 100e6
 """The copy speed of a gigabit network. We assume this speed unless we measure a lower one. A result
@@ -113,7 +115,7 @@ class Order:
     """
 
     peer: PeerId
-    blobs: tuple[tuple[bytes, int], ...]
+    blobs: tuple[SizedBlob, ...]
     sources: tuple[PeerId, ...]
 
 
@@ -202,7 +204,7 @@ class CopyPlan:
         self,
         me: PeerId,
         submitter: PeerId | None = None,
-        may_run: Callable[[PeerId], bool] = lambda peer: True,
+        may_run: PeerPredicate = lambda peer: True,
     ) -> None:
         self.me = me
         self.submitter = submitter
@@ -504,7 +506,7 @@ class CopyPlan:
     def __contains__(self, name: bytes) -> bool:
         return name in self._blobs
 
-    def sizes(self) -> dict[bytes, int]:
+    def sizes(self) -> BlobSizes:
         """Return the size of each tracked blob, by name."""
         return {name: blob.size for name, blob in self._blobs.items()}
 

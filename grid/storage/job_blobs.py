@@ -33,7 +33,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 import trio
 
 from dht.core.bounded import BoundedTable
-from dht.core.identity import PeerId
+from dht.core.identity import PeerId, peer_from_hex, short_hash
 from grid import msgpack
 from grid.ipc import frames, wire
 from grid.ipc.phrases import format_limit
@@ -206,7 +206,7 @@ class JobData:
         if path is not None:
             return path
         if self._fetcher is None:
-            raise FileNotFoundError(f"no peer holds blob {blob.hex()[:12]}")
+            raise FileNotFoundError(f"no peer holds blob {short_hash(blob)}")
         known = list(holders) or list(await self._find(blob))
         sender = known[0] if len(set(known)) == 1 else b""
         try:
@@ -250,7 +250,7 @@ class JobData:
         finally:
             brief.close()
 
-    async def put(self, path: str, data: bytes, durable: bool = False) -> bytes:
+    async def put(self, path: str, data: bytes) -> bytes:
         """Store a blob for the job, and return its name.
 
         If `path` is empty, `data` is stored. Otherwise the file at `path` is moved into the store,
@@ -261,11 +261,9 @@ class JobData:
             if path:
                 guard = self.exchange is not None and self.exchange.hostile
                 return bytes(
-                    await self.store.adopt(
-                        Path(path), durable=durable, owner=self.owner, guard=guard
-                    )
+                    await self.store.adopt(Path(path), durable=False, owner=self.owner, guard=guard)
                 )
-            return bytes(await self.store.put(data, durable=durable, owner=self.owner))
+            return bytes(await self.store.put(data, durable=False, owner=self.owner))
         except StoreFull as error:
             raise BlobLostError(str(error)) from error
 
@@ -442,7 +440,7 @@ class JobData:
                 f"blob {wanted.ref[:12]} was given to grid.discard: "
                 "discard a blob only after its last use"
             )
-        holders = [PeerId(bytes.fromhex(peer)) for peer in wanted.holders[: limits.HOLDERS_MAX]]
+        holders = [peer_from_hex(peer) for peer in wanted.holders[: limits.HOLDERS_MAX]]
         whole = not wanted.into or wanted.length == wanted.size or wanted.size <= CHUNK_BYTES
         if whole or self._fetcher is None or await self.store.intact(blob):
             return await self.path(blob, wanted.size, holders)

@@ -19,13 +19,13 @@ from collections import deque
 from collections.abc import Mapping
 from itertools import islice
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeAlias
 
 import trio
 
 from dht.atomic import replacing
 from dht.core.identity import PeerId
-from grid.ipc.ranges import RangeSet
+from grid.ipc.ranges import Range, RangeSet
 from grid.platform.files import sync
 from grid.protocol import limits
 from grid.protocol.answers import Poll
@@ -39,6 +39,9 @@ PROGRESS_S = 0.2
 """If only the job's progress has changed, a poll waits at least this long. Progress can change
 thousands of times a second.
 """
+
+_Print: TypeAlias = tuple[PeerId, int, int, int, bytes]
+"""What a task has printed, as (peer, stage, index, fd, data)."""
 
 
 class JobLog:
@@ -127,7 +130,7 @@ class JobLog:
         """Return whether the byte at position `at` is present."""
         return 0 <= at < self.length and at not in self._missing
 
-    def missing(self) -> list[tuple[int, int]]:
+    def missing(self) -> list[Range]:
         """Return the gaps as half-open byte ranges."""
         return list(self._missing)
 
@@ -148,7 +151,7 @@ class Prints:
     """
 
     def __init__(self) -> None:
-        self._lines: deque[tuple[PeerId, int, int, int, bytes]] = deque()
+        self._lines: deque[_Print] = deque()
         self._bytes = 0
         self.next = 0
         self.whole = True
@@ -163,9 +166,7 @@ class Prints:
             self._bytes -= len(self._lines.popleft()[4]) + PRINT_ENTRY_BYTES
             self.whole = False
 
-    def after(
-        self, number: int, size: int
-    ) -> tuple[list[tuple[PeerId, int, int, int, bytes]], int]:
+    def after(self, number: int, size: int) -> tuple[list[_Print], int]:
         """Return the prints from `number` on, and the number of the next print after them.
 
         The prints total at most `size` bytes, except that the first is returned even if it is
@@ -173,7 +174,7 @@ class Prints:
         """
         first = self.next - len(self._lines)
         start = max(number, first)
-        taken: list[tuple[PeerId, int, int, int, bytes]] = []
+        taken: list[_Print] = []
         for entry in islice(self._lines, start - first, None):
             if taken and size < len(entry[4]):
                 break
@@ -225,6 +226,11 @@ class JobOutput:
         """Flush stdout and stderr to the disk. Raises OSError."""
         self.stdout.sync()
         self.stderr.sync()
+
+    @property
+    def has_gaps(self) -> bool:
+        """True if a part of stdout or of stderr is missing on this machine."""
+        return bool(self.stdout.missing() or self.stderr.missing())
 
     def log(self, fd: int) -> JobLog:
         """Return the stored stdout if `fd` is 1, and the stored stderr otherwise."""

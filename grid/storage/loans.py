@@ -23,6 +23,7 @@ from typing import Final
 
 import trio
 
+from dht.core.identity import short_hash
 from grid.ipc import file_requests, wire
 
 NAMES_MAX: Final = 100_000
@@ -100,7 +101,7 @@ class Loans:
         """Link a lent blob as `name`, and return the link's path. Raises ValueError or OSError."""
         loan = self._loans.get(blob)
         if loan is None or "/" in name or name in (".", "..") or self._names >= NAMES_MAX:
-            raise ValueError(f"can't create a link named {name!r} to blob {blob.hex()[:12]}")
+            raise ValueError(f"can't create a link named {name!r} to blob {short_hash(blob)}")
         path = self.folder / (blob.hex() + wire.NAMES_SUFFIX) / name
         path.parent.mkdir(exist_ok=True)
         with contextlib.suppress(FileExistsError):

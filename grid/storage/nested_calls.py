@@ -16,7 +16,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, TypeAlias
 
 import trio
 
@@ -30,6 +30,9 @@ WAITING_MAX: Final = 1_024
 """The maximum number of frames of one task that are allowed to queue behind a download. A message
 carries a body of at most 64 KiB, so the bodies in a full queue take at most 64 MiB.
 """
+
+_Child: TypeAlias = tuple[PeerId, int]
+"""The peer that a forwarded frame came from, and the frame's token."""
 
 
 class Relays:
@@ -50,8 +53,8 @@ class Relays:
         self._data = data
         self._deliver = deliver
         self._fail = fail
-        self._waiting: dict[tuple[PeerId, int], deque[Relay]] = {}
-        self._new_queues: list[tuple[tuple[PeerId, int], deque[Relay]]] = []
+        self._waiting: dict[_Child, deque[Relay]] = {}
+        self._new_queues: list[tuple[_Child, deque[Relay]]] = []
         """The new queues for which `run` has not started a download yet."""
         self._wake = trio.lowlevel.ParkingLot()
 
@@ -94,7 +97,7 @@ class Relays:
                     nursery.start_soon(self._drain, *self._new_queues.pop())
                 await self._wake.park()
 
-    async def _drain(self, key: tuple[PeerId, int], waiting: deque[Relay]) -> None:
+    async def _drain(self, key: _Child, waiting: deque[Relay]) -> None:
         while waiting and self._waiting.get(key) is waiting:
             message, path = waiting[0], None
             try:
@@ -109,6 +112,6 @@ class Relays:
         if self._waiting.get(key) is waiting:
             del self._waiting[key]
 
-    def _lose(self, key: tuple[PeerId, int], why: str) -> None:
+    def _lose(self, key: _Child, why: str) -> None:
         self._waiting.pop(key, None)
         self._fail(*key, why)

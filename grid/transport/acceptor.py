@@ -6,6 +6,8 @@ the caller may be a twin, both peers may have dialled at once, or there may be n
 
 from __future__ import annotations
 
+from dataclasses import dataclass
+
 from grid.protocol import codec
 from grid.transport.channel import SecureChannel
 from grid.transport.connections import Connections
@@ -23,16 +25,14 @@ from grid.transport.remote import Remotes
 from grid.transport.twins import Twins
 
 
+@dataclass(eq=False)
 class Acceptor:
     """The rules for one mesh's incoming connections."""
 
-    def __init__(
-        self, remotes: Remotes, connections: Connections, tickets: Tickets, twins: Twins
-    ) -> None:
-        self._remotes = remotes
-        self._connections = connections
-        self._tickets = tickets
-        self._twins = twins
+    remotes: Remotes
+    connections: Connections
+    tickets: Tickets
+    twins: Twins
 
     async def decide(self, channel: SecureChannel, began: float) -> Verdict:
         """Decide on an incoming connection with `_accept`, after checking for a cloned machine.
@@ -40,14 +40,14 @@ class Acceptor:
         If two running processes have the same key, the one that started later is refused.
         """
         if channel.hello.purpose == TICKET:
-            return await self._tickets.accept(channel)
-        if channel.peer == self._remotes.own_id:
-            self._twins.compare_with_self(channel.hello)
+            return await self.tickets.accept(channel)
+        if channel.peer == self.remotes.own_id:
+            self.twins.compare_with_self(channel.hello)
             return Verdict(
                 Code.REFUSED, "the peer connected to itself, or to a clone of its machine"
             )
-        link = self._remotes.of(channel.peer).link
-        if link is not None and (verdict := await self._twins.separate(link, channel.hello)):
+        link = self.remotes.of(channel.peer).link
+        if link is not None and (verdict := await self.twins.separate(link, channel.hello)):
             return verdict
         return self._accept(channel, began)
 
@@ -63,22 +63,22 @@ class Acceptor:
         abandoned its connection in favour of ours. We refuse the incoming connection, because
         accepting it would replace a working connection with a dead one.
         """
-        remote = self._remotes.of(channel.peer)
-        self._remotes.addresses.learn_from(channel)
+        remote = self.remotes.of(channel.peer)
+        self.remotes.addresses.learn_from(channel)
         dial, link = remote.dial, remote.link
         for_blobs = channel.hello.purpose == BLOBS
         ahead = (dial is not None and dial.authenticated) or (
             link is not None and link.channel.initiator and began <= link.began
         )
-        if ahead and self._remotes.own_id < remote.id and not for_blobs:
+        if ahead and self.remotes.own_id < remote.id and not for_blobs:
             return Verdict(
                 Code.DUPLICATE, "the peer has already connected to the caller, or is about to"
             )
         if len(remote.unreported_links) >= UNREPORTED_LINKS_MAX or (
-            (for_blobs or link is None) and not self._connections.make_room()
+            (for_blobs or link is None) and not self.connections.make_room()
         ):
             return Verdict(Code.FULL, "the peer has too many connections: try again later")
         verdict = Verdict(Code.OK)
-        adopt = self._connections.adopt_for_blobs if for_blobs else self._connections.adopt
+        adopt = self.connections.adopt_for_blobs if for_blobs else self.connections.adopt
         adopt(remote, channel, codec.encode(verdict))
         return verdict

@@ -41,7 +41,7 @@ import trio
 from trio.abc import HalfCloseableStream
 
 from dht.address import Address, format_address
-from dht.core.identity import Identity, PeerId
+from dht.core.identity import Identity, PeerId, short_id
 from grid.protocol import codec
 from grid.transport.errors import (
     BrokenOff,
@@ -55,7 +55,7 @@ from grid.transport.errors import (
     WrongGrid,
     WrongPeer,
 )
-from grid.transport.hello import Code, Credentials, Hello, Verdict
+from grid.transport.hello import Code, Credentials, Hello, OnHello, Verdict
 from grid.transport.limits import (
     DRAIN_READS_MAX,
     DRAIN_S,
@@ -321,7 +321,7 @@ async def initiate(
     *,
     expected: PeerId | None = None,
     invite: Identity | None = None,
-    authenticated: Callable[[Hello], None] = lambda hello: None,
+    authenticated: OnHello = lambda hello: None,
     verdict_s: float = HANDSHAKE_S,
     path: Path = UNKNOWN_PATH,
     ticket: bytes = b"",
@@ -356,8 +356,8 @@ async def initiate(
             credentials.check_member(hello)
             if expected is not None and hello.id != expected:
                 raise WrongPeer(
-                    f"another peer answers at that address: {hello.id.hex()[:10]} "
-                    f"instead of {expected.hex()[:10]}"
+                    f"another peer answers at that address: {short_id(hello.id, 10)} "
+                    f"instead of {short_id(expected, 10)}"
                 )
             if hello.signature == credentials.signature:
                 raise WrongPeer("that address is this peer's own")

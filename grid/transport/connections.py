@@ -13,6 +13,7 @@ from functools import partial
 
 import trio
 
+from dht.core.identity import short_id
 from dht.core.membership import Amendments, MembershipError
 from dht.supervision import Overseer, contained
 from grid.transport.channel import SecureChannel
@@ -117,7 +118,7 @@ class Connections:
         link.end(why)
         self._paths.routes.remove(link)
         if remote.link is link:
-            log.debug("connection to %s: %s", remote.id.hex()[:10], link.why)
+            log.debug("connection to %s: %s", short_id(remote.id, 10), link.why)
             remote.link = None
 
     def make_room(self) -> bool:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import random
 from collections import Counter
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 
 import trio
 
@@ -31,45 +32,34 @@ from grid.transport.remote import Dial, Remote, Remotes
 from grid.transport.twins import Twins
 
 
+@dataclass(eq=False)
 class Connector:
     """The dialling side of one mesh's control connections.
 
     `incompatible(peer, protocol)` is called when a dial finds another version of the protocol.
     """
 
-    def __init__(
-        self,
-        remotes: Remotes,
-        connections: Connections,
-        dialler: Dialler,
-        paths: Paths,
-        twins: Twins,
-        nursery: Callable[[], Overseer],
-        incompatible: Callable[[PeerId, int], None],
-        counters: Counter[str],
-        rng: random.Random,
-    ) -> None:
-        self._remotes = remotes
-        self._connections = connections
-        self._dialler = dialler
-        self._paths = paths
-        self._twins = twins
-        self._nursery = nursery
-        self._incompatible = incompatible
-        self._counters = counters
-        self._rng = rng
+    remotes: Remotes
+    connections: Connections
+    dialler: Dialler
+    paths: Paths
+    twins: Twins
+    nursery: Callable[[], Overseer]
+    incompatible: Callable[[PeerId, int], None]
+    counters: Counter[str]
+    rng: random.Random
 
     async def run(self) -> None:
         """Dial the kept peers that are not connected, until cancelled."""
         while True:
-            for remote in list(self._remotes.values()):
+            for remote in list(self.remotes.values()):
                 if remote.kept:
                     self.dial_if_due(remote)
             await trio.sleep(KEEP_S)
 
     async def connect(self, peer: PeerId, addresses: Sequence[Address] = ()) -> None:
         """Connect to `peer` unless it is already connected. Raises PeerUnreachable."""
-        remote = self._remotes.of(peer)
+        remote = self.remotes.of(peer)
         if remote.link is None:
             dial = remote.dial or self._start_dial(remote, addresses)
             await dial.done.wait()
@@ -79,47 +69,47 @@ class Connector:
     def keep_relays(self, relays: Sequence[PeerId]) -> None:
         """Stay connected to `relays`, in place of those of the previous call."""
         for peer in relays:
-            self._remotes.of(peer)
-        for remote in self._remotes.values():
+            self.remotes.of(peer)
+        for remote in self.remotes.values():
             remote.is_relay = remote.id in relays
 
     def keep(self, peer: PeerId, addresses: Sequence[Address] = ()) -> None:
         """Stay connected to `peer`, and reconnect after any break, until `unkeep` is called."""
-        self._remotes.addresses.learn(peer, addresses)
-        remote = self._remotes.of(peer)
+        self.remotes.addresses.learn(peer, addresses)
+        remote = self.remotes.of(peer)
         was_wanted, remote.wanted = remote.wanted, True
         if remote.link is not None and not was_wanted:
             remote.link.ping()
         self.dial_if_due(remote)
 
     def unkeep(self, peer: PeerId) -> None:
-        self._remotes.of(peer).wanted = False
+        self.remotes.of(peer).wanted = False
 
     def dial_if_due(self, remote: Remote, addresses: Sequence[Address] = ()) -> None:
         if not (remote.link or remote.dial) and trio.current_time() >= remote.retry_at:
             self._start_dial(remote, addresses)
 
     def _start_dial(self, remote: Remote, addresses: Sequence[Address] = ()) -> Dial:
-        nursery = self._nursery()
+        nursery = self.nursery()
         remote.dial = Dial()
         nursery.start_soon(self._dial, remote, remote.dial, addresses)
         return remote.dial
 
     async def _dial(self, remote: Remote, dial: Dial, addresses: Sequence[Address]) -> None:
         why, protocol = "the attempt to connect did not finish", None
-        self._counters["dials"] += 1
+        self.counters["dials"] += 1
         try:
             with dial.scope:  # This scope is cancelled if the other peer's dial succeeds first.
-                self._connections.adopt(
+                self.connections.adopt(
                     remote,
-                    await self._dialler.reach(
-                        remote.id, PEER, addresses, dial.prove, relays=self._paths
+                    await self.dialler.reach(
+                        remote.id, PEER, addresses, dial.prove, relays=self.paths
                     ),
                 )
         except Refused as refused:
             why = refused.text
             if refused.code == Code.TWIN:
-                self._twins.check_refusal(refused.proof)
+                self.twins.check_refusal(refused.proof)
             if refused.code == Code.DUPLICATE and remote.link is None:
                 with trio.move_on_after(HANDSHAKE_S):
                     await remote.up.park()
@@ -129,10 +119,10 @@ class Connector:
             if remote.link is None:
                 remote.has_failed = True
                 remote.why = dial.error = why
-                pause_s = remote.backoff.take() * (0.5 + self._rng.random() / 2)
+                pause_s = remote.backoff.take() * (0.5 + self.rng.random() / 2)
                 remote.retry_at = trio.current_time() + pause_s
                 remote.protocol = protocol
             remote.dial = None
             dial.done.set()
         if remote.protocol is not None:
-            self._incompatible(remote.id, remote.protocol)
+            self.incompatible(remote.id, remote.protocol)

@@ -28,7 +28,8 @@ import trio
 from trio.abc import HalfCloseableStream
 
 from dht.address import UNSPECIFIED, format_address, parse_address
-from dht.core.identity import PeerId
+from dht.core.callbacks import PeerPredicate
+from dht.core.identity import PeerId, short_id
 from dht.network import Address, Network, local_address
 from grid.transport.channel import Path, SecureChannel, Way, initiate
 from grid.transport.errors import (
@@ -38,7 +39,7 @@ from grid.transport.errors import (
     TransportError,
     VersionMismatch,
 )
-from grid.transport.hello import Credentials, Hello
+from grid.transport.hello import Credentials, Hello, OnHello
 from grid.transport.limits import ADDRESSES_KNOWN_MAX, CONNECT_S
 
 log = logging.getLogger(__name__)
@@ -103,7 +104,7 @@ class AddressBook:
     to `ADDRESSES_KNOWN_MAX` other peers, and prefers the most recently updated ones.
     """
 
-    def __init__(self, held: Callable[[PeerId], bool] = lambda peer: False) -> None:
+    def __init__(self, held: PeerPredicate = lambda peer: False) -> None:
         self._known: OrderedDict[PeerId, list[Address]] = OrderedDict()
         self._held = held
 
@@ -155,7 +156,7 @@ def likely_address(channel: SecureChannel) -> Address | None:
 class Race:
     """Concurrent attempts to connect to one peer, of which at most one completes its handshake."""
 
-    def __init__(self, nursery: trio.Nursery, authenticated: Callable[[Hello], None]) -> None:
+    def __init__(self, nursery: trio.Nursery, authenticated: OnHello) -> None:
         self.channel: SecureChannel | None = None
         self.errors: dict[str, Exception] = {}
         """The failure of each attempt, by a label for users."""
@@ -218,7 +219,7 @@ class Race:
 
 
 @asynccontextmanager
-async def _racing(authenticated: Callable[[Hello], None]) -> AsyncIterator[Race]:
+async def _racing(authenticated: OnHello) -> AsyncIterator[Race]:
     """Run a race. If it is cancelled just as an attempt wins, close the winner's connection."""
     try:
         async with trio.open_nursery() as nursery:
@@ -251,7 +252,7 @@ class Dialler:
         address: Address,
         purpose: str,
         expected: PeerId | None = None,
-        authenticated: Callable[[Hello], None] = lambda hello: None,
+        authenticated: OnHello = lambda hello: None,
         ticket: bytes = b"",
     ) -> SecureChannel:
         """Connect to one address and run the handshake. Raises OSError or HandshakeError."""
@@ -273,7 +274,7 @@ class Dialler:
         peer: PeerId,
         purpose: str,
         addresses: Iterable[Address] = (),
-        authenticated: Callable[[Hello], None] = lambda hello: None,
+        authenticated: OnHello = lambda hello: None,
         *,
         relays: Relays | None = None,
         ticket: bytes = b"",
@@ -310,7 +311,7 @@ class Dialler:
                     if relay not in tried:
                         tried.add(relay)
                         relayed_s = trio.current_time()
-                        label = f"through {relay.hex()[:8]}"
+                        label = f"through {short_id(relay)}"
                         return label, partial(relays.open_through, relay, peer)
             return None
 
@@ -338,7 +339,7 @@ class Dialler:
             with trio.move_on_after(LOCATE_S):
                 return list(await self._locate(peer))
         except Exception:
-            log.exception("looking for the address of peer %s failed", peer.hex()[:10])
+            log.exception("looking for the address of peer %s failed", short_id(peer, 10))
         return []
 
 

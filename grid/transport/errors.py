@@ -6,7 +6,7 @@ possible, what to do.
 
 from __future__ import annotations
 
-from dht.core.identity import PeerId
+from dht.core.identity import PeerId, short_id
 
 
 class TransportError(Exception):
@@ -84,7 +84,7 @@ class PeerUnreachable(TransportError):
 
     def __init__(self, peer: PeerId, why: str, protocol: int | None = None) -> None:
         """Create the error. `protocol` is the peer's protocol version, if it differs from ours."""
-        super().__init__(f"peer {peer.hex()[:10]} can't be reached: {why}")
+        super().__init__(f"peer {short_id(peer, 10)} can't be reached: {why}")
         self.protocol = protocol
         self.why = why
 
@@ -97,7 +97,7 @@ class BlobMissing(TransportError):
     """The peer does not have the whole requested range of the blob."""
 
     def __init__(self, peer: PeerId, blob: bytes) -> None:
-        super().__init__(f"peer {peer.hex()[:10]} does not hold blob {blob.hex()[:10]}")
+        super().__init__(f"peer {short_id(peer, 10)} does not hold blob {short_id(blob, 10)}")
 
 
 class JoinError(_Coded):

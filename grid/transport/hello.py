@@ -17,8 +17,9 @@ from __future__ import annotations
 import os
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import Final
+from typing import Final, TypeAlias
 
+from dht.core.callbacks import Entropy
 from dht.core.identity import BadSignature, Identity, PeerId, peer_id, verify
 from dht.core.membership import Certificate, Chain, MembershipError
 from dht.core.statements import Claim
@@ -82,6 +83,10 @@ class Hello(codec.Struct, frozen=True):
         return peer_id(self.public)
 
 
+OnHello: TypeAlias = Callable[[Hello], None]
+"""Is called during a handshake, as soon as the other end has proved who it is."""
+
+
 class Verdict(codec.Struct, frozen=True):
     """The responder's decision to accept or refuse a connection. `code` is a value of `Code`."""
 
@@ -142,7 +147,7 @@ class Credentials:
     chain: Callable[[], Chain]
     check: Callable[[Chain], Certificate]  # Verifies a chain, or raises MembershipError.
     describe: Callable[[], HelloInfo] = HelloInfo
-    entropy: Callable[[int], bytes] = os.urandom
+    entropy: Entropy = os.urandom
     started_s: float = 0.0
     claim: Claim | None = None
     statements_for: Callable[[Chain], bytes] = field(default=lambda chain: b"")

@@ -35,6 +35,7 @@ from typing import Final
 import trio
 
 from dht.address import format_address, parse_address
+from dht.core.callbacks import Clock, Entropy
 from dht.core.identity import PeerId
 from dht.core.membership import Membership
 from dht.network import Address, Network
@@ -88,9 +89,9 @@ class Mesh:
         handler: MeshHandler,
         locate: Locate = _nowhere,
         describe: Callable[[], HelloInfo] = HelloInfo,
-        clock: Callable[[], float] = time.time,
+        clock: Clock = time.time,
         rng: random.Random | None = None,
-        entropy: Callable[[int], bytes] = os.urandom,
+        entropy: Entropy = os.urandom,
         relay_bytes_per_s: float = math.inf,
     ) -> None:
         """Create a mesh that passes incoming traffic to `handler`.
@@ -181,6 +182,7 @@ class Mesh:
         remotes, connector = self._remotes, self._connector
         self.connected, self.neighbours = remotes.connected, remotes.neighbours
         self.hello, self.path, self.channels = remotes.hello, remotes.path, remotes.channels
+        self.supports = remotes.supports
         self.failure, self.incompatible = remotes.failure, remotes.incompatible
         self.learn = remotes.addresses.learn
         self.connect = connector.connect

@@ -18,7 +18,8 @@ from typing import TYPE_CHECKING, Final
 
 import trio
 
-from dht.core.identity import PeerId
+from dht.core.callbacks import NameOf
+from dht.core.identity import PeerId, short_id
 from dht.supervision import Nursery
 from grid.protocol.errors import PeerError
 from grid.protocol.messages import Message, encode
@@ -44,7 +45,7 @@ class OutgoingQueue:
         mesh: Mesh,
         nursery: Nursery,
         lost: Callable[[PeerId], None],
-        name: Callable[[PeerId], str] = lambda peer: peer.hex()[:8],
+        name: NameOf = short_id,
     ) -> None:
         self.name = name
         """A function that returns a machine's name for a message to the user."""
@@ -88,7 +89,7 @@ class OutgoingQueue:
                         with trio.fail_after(SEND_TIMEOUT_S):
                             await self._mesh.send(peer, encode(each))
                 except (TransportError, PeerError, OSError, trio.TooSlowError) as error:
-                    log.debug("peer %s can't be reached: %s", peer.hex()[:8], error)
+                    log.debug("peer %s can't be reached: %s", short_id(peer), error)
                     queue.clear()
                     self._lost(peer)
                 # Any other error, such as an oversized message, is a local bug. The peer is not at

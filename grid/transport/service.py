@@ -14,7 +14,7 @@ from functools import partial
 
 import trio
 
-from dht.core.identity import PeerId
+from dht.core.identity import PeerId, short_id
 from dht.supervision import log_fault
 from grid.protocol import codec
 from grid.transport import compression
@@ -81,7 +81,7 @@ class Service:
     def fault(self, peer: PeerId, error: Exception) -> None:
         """Count and log an unexpected exception from handling the traffic of `peer`."""
         self._counters["handler_faults"] += 1
-        log_fault(f"a message from peer {peer.hex()[:8]}", error)
+        log_fault(f"a message from peer {short_id(peer)}", error)
 
     async def answer(self, peer: PeerId, message: bytes) -> bytes:
         """Return the answer to a request. Raises RemoteError."""

@@ -15,13 +15,13 @@ from grid.ipc.answers.jobs import Description, Tally
 from grid.ipc.control_client import ControlError
 from grid.peer.job_registry import JobRegistry
 from grid.peer.jobs.hosted_jobs import HostedJobs
-from grid.peer.jobs.job_answers import JobAnswers
 from grid.protocol import codec
 from grid.protocol.branches import Branch
 from grid.protocol.gossip.job_board import JobBoard
 from grid.protocol.job import FAILED, FINISHED, Outcome, job_id
 from grid.protocol.transcript import digest
 from grid.replication.state.job_state import JobState
+from tests.doubles.answers import answers_of
 from tests.doubles.material import signed_spec, spec
 
 ME, OTHER = PeerId(b"m" * 20), PeerId(b"o" * 20)
@@ -51,7 +51,7 @@ class Home:
 
 
 async def answer_of(jobs: JobRegistry, method: str, params: dict[str, Any]) -> Any:
-    return await JobAnswers(jobs, lambda run, by, force: None).answer(JOB, method, params, ME)
+    return await answers_of(jobs).answer(JOB, method, params, ME)
 
 
 @pytest.fixture

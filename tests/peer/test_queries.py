@@ -21,7 +21,6 @@ from dht.core.membership import ROLES
 from grid.ipc.answers.jobs import Cancelled, Conflict, Description, Reason, Stage
 from grid.ipc.control_client import ControlError
 from grid.peer.job_registry import JobRegistry
-from grid.peer.jobs.job_answers import JobAnswers
 from grid.peer.jobs.queries import GIVE_UP_S, RETRY_S, JobQueries
 from grid.protocol import limits
 from grid.protocol.answers import Poll, write
@@ -37,6 +36,7 @@ from grid.scheduler.job_run import JobRun
 from grid.scheduler.summary import describe
 from grid.storage.job_output import JobOutput
 from grid.transport.errors import PeerUnreachable, RemoteError
+from tests.doubles.answers import answers_of
 from tests.doubles.material import LEADER, MEMBERSHIP, NOW_S, ROOT, THIEF, signed_spec, spec
 
 SPEC, SIGNED = spec(), signed_spec()
@@ -83,7 +83,7 @@ class Peer:
         self.folder.mkdir(parents=True)
         self.board = JobBoard()
         self.jobs = JobRegistry(folder, me, self.board, lambda owner: None)
-        self.answers = JobAnswers(self.jobs, self.check_cancel)
+        self.answers = answers_of(self.jobs, self.check_cancel)
         self.queries = JobQueries(self.answers, cast(Any, Mesh(world, me)), ROOT.public)
         self.denied = False
         self.gone = trio.Event()

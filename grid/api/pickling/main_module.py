@@ -31,14 +31,17 @@ import typing
 import weakref
 from collections.abc import Callable, Iterator
 from importlib.machinery import ModuleSpec
-from typing import Any
+from typing import Any, TypeAlias
 
 from cloudpickle import cloudpickle
 
 from grid.api.pickling import paths
 from grid.api.pickling.reducers import constant_name, is_bare
 
-_dict_of: Callable[[types.ModuleType], dict[str, Any]] = vars(types.ModuleType)["__dict__"].__get__
+Namespace: TypeAlias = dict[str, Any]
+"""Variables or attributes, by name."""
+
+_dict_of: Callable[[types.ModuleType], Namespace] = vars(types.ModuleType)["__dict__"].__get__
 _REDUCE: Any = object.__reduce__
 _NAMED = (
     types.FunctionType,
@@ -98,7 +101,7 @@ class Script:
     """
 
     def __init__(
-        self, attributes: dict[str, Any], names: tuple[str, ...], rest: bytes, code: bytes
+        self, attributes: Namespace, names: tuple[str, ...], rest: bytes, code: bytes
     ) -> None:
         self.attributes = attributes
         """The module's own attributes, such as `__file__` and `__doc__`."""
@@ -115,9 +118,7 @@ class Script:
 _last_rest = b""
 
 
-def _load_script(
-    attributes: dict[str, Any], names: tuple[str, ...], rest: bytes, code: bytes
-) -> Script:
+def _load_script(attributes: Namespace, names: tuple[str, ...], rest: bytes, code: bytes) -> Script:
     global _last_rest
     if rest != _last_rest:
         _last_rest = rest
@@ -147,7 +148,7 @@ class TaskMain(types.ModuleType):
     def __init__(self, script: Script) -> None:
         super().__init__("__main__")
         self.script: Script = script
-        self.named: dict[str, Any] = {}
+        self.named: Namespace = {}
         """The script's functions and other named objects that `define` has created, by name."""
         self.classes: Any = weakref.WeakValueDictionary(_shared_classes)
         """The table that maps identifiers to classes. cloudpickle uses it while this module is
@@ -175,7 +176,7 @@ class TaskMain(types.ModuleType):
         )
 
     @property
-    def __dict__(self) -> dict[str, Any]:  # type: ignore[override]
+    def __dict__(self) -> Namespace:  # type: ignore[override]
         """Return all of the script's globals. The caller may look for any name, so the rest is
         loaded first.
         """
@@ -254,7 +255,7 @@ def current() -> TaskMain | None:
     return module if type(module) is TaskMain else None
 
 
-def namespace() -> dict[str, Any]:
+def namespace() -> Namespace:
     """Return the globals of this process's `__main__`, without loading the rest."""
     module = sys.modules.get("__main__")
     return _dict_of(module) if isinstance(module, types.ModuleType) else {}
@@ -356,14 +357,14 @@ class Globals:
     which holds only attributes such as `__name__`.
     """
 
-    def __init__(self, base: dict[str, Any]) -> None:
+    def __init__(self, base: Namespace) -> None:
         self._base = base
 
     def __reduce__(self) -> tuple[Any, ...]:
         return _globals, (self._base,)
 
 
-def _globals(base: dict[str, Any]) -> dict[str, Any]:
+def _globals(base: Namespace) -> Namespace:
     module = current()
     return base if module is None else _dict_of(module)
 
@@ -430,7 +431,7 @@ def keeps(thing: Any) -> bool:
     return module is not None and module.loading is not None and id(thing) in module.loading
 
 
-def annotations_of(thing: Any) -> dict[str, Any]:
+def annotations_of(thing: Any) -> Namespace:
     """Return the annotations of a function or class.
 
     Python 3.14 allows undefined names in annotations. In that case, return the annotations as
@@ -444,9 +445,7 @@ def annotations_of(thing: Any) -> dict[str, Any]:
         return annotationlib.get_annotations(thing, format=annotationlib.Format.STRING)  # type: ignore[no-any-return]
 
 
-def state_of(
-    function: types.FunctionType, used: dict[str, Any]
-) -> tuple[dict[str, Any], dict[str, Any]]:
+def state_of(function: types.FunctionType, used: Namespace) -> tuple[Namespace, Namespace]:
     """Return a function's state in the format of cloudpickle's `_function_setstate`.
 
     `used` holds the globals to send with the function.
@@ -492,7 +491,7 @@ def nested(code: types.CodeType) -> Iterator[types.CodeType]:
             yield from nested(constant)
 
 
-def add_looked_up(function: types.FunctionType, slots: dict[str, Any]) -> None:
+def add_looked_up(function: types.FunctionType, slots: Namespace) -> None:
     """Prepare a function's pickled state, `slots`, so that the function can look up globals at run
     time.
 
@@ -512,7 +511,7 @@ def add_looked_up(function: types.FunctionType, slots: dict[str, Any]) -> None:
 
 
 def add_named_in_text(
-    function: types.FunctionType, annotations: dict[str, Any], used: dict[str, Any]
+    function: types.FunctionType, annotations: Namespace, used: Namespace
 ) -> None:
     """Add the globals that string annotations and formulas name to `used`."""
     values = function.__globals__
@@ -549,9 +548,7 @@ def complete_if_needed() -> None:
         module.complete()
 
 
-def settle_function(
-    function: types.FunctionType, state: tuple[dict[str, Any], dict[str, Any]]
-) -> None:
+def settle_function(function: types.FunctionType, state: tuple[Namespace, Namespace]) -> None:
     """Restore the state of an unpickled function, unless `keeps` protects the function."""
     looks_names_up = state[1].pop(ASKS.decode(), False)
     if keeps(function):

@@ -240,22 +240,22 @@ class CloudPickler(cloudpickle.Pickler):  # type: ignore[misc]
             self.used[key] = None
             return classes.class_at, (key,)
         self.by_value.append(obj)
-        # `state[0]` holds the class's attributes. We add our own entries to `state[1]`, and
-        # `classes.settle_class` reads them.
+        # We add our own entries to `extras`, and `classes.settle_class` reads them.
         make, arguments, state, _, _, _ = super().reducer_override(obj)
+        attributes, extras = state
         # copyreg adds this attribute when the first instance is pickled. Remove it, because the
         # bytes would otherwise depend on what was pickled earlier.
-        state[0].pop("__slotnames__", None)
-        _make_values_portable(state[0])
+        attributes.pop("__slotnames__", None)
+        _make_values_portable(attributes)
         # On Python 3.14 cloudpickle drops the annotations, because it assumes that Python will
         # compute them again. We put them back explicitly.
         if sys.version_info >= (3, 14):
-            state[0].pop("__annotations_cache__", None)
-            state[0]["__annotations__"] = main_module.annotations_of(obj)
+            attributes.pop("__annotations_cache__", None)
+            attributes["__annotations__"] = main_module.annotations_of(obj)
         if "." in obj.__qualname__:
-            state[0]["__qualname__"] = "".join(obj.__qualname__)
+            attributes["__qualname__"] = "".join(obj.__qualname__)
         if obj in copyreg.dispatch_table:
-            state[1]["reduce"] = copyreg.dispatch_table[obj]
+            extras["reduce"] = copyreg.dispatch_table[obj]
         if make is cloudpickle._make_skeleton_enum:
             members: Mapping[str, Any] = obj.__members__
             arguments = (
@@ -263,21 +263,23 @@ class CloudPickler(cloudpickle.Pickler):  # type: ignore[misc]
                 {name: member.value for name, member in members.items()},
                 *arguments[4:],
             )
-            state[1]["members"] = {name: vars(members[name]) for name in members}
+            extras["members"] = {name: vars(members[name]) for name in members}
             for name in members:
                 # An alias of a member would otherwise remain as a class attribute.
-                state[0].pop(name, None)
-        elif "__slots__" in state[0] and typing.NamedTuple not in arguments[2]:
-            arguments[3]["__slots__"] = state[0].pop("__slots__")
+                attributes.pop(name, None)
+        elif "__slots__" in attributes and typing.NamedTuple not in arguments[2]:
+            arguments[3]["__slots__"] = attributes.pop("__slots__")
             for name in [
-                name for name, part in state[0].items() if type(part) is types.MemberDescriptorType
+                name
+                for name, part in attributes.items()
+                if type(part) is types.MemberDescriptorType
             ]:
                 # Python recreates slot descriptors, so they must not be pickled. cloudpickle
                 # removes most of them, but misses those with private names.
-                del state[0][name]
+                del attributes[name]
         if isinstance(obj, tuple(foreign.NAMELESS_TYPES)):
-            foreign.prepare_class(state[0])
-        registered = state[0].get("_abc_impl")
+            foreign.prepare_class(attributes)
+        registered = attributes.get("_abc_impl")
         if registered:
             registered.sort(key=lambda class_: (class_.__module__, class_.__qualname__))
         return (

@@ -19,7 +19,7 @@ import sys
 from types import ModuleType
 from typing import Any
 
-from grid.api.errors import GridError
+from grid.api.errors import GridError, tell
 from grid.api.folders import outside_writes
 from grid.api.pickling import module_origin
 from grid.api.session import current, refusals, task_output
@@ -43,7 +43,7 @@ def finish() -> None:
         session.cancel_all("interrupted")
         fail()
     except GridError as error:
-        print(f"grid: {error}", file=sys.stderr)
+        tell(str(error))
         fail()
     finally:
         current.leave(session)
@@ -52,7 +52,7 @@ def finish() -> None:
     try:
         outside_writes.current.deliver_leftovers()
     except GridError as error:
-        print(f"grid: {error}", file=sys.stderr)
+        tell(str(error))
         fail()
 
 

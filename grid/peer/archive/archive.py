@@ -30,7 +30,7 @@ from typing import Any, Final
 import msgspec
 from msgspec.structs import replace
 
-from dht.core.identity import PeerId
+from dht.core.identity import PeerId, short_id
 from grid.ipc.answers.jobs import Description, JobRow
 from grid.peer.archive import folders
 from grid.peer.archive.folders import ArchivedJob
@@ -346,7 +346,7 @@ class Archive(Mapping[JobId, ArchivedJob]):
             with contextlib.suppress(FileNotFoundError):
                 os.rename(path, path + DELETING_SUFFIX)
         except OSError as error:
-            log.warning("the folder of job %s can't be removed: %s", job.hex()[:8], error)
+            log.warning("the folder of job %s can't be removed: %s", short_id(job), error)
             self._tombstones.drop(job)
             return
         shutil.rmtree(path + DELETING_SUFFIX, ignore_errors=True)

@@ -16,9 +16,10 @@ import os
 from pathlib import Path
 from typing import Final
 
-from dht.core.identity import PeerId
+from dht.core.identity import PeerId, short_id
 from grid.ipc.answers.jobs import Description
 from grid.protocol import answers, codec
+from grid.protocol.codec import BlobSizes
 from grid.protocol.job import JobId, JobSpec, Outcome, SignedSpec, first_leader, job_id
 from grid.protocol.messages import Announcement, decode
 from grid.scheduler.summary import describe
@@ -103,7 +104,7 @@ def read_spec(folder: str) -> tuple[JobId, JobSpec]:
     signed = codec.decode(read(f"{folder}/spec"), SignedSpec)
     job = job_id(signed.payload)
     if job.hex() != os.path.basename(folder):
-        raise codec.CodecError(f"the folder holds the spec of a different job, {job.hex()[:8]}")
+        raise codec.CodecError(f"the folder holds the spec of a different job, {short_id(job)}")
     return job, codec.decode(signed.payload, JobSpec)
 
 
@@ -168,14 +169,14 @@ def disk_bytes(folder: str) -> int:
     return size
 
 
-def reusable_blobs(folder: str) -> dict[bytes, int] | None:
+def reusable_blobs(folder: str) -> BlobSizes | None:
     """Return the size of each blob that is kept for `--reuse`, or None if nothing is kept."""
     if not os.access(f"{folder}/{REUSABLE}", os.F_OK):
         return None
     return sizes_in(f"{folder}/{REUSABLE_BLOBS}") or {}
 
 
-def sizes_in(path: str) -> dict[bytes, int] | None:
+def sizes_in(path: str) -> BlobSizes | None:
     """Return the sizes of the blobs that a file lists, or None if it can't be read."""
     try:
         return dict(codec.decode(read(path), list[tuple[bytes, int]]))

@@ -88,7 +88,8 @@ class Index:
             for line in file:
                 with contextlib.suppress(ValueError, msgspec.MsgspecError):
                     entry = _decoder.decode(_fields(line)[0])
-                    self.entries[JobId(entry.job)], self._lines[JobId(entry.job)] = entry, offset
+                    job = JobId(entry.job)
+                    self.entries[job], self._lines[job] = entry, offset
                 offset += len(line)
                 self._written += 1
 

@@ -22,6 +22,7 @@ from blake3 import blake3
 from dht.core.identity import Identity
 from grid.peer.archive import folders
 from grid.protocol import codec, sealing
+from grid.protocol.codec import BlobSizes
 from grid.protocol.job import first_leader
 from grid.replication.state import exposure
 from grid.replication.state.snapshot import decode_state, encode_state
@@ -77,7 +78,7 @@ def keep(replica: Replica, folder: Path, identity: Identity, store: BlobStore) -
         sealing.wrap(key, replica.job + KEY_DOMAIN.encode(), identity),
         (encode_state(state), tuple(epochs)) if state.sealed_work.volumes else None,
     )
-    blobs: dict[bytes, int] = {}
+    blobs: BlobSizes = {}
     if kept.sealed or any(stage.key and stage.results for stage in found.stages):
         blobs = {ref.id: ref.size for ref in (spec.code, spec.inputs) if ref is not None}
         blobs |= {part.blob: part.blob_size for part in earlier.parts_of(found)}

@@ -93,8 +93,7 @@ class Detaching:
         return (run, others[0]) if len(others) == 1 and self._is_recent(others[0]) else None
 
     def _is_recent(self, peer: PeerId) -> bool:
-        hello = self.candidates.mesh.hello(peer)
-        return hello is not None and features.DETACH in hello.features
+        return self.candidates.mesh.supports(peer, features.DETACH)
 
     def _remarks_on_release(self, job: JobId) -> list[str]:
         others = self.hosted.copies(job)

@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING, Final
 
 import trio
 
-from dht.core.identity import PeerId
+from dht.core.identity import PeerId, peer_from_hex
 from grid.ipc.answers.following import Copying
 from grid.ipc.control_client import ControlError
 from grid.peer.asking import for_each, try_request
@@ -129,7 +129,7 @@ class Download:
                                 break
                             index += len(told.files)
                             for blob, size, peers in told.files:
-                                holders = [PeerId(bytes.fromhex(peer)) for peer in peers]
+                                holders = [peer_from_hex(peer) for peer in peers]
                                 await self._slots.acquire()
                                 nursery.start_soon(self._get, blob, size, holders, SPARE_BYTES)
                     except ControlError:

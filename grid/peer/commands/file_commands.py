@@ -12,10 +12,12 @@ from collections.abc import Callable, Collection
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from dht.core.identity import PeerId, peer_id
+from dht.core.callbacks import Clock
+from dht.core.identity import PeerId, peer_id, short_id
 from dht.core.membership import Membership
 from dht.core.statements import NAME_CHARS_MAX
 from dht.supervision import Overseer
+from grid.filesystem.client import GrantsOf
 from grid.filesystem.node import FileNode
 from grid.filesystem.peers import Members, Peers
 from grid.filesystem.service import FileService
@@ -31,7 +33,6 @@ if TYPE_CHECKING:
     from grid.peer.network.links import Links
     from grid.peer.policy.access import Access
     from grid.peer.wiring import Wiring
-    from grid.protocol.signed import Signed
     from grid.storage.blobs.fetch import Fetcher
     from grid.transport.mesh import Mesh
 
@@ -45,7 +46,7 @@ class KnownMembers(Members):
     links: Links
     dht: Node
     mesh: Mesh
-    clock: Callable[[], float]
+    clock: Clock
     out: Callable[[], Collection[PeerId]]
     """A function that returns the revoked machines."""
 
@@ -89,15 +90,15 @@ async def open_files(
     rng: random.Random,
     overseer: Overseer,
     members: Members,
-    grants: Callable[[bytes], tuple[Signed, ...]],
+    grants: GrantsOf,
 ) -> FileService:
     """Load this peer's part of the file system from `home`, start it, and return it."""
 
     def name(peer: PeerId) -> str:
         if peer == mesh.id:
-            return options.name or peer.hex()[:8]
+            return options.name or short_id(peer)
         hello = mesh.hello(peer)
-        return (hello.name[:NAME_CHARS_MAX] if hello is not None else "") or peer.hex()[:8]
+        return (hello.name[:NAME_CHARS_MAX] if hello is not None else "") or short_id(peer)
 
     # These are unfinished uploads that the previous run of the peer left behind.
     for path in home.staging.glob("file-*"):

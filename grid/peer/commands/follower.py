@@ -25,8 +25,8 @@ from typing import TYPE_CHECKING, Final
 import trio
 from msgspec import UNSET
 
-from dht.core.identity import PeerId
-from grid.ipc.answers.following import Ending, Note, Piece, Printed, Progress, Waiting
+from dht.core.identity import peer_from_hex
+from grid.ipc.answers.following import Ending, Piece, Printed, Progress, Waiting
 from grid.ipc.answers.jobs import Reason
 from grid.ipc.control_client import ControlError
 from grid.protocol import limits
@@ -148,9 +148,9 @@ class Follower:
         old, new = last.partition(":")[0], by.partition(":")[0]
         if last and new != old:
             old, new = (
-                self._queries.local.jobs.names([PeerId(bytes.fromhex(peer))]) for peer in (old, new)
+                self._queries.local.jobs.names([peer_from_hex(peer)]) for peer in (old, new)
             )
-            await self._call.event("note", Note(f"the job moved from {old} to {new}"))
+            await self._call.note(f"the job moved from {old} to {new}")
         return bool(last)
 
     async def _poll(self, seen: int, wait_s: float) -> tuple[Poll, bytes]:
@@ -168,7 +168,7 @@ class Follower:
         if bool(answer.held) != self._held:
             self._held = not self._held
             if answer.held:
-                await self._call.event("note", Note(answer.held))
+                await self._call.note(answer.held)
         at = 0
         for name, (offset, length) in (("stdout", answer.stdout), ("stderr", answer.stderr)):
             if length:

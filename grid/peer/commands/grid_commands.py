@@ -15,9 +15,9 @@ import trio
 from msgspec import UNSET
 
 from dht.address import format_address
-from dht.core.identity import PeerId
+from dht.core.callbacks import Clock
+from dht.core.identity import PeerId, peer_from_hex
 from dht.node import Contact, Node, Unanswered
-from grid.ipc.answers.following import Note
 from grid.ipc.answers.jobs import JobRow
 from grid.ipc.answers.machines import Check, Checks, Machine, Quarantined, Trust
 from grid.ipc.answers.status import News, Refused, Status
@@ -66,7 +66,7 @@ class GridCommands:
     quarantine: Quarantine
     job_list: JobList
     members: Members
-    wall_s: Callable[[], float]
+    wall_s: Clock
     hand_over_files: Leave
     """A function that hands this machine's ended jobs and its part of grid:// over to other
     machines. If its second argument is true, it raises ControlError when files would be lost.
@@ -224,9 +224,6 @@ class GridCommands:
         that would lose jobs or files, ControlError is raised unless the parameter "force" is set.
         """
 
-        async def note(text: str) -> None:
-            await call.event("note", Note(text))
-
         forget = bool(call.params.get("forget", False))
         alone, attached = self.jobs.stranded()
         if (alone or attached) and forget and not call.params.get("force"):
@@ -236,26 +233,26 @@ class GridCommands:
                 "grid leave --forget --force"
             )
             raise ControlError("jobs-here", f"no other machine keeps a copy of {names}", hint)
-        await self.hand_over_files(note, forget and not call.params.get("force"))
+        await self.hand_over_files(call.note, forget and not call.params.get("force"))
         for run in alone:
             end = (
                 "will be lost, because this machine is giving up its membership"
                 if forget
                 else "will continue when this machine joins again"
             )
-            await note(f"{run.spec.name} is stored only on this machine, so it {end}")
+            await call.note(f"{run.spec.name} is stored only on this machine, so it {end}")
         for run in attached:
-            await note(
+            await call.note(
                 f"{run.spec.name} will end, because a process on this machine runs its script"
             )
-        await self.hand_over(note, forget)
+        await self.hand_over(call.note, forget)
         await call.reply({})
         self.stop()
 
     async def doctor(self, call: Call) -> Checks:
         """Return those checks of `grid doctor` that need a running peer."""
         outdated = await self.releases.outdated()
-        incompatible = [PeerId(bytes.fromhex(each.id)) for each in outdated if not each.can_talk]
+        incompatible = [peer_from_hex(each.id) for each in outdated if not each.can_talk]
         shares = [*(self.profile.options.shares or ()), *shares_in_environment()]
         gpus = await trio.to_thread.run_sync(
             gpu_devices.checks,

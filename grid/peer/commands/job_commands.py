@@ -16,13 +16,13 @@ from typing import TYPE_CHECKING, Any, Final
 import msgspec
 import trio
 
+from dht.core.identity import short_id
 from grid.ipc.answers.following import (
     Accepted,
     Copying,
     Ending,
     File,
     Logs,
-    Note,
     PackageIndex,
     Piece,
     Result,
@@ -40,7 +40,7 @@ from grid.ipc.control_client import ControlError
 from grid.peer.commands.detaching import Detaching
 from grid.peer.commands.downloads import Download, Holders
 from grid.peer.commands.follower import Follower
-from grid.peer.control import Call
+from grid.peer.control import Call, job_in
 from grid.peer.kept.reach import add_reach
 from grid.peer.params import bad_request
 from grid.protocol.errors import PeerError
@@ -137,7 +137,7 @@ class Commands:
         if not call.params.get("detach"):
             await call.event("accepted", Accepted(job.hex()))
             for note in self.submissions.notes(spec):
-                await call.event("note", Note(note))
+                await call.note(note)
             try:
                 await self._follow(call, job, {})
             finally:
@@ -154,7 +154,7 @@ class Commands:
 
         warning, reasons = await self.detaching.detach(job, report)
         if warning:
-            await call.event("note", Note(warning))
+            await call.note(warning)
         copies = [] if warning else [self.presence.name(peer) for peer in self.hosted.copies(job)]
         notes = [*reasons, *self.submissions.notes(spec)]
         shown = self.hosted.jobs.describe(job)
@@ -173,7 +173,7 @@ class Commands:
 
     async def follow(self, call: Call) -> None:
         """Stream a job's output and progress, from the given positions until the job ends."""
-        await self._follow(call, _job(call.params), call.params)
+        await self._follow(call, job_in(call.params), call.params)
 
     async def _follow(self, call: Call, job: JobId, params: dict[str, Any]) -> None:
         """Stream a job's events, and then its outcome.
@@ -200,7 +200,7 @@ class Commands:
         If "stage" and "index" name a task, send that task's printed text and its error instead.
         """
         params = call.params
-        job = _job(params)
+        job = job_in(params)
         if params.get("stage") is not None:
             task_log, body = await self.queries.ask(
                 job, "task_log", {"stage": params["stage"], "index": params["index"]}
@@ -209,7 +209,7 @@ class Commands:
             if error := task_log.error:
                 await call.event("stderr", Piece(0), f"{error.rstrip()}\n".encode(errors="replace"))
             elif note := task_log.note:
-                await call.event("note", Note(note))
+                await call.note(note)
             return Logs()
         follower = Follower(call, self.queries, job, stdout=0, stderr=0)
         return Logs(await (follower.to_end() if params.get("follow") else follower.now()))
@@ -217,7 +217,7 @@ class Commands:
     async def wait(self, call: Call) -> Ending:
         """Wait for the job to end and return its outcome. On a timeout, return only its state."""
         timeout_s = call.params.get("timeout_s")
-        follower = Follower(call, self.queries, _job(call.params))
+        follower = Follower(call, self.queries, job_in(call.params))
         return await follower.to_end(float("inf") if timeout_s is None else float(timeout_s))
 
     async def result(self, call: Call) -> Result:
@@ -225,7 +225,7 @@ class Commands:
 
         If "stdout" is set, the script's stdout is streamed in the meantime.
         """
-        job = _job(call.params)
+        job = job_in(call.params)
         ending = await Follower(
             call, self.queries, job, stdout=0 if call.params.get("stdout") else -1
         ).to_end()
@@ -241,7 +241,7 @@ class Commands:
         """Return the list of a job's output files. Unlike `result`, this neither waits for the job,
         nor lets it count as fetched, which would make it an early candidate for removal.
         """
-        return await self._files(_job(call.params))
+        return await self._files(job_in(call.params))
 
     async def _files(self, job: JobId) -> list[File]:
         """Return the list of the job's output files, which may arrive in several parts."""
@@ -261,7 +261,7 @@ class Commands:
         The reply to `result` has an entry for each file. The client may pass the fields of that
         entry as parameters. This handler then doesn't have to fetch the list of files again.
         """
-        job, name = _job(call.params), str(call.params["name"])
+        job, name = job_in(call.params), str(call.params["name"])
         try:
             files = (
                 [msgspec.convert(call.params, File)]
@@ -289,13 +289,13 @@ class Commands:
         except (BlobMissing, BlobUnavailable):
             text = f"no machine that can be reached has an intact copy of the file {name!r}"
             hint = (
-                f"start the machines that grid show {job.hex()[:8]} lists as 'copies on', or "
+                f"start the machines that grid show {short_id(job)} lists as 'copies on', or "
                 "submit the job again"
             )
             raise ControlError("file-unavailable", text, hint) from None
         except StoreFull as error:
             text = f"the file {name!r} can't pass through this machine's peer: {error}"
-            hint = f"download it directly: grid result {job.hex()[:8]} -o DIR"
+            hint = f"download it directly: grid result {short_id(job)} -o DIR"
             raise ControlError("disk", text, hint) from None
         finally:
             store.unpin(owner)
@@ -305,7 +305,7 @@ class Commands:
     async def download_early(self, call: Call) -> None:
         """Download a running job's large files into "folder" as its tasks finish them."""
         download = self._download(call.params)
-        self._early[download] = _job(call.params)
+        self._early[download] = job_in(call.params)
         try:
             await download.early()
         finally:
@@ -317,11 +317,11 @@ class Commands:
 
     async def downloaded(self, call: Call) -> None:
         """Record that the user has all of a job's files, so that the job counts as fetched."""
-        self.owner_requests.result_sent(_job(call.params), ())
+        self.owner_requests.result_sent(job_in(call.params), ())
 
     def _download(self, params: dict[str, Any]) -> Download:
         assert self.services.fetcher is not None
-        holders = Holders(self.queries, self.node, _job(params))
+        holders = Holders(self.queries, self.node, job_in(params))
         return Download(self.services.fetcher, holders, Path(os.fsdecode(params["folder"])))
 
     # ---- about jobs ----
@@ -343,7 +343,7 @@ class Commands:
 
         With the parameter "reach", also find out which machines keep an ended job and its files.
         """
-        shown = await self.queries.show(_job(call.params))
+        shown = await self.queries.show(job_in(call.params))
         if call.params.get("reach") and shown.state in FINAL:
             await add_reach(shown, self.holdings, self.hosted.held_files)
         # A machine that this one has never met keeps the name that the answering machine gave it.
@@ -359,17 +359,13 @@ class Commands:
 
     async def explain(self, call: Call) -> Explanation:
         """Return the reasons why a job's tasks are waiting, and the outdated machines."""
-        answer, _ = await self.queries.ask(_job(call.params), "explain", {})
+        answer, _ = await self.queries.ask(job_in(call.params), "explain", {})
         return Explanation(answer.reasons, await self.releases.outdated())
 
     async def cancel(self, call: Call) -> Cancelled:
         """Cancel a job of this user. With "force", an admin can cancel any user's job."""
-        return await self.cancellations.cancel(_job(call.params), bool(call.params.get("force")))
+        return await self.cancellations.cancel(job_in(call.params), bool(call.params.get("force")))
 
     async def forget(self, call: Call) -> Forgotten:
         """Remove this user's ended job from all machines, and report any that still have a copy."""
-        return await self.owner_requests.forget(_job(call.params))
-
-
-def _job(params: dict[str, Any]) -> JobId:
-    return JobId(bytes.fromhex(str(params["job"])))
+        return await self.owner_requests.forget(job_in(call.params))

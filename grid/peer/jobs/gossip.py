@@ -92,8 +92,7 @@ class Gossip:
 
     def send(self, peer: PeerId, announcement: Announcement) -> None:
         """Send an announcement to a peer, unless that peer's release would misread it."""
-        hello = self.mesh.hello(peer)
-        knows_lone = hello is not None and features.LONE_FAILURES in hello.features
+        knows_lone = self.mesh.supports(peer, features.LONE_FAILURES)
         if knows_lone or not isinstance(announcement, LoneFailure):
             self.outgoing.post(peer, announcement)
 

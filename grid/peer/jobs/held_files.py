@@ -18,11 +18,13 @@ from typing import TYPE_CHECKING, Final
 import trio
 
 from dht.core.backoff import Backoff
+from dht.core.identity import short_id
 from grid.ipc.control_client import ControlError
 from grid.peer.archive import folders
 from grid.peer.archive.archive import REMOVED, pins_of
 from grid.peer.jobs.queries import HOLDERS_ASKED
 from grid.protocol import codec, features, listing
+from grid.protocol.codec import BlobSizes
 from grid.protocol.job import JobId, Outcome
 from grid.storage.blobs.blob import BLOB_ERRORS, BlobId
 from grid.storage.copies import owner_of
@@ -89,8 +91,8 @@ class HeldFiles:
                     else:
                         await self._archive(job, end, owner)
                     return
-                except (ControlError, ValueError, OSError, *BLOB_ERRORS) as error:
-                    log.debug("job %s: its output files are not sorted: %s", job.hex()[:8], error)
+                except (ControlError, OSError, *BLOB_ERRORS) as error:
+                    log.debug("job %s: its output files are not sorted: %s", short_id(job), error)
                     if self.jobs.archived.was_removed(job) or getattr(error, "code", "") == REMOVED:
                         return
                 await trio.sleep(backoff.take())
@@ -139,7 +141,7 @@ class HeldFiles:
                 files += await store.disk.run(listing.unpack_page, page)
         return files
 
-    async def _held(self, job: JobId, outcome: Outcome, owner: str) -> dict[bytes, int]:
+    async def _held(self, job: JobId, outcome: Outcome, owner: str) -> BlobSizes:
         """Return the size of each blob here that holds output files. Missing pages are fetched."""
         store, files = self.copy_holder.store, await self.listed(job, outcome, owner)
         blobs = (BlobId(bytes.fromhex(file.blob)) for file in files)
@@ -159,7 +161,7 @@ class HeldFiles:
             self._record(job, {bytes.fromhex(file.blob): file.whole for file in files})
         return pins.has(pins_of(job), BlobId(blob))
 
-    def _record(self, job: JobId, held: dict[bytes, int]) -> None:
+    def _record(self, job: JobId, held: BlobSizes) -> None:
         """Also keep these blobs for as long as the job is archived. Raises OSError."""
         store, path = self.copy_holder.store, self.jobs.folder / job.hex() / folders.HELD
         held = (folders.sizes_in(str(path)) or {}) | held

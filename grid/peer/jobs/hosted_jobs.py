@@ -37,7 +37,7 @@ from weakref import WeakValueDictionary
 import trio
 
 from dht.core.backoff import Backoff
-from dht.core.identity import PeerId
+from dht.core.identity import PeerId, short_id
 from dht.supervision import Nursery, contained
 from grid.ipc.control_client import ControlError
 from grid.peer.archive import keeping
@@ -181,7 +181,7 @@ class HostedJobs:
                 self.store.pin(owner_of(job), ref.id)  # type: ignore[arg-type]
             held = self.jobs.host(job, signed, spec)
             replica = await self.replicas.found(
-                spec, signed, candidates, blobs=input_copies.listed(spec, blobs), key=key
+                signed, candidates, blobs=input_copies.listed(spec, blobs), key=key
             )
         except BaseException:
             self.jobs.release(job)
@@ -344,7 +344,7 @@ class HostedJobs:
 
         The peers in `first` are asked before the job's replicas.
         """
-        if (output.stdout.missing() or output.stderr.missing()) and output.filling != history:
+        if output.has_gaps and output.filling != history:
             output.filling = history
             self.nursery.start_soon(self._fill, job, output, history, first)
 
@@ -373,7 +373,7 @@ class HostedJobs:
                             if await self._fill_from(job, output, history, fd, lo, first):
                                 continue
                         await trio.sleep(FILL_AGAIN_S)
-                if not (output.stdout.missing() or output.stderr.missing()):
+                if not output.has_gaps:
                     self.jobs.archived.refresh(job)
                     return
         finally:
@@ -417,7 +417,7 @@ class HostedJobs:
         if held.history != history:
             held.enter(history, (0, 0))
         # Output can be missing because the disk was full for a while, so try again to write it.
-        elif output.stdout.missing() or output.stderr.missing():
+        elif output.has_gaps:
             self._restore_output(replica, output)
         for fd, length in ((1, outcome.stdout_bytes), (2, outcome.stderr_bytes)):
             # This peer may have missed the last output while it was unreachable. Record the final
@@ -451,7 +451,7 @@ class HostedJobs:
         run = self.jobs.led.get(replica.job)
         if run is not None and run.replica is replica:
             log.debug(
-                "job %s: leadership of epoch %d ended: %s", replica.job.hex()[:8], run.epoch, why
+                "job %s: leadership of epoch %d ended: %s", short_id(replica.job), run.epoch, why
             )
             run.abandon()
 
@@ -463,8 +463,7 @@ class HostedJobs:
         """
         run = self.jobs.led.get(replica.job)
         if run is not None and run.replica is replica:
-            if run.copies is not None:
-                run.copies.set_replicas(replica.voters)
+            run.copies.set_replicas(replica.voters)
             run.announce()
 
     def gone(self, replica: Replica) -> None:
@@ -487,7 +486,7 @@ class HostedJobs:
         outcome = held.output.outcome
         files = [file.blob.id for file in outcome.files] if outcome is not None else []
         if outcome is not None and held.history == replica.branch.name:
-            with contained(f"keeping the results of job {replica.job.hex()[:8]}"):
+            with contained(f"keeping the results of job {short_id(replica.job)}"):
                 files = [*files, *keeping.keep(replica, held.folder, self.led.identity, self.store)]
         self.copy_holder.release(replica.job, files, final=outcome is not None)
         if outcome is not None and replica.job not in self.jobs.archived:
@@ -501,10 +500,8 @@ class HostedJobs:
 
         Raises RefusedError unless the sender is the job's leader.
         """
-        replica, entry = (
-            self.replicas.get(JobId(message.job)),
-            self.jobs.board.get(JobId(message.job)),
-        )
+        job = JobId(message.job)
+        replica, entry = self.replicas.get(job), self.jobs.board.get(job)
         if peer not in (
             replica.leader if replica is not None else None,
             entry.leader if entry is not None else None,
@@ -514,9 +511,9 @@ class HostedJobs:
                 self._early_keeps.append((peer, message))
             raise RefusedError("only a job's leader may ask a peer to keep or discard its blobs")
         if isinstance(message, Discard):
-            self.copy_holder.discard(JobId(message.job), message.blobs)
+            self.copy_holder.discard(job, message.blobs)
         # A leader that has missed the job's removal is about to drop the job without a word.
-        elif not self.jobs.archived.was_removed(JobId(message.job)):
+        elif not self.jobs.archived.was_removed(job):
             self.nursery.start_soon(self.copy_holder.answer_keep, peer, message)
 
     def release(self, peer: PeerId, message: Release) -> None:
@@ -621,7 +618,7 @@ class HostedJobs:
         if answer is None or not answer.led:
             return False
         if answer.incarnation and is_unchanged:
-            log.warning("job %s has gone on elsewhere, so its failure here is void", job.hex()[:8])
+            log.warning("job %s has gone on elsewhere, so its failure here is void", short_id(job))
             self.jobs.archived.delete(job)
             self.copy_holder.reopen(job)
         return True
@@ -677,8 +674,8 @@ class HostedJobs:
             except (ControlError, CodecError) as error:
                 log.debug(
                     "the outcome of job %s can't be fetched from peer %s: %s",
-                    replica.job.hex()[:8],
-                    peer.hex()[:8],
+                    short_id(replica.job),
+                    short_id(peer),
                     error,
                 )
                 is_removed |= isinstance(error, ControlError) and error.code == REMOVED
@@ -701,7 +698,7 @@ class HostedJobs:
         async with self._leading.setdefault(replica.job, trio.Lock()):
             if replica.leads() and replica.term == term:
                 if replica.job_state.outcome is None:
-                    with contained(f"leading job {replica.job.hex()[:8]}") as faults:
+                    with contained(f"leading job {short_id(replica.job)}") as faults:
                         await self._lead_now(held, replica, term)
                     # A run normally records its errors as the job's outcome. An error that arrives
                     # here was not recorded. Stop this replica so that another peer takes over.
@@ -733,7 +730,6 @@ class HostedJobs:
         self.run_changed.unpark_all()
         try:
             async with trio.open_nursery() as nursery:
-                assert run.copies is not None
                 nursery.start_soon(run.copies.run)
                 await nursery.start(input_copies.keep_inputs, replica, run.copies, self._is_earlier)
                 run.copies.recorded(replica.job_state.blobs())

@@ -28,6 +28,7 @@ from typing import TYPE_CHECKING, Final, cast
 import trio
 from blake3 import blake3
 
+from dht.core.callbacks import PeerPredicate
 from dht.core.identity import PeerId
 from dht.supervision import Nursery, contained
 from grid.peer.router import SENDER_ERRORS
@@ -66,7 +67,7 @@ class Hubs:
     nursery: Nursery
     check: Callable[[PeerId, Message], None]
     """Raises RefusedError if a peer may not send a message."""
-    helps: Callable[[PeerId], bool]
+    helps: PeerPredicate
     """Returns True if this peer helps with a job that the given peer leads."""
     has_idle_slots: Callable[[], bool]
     _detours: dict[PeerId, Detour] = field(default_factory=dict, init=False)
@@ -84,8 +85,7 @@ class Hubs:
         wiring.task(self.run)
 
     def _takes_part(self, peer: bytes) -> bool:
-        hello = self.mesh.hello(PeerId(peer))
-        return hello is not None and features.HUBS in hello.features
+        return self.mesh.supports(PeerId(peer), features.HUBS)
 
     # ---- choosing hubs ----
 

@@ -23,7 +23,7 @@ from typing import Any, Final, TypeAlias
 import msgspec
 import trio
 
-from dht.core.identity import PeerId
+from dht.core.identity import PeerId, short_id
 from grid.ipc.answers.following import File
 from grid.ipc.answers.jobs import Cancelled, Description, Explanation, Reason
 from grid.ipc.control_client import ControlError
@@ -59,6 +59,8 @@ LISTED_MAX: Final = 2_000
 MATCHES_MAX: Final = 8
 """A search by name or id prefix returns at most this many archived jobs."""
 REMOVED_HINT: Final = "to get the job's output and files, submit it again"
+QueryParams: TypeAlias = dict[str, Any]
+"""The parameters of a question about a job. `grid.protocol.messages.Question` lists them."""
 Reply: TypeAlias = tuple[Any, bytes]
 
 
@@ -84,24 +86,24 @@ class JobAnswers:
     """A function that raises ControlError unless a member may cancel a job. Its last argument is
     true if the user passed `--force`.
     """
-    refusing: Callable[[JobSpec], list[Reason]] = lambda spec: []
+    refusing: Callable[[JobSpec], list[Reason]]
     """A function that describes the machines that refuse to run a job, for `grid explain`."""
-    for_owner: Callable[[JobId, str, PeerId, str], Awaitable[None]] | None = None
+    for_owner: Callable[[JobId, str, PeerId, str], Awaitable[None]]
     """The handler of the methods "forget" and "fetched" (see `grid.peer.kept.owner_requests`)."""
-    reusable: Callable[[JobId, PeerId], Awaitable[bytes]] | None = None
+    reusable: Callable[[JobId, PeerId], Awaitable[bytes]]
     """The handler of the method "reusable" (see `grid.peer.reuse.requests`)."""
-    machines: Callable[[JobRun, bool], Awaitable[Machines]] | None = None
+    machines: Callable[[JobRun, bool], Awaitable[Machines]]
     """A function that asks the grid's machines for their resources, for `grid explain`. Its last
     argument is true if the reasons are only for a progress line.
     """
-    why_leaderless: Callable[[JobId], str] = lambda job: ""
+    why_leaderless: Callable[[JobId], str]
     """A function that explains to the user why a hosted job has no leader, or returns ""."""
 
     def declare(self, wiring: Wiring) -> None:
         """Answer other peers' questions."""
         wiring.request(Ask, self.reply)
 
-    async def answer(self, job: JobId, method: str, params: dict[str, Any], asker: PeerId) -> Reply:
+    async def answer(self, job: JobId, method: str, params: QueryParams, asker: PeerId) -> Reply:
         """Answer a question about a job from the member `asker`. `method` names the question.
 
         Raises ControlError. The error's code tells the asker whether another peer may have the
@@ -109,7 +111,7 @@ class JobAnswers:
         """
         run, source = self.jobs.running(job), self.jobs.get(job)
         notice = params.get("notice", "") if method == "forget" else ""
-        if method in ("forget", "fetched") and self.for_owner and (source is not None or notice):
+        if method in ("forget", "fetched") and (source is not None or notice):
             await self.for_owner(job, method, asker, notice)
             return {}, b""
         if source is None and self.jobs.archived.was_removed(job):
@@ -123,15 +125,17 @@ class JobAnswers:
             raise error
         if source is None:
             raise ControlError(
-                "unknown-job", f"no job {job.hex()[:12]} is kept here", "list jobs with: grid jobs"
+                "unknown-job",
+                f"no job {short_id(job, 12)} is kept here",
+                "list jobs with: grid jobs",
             )
         if method == "credentials":
             return None, self.jobs.credentials(job)
-        if method == "reusable" and self.reusable is not None:
+        if method == "reusable":
             return None, await self.reusable(job, asker)
         if isinstance(source, HostedJob) and source.output.outcome is None:
             if not params.get("replica"):
-                raise ControlError("not-leader", f"this peer does not run job {job.hex()[:12]}")
+                raise ControlError("not-leader", f"this peer does not run job {short_id(job, 12)}")
             if method == "cancel" and source.replica is not None:
                 # The replica's next leader cancels the job, even if it lacks a majority.
                 self.check_cancel(source, asker, bool(params.get("force")))
@@ -175,7 +179,7 @@ class JobAnswers:
             return reasons + self.refusing(run.spec)
         here = self.jobs.names([self.jobs.me])
         reasons = explain(run, here, self.jobs.names)
-        if self.machines is not None and concerns_machines(reasons, for_progress):
+        if concerns_machines(reasons, for_progress):
             machines = await self.machines(run, for_progress)
             # Tasks may have started or ended while the machines were asked.
             reasons = explain(run, here, self.jobs.names, machines)
@@ -223,7 +227,7 @@ class JobAnswers:
         return f"[{','.join(rows)}]".encode()
 
     async def _answer_as_replica(
-        self, hosted: HostedJob, method: str, params: dict[str, Any]
+        self, hosted: HostedJob, method: str, params: QueryParams
     ) -> Reply:
         """Answer a question about a running job from this peer's replica of its log."""
         match method:
@@ -247,10 +251,10 @@ class JobAnswers:
             case "files":
                 return [], b""
         raise ControlError(
-            "not-leader", f"only the leader of job {hosted.job.hex()[:12]} can do that"
+            "not-leader", f"only the leader of job {short_id(hosted.job, 12)} can do that"
         )
 
-    async def _poll(self, run: JobRun | None, source: KnownJob, params: dict[str, Any]) -> Reply:
+    async def _poll(self, run: JobRun | None, source: KnownJob, params: QueryParams) -> Reply:
         """Return the new output and progress of a job that this peer leads or that has ended."""
         # Followers ask many times a second, so the cost must not grow with the number of stages.
         describe = (
@@ -331,13 +335,13 @@ class JobAnswers:
 
 def removed_error(archive: Archive, job: JobId, machine: str) -> ControlError:
     """Return the error for a job that this peer has removed. `machine` is this peer's name."""
-    tombstone, text = archive.tombstone(job), f"job {job.hex()[:8]} was removed from {machine}"
+    tombstone, text = archive.tombstone(job), f"job {short_id(job)} was removed from {machine}"
     if row := tombstone.row:
         when = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(row.removed_s or 0))
         # A peer that has missed the job's end doesn't know how it ended.
         about = f"{row.name}, {row.ended_as}" if row.ended_as in FINAL else row.name
         text = (
-            f"job {job.hex()[:8]} ({about}) was removed from {machine} at {when}: {tombstone.why}"
+            f"job {short_id(job)} ({about}) was removed from {machine} at {when}: {tombstone.why}"
         )
     return ControlError(REMOVED, text, REMOVED_HINT)
 
@@ -348,9 +352,7 @@ def _with_outcome(answer: Poll, output: JobOutput) -> Poll:
     return answer
 
 
-async def _verify_shown_output(
-    output: JobOutput, history: str, params: dict[str, Any]
-) -> dict[str, Any]:
+async def _verify_shown_output(output: JobOutput, history: str, params: QueryParams) -> QueryParams:
     """Check that a follower has so far shown the same output as this peer has stored.
 
     Return the parameters with which to serve the follower's poll.
@@ -365,8 +367,9 @@ async def _verify_shown_output(
     - If the output differs, or this peer lacks a part of it, ControlError is raised.
     """
     _check_here(output, params)
+    verified = {key: value for key, value in params.items() if key != "history"}
     if params.get("history", history) == history:
-        return {key: value for key, value in params.items() if key != "history"}
+        return verified
     for fd, lo, hi, digest in params.get("shown", ()):
         if hi > output.end(fd, {}) and output.outcome is None:
             return {**params, "stdout": -1, "stderr": -1}
@@ -379,10 +382,10 @@ async def _verify_shown_output(
                 "machines continued the job without it"
             )
             raise ControlError("other-output", text, "for the whole output, type: grid result JOB")
-    return {key: value for key, value in params.items() if key != "history"}
+    return verified
 
 
-def _check_here(output: JobOutput, params: dict[str, Any]) -> None:
+def _check_here(output: JobOutput, params: QueryParams) -> None:
     """Raise ControlError if a requested position lies in a gap of this peer's output."""
     logs = ((output.stdout, params.get("stdout", -1)), (output.stderr, params.get("stderr", -1)))
     if any(0 <= at < each.length and not each.readable(at) for each, at in logs):

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import trio
 
-from dht.core.identity import PeerId
+from dht.core.identity import PeerId, peer_from_hex
 from dht.core.membership import Membership
 from grid.ipc.answers.jobs import JobRow, Resolved
 from grid.ipc.control_client import ControlError
@@ -117,7 +117,7 @@ class JobList:
         row.owner_label = self.jobs.owners.label(row.owner, row.owner_name)
         machines = list(dict.fromkeys(filter(None, (row.leader, *row.peers))))[:MACHINES_MAX]
         row.machines = [
-            self.presence.name(PeerId(bytes.fromhex(peer))) for peer in machines if peer not in gone
+            self.presence.name(peer_from_hex(peer)) for peer in machines if peer not in gone
         ]
         return row
 

@@ -83,7 +83,7 @@ class JobMessages:
             self.helper.needed(peer, message)
             return
         if run is not None:
-            if isinstance(message, Have) and run.copies is not None:
+            if isinstance(message, Have):
                 run.copies.have(peer, message.blobs, message.refused, message.sizes)
             if run.helpers is not None:
                 run.helpers.handle(peer, message)

@@ -29,7 +29,7 @@ from typing import Final
 
 import trio
 
-from dht.core.identity import PeerId, peer_id
+from dht.core.identity import PeerId, peer_id, short_id
 from dht.supervision import Nursery
 from grid.peer.asking import for_each
 from grid.protocol.branches import path
@@ -132,8 +132,8 @@ class Witnesses:
                 await trio.sleep(AGAIN_S)
             log.debug(
                 "job %s: peer %s claims to be the leader, but the job's replicas deny that",
-                job.hex()[:8],
-                claim.leader.hex()[:8],
+                short_id(job),
+                short_id(claim.leader),
             )
         finally:
             del self._waiting[key]

@@ -140,7 +140,6 @@ class LedJobs:
         self.nursery.start_soon(self._run_alone, run, pins)
 
     async def _run_alone(self, run: JobRun, pins: str) -> None:
-        assert run.copies is not None
         try:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(run.copies.run)
@@ -235,13 +234,11 @@ class LedJobs:
     def _up(self, peer: PeerId, hello: Hello) -> None:
         """Notify the runs that a peer has connected and can store copies."""
         for run in self.jobs.led.values():
-            if run.copies is not None:
-                run.copies.up(peer)
+            run.copies.up(peer)
 
     def down(self, peer: PeerId) -> None:
         """Notify the runs that a peer has disconnected or has stopped accepting messages."""
         for run in self.jobs.led.values():
             if run.helpers is not None:
                 run.helpers.lost(peer)
-            if run.copies is not None:
-                run.copies.down(peer)
+            run.copies.down(peer)

@@ -30,7 +30,7 @@ from typing import TYPE_CHECKING, Final
 
 import trio
 
-from dht.core.identity import PeerId
+from dht.core.identity import PeerId, short_id
 from grid.ipc import wire
 from grid.protocol import features
 from grid.protocol.errors import RefusedError
@@ -70,7 +70,7 @@ class NeedGate:
     @property
     def _helpers(self) -> Helpers:
         # Only the job's processes send requests, and they start after `run.helpers` is set.
-        assert self.run.helpers is not None, f"job {self.run.job.hex()[:8]} has no helpers"
+        assert self.run.helpers is not None, f"job {short_id(self.run.job)} has no helpers"
         return self.run.helpers
 
     @property
@@ -203,5 +203,4 @@ class NeedGate:
         blobs = dict(replica.info.blobs)
         for checkpoint in replica.job_state.checkpoints.values():
             blobs.update(checkpoint.blobs)
-        assert self.run.copies is not None
         await self.run.copies.durable(blobs, peers, wait_s)

@@ -34,12 +34,12 @@ from typing import TYPE_CHECKING, Any, Final
 
 import trio
 
-from dht.core.identity import BadSignature, PeerId
+from dht.core.identity import BadSignature, PeerId, short_id
 from dht.core.membership import ANY_TIME, MembershipError, verify_chain
 from grid.ipc.answers.jobs import Description
 from grid.ipc.control_client import ControlError
 from grid.peer.archive.archive import REMOVED
-from grid.peer.jobs.job_answers import REMOVED_HINT, JobAnswers, Reply, removed_error
+from grid.peer.jobs.job_answers import REMOVED_HINT, JobAnswers, QueryParams, Reply, removed_error
 from grid.protocol import answers, codec, limits
 from grid.protocol.errors import RefusedError
 from grid.protocol.gossip import announcements
@@ -108,7 +108,7 @@ class JobQueries:
     def _heard(self, job: JobId) -> None:
         self.announced.unpark_all()
 
-    async def ask(self, job: JobId, method: str, params: dict[str, Any]) -> Reply:
+    async def ask(self, job: JobId, method: str, params: QueryParams) -> Reply:
         """Return the answer of a peer that leads or keeps the job, waiting for one if necessary.
 
         Raises ControlError if the question is refused, or if no peer answers in time.
@@ -121,7 +121,7 @@ class JobQueries:
         shown.owner_label = self.local.jobs.owners.label(shown.owner, shown.owner_name)
         return shown
 
-    async def request(self, peer: PeerId, job: JobId, method: str, params: dict[str, Any]) -> Reply:
+    async def request(self, peer: PeerId, job: JobId, method: str, params: QueryParams) -> Reply:
         """Ask one peer, and return its answer.
 
         Raises ControlError if the request fails, or if the peer can't prove that it is or was a
@@ -154,7 +154,7 @@ class JobQueries:
         return named == job
 
     async def request_unproved(
-        self, peer: PeerId, job: JobId, method: str, params: dict[str, Any]
+        self, peer: PeerId, job: JobId, method: str, params: QueryParams
     ) -> Reply:
         """Ask one peer without checking that it is a replica. Raises ControlError."""
         wait_s = float(params.get("wait_s", 0.0)) + limits.CONTROL_TIMEOUT_S
@@ -182,8 +182,7 @@ class JobQueries:
         entry, hosted = jobs.board.get(job), jobs.hosted.get(job)
         voters = hosted.replica.voters if hosted is not None and hosted.replica is not None else ()
         holders = entry.holders if entry is not None else ()
-        found = dict.fromkeys((*voters, *holders))
-        return [PeerId(peer) for peer in found if peer != jobs.me]
+        return [peer for peer in dict.fromkeys((*voters, *holders)) if peer != jobs.me]
 
     def just_started(self) -> bool:
         """Return whether this peer started so recently that it might not know of all jobs yet."""
@@ -193,9 +192,7 @@ class JobQueries:
 class _Question:
     """The state of one call of `JobQueries.ask`."""
 
-    def __init__(
-        self, queries: JobQueries, job: JobId, method: str, params: dict[str, Any]
-    ) -> None:
+    def __init__(self, queries: JobQueries, job: JobId, method: str, params: QueryParams) -> None:
         self._queries, self._jobs = queries, queries.local.jobs
         self._job, self._method, self._params = job, method, params
         self._until_s = trio.current_time() + min(
@@ -248,7 +245,7 @@ class _Question:
                 "be reached"
             )
             hint = (
-                f"start the machines under 'copies on' in grid show {self._job.hex()[:8]}, or "
+                f"start the machines under 'copies on' in grid show {short_id(self._job)}, or "
                 "submit the job again"
             )
             raise ControlError("leader-unreachable", text, hint)
@@ -274,7 +271,7 @@ class _Question:
             # was removed, even without a record of the removal. Older releases keep no such
             # records, and this release doesn't keep them forever.
             text = (
-                f"job {self._job.hex()[:8]} ({entry.spec.name}) has ended and was removed: no "
+                f"job {short_id(self._job)} ({entry.spec.name}) has ended and was removed: no "
                 "machine keeps it"
             )
             return ControlError(REMOVED, text, REMOVED_HINT)
@@ -306,11 +303,7 @@ class _Question:
 
     async def _here(self) -> Reply | None:
         """Ask this peer if it leads the job, or keeps its outcome."""
-        return (
-            await self._attempt(lambda: self._answer_here(self._current_params()))
-            if self._situation()[0]
-            else None
-        )
+        return await self._answer_here(self._current_params()) if self._situation()[0] else None
 
     async def _leader(self) -> Reply | None:
         """Ask the leader that was announced."""
@@ -336,7 +329,7 @@ class _Question:
     async def _own_replica(self) -> Reply | None:
         if self._job not in self._jobs.hosted:
             return None
-        answer = await self._attempt(lambda: self._answer_here(self._current_params(RETRY_S)))
+        answer = await self._answer_here(self._current_params(RETRY_S))
         return answer if answer is not None and self._useful(answer) else None
 
     async def _replicas(self) -> Reply | None:
@@ -424,8 +417,9 @@ class _Question:
                 raise error
         return answer
 
-    async def _answer_here(self, params: dict[str, Any]) -> Reply:
-        return await self._queries.local.answer(self._job, self._method, params, self._jobs.me)
+    async def _answer_here(self, params: QueryParams) -> Reply | None:
+        answer = self._queries.local.answer
+        return await self._attempt(lambda: answer(self._job, self._method, params, self._jobs.me))
 
     async def _wait_for_announcement(self) -> None:
         """Wait for the next announcement of any job, for at most `RETRY_S`."""
@@ -448,7 +442,7 @@ class _Question:
         """
         return self._method == "task_log" and self._error.code == "not-here"
 
-    def _current_params(self, replica_wait_s: float | None = None) -> dict[str, Any]:
+    def _current_params(self, replica_wait_s: float | None = None) -> QueryParams:
         """Return the question's parameters, with "wait_s" reduced to the time that is left.
 
         If `replica_wait_s` is given, the parameters allow a replica to answer in place of the
@@ -477,7 +471,7 @@ class _Question:
 
 def _unknown(job: JobId) -> ControlError:
     return ControlError(
-        "unknown-job", f"no job {job.hex()[:12]} is known here", "list jobs with: grid jobs"
+        "unknown-job", f"no job {short_id(job, 12)} is known here", "list jobs with: grid jobs"
     )
 
 

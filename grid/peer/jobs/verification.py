@@ -12,11 +12,12 @@ quarantine to the scheduler. The quarantine lists the peers that have returned w
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
+from dht.core.callbacks import NamesOf
 from dht.core.identity import PeerId
 from dht.core.membership import Chain, Membership
 from grid.ipc.control_client import ControlError
@@ -44,7 +45,7 @@ class Verification:
     mesh: Mesh
     node: Node
     quarantine: Quarantine
-    names: Callable[[Iterable[PeerId]], str]
+    names: NamesOf
     """A function that formats the names of some machines for a message to the user."""
     origin: Callable[[Chain], Chain]
     """A function that maps a member's certificate chain to the chain with which it first joined.

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Final
 
 import trio
 
-from dht.core.identity import PeerId
+from dht.core.identity import PeerId, short_id
 from grid.ipc.control_client import ControlError
 from grid.peer.archive import folders
 from grid.peer.archive.archive import pins_of
@@ -122,8 +122,8 @@ class Adoption:
                     await self._take_blob(job, name, size, [*map(PeerId, request.sources), peer])
                 if await self.holdings.state_of((job, name)) == KEPT:
                     kept.append(name)
-        except (ControlError, ValueError, OSError, *BLOB_ERRORS) as error:
-            log.debug("job %s is not kept for %s: %s", job.hex()[:8], peer.hex()[:8], error)
+        except (ControlError, OSError, *BLOB_ERRORS) as error:
+            log.debug("job %s is not kept for %s: %s", short_id(job), short_id(peer), error)
             return Nothing()
         if job not in self._jobs.archived or self.holdings.is_leaving:
             return Nothing()
@@ -167,7 +167,7 @@ class Adoption:
 
     async def _take_blob(self, job: JobId, name: bytes, size: int, sources: list[PeerId]) -> None:
         """Store one blob of output files, unless there is no room or no source for it."""
-        with suppress(ValueError, OSError, *BLOB_ERRORS):
+        with suppress(OSError, *BLOB_ERRORS):
             await self.hosted.copy_holder.store_file(BlobId(name), size, sources, pins_of(job))
         if job not in self._jobs.archived:
             # The job was removed during the download.

@@ -120,8 +120,7 @@ class Holdings:
 
     def understands(self, peer: PeerId) -> bool:
         """Return True for a connected peer that has the feature `KEEPING`."""
-        hello = self.mesh.hello(peer)
-        return hello is not None and features.KEEPING in hello.features
+        return self.mesh.supports(peer, features.KEEPING)
 
     async def _ask_connected(self, parts: Sequence[Part]) -> Census:
         census = Census({part: {} for part in parts})

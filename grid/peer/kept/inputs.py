@@ -39,7 +39,7 @@ async def unshared(
 
 async def _with_packs(inputs: tuple[bytes, ...], store: BlobStore) -> list[bytes]:
     """Extend a result of `inputs_of` by the packs in its manifest, if this machine has that."""
-    with suppress(ValueError, OSError, *BLOB_ERRORS):
+    with suppress(OSError, *BLOB_ERRORS):
         if len(inputs) > 1 and (path := await store.path(BlobId(inputs[1]))):
             return [*inputs, *(await store.disk.run(Manifest.read, path)).packs]
     return list(inputs)

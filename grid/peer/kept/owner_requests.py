@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Final
 from msgspec.structs import replace
 
 from dht.core.bounded import BoundedTable
-from dht.core.identity import PeerId
+from dht.core.identity import PeerId, peer_from_hex, short_id
 from dht.core.membership import Membership, Role
 from grid.ipc.answers.following import File
 from grid.ipc.answers.jobs import Forgotten, Keeper
@@ -83,7 +83,7 @@ class OwnerRequests:
             if shown.state not in FINAL:
                 raise _running(job)
             replicas = shown.replicas
-        known = [PeerId(bytes.fromhex(peer)) for peer in replicas]
+        known = [peer_from_hex(peer) for peer in replicas]
         if not archive.was_removed(job):
             known += self.queries.replicas(job)
         await self.removals.holdings.connect(known)
@@ -132,8 +132,7 @@ class OwnerRequests:
         await self.queries.request_unproved(peer, job, "forget", params)
 
     def _understands(self, peer: PeerId) -> bool:
-        hello = self.queries.mesh.hello(peer)
-        return hello is not None and features.FORGET in hello.features
+        return self.queries.mesh.supports(peer, features.FORGET)
 
     def result_sent(self, job: JobId, files: Iterable[File]) -> None:
         """Record that a user's `grid` command has received a job's outcome, which lists `files`.
@@ -196,7 +195,7 @@ class OwnerRequests:
             certificate = hello.chain[-1]
         if certificate.owner.hex() != owner:
             label = self.jobs.owners.label(owner, owner_name)
-            text = f"job {job.hex()[:8]} belongs to {label}, and only its owner can forget it"
+            text = f"job {short_id(job)} belongs to {label}, and only its owner can forget it"
             raise ControlError("not-owner", text, "type this on a machine of that owner")
         if not certificate.roles & Role.SUBMIT:
             text = "this machine's membership doesn't let it forget jobs"
@@ -206,6 +205,6 @@ class OwnerRequests:
 def _running(job: JobId) -> ControlError:
     return ControlError(
         "not-ended",
-        f"job {job.hex()[:8]} is still running",
-        f"end it first: grid cancel {job.hex()[:8]}",
+        f"job {short_id(job)} is still running",
+        f"end it first: grid cancel {short_id(job)}",
     )

@@ -51,7 +51,7 @@ async def _files_by_blob(job: JobId, held_files: HeldFiles) -> Counter[bytes] | 
     """Return the number of files in each blob, or None if their list can't be had."""
     owner = f"reach:{secrets.token_hex(8)}"
     try:
-        with trio.move_on_after(PAGES_S), suppress(ControlError, ValueError, OSError, *BLOB_ERRORS):
+        with trio.move_on_after(PAGES_S), suppress(ControlError, OSError, *BLOB_ERRORS):
             outcome = codec.decode((await held_files.queries.ask(job, "outcome", {}))[1], Outcome)
             files = await held_files.listed(job, outcome, owner)
             named = (file for file in files if file.whole and file.name != listing.STAND_IN)

@@ -24,7 +24,7 @@ from typing import TYPE_CHECKING, Final
 import trio
 from msgspec.structs import replace
 
-from dht.core.identity import BadSignature, PeerId
+from dht.core.identity import BadSignature, PeerId, short_id
 from dht.core.membership import Membership, MembershipError, Role
 from grid.ipc.control_client import ControlError
 from grid.peer.archive.archive import REMOVED
@@ -113,7 +113,7 @@ class Removals:
             elif notice.end is not None and (spec := self._signed_spec(JobId(notice.job))):
                 self.hosted.led.gossip.hear(replace(notice.end, spec=spec), peer)
         except (ControlError, *INVALID) as error:
-            log.debug("job %s: a notice of its removal fails: %s", notice.job.hex()[:8], error)
+            log.debug("job %s: a notice of its removal fails: %s", short_id(notice.job), error)
 
     def _signed_spec(self, job: JobId) -> SignedSpec | None:
         if (replica := self.hosted.replicas.get(job)) is not None:
@@ -128,7 +128,7 @@ class Removals:
         known = self._jobs.get(job) or self._jobs.board.get(job)
         if known is not None and (manifest := known.spec.inputs) is not None:
             # The machines that have only some of the inputs need this machine to name those.
-            with trio.move_on_after(ASK_S), suppress(ValueError, OSError, *BLOB_ERRORS):
+            with trio.move_on_after(ASK_S), suppress(OSError, *BLOB_ERRORS):
                 holders = list(self.holdings.mesh.connected())
                 await self.holdings.fetcher.ensure(BlobId(manifest.id), manifest.size, holders)
         unneeded = await inputs.unshared(job, (), self._jobs, self._store)
@@ -155,7 +155,7 @@ class Removals:
         self.hosted.copy_holder.release(job)
         inputs.free(unneeded, self._store)
         if not was_here:
-            raise ControlError(REMOVED, f"no job {job.hex()[:12]} is kept here")
+            raise ControlError(REMOVED, f"no job {short_id(job, 12)} is kept here")
 
     def _check(self, notice: Notice) -> None:
         if notice.order is None:
@@ -166,7 +166,7 @@ class Removals:
         # A machine that doesn't know the job has nothing of it but cached inputs.
         is_owner = self._jobs.owner_of(job) in (None, certificate.owner)
         if not (is_signed and is_owner and certificate.roles & Role.SUBMIT):
-            raise RefusedError(f"only the owner of job {job.hex()[:8]} can forget it")
+            raise RefusedError(f"only the owner of job {short_id(job)} can forget it")
 
     async def remove(self, job: JobId, notice: Notice | None) -> None:
         """Stop and delete a job that this peer has, for its owner. Raises ControlError."""

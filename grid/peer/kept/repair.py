@@ -14,7 +14,7 @@ them alike on every keeper, so two keepers that repair the same part choose the 
 from __future__ import annotations
 
 import math
-from collections.abc import Awaitable, Callable, Collection, Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from typing import TYPE_CHECKING, Final, NamedTuple
@@ -22,6 +22,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 import trio
 
 from dht.core.backoff import Backoff
+from dht.core.callbacks import SendNote
 from dht.core.identity import PeerId
 from grid.ipc.control_client import ControlError
 from grid.ipc.phrases import first_few
@@ -131,7 +132,7 @@ class Repair:
         await for_each(probe, list(self._keepers))
         return len(self._keepers) < count
 
-    async def hand_over(self, note: Callable[[str], Awaitable[None]], strict: bool) -> None:
+    async def hand_over(self, note: SendNote, strict: bool) -> None:
         """Have other machines keep all that only this one has, and tell `note` of any rest.
 
         With `strict`, raise ControlError if output files would be lost. The caller must set
@@ -159,7 +160,7 @@ class Repair:
         self,
         goals: Sequence[Goal],
         jobs: Sequence[JobId],
-        note: Callable[[str], Awaitable[None]] | None = None,
+        note: SendNote | None = None,
     ) -> list[Part]:
         """Have copies made of this machine's parts of `jobs`. Return those that still lack some."""
         left: list[Part] = []
@@ -187,9 +188,7 @@ class Repair:
         ]
         return [part for part in parts if await self.holdings.state_of(part) == KEPT]
 
-    async def _copy_all(
-        self, goal: Goal, census: Census, note: Callable[[str], Awaitable[None]] | None
-    ) -> None:
+    async def _copy_all(self, goal: Goal, census: Census, note: SendNote | None) -> None:
         """Meet one goal as far as the machines are willing, and enter the copies in `census`."""
         lacking: dict[JobId, dict[Part, dict[PeerId, int]]] = {}
         for part in goal.unmet(census):

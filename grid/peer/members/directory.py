@@ -87,8 +87,8 @@ class Directory:
 
         async def meet(contact: Contact) -> None:
             with suppress(TransportError):
-                await mesh.connect(PeerId(contact.id), [contact.address])
-            if (hello := mesh.hello(PeerId(contact.id))) is not None:
+                await mesh.connect(contact.id, [contact.address])
+            if (hello := mesh.hello(contact.id)) is not None:
                 self.met(hello)
 
         with trio.move_on_after(MEET_S):

@@ -20,15 +20,17 @@ from typing import TYPE_CHECKING, Final
 import trio
 from msgspec.structs import replace
 
-from dht.core.identity import PeerId
+from dht.core.callbacks import NameOf
+from dht.core.identity import PeerId, short_id
 from dht.node import Contact, Node, Unanswered
 from grid.ipc.answers.machines import Gpu, Machine
 from grid.ipc.phrases import series
+from grid.peer.asking import request
 from grid.peer.members.polling import ANSWER_S, Poll
 from grid.peer.members.releases import read_any_info
 from grid.protocol import features
 from grid.protocol.codec import CodecError
-from grid.protocol.messages import Describe, Described, decode, encode
+from grid.protocol.messages import Describe, Described
 from grid.protocol.occupancy import (
     HOLDERS_MAX,
     TAGS_MAX,
@@ -83,7 +85,7 @@ class Inventory:
         nursery: Nursery,
         alone: Callable[[], str],
         load: Callable[[], Load],
-        name: Callable[[PeerId], str],
+        name: NameOf,
     ) -> None:
         """`alone` returns the reason why this peer reaches none of the other members, or ""."""
         self.name = name
@@ -253,12 +255,11 @@ class Inventory:
             await trio.sleep(ASK_AGAIN_S)
 
     async def _ask_once(self, peer: PeerId) -> Occupancy | None:
-        hello = self._mesh.hello(peer)
-        if hello is not None and features.DESCRIBE in hello.features:
-            answer = decode(await self._mesh.request(peer, encode(Describe()), ANSWER_S))
+        if self._mesh.supports(peer, features.DESCRIBE):
+            answer = await request(self._mesh, peer, Describe(), ANSWER_S)
             return answer.occupancy if isinstance(answer, Described) else None
         if (contact := self._far.get(peer) or await self._node.locate(peer)) is None:
-            raise Unanswered(f"peer {peer.hex()[:8]} was not found in the DHT")
+            raise Unanswered(f"peer {short_id(peer)} was not found in the DHT")
         row = read_any_info(await self._node.ask_info(contact))
         return Occupancy(
             row.slots.total, row.slots.busy, is_shared=row.runs != "own", is_whole=False

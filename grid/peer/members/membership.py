@@ -20,7 +20,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from typing import Final
 
-from dht.core.identity import Identity
+from dht.core.identity import Identity, short_id
 from dht.core.invite import Invite, InviteError
 from dht.core.membership import ROLES, Chain, Membership, MembershipError
 from dht.core.roster import Roster
@@ -75,9 +75,9 @@ async def enrol(
         if invite is not None and invite.grid != membership.grid:
             raise ControlError(
                 "other-grid",
-                f"this home belongs to grid {membership.grid.hex()[:8]}, but the invite is for "
+                f"this home belongs to grid {short_id(membership.grid)}, but the invite is for "
                 "grid "
-                f"{invite.grid.hex()[:8]}",
+                f"{short_id(invite.grid)}",
                 "join from another home: grid join --home DIR; or leave the old grid: grid "
                 "leave --forget",
             )

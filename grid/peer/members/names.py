@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping
 from typing import Final
 
-from dht.core.identity import PeerId, peer_id
+from dht.core.identity import PeerId, peer_id, short_id
 from dht.core.lineage import Machine
 from dht.core.statements import NAME_CHARS_MAX
 from grid.ipc.phrases import series
@@ -35,7 +35,7 @@ class Names:
 
     def name(self, peer: PeerId) -> str:
         """Return a machine's name, or the start of its id if the name is unknown."""
-        return self._names.get(peer) or peer.hex()[:8]
+        return self._names.get(peer) or short_id(peer)
 
     def series(self, peers: Iterable[PeerId]) -> str:
         """Return the names of one or more machines as a phrase, such as "desk, lap and old"."""
@@ -46,4 +46,4 @@ class Names:
         if name := self._names.get(peer):
             return name
         found = (each.name for key, each in self._machines().items() if peer_id(key) == peer)
-        return next(found, "") or peer.hex()[:8]
+        return next(found, "") or short_id(peer)

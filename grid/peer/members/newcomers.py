@@ -15,7 +15,6 @@ import trio
 from dht.address import Address, format_address
 from dht.core.identity import peer_id
 from dht.core.membership import Membership, Role
-from grid.ipc.answers.following import Note
 from grid.ipc.answers.members import Newcomer
 from grid.ipc.control_client import ControlError
 from grid.peer.home import Home, parse_remote
@@ -80,7 +79,7 @@ class Newcomers:
                 "this machine may not admit other machines",
                 "run this command on the machine that made the invite",
             )
-        await call.event("note", Note(f"Dialling {where}"))
+        await call.note(f"Dialling {where}")
         try:
             hello = await admitting.admit(self._mesh, self._network, address)
         except JoinError as error:

@@ -18,7 +18,7 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING, Final
 
 from dht.core.codec import Bytes32, decode, encode
-from dht.core.identity import Identity, PeerId
+from dht.core.identity import Identity, PeerId, short_id
 from dht.core.membership import (
     ALL_ROLES,
     CERTIFICATE_LIFETIME_S,
@@ -80,8 +80,8 @@ def import_key(home: Home, text: str) -> Membership:
     if (saved := load(home, identity)) is not None:
         if saved[0].grid != grid:
             message = (
-                f"this machine belongs to grid {saved[0].grid.hex()[:8]}, but the key is for grid "
-                f"{grid.hex()[:8]}"
+                f"this machine belongs to grid {short_id(saved[0].grid)}, but the key is for grid "
+                f"{short_id(grid)}"
             )
             raise ControlError("other-grid", message, "set GRID_HOME to another folder")
         addresses = list(dict.fromkeys([*saved[1], *addresses]))

@@ -18,7 +18,6 @@ asks that machine's user to update. There is no other way to show that user a me
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final
@@ -26,7 +25,8 @@ from typing import TYPE_CHECKING, Any, Final
 import trio
 
 import grid
-from dht.core.identity import PeerId
+from dht.core.callbacks import NameOf
+from dht.core.identity import PeerId, short_id
 from dht.core.messages import Count
 from dht.node import Contact, Node, Unanswered
 from grid.ipc import release
@@ -97,7 +97,7 @@ class Releases:
     mesh: Mesh
     profile: Profile
     presence: Presence
-    name: Callable[[PeerId], str]
+    name: NameOf
     overseer: Overseer
     _members_reported: dict[PeerId, float] = field(default_factory=dict)
     """The time, on trio's clock, at which each incompatible member was last logged."""
@@ -120,7 +120,7 @@ class Releases:
         for peer, protocol in self.mesh.incompatible().items():
             row = rows.setdefault(peer, Machine(peer.hex(), ""))
             row.state, row.protocol, row.slots = INCOMPATIBLE, protocol, SlotUse()
-            if row.name in ("", peer.hex()[:8]):
+            if row.name in ("", short_id(peer)):
                 row.name = self.name(peer)
         own.features, own.protocol = list(features.SUPPORTED), PROTOCOL_VERSION
         for peer, row in rows.items():

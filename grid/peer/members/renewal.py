@@ -24,7 +24,7 @@ from typing import TYPE_CHECKING, Final
 
 import trio
 
-from dht.core.identity import PeerId, peer_id
+from dht.core.identity import PeerId, peer_id, short_id
 from dht.core.membership import (
     CERTIFICATE_LIFETIME_S,
     CHAIN_LENGTH_MAX,
@@ -101,11 +101,7 @@ class Renewal:
             self._extend()
             await trio.sleep(pause_s * (0.5 + self.rng.random()))
             pause_s = RENEW_CHECK_S
-            hellos = [
-                hello
-                for peer in self.mesh.connected()
-                if (hello := self.mesh.hello(peer)) is not None
-            ]
+            hellos = [channel.hello for channel in self.mesh.channels()]
             for hello in sorted(hellos, key=lambda hello: len(hello.chain)):
                 if worth_asking(self.membership.chain, hello.chain):
                     await self._ask(hello.id)
@@ -131,7 +127,7 @@ class Renewal:
             if isinstance(answer, Renewed):
                 self._adopt(codec.decode(answer.chain, Chain))
         except (TransportError, CodecError, MembershipError, OSError, trio.TooSlowError) as error:
-            log.debug("peer %s did not renew this machine's certificate: %s", peer.hex()[:8], error)
+            log.debug("peer %s did not renew this machine's certificate: %s", short_id(peer), error)
 
     def _adopt(self, chain: Chain) -> None:
         """Switch to a new chain and save it. Raises MembershipError unless it is an improvement."""

@@ -22,6 +22,7 @@ from typing import TYPE_CHECKING, Final
 import trio
 
 from dht.core import codec
+from dht.core.callbacks import Clock
 from dht.core.identity import PeerId
 from dht.core.membership import Role
 from dht.core.roster import PAGE_BYTES, Roster
@@ -61,7 +62,7 @@ class RosterSync:
     path: Path
     mesh: Mesh
     nursery: Nursery
-    wall_s: Callable[[], float]
+    wall_s: Clock
     changed: Callable[[], None]
     disagrees: Callable[[PeerId, bytes], None]
     """A function that is called when another peer has accepted statements from an admin that this

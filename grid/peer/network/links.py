@@ -23,6 +23,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 import trio
 
+from dht.core.callbacks import NameOf
 from dht.core.identity import PeerId
 from dht.node import Contact, Node, Unanswered
 from grid.ipc.answers.jobs import Reason
@@ -68,9 +69,7 @@ class _Failure:
 class Links:
     """This peer's verdicts on its links to the other members."""
 
-    def __init__(
-        self, mesh: Mesh, node: Node, name: Callable[[PeerId], str], tell: Callable[[str], None]
-    ) -> None:
+    def __init__(self, mesh: Mesh, node: Node, name: NameOf, tell: Callable[[str], None]) -> None:
         self.name = name
         """A function that returns a member's name, even if it has never been connected."""
         self._tell = tell

@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import trio
 
-from dht.core.identity import PeerId
+from dht.core.identity import PeerId, short_id
 from dht.core.membership import Certificate, Membership, Role
 from grid.filesystem.group import CATALOGUE
 from grid.filesystem.peers import NoAnswer
@@ -349,7 +349,7 @@ class Access:
             admin = (
                 "this machine is not an admin"
                 if force
-                else f"an admin may type: grid cancel --force {run.job.hex()[:8]}"
+                else f"an admin may type: grid cancel --force {short_id(run.job)}"
             )
             raise ControlError(
                 "not-owner",

@@ -21,6 +21,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
+from dht.core.callbacks import Clock
 from dht.core.identity import BadSignature, PeerId
 from dht.core.membership import Membership, MembershipError
 from grid.peer.wiring import Wiring
@@ -48,7 +49,7 @@ class Quarantine:
         self,
         path: Path,
         membership: Membership,
-        wall_s: Callable[[], float],
+        wall_s: Clock,
         post: Callable[[PeerId, Evidence], None],
         connected: Callable[[], Iterable[PeerId]],
     ) -> None:

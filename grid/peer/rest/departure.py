@@ -18,6 +18,7 @@ from typing import Final, TypeAlias
 
 import trio
 
+from dht.core.callbacks import Clock, SendNote
 from grid.peer.rest.reasons import Reason
 from grid.peer.rest.times import in_words
 
@@ -36,7 +37,7 @@ BLOBS_S: Final = 3.0
 CHECK_S: Final = 1.0
 """The interval between readings of the Unix time. Trio's clock stops during a suspend."""
 
-Leave: TypeAlias = Callable[[Callable[[str], Awaitable[None]], bool], Awaitable[None]]
+Leave: TypeAlias = Callable[[SendNote, bool], Awaitable[None]]
 """A step of `grid leave`. See `GridCommands.hand_over_files` and `GridCommands.hand_over`."""
 log = logging.getLogger(__name__)
 
@@ -47,7 +48,7 @@ class Departure:
 
     since_s: float
     until_s: float
-    wall_s: Callable[[], float]
+    wall_s: Clock
     hurry: trio.Event = field(default_factory=trio.Event)
     """An event that starts the remaining steps at once."""
 

@@ -114,8 +114,7 @@ class Manners:
         rests = bool(reason.text) or (self._slots.was_resized and not self._slots.total)
         self.neighbours.announce(Resting(rests, bool(self._reasons.departure.text)))
         for run in self._jobs.led.values():
-            if run.copies is not None:
-                run.copies.set_departing(self.neighbours.departing)
+            run.copies.set_departing(self.neighbours.departing)
             if isinstance(run, ReplicatedRun):
                 self._tell_who_rests(run)
                 if reason.text:

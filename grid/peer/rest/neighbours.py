@@ -63,8 +63,7 @@ class Neighbours:
             self._tell(peer, state)
 
     def _tell(self, peer: PeerId, state: Resting) -> None:
-        hello = self.mesh.hello(peer)
-        if hello is not None and features.REST in hello.features:
+        if self.mesh.supports(peer, features.REST):
             self.outgoing.post(peer, state)
 
     def reluctance(self, peer: PeerId, spec: JobSpec) -> int:

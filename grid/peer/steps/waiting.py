@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 import trio
 
-from dht.core.identity import PeerId
+from dht.core.identity import PeerId, short_id
 from grid.ipc.answers.following import File
 from grid.ipc.answers.jobs import Description
 from grid.ipc.control_client import ControlError
@@ -103,7 +103,6 @@ class _Wait:
     """One leader's wait for the steps of one job."""
 
     def __init__(self, run: ReplicatedRun, queries: JobQueries, holdings: Holdings) -> None:
-        assert run.copies is not None, "a job with steps has no CopyManager"
         self._run, self._copies = run, run.copies
         self._queries, self._holdings = queries, holdings
 
@@ -180,7 +179,7 @@ class _Wait:
         if step.must_succeed and outcome.state != FINISHED:
             if is_final or minority.unmet(run.replica, run.replica.voters):
                 how = "has failed" if outcome.state == FAILED else "was cancelled"
-                raise StepFailed(f"{step.label} {how}. See: grid status {job.hex()[:8]}")
+                raise StepFailed(f"{step.label} {how}. See: grid status {short_id(job)}")
         elif is_final:
             return shown, outcome
         run.held_up = (

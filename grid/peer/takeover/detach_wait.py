@@ -41,7 +41,7 @@ async def until_durable(jobs: JobRegistry, job: JobId, report_missing: Report) -
     held, run = jobs.hosted.get(job), jobs.led.get(job)
     if held is None or held.output.outcome is not None:
         return ""
-    if run is None or run.replica is None or run.copies is None:
+    if run is None or run.replica is None:
         return (
             "another machine already runs the job: leave this machine on "
             "until the job's files have been copied"

@@ -12,14 +12,16 @@ leader, so it is asked to keep all packs.
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from typing import TYPE_CHECKING, Final
 
 import trio
 from msgspec.structs import astuple
 
-from dht.core.identity import PeerId
+from dht.core.callbacks import PeerPredicate
+from dht.core.identity import PeerId, short_id
 from grid.ipc.patterns import SMALL_INPUTS_BYTES_MAX
+from grid.protocol.codec import BlobSizes, SizedBlob
 from grid.protocol.job import BlobRef, JobSpec, Stored
 from grid.storage.blobs.blob import BlobId, StoreFull
 from grid.storage.blobs.manifest import Manifest
@@ -37,13 +39,13 @@ MANIFEST_RETRY_S: Final = 2.0
 log = logging.getLogger(__name__)
 
 
-def _named(spec: JobSpec) -> dict[bytes, int]:
+def _named(spec: JobSpec) -> BlobSizes:
     """Return the sizes of the job's blobs other than its packs."""
     values = (*astuple(spec), *(wheel.blob for wheel in spec.wheels))
     return {ref.id: ref.size for ref in values if isinstance(ref, BlobRef)}
 
 
-def listed(spec: JobSpec, blobs: Iterable[BlobRef]) -> list[tuple[bytes, int]]:
+def listed(spec: JobSpec, blobs: Iterable[BlobRef]) -> list[SizedBlob]:
     """Return the name and size of those of a new job's `blobs` that each replica is told about."""
     sizes = {ref.id: ref.size for ref in blobs}
     return list((sizes if len(sizes) <= LISTED_MAX else _named(spec)).items())
@@ -52,7 +54,7 @@ def listed(spec: JobSpec, blobs: Iterable[BlobRef]) -> list[tuple[bytes, int]]:
 async def keep_inputs(
     replica: Replica,
     copies: CopyManager,
-    is_earlier: Callable[[PeerId], bool],
+    is_earlier: PeerPredicate,
     task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED,
 ) -> None:
     """Give the job's blobs to `copies`, and then watch for replicas of earlier releases.
@@ -81,12 +83,12 @@ async def keep_inputs(
         await replica.progress.park()
 
 
-async def _packs_in(manifest: BlobRef, copies: CopyManager) -> list[tuple[bytes, int]]:
+async def _packs_in(manifest: BlobRef, copies: CopyManager) -> list[SizedBlob]:
     """Return the name and size of each pack in a manifest, waiting until that can be fetched."""
     store = copies.store
     while True:
         try:
-            await copies.fetch(Stored(manifest.id, manifest.size, 0, 1, ()))
+            await copies.fetch(Stored(manifest.id, manifest.size, 0, 1))
             if path := await store.path(BlobId(manifest.id)):
                 packs = (await store.disk.run(Manifest.read, path)).packs
                 return [(blob, pack.size) for blob, pack in packs.items()]
@@ -94,5 +96,5 @@ async def _packs_in(manifest: BlobRef, copies: CopyManager) -> list[tuple[bytes,
             # The job's run reads the manifest too, and reports what is wrong with it.
             return []
         except (OSError, StoreFull) as error:
-            log.debug("the manifest of job %s can't be read: %s", copies.job.hex()[:8], error)
+            log.debug("the manifest of job %s can't be read: %s", short_id(copies.job), error)
         await trio.sleep(MANIFEST_RETRY_S)

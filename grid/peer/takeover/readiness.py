@@ -29,7 +29,7 @@ import trio
 
 from dht.core.backoff import Backoff
 from dht.core.bounded import BoundedTable
-from dht.core.identity import PeerId
+from dht.core.identity import PeerId, short_id
 from dht.supervision import Nursery
 from grid.peer.job_registry import JobRegistry
 from grid.peer.wiring import Wiring
@@ -146,7 +146,7 @@ class Readiness:
 
     def failed(self, job: JobId, reason: str) -> None:
         """Record that the job could not be started here, and postpone the next trial."""
-        log.warning("job %s can't start here: %s", job.hex()[:8], reason)
+        log.warning("job %s can't start here: %s", short_id(job), reason)
         record = self._records.setdefault(job, _StartAttempts())
         record.answer = unable(reason)
         # A successful trial doesn't reset the pause. A fault may occur only in a real start, and

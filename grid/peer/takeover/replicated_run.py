@@ -451,7 +451,6 @@ class ReplicatedRun(JobRun):
             # `grid submit -d` waits until the job's files have been copied to other replicas, and
             # only the leader learns when the copies are complete. The job's first leader therefore
             # waits for the copies before it resigns.
-            assert self.copies is not None
             blobs = dict(replica.info.blobs)
             await self.copies.durable(blobs, self.copies.willing(replica.voters, blobs), DURABLE_S)
         current = {

@@ -87,8 +87,7 @@ class Candidates:
 
     def can_be_asked(self, peer: PeerId) -> bool:
         """Return True if a connected peer understands `Prepare`."""
-        hello = self.mesh.hello(peer)
-        return hello is not None and features.PREPARE in hello.features
+        return self.mesh.supports(peer, features.PREPARE)
 
 
 class Search:

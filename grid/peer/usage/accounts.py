@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import itertools
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final
@@ -18,7 +18,8 @@ from typing import TYPE_CHECKING, Final
 import trio
 from msgspec.structs import replace
 
-from dht.core.identity import PeerId, peer_id
+from dht.core.callbacks import Clock
+from dht.core.identity import PeerId, peer_id, short_id
 from dht.core.statements import NAME_CHARS_MAX
 from dht.network import Address
 from grid.ipc.answers.usage import Hours, OwnerUsage, Uncounted, Usage
@@ -65,7 +66,7 @@ class Accounts:
     members: Members
     node: Node
     mesh: Mesh
-    wall_s: Callable[[], float]
+    wall_s: Clock
     _sent: dict[PeerId, Ledger | None] = field(default_factory=dict)
     """The current keepers, each with the ledger that it has last received."""
 
@@ -131,7 +132,7 @@ class Accounts:
     def _keep(self, peer: PeerId, message: messages.KeepUsage) -> messages.Usage:
         ledger = message.ledger
         if ledger.machine != peer:
-            raise RefusedError(f"{peer.hex()[:8]} sent the ledger of {ledger.machine.hex()[:8]}")
+            raise RefusedError(f"{short_id(peer)} sent the ledger of {short_id(ledger.machine)}")
         # A date in the future would protect the copy from ever being dropped.
         self._books.keep(replace(ledger, at_s=min(ledger.at_s, self.wall_s())))
         return messages.Usage()
@@ -167,7 +168,7 @@ class Accounts:
             if peer not in answers:
                 why = "outdated" if peer in outdated else "silent"
                 at_s = ledgers[peer].at_s if peer in ledgers else None
-                missing.append(Uncounted(peer.hex(), name or peer.hex()[:8], why, at_s))
+                missing.append(Uncounted(peer.hex(), name or short_id(peer), why, at_s))
         rows = _by_owner(ledgers.values())
         for row in rows:
             row.owner_label = self.profile.jobs.owners.label(row.owner, row.owner_name)
@@ -202,7 +203,7 @@ def _by_owner(ledgers: Iterable[Ledger]) -> list[OwnerUsage]:
     machines: dict[bytes, set[str]] = {}
     for ledger in ledgers:
         names |= dict(ledger.names)
-        machines.setdefault(ledger.owner, set()).add(ledger.name or ledger.machine.hex()[:8])
+        machines.setdefault(ledger.owner, set()).add(ledger.name or short_id(ledger.machine))
         for entry in ledger.entries:
             for hours in (given[ledger.owner], used[entry.owner]):
                 hours.core_hours += entry.core_s / HOUR_S

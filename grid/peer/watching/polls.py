@@ -20,6 +20,7 @@ from grid.ipc.answers.jobs import JobRow
 from grid.ipc.answers.machines import SlotUse
 from grid.ipc.answers.watching import MachineChange, MachineLoad, Pulse, Tail
 from grid.ipc.control_client import ControlError
+from grid.peer.control import job_in
 from grid.protocol import answers
 from grid.protocol.job import JobId
 from grid.scheduler.summary import summary
@@ -98,7 +99,7 @@ class Polls:
 
         The client has the stream up to the offset "start", and those bytes are left out.
         """
-        job, stream = JobId(bytes.fromhex(call.params["job"])), call.params["stream"]
+        job, stream = job_in(call.params), call.params["stream"]
         known, size = call.params["start"], call.params["size"]
 
         async def read(at: int) -> bytes:

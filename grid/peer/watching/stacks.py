@@ -9,14 +9,16 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from contextlib import suppress
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, Final
 
 import trio
 
-from dht.core.identity import PeerId
+from dht.core.identity import PeerId, peer_from_hex
 from grid.ipc.answers.jobs import Description, Tally
 from grid.ipc.answers.watching import Place, Stacked, Unstacked
 from grid.peer.asking import try_request
+from grid.peer.control import job_in
 from grid.protocol import codec, features
 from grid.protocol.job import FINAL, JobId
 from grid.protocol.messages import MachineStacks, StacksWanted
@@ -44,11 +46,14 @@ SILENT: Final = "silent"
 """The reasons why a machine's stacks are missing."""
 
 
+@dataclass(eq=False)
 class Stacks:
     """Answers requests for the stacks on this machine, and asks other machines for theirs."""
 
-    def __init__(self, jobs: JobRegistry, queries: JobQueries, slots: Slots, mesh: Mesh) -> None:
-        self._jobs, self._queries, self._slots, self._mesh = jobs, queries, slots, mesh
+    jobs: JobRegistry
+    queries: JobQueries
+    slots: Slots
+    mesh: Mesh
 
     def declare(self, wiring: Wiring) -> None:
         """Serve stacks to other peers and to the user."""
@@ -57,7 +62,7 @@ class Stacks:
 
     async def answer(self, peer: PeerId, wanted: StacksWanted) -> MachineStacks:
         """Return the stacks of a job's script and running tasks on this machine."""
-        run = self._jobs.running(JobId(wanted.job))
+        run = self.jobs.running(JobId(wanted.job))
         found: list[Stack] = []
 
         async def of_script(driver: Child) -> None:
@@ -73,7 +78,7 @@ class Stacks:
             for child in run.place.processes.children if run is not None and run.place else ():
                 if child.role == "driver":
                     nursery.start_soon(of_script, child)
-            for runner in self._slots.runners:
+            for runner in self.slots.runners:
                 for worker in runner.workers if runner.party.job == wanted.job else ():
                     if worker.bundles and not worker.gone:
                         nursery.start_soon(of_task, runner, worker)
@@ -92,14 +97,14 @@ class Stacks:
 
         Raises ControlError if the job is unknown.
         """
-        job = JobId(bytes.fromhex(str(call.params["job"])))
+        job = job_in(call.params)
         shown = await self._describe(job)
         result = Stacked(shown.name, shown.state, [])
         if shown.state in FINAL:
             return result
-        leader = PeerId(bytes.fromhex(shown.leader))
+        leader = peer_from_hex(shown.leader)
         # The job's description also lists machines that have long left, so it is the second choice.
-        involved = [PeerId(bytes.fromhex(peer)) for peer in shown.peers]
+        involved = [peer_from_hex(peer) for peer in shown.peers]
         answers: dict[PeerId, MachineStacks | str] = {}
 
         def ask_all(peers: Iterable[PeerId]) -> None:
@@ -117,9 +122,9 @@ class Stacks:
 
         with trio.move_on_after(ANSWER_S + ANSWER_S / 2):
             async with trio.open_nursery() as nursery:
-                ask_all([leader, self._jobs.me, *self._mesh.connected()])
+                ask_all([leader, self.jobs.me, *self.mesh.connected()])
         for peer, answer in answers.items():
-            name = self._jobs.names([peer])
+            name = self.jobs.names([peer])
             if isinstance(answer, MachineStacks):
                 await call.event("stacks", Place(peer.hex(), name), codec.encode(answer))
             elif peer == leader or peer in involved:
@@ -128,11 +133,11 @@ class Stacks:
 
     async def _describe(self, job: JobId) -> Description:
         """Return a description with at least the job's name, state, leader and peers."""
-        entry = self._jobs.board.get(job)
+        entry = self.jobs.board.get(job)
         if entry is None:
-            return await self._queries.show(job)
+            return await self.queries.show(job)
         with trio.move_on_after(DESCRIBE_S):
-            return await self._queries.show(job)
+            return await self.queries.show(job)
         return Description(
             name=entry.spec.name,
             state=entry.announcement.state,
@@ -142,14 +147,14 @@ class Stacks:
 
     async def _ask(self, peer: PeerId, job: JobId) -> MachineStacks | str:
         """Return a machine's stacks, or the reason why it gave none."""
-        if peer == self._jobs.me:
+        if peer == self.jobs.me:
             return await self.answer(peer, StacksWanted(job))
         with trio.move_on_after(ANSWER_S), suppress(TransportError, trio.TooSlowError):
-            await self._mesh.connect(peer)
-            hello = self._mesh.hello(peer)
+            await self.mesh.connect(peer)
+            hello = self.mesh.hello(peer)
             if hello is not None and features.TRACE not in hello.features:
                 return OUTDATED
-            answer = await try_request(self._mesh, peer, StacksWanted(job), ANSWER_S, MachineStacks)
+            answer = await try_request(self.mesh, peer, StacksWanted(job), ANSWER_S, MachineStacks)
             if answer is not None:
                 return answer
         return SILENT

@@ -17,7 +17,7 @@ After the job's end, each replica pulls a last time and stores the trace beside 
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Collection
+from collections.abc import Collection
 from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final, NamedTuple
@@ -25,12 +25,14 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 import trio
 from msgspec.structs import replace
 
-from dht.core.identity import PeerId
+from dht.core.callbacks import Clock
+from dht.core.identity import PeerId, peer_from_hex
 from dht.supervision import Nursery
 from grid.ipc.answers.jobs import Description
 from grid.ipc.answers.watching import Traced
 from grid.peer.archive import folders
 from grid.peer.asking import for_each, try_request
+from grid.peer.control import job_in
 from grid.protocol import codec, features
 from grid.protocol.codec import CodecError
 from grid.protocol.job import FINAL, JobId
@@ -84,9 +86,9 @@ class _Sources(NamedTuple):
     @classmethod
     def of(cls, shown: Description) -> _Sources:
         """Return the sources that a job's description names."""
-        leader = PeerId(bytes.fromhex(shown.leader)) if shown.leader else None
-        replicas = [PeerId(bytes.fromhex(peer)) for peer in shown.replicas]
-        peers = [PeerId(bytes.fromhex(peer)) for peer in shown.peers]
+        leader = peer_from_hex(shown.leader) if shown.leader else None
+        replicas = [peer_from_hex(peer) for peer in shown.replicas]
+        peers = [peer_from_hex(peer) for peer in shown.peers]
         return cls(leader, replicas, peers, shown.state in FINAL)
 
 
@@ -115,7 +117,7 @@ class Traces:
     ) -> None:
         self._jobs, self._queries, self._services, self._mesh = jobs, queries, services, mesh
         self._nursery: Nursery = services.nursery
-        self._wall_s: Callable[[], float] = services.wall_s
+        self._wall_s: Clock = services.wall_s
         self._loaded: dict[JobId, _Loaded] = {}
         self._ending: dict[JobId, int] = {}
         """The ended jobs whose traces are not final yet, each with its remaining attempts."""
@@ -198,8 +200,7 @@ class Traces:
         return sources.has_ended and None not in answers
 
     def _can_ask(self, peer: PeerId) -> bool:
-        hello = self._mesh.hello(peer)
-        return hello is not None and features.TRACE in hello.features
+        return self._mesh.supports(peer, features.TRACE)
 
     async def _pull(
         self, job: JobId, loaded: _Loaded, peer: PeerId, keeps_job: bool, fresh: bool
@@ -285,7 +286,7 @@ class Traces:
         Return the job's description, and those of its machines whose release records no trace.
         With `within_s`, the answer waits only that long for other machines.
         """
-        job = JobId(bytes.fromhex(str(call.params["job"])))
+        job = job_in(call.params)
         shown = await self._queries.show(job)
         sources = self._sources(job) or _Sources.of(shown)
         refreshed = trio.Event()

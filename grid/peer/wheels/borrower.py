@@ -18,7 +18,7 @@ import random
 import re
 import shutil
 import zipfile
-from collections.abc import Awaitable, Callable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from functools import partial
@@ -27,6 +27,7 @@ from typing import TYPE_CHECKING, Final
 
 import trio
 
+from dht.core.callbacks import PeerPredicate
 from dht.core.identity import PeerId
 from grid.peer.wheels import own_package
 from grid.peer.wheels.index import IMPATIENT
@@ -46,7 +47,7 @@ from grid.protocol.messages import Wheels, WheelsWanted, decode, encode
 from grid.storage.blobs.blob import BLOB_ERRORS, BlobId, StoreFull
 from grid.transport.errors import RemoteError, TransportError
 from grid.worker.processes.members import FromIndex, IndexFailed
-from grid.worker.processes.tools import CANT_BUILD, EnvironmentFailed
+from grid.worker.processes.tools import CANT_BUILD, EnvironmentFailed, Variables
 from grid.worker.processes.wheels import Pin, Target
 
 if TYPE_CHECKING:
@@ -115,7 +116,7 @@ class Borrower:
     supplier: Supplier
     rng: random.Random
 
-    async def try_index(self, install: Callable[[Mapping[str, str]], Awaitable[object]]) -> bool:
+    async def try_index(self, install: Callable[[Variables], Awaitable[object]]) -> bool:
         """See `Members.try_index`."""
         if not self.supplier.index.is_suspect:
             with suppress(IndexFailed), self.supplier.index.watched():
@@ -189,7 +190,7 @@ class Borrower:
 
     # ---- members ----
 
-    def _members(self, may_supply: Callable[[PeerId], bool] = lambda peer: True) -> list[PeerId]:
+    def _members(self, may_supply: PeerPredicate = lambda peer: True) -> list[PeerId]:
         """Return the members to ask, in order. The submitter has most likely reached an index."""
         entry, connected = self.jobs.board.get(self.job), sorted(self.mesh.connected())
         holders = entry.holders if entry is not None else self.spec.replicas

@@ -184,7 +184,7 @@ class JobBoard:
             )
         elif self.is_newer(job, announcement):
             fresh = True
-            self._replace(job, known, announcement, now_s)
+            self._replace(known, announcement, now_s)
         else:
             fresh = self.is_conflict(job, announcement)
             if fresh:
@@ -203,7 +203,7 @@ class JobBoard:
             del self._entries[oldest]
         return job in self._entries
 
-    def _replace(self, job: JobId, known: Entry, announcement: Announcement, now_s: float) -> None:
+    def _replace(self, known: Entry, announcement: Announcement, now_s: float) -> None:
         old = known.announcement
         if not known.live and old.branch.is_shown and announcement.branch.name != old.branch.name:
             _remember(known, old)

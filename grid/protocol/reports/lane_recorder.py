@@ -15,6 +15,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from dht.core.callbacks import Clock
 from grid.protocol.reports import trace
 from grid.protocol.reports.trace import Function, Lane, PackedLane, Span, Task
 
@@ -42,7 +43,7 @@ _PEAKS: Final = (*trace.ROW_KINDS, trace.MEMORY)
 class LaneRecorder:
     """The lane that this machine is writing for one job."""
 
-    def __init__(self, wall_s: Callable[[], float]) -> None:
+    def __init__(self, wall_s: Clock) -> None:
         """`wall_s` returns the Unix time. Unlike a monotonic clock, that includes a suspension."""
         self.running: Callable[[], list[Task]] = list
         """A function that returns the job's tasks that are running on this machine.

@@ -29,6 +29,7 @@ from typing import Final
 
 import trio
 
+from dht.core.identity import short_id
 from grid.protocol import codec
 from grid.protocol.branches import Branch
 from grid.protocol.codec import CodecError
@@ -189,7 +190,7 @@ class Journal:
                 if not self.stuck:
                     log.warning(
                         "job %s: this machine can't write the job's log, and will retry: %s",
-                        self.info.job.hex()[:8],
+                        short_id(self.info.job),
                         error,
                     )
                 self.stuck = must_rewrite = True

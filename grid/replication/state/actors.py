@@ -28,6 +28,7 @@ from grid import msgpack
 from grid.ipc.ranges import Range, RangeSet
 from grid.ipc.wire import STORED_PARCEL, Parcel
 from grid.protocol import codec, limits
+from grid.protocol.codec import BlobSizes, SizedBlob
 from grid.replication.state.events import (
     ActorAnswered,
     ActorCalled,
@@ -69,7 +70,7 @@ class Run(msgspec.Struct, array_like=True, gc=False):
     lo: int
     hi: int
     data: bytes
-    blobs: list[tuple[bytes, int]]
+    blobs: list[SizedBlob]
     stored_bytes: int
 
     @staticmethod
@@ -129,7 +130,7 @@ class Caller(msgspec.Struct, array_like=True, gc=False):
         answers = (RECORD_BYTES + size_of(made.answer) for made in self.calls.values())
         return sum(map(_run_bytes, self.runs)) + sum(answers)
 
-    def blobs(self, lo: int, hi: int) -> Iterator[tuple[bytes, int]]:
+    def blobs(self, lo: int, hi: int) -> Iterator[SizedBlob]:
         """Yield the blobs of the answers [lo, hi). A run counts whole if it overlaps the range."""
         for run in self.runs:
             yield from run.blobs if run.lo < hi and lo < run.hi else ()
@@ -179,7 +180,7 @@ class Received(msgspec.Struct, array_like=True, gc=False):
     answer: Parcel | None = None
 
     @property
-    def blobs(self) -> tuple[tuple[bytes, int], ...]:
+    def blobs(self) -> tuple[SizedBlob, ...]:
         """The blobs of the call's arguments and of its answer."""
         return self.arguments.blobs + (self.answer.blobs if self.answer is not None else ())
 
@@ -224,7 +225,7 @@ class Volume(msgspec.Struct, array_like=True, gc=False):
     size: int
     spans: tuple[tuple[VolumeKey, VolumeKey], ...]
     first_turn: tuple[int, int] | None
-    blobs: dict[bytes, int] = {}
+    blobs: BlobSizes = {}
     """The sizes of the blobs that the volume's calls refer to."""
     stored_bytes: int = 0
     """This field is unused, and only keeps the positions of the others."""
@@ -384,7 +385,7 @@ class ActorTable(msgspec.Struct, array_like=True):
                 self._forget(actor, count, actor.snapshot)
                 actor.archived = count - start
 
-    def checkpointed(self, stages: RangeSet, calls: tuple[int, int]) -> None:
+    def checkpointed(self, stages: RangeSet, calls: Range) -> None:
         """Drop the answers that nobody will ask for again after a checkpoint of the script.
 
         The script keeps only these `stages`, and will not repeat its calls in the range `calls`.
@@ -450,14 +451,14 @@ class ActorTable(msgspec.Struct, array_like=True):
         del self.callers[caller.origin.identity]
         self.size -= 2 * RECORD_BYTES + caller.size
 
-    def blobs(self) -> Iterator[tuple[bytes, int]]:
+    def blobs(self) -> Iterator[SizedBlob]:
         """Yield the hash and the size of each blob that the table needs, possibly repeatedly."""
         yield from self.recent_blobs()
         for blob, volume in self.volumes.items():
             yield blob, volume.size
             yield from volume.blobs.items()
 
-    def recent_blobs(self) -> Iterator[tuple[bytes, int]]:
+    def recent_blobs(self) -> Iterator[SizedBlob]:
         """Yield the blobs that the table needs apart from its volumes."""
         for actor in self.actors.values():
             yield from actor.created.blobs
@@ -473,7 +474,7 @@ _decoder: Final[msgpack.Decoder[ActorTable]] = msgpack.Decoder(ActorTable)
 _run_decoder: Final[msgpack.Decoder[dict[int, Made]]] = msgpack.Decoder(dict[int, Made])
 
 
-def own_blobs(parcels: Iterable[Parcel | None]) -> list[tuple[bytes, int]]:
+def own_blobs(parcels: Iterable[Parcel | None]) -> list[SizedBlob]:
     """Return the blobs that hold these parcels. Nothing else refers to such a blob."""
     return [
         blob

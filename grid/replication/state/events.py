@@ -14,16 +14,19 @@ new field must go at the end and have a default.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Final, TypeAlias
 
 import msgspec
 
 from grid import msgpack
+from grid.ipc.ranges import Range, StageRange
 from grid.ipc.wire import Parcel
 from grid.protocol import codec, features
+from grid.protocol.codec import SizedBlob
 from grid.protocol.job import Stored
 from grid.protocol.signed import StageOptions
+from grid.storage.stored_blobs import Task
 
 DIGEST_BYTES: Final = 16
 """The length of a segment's hash. Half of a BLAKE3 hash tells the segments of one job apart."""
@@ -31,6 +34,9 @@ DIGEST_BYTES: Final = 16
 
 Where: TypeAlias = bytes | Stored | None
 """The location of some data: inline bytes, a part of a blob, or None if the data is not kept."""
+
+Notes: TypeAlias = Mapping[str, bytes]
+"""The data of the latest `Noted` event for each key."""
 
 
 class Event(msgspec.Struct, array_like=True, frozen=True):
@@ -47,7 +53,7 @@ class StageOpened(Event, tag=1, frozen=True):
     name: str
     ordered: bool
     options: StageOptions
-    parent: tuple[int, int] | None = None
+    parent: Task | None = None
     """The stage and index of the task that created this stage, or None if the script did."""
     submitted: bool = False
     """True if the tasks were submitted one by one, and False if they come from a `map`."""
@@ -205,16 +211,16 @@ class Checkpointed(Event, tag=20, frozen=True):
     """The number of the loop that saved the state. A script calls `grid.resume` before each loop
     that saves its state, and these calls are numbered from 0.
     """
-    stages: tuple[tuple[int, int], ...]
+    stages: tuple[Range, ...]
     """The ranges of the stages that are kept. If a task of a kept stage has created further stages,
     those are kept too. All other stages are dropped.
     """
     lengths: tuple[int, int]
     """The lengths of stdout and stderr at the checkpoint."""
     state: bytes
-    blobs: tuple[tuple[bytes, int], ...] = ()
+    blobs: tuple[SizedBlob, ...] = ()
     """The hash and size of each blob that `state` needs."""
-    calls: tuple[int, int] = (0, 0)
+    calls: Range = (0, 0)
     """The positions [lo, hi) of the script's calls to actors that a replay will skip."""
     files: int = 0
     """This many of the first `blobs` are tasks' large files (see `Stored.is_file`)."""
@@ -276,7 +282,7 @@ class Sealed(Event, tag=42, frozen=True):
 
     blob: bytes
     size: int
-    parts: tuple[tuple[int, int, int], ...]
+    parts: tuple[StageRange, ...]
     """The ranges of whole segments that leave stages which stay, each as (stage, lo, hi)."""
     finished: tuple[int, ...]
     """The stages that leave the state altogether."""
@@ -324,7 +330,7 @@ class ActorCreated(Event, tag=36, frozen=True):
     name: str
     function: bytes
     arguments: bytes
-    blobs: tuple[tuple[bytes, int], ...]
+    blobs: tuple[SizedBlob, ...]
     options: StageOptions
     stateless: bool
     digest: bytes

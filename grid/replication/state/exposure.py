@@ -11,10 +11,10 @@ says that it does.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable
 
 from grid.ipc.reuse import book
-from grid.replication.state.events import JobEvent, Noted
+from grid.replication.state.events import JobEvent, Noted, Notes
 from grid.replication.state.job_state import TOLD_MAX
 
 _LEADER = "reports exposure:"
@@ -25,11 +25,11 @@ class Exposure:
 
     def __init__(self, record: Callable[[JobEvent], None]) -> None:
         """`record` appends an event to the log."""
-        self._notes: Mapping[str, bytes] = {}
+        self._notes: Notes = {}
         self._record = record
         self._lowest: dict[tuple[bytes, int], int] = {}
 
-    def begin(self, epoch: int, notes: Mapping[str, bytes]) -> None:
+    def begin(self, epoch: int, notes: Notes) -> None:
         """Record that the leader of this term writes the notes. The log has `notes` so far."""
         self._notes = notes
         self._record(Noted(f"{_LEADER}{epoch}", b""))
@@ -43,12 +43,12 @@ class Exposure:
                     self._record(Noted(_key(peer, flag), b"%d" % stage))
 
 
-def is_recorded(notes: Mapping[str, bytes]) -> bool:
+def is_recorded(notes: Notes) -> bool:
     """Return True if any of a job's leaders has recorded what reuse needs."""
     return any(key.startswith(_LEADER) for key in notes)
 
 
-def is_complete(notes: Mapping[str, bytes], epochs: Iterable[int]) -> bool:
+def is_complete(notes: Notes, epochs: Iterable[int]) -> bool:
     """Return True if no note can be missing. `epochs` are those in which the job had a leader.
 
     The first leader doesn't count. If its release is too early, its stages have no keys anyway.
@@ -57,7 +57,7 @@ def is_complete(notes: Mapping[str, bytes], epochs: Iterable[int]) -> bool:
     return reported and len(notes) < TOLD_MAX
 
 
-def flags_of(notes: Mapping[str, bytes], peer: bytes, stage: int) -> int:
+def flags_of(notes: Notes, peer: bytes, stage: int) -> int:
     """Return the flags for the results that `peer` has contributed to a stage."""
     return sum(
         flag for flag in book.OUTSIDE if _stage(notes.get(_key(peer, flag)), stage + 1) <= stage

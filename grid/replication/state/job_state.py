@@ -174,7 +174,7 @@ class JobState:
         yield from self.sealed_work.blobs()
         for checkpoint in self.checkpoints.values():
             yield from checkpoint.stored()
-        yield from (Stored(blob, size, 0, size, ()) for blob, size in self.actors.blobs())
+        yield from (Stored(blob, size, 0, size) for blob, size in self.actors.blobs())
         for stage in self.stages.values():
             yield from itertools.chain.from_iterable(stage.blobs.values())
         for number in self._blob_numbers():

@@ -185,7 +185,7 @@ class RangeTable:
         self._starts.insert(at + 1, upper.lows[0])
 
 
-def _span(block: _Block, lo: int, hi: int) -> tuple[int, int]:
+def _span(block: _Block, lo: int, hi: int) -> Range:
     """Return the positions [first, last) of the rows in `block` that overlap [lo, hi)."""
     first = bisect_right(block.lows, lo) - 1
     if first < 0 or block.rest[WIDTH * first] <= lo:

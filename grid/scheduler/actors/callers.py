@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Final
 from blake3 import blake3
 
 from grid.ipc import wire
+from grid.ipc.ranges import Range
 from grid.replication.state.actors import SCRIPT, TASK_BYTES, Caller, Made
 from grid.replication.state.events import Origin
 
@@ -56,7 +57,7 @@ class Link:
     """The position after the last answer that was sent in a `wire.ActorAhead`."""
     held: list[int] = field(default_factory=list)
     """The positions of the answers that are held back until the next sweep."""
-    spare: tuple[int, int] = (0, 0)
+    spare: Range = (0, 0)
     """The latest `wire.ActorCalls.spare`."""
     is_superseded: bool = False
     """True if a later attempt at the caller's task has made calls."""

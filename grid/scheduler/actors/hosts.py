@@ -18,7 +18,7 @@ from grid.ipc import wire
 from grid.ipc.ranges import TaskRange
 from grid.protocol import limits
 from grid.protocol.errors import RefusedError
-from grid.replication.state.actors import Received, size_of
+from grid.replication.state.actors import Actor, Received, size_of
 from grid.replication.state.events import (
     ActorAnswered,
     ActorCreated,
@@ -28,6 +28,7 @@ from grid.replication.state.events import (
 )
 from grid.scheduler.actors.callers import ACTOR_PATH, Link, Waits
 from grid.scheduler.actors.record import DROPPED, ActorRecord, check_size
+from grid.scheduler.ledger import Table
 from grid.scheduler.tasks.dispatcher import Dispatcher, Function, Item, StageOwner
 
 if TYPE_CHECKING:
@@ -91,6 +92,9 @@ class Hosts(StageOwner):
         self._record = actors.record
         self._hosts: dict[bytes, _Host] = {}
 
+    def _actor_of(self, host: _Host) -> Actor:
+        return self._record.table.actors[host.actor]
+
     def __len__(self) -> int:
         return len(self._hosts)
 
@@ -104,7 +108,7 @@ class Hosts(StageOwner):
         self._hosts[created.actor] = _Host(created.actor, stage)
 
         def declare(
-            stage: StageState, lo: int, table: list[tuple[int, int, bytes]], data: bytes | None
+            stage: StageState, lo: int, table: Table, data: bytes | None
         ) -> list[TaskRange]:
             if index is not None and self._actors.replayer is not None:
                 return self._actors.replayer.declare(stage, lo, table, data)
@@ -125,7 +129,7 @@ class Hosts(StageOwner):
             return
         if host.link is not None and host.link is not link:
             self._actors.dismiss(host.link)
-        actor = self._record.table.actors[host.actor]
+        actor = self._actor_of(host)
         host.link, link.serves, host.was_asked_to_save = link, host.actor, False
         host.sent, host.done, host.owed_bytes = actor.start, actor.start, 0
         if actor.snapshot == DROPPED:
@@ -152,7 +156,7 @@ class Hosts(StageOwner):
 
     def _feed(self, host: _Host) -> None:
         """Send the worker its next calls, each with its recorded answer if it has one."""
-        actor, link = self._record.table.actors[host.actor], host.link
+        actor, link = self._actor_of(host), host.link
         if link is None or self._record.is_backlogged:
             return
         if host.owed_bytes >= CREDIT_BYTES / 2:
@@ -194,7 +198,7 @@ class Hosts(StageOwner):
             self._cannot_rebuild(host)
 
     def _cannot_rebuild(self, host: _Host) -> None:
-        name = self._record.table.actors[host.actor].created.name
+        name = self._actor_of(host).created.name
         self._actors.fail(
             f"the actor {name} has lost its worker, and can't be rebuilt: it can't be pickled, and "
             "there was no room to keep its calls. Give it __getstate__ and __setstate__, or use "
@@ -213,7 +217,7 @@ class Hosts(StageOwner):
         elif isinstance(message, wire.ActorDone):
             self._done(host, message.answers)
         else:
-            actor = self._record.table.actors[host.actor]
+            actor = self._actor_of(host)
             self._record.adopt((host.stage.index, 0), [message.snapshot])
             if message.snapshot is not None and host.done >= actor.base and host.done > actor.start:
                 calls = actor.calls[: host.done - actor.base]
@@ -226,7 +230,7 @@ class Hosts(StageOwner):
                 self._scheduler.changed()
 
     def _done(self, host: _Host, answers: tuple[wire.Parcel, ...]) -> None:
-        actor = self._record.table.actors[host.actor]
+        actor = self._actor_of(host)
         if host.done + len(answers) > host.sent:
             raise RefusedError(f"an actor has answered {len(answers)} calls that it did not get")
         new = answers[actor.answered - host.done :]
@@ -255,7 +259,7 @@ class Hosts(StageOwner):
             host.link.serves = b""
         if (failed := item.failure) is None:
             return
-        for call in self._record.table.actors[host.actor].unanswered:
+        for call in self._actor_of(host).unanswered:
             if call.owner:
                 self._actors.waits.add(call.owner, host.actor, -1)
         text = f"the {stage.name} has failed: {failed.message[:FAILURE_CHARS_MAX]}"
@@ -266,7 +270,7 @@ class Hosts(StageOwner):
     async def save(self) -> None:
         """Wait until every actor that can be pickled has a snapshot that covers its calls."""
         for host in list(self._hosts.values()):
-            actor = self._record.table.actors[host.actor]
+            actor = self._actor_of(host)
             if actor.start < actor.end and not actor.created.stateless:
                 host.save_at, host.was_asked_to_save = actor.end, False
                 self._feed(host)

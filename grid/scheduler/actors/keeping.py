@@ -8,15 +8,15 @@ recorder holds back all later events meanwhile. The actor and its callers don't 
 from __future__ import annotations
 
 import errno
-from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
 import trio
 
 from grid.protocol import features
+from grid.protocol.codec import BlobSizes
 from grid.protocol.job import FAILED, BlobRef, Stored
-from grid.scheduler.extension import Extension, Run
+from grid.scheduler.extension import DeleteBlobs, Extension, Run
 from grid.scheduler.recorder import EventRecorder, Recorder
 from grid.storage import payload as payloads
 from grid.storage.blobs.blob import StoreFull
@@ -50,7 +50,7 @@ class ActorKeeping(Extension):
         actors: Actors,
         data: JobData,
         nursery: trio.Nursery,
-        delete: Callable[[list[bytes]], Awaitable[None]],
+        delete: DeleteBlobs,
         run: Run | None,
     ) -> None:
         """`delete` deletes blobs once the events so far are committed."""
@@ -70,9 +70,8 @@ class ActorKeeping(Extension):
             actors.record.volume_store.disk_failed = run.disk_failed
             if features.ACTORS in (state := replica.job_state).needs:
                 actors.restore(state.actors, [each.calls for each in state.checkpoints.values()])
-            if run.copies is not None:
-                for blob, size in state.actors.blobs():
-                    run.copies.add(blob, size, vital=True)
+            for blob, size in state.actors.blobs():
+                run.copies.add(blob, size, vital=True)
         if isinstance(scheduler.recorder, EventRecorder):
             scheduler.recorder.keep = partial(_keep_or_restart, run)
 
@@ -105,7 +104,7 @@ async def _fetch(
 
     Raises OSError, StoreFull or BlobLostError.
     """
-    if copies is None or await copies.fetch(Stored(volume.id, volume.size, 0, 1, ())):
+    if copies is None or await copies.fetch(Stored(volume.id, volume.size, 0, 1)):
         return await data.read(volume)
     if tries == QUIET_TRIES_MAX:
         recorder.tell(
@@ -117,9 +116,9 @@ async def _fetch(
     return None
 
 
-async def _keep_or_restart(run: Run, blobs: dict[bytes, int]) -> None:
+async def _keep_or_restart(run: Run, blobs: BlobSizes) -> None:
     """Get `blobs` onto the replicas, or else go back to what the log has."""
-    if run.replica is None or run.copies is None or await _keep(run.copies, run.replica, blobs):
+    if run.replica is None or await _keep(run.copies, run.replica, blobs):
         return
     if run.epoch >= EPOCHS_MAX:
         run.end(FAILED, None, "the data of an actor's call was lost: submit the job again")
@@ -129,14 +128,14 @@ async def _keep_or_restart(run: Run, blobs: dict[bytes, int]) -> None:
     await trio.sleep_forever()
 
 
-async def _keep(copies: CopyManager, replica: Replica, blobs: dict[bytes, int]) -> bool:
+async def _keep(copies: CopyManager, replica: Replica, blobs: BlobSizes) -> bool:
     """Copy `blobs` here, and to a majority of the replicas. Return False if one of them is lost.
 
     If the replicas can't take the blobs in time, the job goes on with the copies that exist.
     """
     for blob, size in blobs.items():
         try:
-            body = await copies.fetch(Stored(blob, size, 0, min(size, 1), ()))
+            body = await copies.fetch(Stored(blob, size, 0, min(size, 1)))
         except (OSError, StoreFull):
             return False
         if body is None:

@@ -27,7 +27,9 @@ from grid.replication.state.actors import ActorTable, Answer, own_blobs, stored_
 from grid.replication.state.events import ActorEvent, ActorSaved, ActorsTrimmed
 from grid.scheduler.actors.archive import VolumeStore
 from grid.scheduler.actors.volumes import VOLUME_BYTES, Draft, OpenWork
+from grid.scheduler.extension import DeleteBlobs
 from grid.storage.blobs.blob import StoreFull
+from grid.storage.stored_blobs import Task
 
 if TYPE_CHECKING:
     from grid.scheduler.tasks.dispatcher import Dispatcher
@@ -86,7 +88,7 @@ class ActorRecord:
         self._scheduler = scheduler
         self._open_work = open_work
         self._nursery: trio.Nursery | None = None
-        self._delete: Callable[[list[bytes]], Awaitable[None]] | None = None
+        self._delete: DeleteBlobs | None = None
         self._step_bytes = STEP_BYTES_MAX
         self._blobs: set[bytes] = set()
         """The blobs that hold arguments or answers of calls in the table. One that a volume names
@@ -104,7 +106,7 @@ class ActorRecord:
         self,
         nursery: trio.Nursery,
         hold: Callable[[bytes], bool],
-        delete: Callable[[list[bytes]], Awaitable[None]],
+        delete: DeleteBlobs,
         quota_bytes: int,
     ) -> None:
         """Prepare for events. `delete` deletes blobs once the events so far are committed."""
@@ -144,7 +146,7 @@ class ActorRecord:
             self._nursery.start_soon(self._flush)
         return answered
 
-    def adopt(self, task: tuple[int, int], parcels: Iterable[Parcel | None]) -> None:
+    def adopt(self, task: Task, parcels: Iterable[Parcel | None]) -> None:
         """Take over the blobs of these parcels from the task that has stored them.
 
         A replay would otherwise run the finished task again, once the blobs have been deleted.

@@ -37,6 +37,7 @@ from grid.scheduler.actors.record import ActorRecord, check_size
 from grid.scheduler.actors.script_replay import ScriptReplay
 from grid.scheduler.actors.volumes import HEADER, OpenWork
 from grid.scheduler.tasks.dispatcher import Dispatcher, Function, Item
+from grid.storage.stored_blobs import Task
 
 if TYPE_CHECKING:
     from grid.protocol.signed import StageOptions
@@ -125,7 +126,7 @@ class Actors:
         if self.exist:
             stage.options = msgspec.structs.replace(stage.options, pure=False)
 
-    def seed_of(self, parent: tuple[int, int], place: tuple[int, int]) -> int:
+    def seed_of(self, parent: Task, place: tuple[int, int]) -> int:
         """Return `StageOptions.seed` for the stage that the task `parent` opens in `place`."""
         above = origin_of(self._scheduler.ledger, self.hosts.stages, (*parent, place[0]))
         return 1 << 62 | int.from_bytes(step(above.identity, place[1])[:7])
@@ -465,11 +466,14 @@ class Actors:
     async def _delivered(self) -> None:
         """Wait until the callers' peers have taken most of the messages that were sent to them."""
         while any(  # noqa: ASYNC110
-            self.unsent(link.peer) > UNSENT_MAX for links in self._links.values() for link in links
+            self.unsent(link.peer) > UNSENT_MAX for link in self._all_links()
         ):
             await trio.sleep(UNSENT_AGAIN_S)
 
     # ---- processes ----
+
+    def _all_links(self) -> list[Link]:
+        return [link for links in self._links.values() for link in links]
 
     def sweep(self) -> None:
         """Free slots for the actors if they need any. Call this periodically.
@@ -479,7 +483,7 @@ class Actors:
         """
         before, self._queued = self._queued, self.hosts.queued()
         self._is_starved = bool(before) and before == self._queued
-        for link in [link for links in self._links.values() for link in links if link.held]:
+        for link in [link for link in self._all_links() if link.held]:
             held, link.held = link.held, []
             self._send(link, held)
         self.stall()
@@ -490,7 +494,7 @@ class Actors:
         A caller otherwise keeps its slot. If it didn't, each call would start another worker.
         """
         if self.hosts.need_slots():
-            for link in [link for links in self._links.values() for link in links]:
+            for link in self._all_links():
                 if link.wanted and link is not self.script:
                     link.post(wire.ActorStalled(), b"")
 

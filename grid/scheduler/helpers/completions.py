@@ -22,11 +22,12 @@ import logging
 from collections import Counter, deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, NamedTuple, TypeAlias
 
 import trio
 
 from dht.core.bounded import BoundedTable
+from dht.core.identity import PeerId, short_id
 from grid.ipc import wire
 from grid.ipc.ranges import RangeSet, TaskRange
 from grid.protocol.errors import FencedError, NotLeadingError, RefusedError
@@ -48,7 +49,6 @@ from grid.storage.payload import Payload
 from grid.worker.stealing.completions import UNACKNOWLEDGED_MAX
 
 if TYPE_CHECKING:
-    from dht.core.identity import PeerId
     from grid.scheduler.scheduler import Scheduler
     from grid.storage.job_blobs import JobData
     from grid.transport.outgoing import OutgoingQueue
@@ -68,6 +68,9 @@ again. Up to this many results are kept until then. Any others are dropped, and 
 again.
 """
 log = logging.getLogger(__name__)
+
+_SessionKey: TypeAlias = tuple[PeerId, int]
+"""A helper, and the number of one of its sessions."""
 
 
 class Completions:
@@ -98,10 +101,10 @@ class Completions:
         """The estimated time until all announced large results have arrived."""
         self._transfers: dict[_Transfer, None] = {}
         """The large results that are being fetched or are queued for fetching, oldest first."""
-        self._sessions: BoundedTable[tuple[PeerId, int], _Session] = BoundedTable(SESSIONS_MAX)
+        self._sessions: BoundedTable[_SessionKey, _Session] = BoundedTable(SESSIONS_MAX)
         self._undeclared: dict[int, deque[_Undeclared]] = {}
         self._undeclared_count = 0
-        self._unacknowledged: dict[tuple[PeerId, int], _Session] = {}
+        self._unacknowledged: dict[_SessionKey, _Session] = {}
         self._wake = trio.lowlevel.ParkingLot()
 
     def take(self, peer: PeerId, signed: Signed, exposure: int = 0) -> None:
@@ -180,7 +183,7 @@ class Completions:
         batch.session.taken.add(batch.number, batch.number + 1)
         self._acknowledge(batch.key, batch.session)
 
-    def _acknowledge(self, key: tuple[PeerId, int], session: _Session) -> None:
+    def _acknowledge(self, key: _SessionKey, session: _Session) -> None:
         peer, number = key
         if peer == self._scheduler.me:
             return
@@ -217,7 +220,7 @@ class Completions:
                 scheduler.check_segment(result.stage, task, result.segment)
             scheduler.gate.helper_result(peer, batch.public_key, result, body, stored)
         except RefusedError as error:
-            log.debug("a result from %s was refused: %s", peer.hex()[:8], error)
+            log.debug("a result from %s was refused: %s", short_id(peer), error)
             payloads.release(body)
 
     def _may_be_declared(self, result: ResultRange) -> bool:
@@ -313,7 +316,7 @@ class Completions:
                 peer, failure.stage, failure.function, failed, failure.exception
             )
         except RefusedError as error:
-            log.debug("a failure reported by %s was refused: %s", peer.hex()[:8], error)
+            log.debug("a failure reported by %s was refused: %s", short_id(peer), error)
 
     async def _fetch(self, batch: _Batch, results: list[_Transfer]) -> None:
         """Fetch the large results of a batch.
@@ -393,7 +396,7 @@ class _Transfer:
 class _Batch:
     """A batch that has been received and is not acknowledged yet."""
 
-    key: tuple[PeerId, int]
+    key: _SessionKey
     session: _Session
     number: int
     public_key: bytes

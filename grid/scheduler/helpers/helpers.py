@@ -18,7 +18,6 @@ passes all these messages to the job's `Helpers` object.
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -27,8 +26,9 @@ from typing import TYPE_CHECKING
 
 import trio
 
-from dht.core.identity import Identity, PeerId
-from grid.ipc.ranges import Range, RangeSet, TaskRange
+from dht.core.callbacks import NameOf, PeerPredicate
+from dht.core.identity import Identity, PeerId, short_id
+from grid.ipc.ranges import Range, RangeSet, StageRange, TaskRange
 from grid.protocol import limits
 from grid.protocol.errors import FencedError, RefusedError
 from grid.protocol.messages import (
@@ -78,7 +78,6 @@ BEAT_MS = round(limits.HEARTBEAT_S * 1e3)
 """The interval between a helper's heartbeats, unless the leader asks for another one."""
 DECLARATIONS_CACHED = 256
 """The number of stages whose signed declarations are kept. Any other is signed again on demand."""
-log = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True)
@@ -89,17 +88,17 @@ class HelperPolicy:
     """Returns False if this peer might have lost the leadership, for example while its machine was
     suspended. `Helpers` calls this function before it grants tasks and before it accepts results.
     """
-    is_barred: Callable[[PeerId], bool] = lambda peer: False
+    is_barred: PeerPredicate = lambda peer: False
     """Returns True if a peer is quarantined because it has returned a wrong result. A quarantined
     peer is barred from this job and from all other jobs with the same owner.
     """
-    lacks_feature: Callable[[PeerId], bool] = lambda peer: False
+    lacks_feature: PeerPredicate = lambda peer: False
     """Returns True if a peer lacks a feature that the job needs. Such a peer must not hold tasks.
     """
     need: NeedHandler = allow_feature
     on_blocked: Callable[[PeerId, str], None] = lambda peer, reason: None
     """Called with a peer that can't run the job's tasks, and with the reason."""
-    name_of: Callable[[PeerId], str] = lambda peer: peer.hex()[:8]
+    name_of: NameOf = short_id
     """A function that returns a machine's name for a message to the user."""
     open_gate: Callable[[GateContext], ResultGate] = lambda context: ResultGate(context.scheduler)
     """Builds the gate through which the job's results reach the scheduler. With `--verify`, the
@@ -355,7 +354,7 @@ class Helpers:
                 works = self.granter.taken(peer, number)
                 self.scheduler.claims.grant(peer, works, trio.current_time())
                 self._referrals.heard(peer)
-                self.scheduler.tallies[peer].stolen += sum(work.hi - work.lo for work in works)
+                self.scheduler.tallies[peer].stolen += sum(work.size for work in works)
             case Claims():
                 self._claims(peer, message)
             case Completed(signed=signed):
@@ -434,9 +433,7 @@ class Helpers:
         if over := (*self._over(message), *unproven):
             self._outgoing.post(peer, Drop(self.scheduler.job, self.epoch, over))
 
-    def _requeue(
-        self, claimed: Mapping[int, RangeSet], returned: Iterable[tuple[int, int, int]]
-    ) -> None:
+    def _requeue(self, claimed: Mapping[int, RangeSet], returned: Iterable[StageRange]) -> None:
         """Queue the tasks that a helper had `claimed` and has `returned`.
 
         A task that also has a duplicate on another machine is left to that machine.
@@ -454,9 +451,10 @@ class Helpers:
                 for part in table.get(stage, ()):
                     tasks.remove(*part)
             for part in tasks:
-                scheduler.reruns.lost([TaskRange(stage, *part)])
-                scheduler.run_again(TaskRange(stage, *part))
-                scheduler.gate.declined(TaskRange(stage, *part))
+                work = TaskRange(stage, *part)
+                scheduler.reruns.lost([work])
+                scheduler.run_again(work)
+                scheduler.gate.declined(work)
 
     def rests(self, peer: PeerId) -> None:
         """Stop expecting a peer to run tasks or checks, until it asks for tasks again."""

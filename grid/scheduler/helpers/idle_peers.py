@@ -8,9 +8,8 @@ many.
 
 from __future__ import annotations
 
-from collections.abc import Callable
-
 from dht.core.bounded import BoundedTable
+from dht.core.callbacks import PeerPredicate
 from dht.core.identity import PeerId
 from grid.protocol import limits
 
@@ -62,7 +61,7 @@ class IdlePeers:
         count = min(count, len(self._seeking), limits.WAITING_THIEVES_MAX)
         return [self._seeking.popitem(last=False)[0] for _ in range(count)]
 
-    def unpark_if(self, condition: Callable[[PeerId], bool]) -> list[PeerId]:
+    def unpark_if(self, condition: PeerPredicate) -> list[PeerId]:
         """Unpark and return the peers that meet the condition."""
         peers = list(filter(condition, self.parked))
         for peer in peers:

@@ -30,6 +30,7 @@ from typing import Final, NamedTuple
 
 from dht.core.identity import PeerId
 from grid.ipc.ranges import Range, RangeSet
+from grid.protocol.codec import SizedBlob
 
 MOVE_BYTES_MIN: Final = 1 << 20
 """Inputs smaller than this do not affect where a task runs, because moving them is as fast as
@@ -75,7 +76,7 @@ class Choice(NamedTuple):
 
 
 class _Task(NamedTuple):
-    reads: list[tuple[bytes, int]]
+    reads: list[SizedBlob]
     declared_s: float
 
 
@@ -123,7 +124,7 @@ class Locality:
         charged an equal share of its size.
         """
         readers = Counter(read.blob for read in reads if read.whole)
-        by_task: dict[int, list[tuple[bytes, int]]] = {}
+        by_task: dict[int, list[SizedBlob]] = {}
         for task, blob, size, whole, _ in reads:
             by_task.setdefault(task, []).append((blob, size // readers[blob] if whole else size))
         of_inputs = {

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING
 import trio
 
 from dht.core.bounded import BoundedTable
-from dht.core.identity import PeerId
+from dht.core.identity import PeerId, peer_from_hex
 from grid.ipc.ranges import Range, RangeSet, TaskRange
 from grid.protocol import limits
 from grid.protocol.errors import RefusedError
@@ -126,7 +126,7 @@ class Placement:
                 name = bytes.fromhex(blob)
                 found.append(Read(task, name, size, whole, name in inputs))
                 for peer in filter(None, holders):
-                    self.holds(PeerId(bytes.fromhex(peer)), name)
+                    self.holds(peer_from_hex(peer), name)
         except ValueError as error:
             raise RefusedError(
                 f"the list of blobs that the tasks read is invalid: {error}"

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING
 import trio
 
 from dht.core.backoff import Backoff
-from dht.core.identity import BadSignature, PeerId
+from dht.core.identity import BadSignature, PeerId, short_id
 from grid.ipc.ranges import TaskRange
 from grid.protocol import limits
 from grid.protocol.codec import CodecError
@@ -114,7 +114,7 @@ class Reclaimer:
                 CodecError,
                 trio.TooSlowError,
             ) as error:
-                log.debug("tasks could not be taken back from peer %s: %s", victim.hex()[:8], error)
+                log.debug("tasks could not be taken back from peer %s: %s", short_id(victim), error)
         return False
 
     def _take(self, victim: PeerId, give: Give) -> bool:

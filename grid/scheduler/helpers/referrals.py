@@ -15,6 +15,7 @@ from bisect import bisect
 from collections.abc import Callable
 from typing import Final
 
+from dht.core.callbacks import PeerPredicate
 from dht.core.identity import PeerId
 from grid.protocol import limits
 
@@ -59,7 +60,7 @@ class Referrals:
         such recommendation, and the number of them.
         """
 
-    def spare(self, is_suspect: Callable[[PeerId], bool]) -> int:
+    def spare(self, is_suspect: PeerPredicate) -> int:
         """Return the number of tasks that the holders can spare, apart from suspect holders."""
         return sum(max(0, self._surplus(peer)) for peer in self._holders if not is_suspect(peer))
 
@@ -72,7 +73,7 @@ class Referrals:
             self._holders.pop(peer, None)
 
     def choose(
-        self, thief: PeerId, now_s: float, allowed: Callable[[PeerId], bool] = lambda peer: True
+        self, thief: PeerId, now_s: float, allowed: PeerPredicate = lambda peer: True
     ) -> tuple[PeerId, ...]:
         """Return the holders that the idle peer `thief` should ask, best first, then fallbacks."""
         own = int.from_bytes(thief[-8:], "big")

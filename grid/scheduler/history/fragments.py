@@ -15,8 +15,9 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
+from dht.core.identity import short_hash
 from grid import msgpack
-from grid.ipc.ranges import Range, RangeSet
+from grid.ipc.ranges import Range, RangeSet, StageRange
 from grid.protocol import codec
 from grid.replication.state.events import StageOpened, TaskFailed
 from grid.replication.state.history import Volume
@@ -95,7 +96,7 @@ def newest_first(volume: Volume, data: bytes) -> Iterator[Fragment]:
         try:
             packed = zlib.decompressobj().decompress(frame, FRAME_BYTES_MAX)
         except zlib.error as error:
-            raise ValueError(f"volume {volume.blob.hex()[:12]} is damaged: {error}") from None
+            raise ValueError(f"volume {short_hash(volume.blob)} is damaged: {error}") from None
         yield from (each for each in codec.decode(packed, list[Fragment]) if each.root in roots)
 
 
@@ -109,7 +110,7 @@ class Draft:
 
     def __init__(self, state: JobState, opened: RangeSet, settled: Mapping[int, RangeSet]) -> None:
         self.fragments: list[Fragment] = []
-        self.parts: list[tuple[int, int, int]] = []
+        self.parts: list[StageRange] = []
         self.finished: list[int] = []
         """`parts` and `finished` are the fields of the event `Sealed`."""
         self._rows = 0

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import errno
-from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Final
 
 import trio
@@ -12,7 +11,7 @@ import trio
 from grid.protocol.errors import NotLeadingError, in_one_line
 from grid.replication.state.events import Sealed
 from grid.replication.state.history import MERGED_VOLUMES
-from grid.scheduler.extension import Extension, Run
+from grid.scheduler.extension import DeleteBlobs, Extension, Run
 from grid.scheduler.history import fragments
 from grid.scheduler.history.volumes import read_volume
 from grid.scheduler.recorder import INLINE_JOB_BYTES, EventRecorder
@@ -43,11 +42,10 @@ class Sealer(Extension):
         recorder: EventRecorder,
         ledger: Ledger,
         store: BlobStore,
-        delete: Callable[[list[bytes]], Awaitable[None]],
+        delete: DeleteBlobs,
     ) -> None:
         """`delete` deletes blobs once the events so far are committed."""
         assert run.replica is not None, "only a job with a log seals its work"
-        assert run.copies is not None, "a job with a log has copies of its blobs"
         self.tasks = (self._watch,)
         self._run, self._replica, self._copies = run, run.replica, run.copies
         self._recorder = recorder

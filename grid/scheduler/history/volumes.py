@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 async def read_volume(copies: CopyManager, volume: Volume) -> bytes | None:
     """Return a volume's bytes, or None if no machine offers it. Raises OSError."""
     try:
-        body = await copies.fetch(Stored(volume.blob, volume.size, 0, volume.size, ()))
+        body = await copies.fetch(Stored(volume.blob, volume.size, 0, volume.size))
     except StoreFull as error:
         raise OSError(errno.ENOSPC, in_one_line(error)) from error
     return None if body is None else payloads.read(body)

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from grid.ipc.ranges import RangeSet
+from grid.ipc.ranges import Range, RangeSet
 from grid.protocol import limits
 from grid.replication.state.events import TaskFailed, Where
 from grid.replication.state.records import Done, Piece, StageRecord
@@ -30,6 +30,11 @@ class Entry(NamedTuple):
     is lost. `result` can hold the values of several tasks, and `first` is the number of the first
     of those tasks.
     """
+
+    @property
+    def turns(self) -> Range:
+        """The positions of the tasks in the delivery order, if `turn` is not -1."""
+        return self.turn, self.turn + self.hi - self.lo
 
     def part(self, lo: int, hi: int) -> Entry:
         """Return the entry for the subrange [lo, hi)."""

@@ -55,7 +55,7 @@ from grid.scheduler.replay.calls import Arguments, Call, Pool
 from grid.scheduler.replay.entries import Entry, entries, known_count, pieces
 from grid.scheduler.replay.items import Keys, kind_of
 from grid.scheduler.replay.order import Order
-from grid.scheduler.replay.record import JobRecord, Kind, Parent, kept_count
+from grid.scheduler.replay.record import First, JobRecord, Kind, Parent, kept_count
 
 POOL_CALLS_MAX: Final = 32_768
 """A call that has moved is looked for among this many of the earliest unused calls of its function.
@@ -140,7 +140,7 @@ class RecordMatcher:
         for stage in record.live.values():
             for entry in entries(stage) if stage.queues else ():
                 if entry.what is not None:
-                    turns.add(entry.turn, entry.turn + entry.hi - entry.lo)
+                    turns.add(*entry.turns)
         for stage in record.live.values():
             if stage.lost is not None:
                 turns.update(self._lost(stage, turns))
@@ -181,9 +181,7 @@ class RecordMatcher:
 
     # ---- stages ----
 
-    def open(
-        self, function: bytes, ordered: bool, parent: Parent, first: tuple[int, bytes] | None
-    ) -> int | None:
+    def open(self, function: bytes, ordered: bool, parent: Parent, first: First) -> int | None:
         """Return the index of the recorded stage that a new stage continues.
 
         `first` is the number of tasks and the digest of the new stage's first segment. A recorded
@@ -494,9 +492,7 @@ class RecordMatcher:
 
     def _is_used(self, entry: Entry) -> bool:
         """Return True if the result of any task in the entry has been handed out."""
-        if entry.turn >= 0 and self._used_turns.touches(
-            entry.turn, entry.turn + entry.hi - entry.lo
-        ):
+        if entry.turn >= 0 and self._used_turns.touches(*entry.turns):
             return True
         return entry.stage in self._used and self._used[entry.stage].touches(entry.lo, entry.hi)
 
@@ -505,7 +501,7 @@ class RecordMatcher:
         added = self._used.setdefault(entry.stage, RangeSet()).add(entry.lo, entry.hi)
         self._used_count += size_of(added)
         if entry.turn >= 0:
-            self._used_turns.add(entry.turn, entry.turn + entry.hi - entry.lo)
+            self._used_turns.add(*entry.turns)
             if self._used_turns.ranges > USED_TURN_RANGES_MAX:
                 self._used_turns.add(0, max(0, self.order.next_turn))
 
@@ -545,9 +541,7 @@ class RecordMatcher:
         """Stop the delivery from waiting for the unused recorded results of tasks [lo, hi)."""
         for entry in entries(record, lo, hi):
             if entry.turn >= 0:
-                self.order.strike_turns(
-                    self._used_turns.gaps(entry.turn, entry.turn + entry.hi - entry.lo)
-                )
+                self.order.strike_turns(self._used_turns.gaps(*entry.turns))
 
 
 def _unmatched(record: StageRecord, lo: int, hi: int, reuse: list[Reuse]) -> Iterator[Piece]:

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Final
 
 import trio
 
+from dht.core.identity import short_hash
 from grid.replication.state.job_state import JobState
 from grid.scheduler.history.volumes import read_volume
 from grid.scheduler.lost_blobs import DISCARDED_NEEDED
@@ -71,6 +72,6 @@ async def _index(job_state: JobState, copies: CopyManager, path: Path) -> JobRec
             await trio.to_thread.run_sync(record.add, volume, data or b"", abandon_on_cancel=True)
         except ValueError as error:
             why = "no machine offers it" if data is None else error
-            log.warning("the tasks in volume %s will run again: %s", volume.blob.hex()[:12], why)
+            log.warning("the tasks in volume %s will run again: %s", short_hash(volume.blob), why)
     copies.recorded(record.blobs.values())
     return record

@@ -9,15 +9,16 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from typing import TypeAlias
 
-from grid.ipc.ranges import Range
+from grid.ipc.ranges import Range, StageRange
 from grid.ipc.segment_hints import StageCuts
 from grid.protocol.job import Stored
 from grid.replication.state.job_state import Dropped, JobState
 from grid.replication.state.records import Done, Piece, StageRecord
 from grid.scheduler.history.fragments import Fragment
 from grid.scheduler.replay.entries import covered, first_segment, pieces
+from grid.storage.stored_blobs import Task
 
-Parent: TypeAlias = tuple[int, int] | None
+Parent: TypeAlias = Task | None
 """The stage and number of the task that opened a stage, or None if the script opened it."""
 Kind: TypeAlias = tuple[bytes, bool, Parent]
 """The properties by which stages match: the function, whether it is ordered, and the parent."""
@@ -89,7 +90,7 @@ class JobRecord:
         """Return the sealed fragments that overlap [lo, hi), without the tasks declared since."""
         return []
 
-    def parts(self, kind: Kind) -> Iterator[tuple[int, int, int]]:
+    def parts(self, kind: Kind) -> Iterator[StageRange]:
         """Yield (stage, lo, hi) for ranges that together contain all tasks of this kind."""
         for index in self._siblings.get(kind, ()):
             yield from ((index, lo, hi) for lo, hi in covered(self.live[index]))

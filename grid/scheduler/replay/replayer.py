@@ -31,7 +31,7 @@ import trio
 from dht.core.identity import PeerId
 from grid.ipc import segment_hints, wire
 from grid.ipc.phrases import plural
-from grid.ipc.ranges import RangeSet, TaskRange
+from grid.ipc.ranges import Range, RangeSet, TaskRange
 from grid.protocol import limits
 from grid.protocol.errors import RefusedError
 from grid.protocol.job import Stored
@@ -42,12 +42,14 @@ from grid.replication.state.events import (
     TaskFailed,
     Where,
 )
+from grid.scheduler.ledger import Table
 from grid.scheduler.replay.matching import Reuse
+from grid.scheduler.replay.record import First
 from grid.scheduler.replay.unsealer import Unsealer
 from grid.scheduler.tasks.dispatcher import Dispatcher, Item
 from grid.storage import payload as payloads
 from grid.storage.payload import FileSlice, Payload
-from grid.storage.stored_blobs import StoredBlobs
+from grid.storage.stored_blobs import StoredBlobs, Task
 
 if TYPE_CHECKING:
     from grid.scheduler.ledger import StageState
@@ -72,11 +74,6 @@ PREVIEW_BYTES_MAX: Final = 512 << 10
 QUIET_SWEEPS_MAX: Final = 2
 """The recorded order is abandoned after this many calls of `Replayer.sweep` without progress."""
 log = logging.getLogger(__name__)
-
-Table = list[tuple[int, int, bytes]]
-"""The segments that the script sends together (a page). Each is described by its number of tasks,
-its size in bytes and its BLAKE3 hash.
-"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -165,8 +162,8 @@ class Replayer:
         self,
         function: bytes,
         ordered: bool,
-        parent: tuple[int, int] | None,
-        first: tuple[int, bytes] | None,
+        parent: Task | None,
+        first: First,
     ) -> int | None:
         """Return the index of the recorded stage that a new stage continues, or None.
 
@@ -233,7 +230,7 @@ class Replayer:
         differing: list[tuple[int, int]] = []
         doubtful: list[_Comparing] = []
         reuses: list[tuple[Reuse, bool]] = []
-        cancelled: list[tuple[int, int]] = []
+        cancelled: list[Range] = []
         for number, (count, size, digest) in enumerate(table):
             piece = (
                 data[offset : offset + size]
@@ -383,7 +380,7 @@ class Replayer:
             await trio.sleep(COMPARE_S)
         self.same(number, ())
 
-    def same(self, number: int, ranges: Sequence[tuple[int, int]]) -> None:
+    def same(self, number: int, ranges: Sequence[Range]) -> None:
         """Handle the answer to comparison `number`.
 
         The tasks in `ranges` have the same arguments as in the record. The segment's other tasks

@@ -22,7 +22,7 @@ from typing import Any, Final
 from blake3 import blake3
 
 from dht.core.bounded import BoundedTable
-from grid.ipc.ranges import Range, RangeSet
+from grid.ipc.ranges import Range, RangeSet, StageRange
 from grid.ipc.segment_hints import StageCuts
 from grid.protocol import codec
 from grid.protocol.job import Stored
@@ -215,7 +215,7 @@ class SealedRecord(JobRecord):
         self._views[stage] = lo, hi, record
         return record
 
-    def parts(self, kind: Kind) -> Iterator[tuple[int, int, int]]:
+    def parts(self, kind: Kind) -> Iterator[StageRange]:
         unspent = "SELECT stage FROM stages WHERE NOT is_spent AND kind = ? ORDER BY stage"
         for (stage,) in self._scan(unspent, _key(kind)):
             tasks = RangeSet(self._scan("SELECT lo, hi FROM fragments WHERE stage = ?", stage))

@@ -31,6 +31,7 @@ from grid.protocol import codec
 from grid.protocol.errors import RefusedError
 from grid.protocol.job import Stored
 from grid.replication.state.events import DIGEST_BYTES, JobEvent, StageClosed, StageOpened
+from grid.scheduler.ledger import Table
 from grid.scheduler.replay.calls import Arguments
 from grid.scheduler.replay.items import kind_of
 from grid.scheduler.reuse.earlier import resources_of
@@ -142,7 +143,7 @@ class Reuser:
         replay: Declare | None,
         stage: StageState,
         lo: int,
-        table: list[tuple[int, int, bytes]],
+        table: Table,
         data: bytes | None,
     ) -> list[TaskRange]:
         if verdict is None or len(verdict.segments) != len(table):

@@ -37,7 +37,7 @@ class Reuse(Extension):
         """
         scheduler, place, run = self.scheduler, self.place, self.run
         place.setup = replace(place.setup, logs_keys=True)
-        if run.spec.reuse is None or run.copies is None:
+        if run.spec.reuse is None:
             return
         record = scheduler.recorder.again
         path = await place.data.path(run.spec.reuse.id, run.spec.reuse.size)

@@ -23,11 +23,12 @@ import math
 from collections.abc import Iterable, Mapping
 
 from dht.core.identity import PeerId
-from grid.ipc.ranges import RangeSet
+from grid.ipc.ranges import Range, RangeSet, StageRange, StageTasks
 from grid.protocol import limits
 from grid.protocol.errors import RefusedError
+from grid.worker.task_queue import by_stage
 
-StageRanges = Mapping[int, Iterable[tuple[int, int]]]
+StageRanges = Mapping[int, Iterable[Range]]
 
 
 class ClaimTable:
@@ -38,7 +39,7 @@ class ClaimTable:
         """The interval between heartbeats that the leader currently asks of each peer."""
         self.fenced: list[PeerId] = []
         """The peers whose processes must stop before their tasks run again (see `fence.py`)."""
-        self._held: dict[PeerId, dict[int, RangeSet]] = {}
+        self._held: dict[PeerId, StageTasks] = {}
         self._heard_s: dict[PeerId, float] = {}
         self._suspects: dict[int, list[RangeSet]] = {}
         """The unclaimed tasks of the most recent sweeps, newest first, by stage."""
@@ -69,7 +70,7 @@ class ClaimTable:
 
     def held(self, peer: PeerId, stage: int) -> RangeSet:
         """Return the tasks of a stage that the peer claims."""
-        return self._held.get(peer, {}).get(stage, RangeSet())
+        return self.table(peer).get(stage, RangeSet())
 
     def table(self, peer: PeerId) -> Mapping[int, RangeSet]:
         """Return all tasks that the peer claims, by stage."""
@@ -81,11 +82,11 @@ class ClaimTable:
 
     def total(self, peer: PeerId) -> int:
         """Return how many tasks the peer claims."""
-        return sum(ranges.count for ranges in self._held.get(peer, {}).values())
+        return sum(ranges.count for ranges in self.table(peer).values())
 
     def claim(self, peer: PeerId, held: StageRanges, now_s: float) -> None:
         """Replace the peer's claims with its heartbeat's. Raises RefusedError for a bad range."""
-        table: dict[int, RangeSet] = {}
+        table: StageTasks = {}
         for stage, ranges in held.items():
             ranges_held = table.setdefault(stage, RangeSet())
             for lo, hi in ranges:
@@ -95,11 +96,9 @@ class ClaimTable:
         self._held[peer] = table
         self._heard_s[peer] = now_s
 
-    def grant(self, peer: PeerId, works: Iterable[tuple[int, int, int]], now_s: float) -> None:
+    def grant(self, peer: PeerId, works: Iterable[StageRange], now_s: float) -> None:
         """Record that the peer claims the ranges that it was just granted, each (stage, lo, hi)."""
-        table = self._held.setdefault(peer, {})
-        for stage, lo, hi in works:
-            table.setdefault(stage, RangeSet()).add(lo, hi)
+        by_stage(works, self._held.setdefault(peer, {}))
         self._heard_s[peer] = now_s
 
     def settle(self, stage: int, lo: int, hi: int, by: PeerId | None = None) -> None:
@@ -121,10 +120,10 @@ class ClaimTable:
 
     def sweep(
         self,
-        missing: Mapping[int, Iterable[tuple[int, int]]],
+        missing: StageRanges,
         own: Mapping[int, RangeSet],
         now_s: float,
-    ) -> list[tuple[int, int, int]]:
+    ) -> list[StageRange]:
         """Return the ranges (stage, lo, hi) that are lost and must be queued again.
 
         Call this once per heartbeat. `missing` lists the tasks that still need a result, and `own`
@@ -133,7 +132,7 @@ class ClaimTable:
         for peer, heard_s in list(self._heard_s.items()):
             if now_s - heard_s > self.lease_s:
                 self.lose(peer)
-        requeue: list[tuple[int, int, int]] = []
+        requeue: list[StageRange] = []
         suspects: dict[int, list[RangeSet]] = {}
         for stage, ranges in missing.items():
             orphans = RangeSet(ranges)

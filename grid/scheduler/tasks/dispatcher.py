@@ -35,7 +35,7 @@ from grid.protocol.errors import RefusedError
 from grid.protocol.job import JobId, Stored
 from grid.protocol.resources import GPUS_MAX
 from grid.protocol.signed import StageOptions, segment_name
-from grid.scheduler.ledger import Ledger, StageState
+from grid.scheduler.ledger import Ledger, Pieces, StageState, Table
 from grid.scheduler.recorder import Recorder
 from grid.scheduler.tasks.claims import ClaimTable
 from grid.scheduler.tasks.granted import Granted
@@ -43,6 +43,7 @@ from grid.scheduler.tasks.reruns import Reruns
 from grid.scheduler.tracing import LeaderTracer
 from grid.storage import payload as payloads
 from grid.storage.payload import FileSlice, Payload
+from grid.storage.stored_blobs import Task
 from grid.worker.runner import TaskRunner
 from grid.worker.segments import Segment
 from grid.worker.task_queue import by_stage
@@ -52,7 +53,7 @@ if TYPE_CHECKING:
 
 COMMANDS_NOTE: Final = "commands"
 """The key under which the log of a job of commands has its `CommandCounts`."""
-Declare = Callable[[StageState, int, list[tuple[int, int, bytes]], bytes | None], list[TaskRange]]
+Declare = Callable[[StageState, int, Table, bytes | None], list[TaskRange]]
 """The signature of `Replayer.declare`, which looks a page up in an earlier leader's record."""
 
 
@@ -253,7 +254,7 @@ class Dispatcher:
         name: str,
         ordered: bool,
         options: StageOptions,
-        parent: tuple[int, int] | None,
+        parent: Task | None,
         index: int | None = None,
         submitted: bool = False,
     ) -> StageState:
@@ -293,7 +294,7 @@ class Dispatcher:
         self,
         stage: StageState,
         first: int,
-        pieces: list[tuple[int, int, tuple[bytes, ...]]],
+        pieces: Pieces,
         body: Payload,
         digests: list[bytes],
         declare: Declare | None = None,
@@ -589,8 +590,6 @@ class Dispatcher:
         return not self.unsettled
 
 
-def _table(
-    pieces: list[tuple[int, int, tuple[bytes, ...]]], digests: list[bytes]
-) -> list[tuple[int, int, bytes]]:
+def _table(pieces: Pieces, digests: list[bytes]) -> Table:
     """Return the number of tasks, the size and the hash of each segment."""
     return [(count, size, digest) for (count, size, _), digest in zip(pieces, digests, strict=True)]

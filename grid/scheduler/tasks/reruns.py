@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import contextlib
 import itertools
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 from typing import TYPE_CHECKING, Final, Protocol
 
 import trio
@@ -21,6 +21,7 @@ import trio
 from dht.core.rates import Buckets
 from grid.ipc.ranges import TaskRange
 from grid.protocol import codec, limits
+from grid.replication.state.events import Notes
 
 if TYPE_CHECKING:
     from grid.scheduler.ledger import Ledger
@@ -54,7 +55,7 @@ class Reruns:
         self._is_noted = True
         self._early_notes = Buckets(limits.STARTS_PER_S, limits.STARTS_BURST)
 
-    def inherit(self, notes: Mapping[str, bytes]) -> None:
+    def inherit(self, notes: Notes) -> None:
         """Take over the runs that an earlier leader has noted in the log."""
         with contextlib.suppress(codec.CodecError):
             for run in codec.decode(notes[NOTE], list[Run]) if NOTE in notes else ():

@@ -32,9 +32,10 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 import trio
 
 from dht.core.identity import PeerId
-from grid.ipc.ranges import RangeSet, TaskRange
+from grid.ipc.ranges import RangeSet, StageTasks, TaskRange
 from grid.protocol import limits
 from grid.protocol.resources import Resources
+from grid.scheduler.tasks.reruns import Run
 from grid.worker.task_queue import by_stage
 
 if TYPE_CHECKING:
@@ -104,14 +105,14 @@ class Speculator:
           result would also have to cross the network to reach the leader.
         - Late tasks that two peers other than the leader already hold.
         """
-        self._running: dict[PeerId, Sequence[tuple[int, int, int]]] = {}
+        self._running: dict[PeerId, Sequence[Run]] = {}
         """The (stage, task, attempt) in each busy worker, as its peer has last reported them."""
-        self._begun: dict[int, RangeSet] = {}
+        self._begun: StageTasks = {}
         """Those tasks by stage, as of the last sweep that found late tasks."""
         self._copied: set[PeerId] = set()
         """The peers whose waiting tasks are being copied. Stealing those too would waste a slot."""
 
-    def heard(self, peer: PeerId, running: Sequence[tuple[int, int, int]]) -> None:
+    def heard(self, peer: PeerId, running: Sequence[Run]) -> None:
         """Note the tasks that a peer's workers are running."""
         self._running[peer] = running
 

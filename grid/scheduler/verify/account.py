@@ -13,14 +13,15 @@ leader then fails the job if the script has used a result for which only liars v
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Final
 
 import msgspec
 
+from dht.core.callbacks import NamesOf
 from dht.core.identity import PeerId
 from grid.protocol import codec
-from grid.replication.state.events import Noted
+from grid.replication.state.events import Noted, Notes
 from grid.scheduler.verify.ruling import DOUBTS, Basis, Vote
 from grid.scheduler.verify.trust import Trust
 
@@ -59,9 +60,9 @@ class Account:
 
     def __init__(
         self,
-        notes: Mapping[str, bytes],
+        notes: Notes,
         recorder: EventRecorder,
-        names: Callable[[Iterable[PeerId]], str],
+        names: NamesOf,
         fail: Callable[[str], None],
     ) -> None:
         self.trust = codec.decode(notes[TRUST], Trust) if TRUST in notes else Trust()

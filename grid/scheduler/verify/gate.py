@@ -15,6 +15,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING
 
+from dht.core.identity import short_id
 from grid.ipc.ranges import TaskRange
 from grid.ipc.verification import LEFT_BEHIND, Mode, parse_mode
 from grid.protocol.job import FAILED, Stored
@@ -46,7 +47,7 @@ def open_gate(run: Run, members: Members, context: GateContext) -> ResultGate:
     if mode is None:
         return ResultGate(context.scheduler)
     recorder = context.scheduler.recorder
-    assert run.replica is not None, f"job {run.job.hex()[:8]} has --verify but no log"
+    assert run.replica is not None, f"job {short_id(run.job)} has --verify but no log"
     assert isinstance(recorder, EventRecorder), (
         f"a job with --verify needs an EventRecorder, but has a {type(recorder).__name__}"
     )

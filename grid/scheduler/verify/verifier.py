@@ -26,6 +26,7 @@ from typing import TYPE_CHECKING
 
 import trio
 
+from dht.core.callbacks import NamesOf, PeerPredicate
 from dht.core.identity import BadSignature, Identity, PeerId, verify
 from dht.core.membership import Chain
 from grid.ipc import wire
@@ -61,13 +62,13 @@ class Members:
     """Returns the certificate chain of this peer or of a connected peer. The chain is empty if the
     peer is not connected, or if it is unknown who invited the peer to the grid.
     """
-    is_barred: Callable[[PeerId], bool]
+    is_barred: PeerPredicate
     """Returns True if a peer is quarantined from all jobs of this job's owner."""
     accuse: Callable[[int, tuple[Signed, Signed, Signed]], None]
     """Publishes the evidence that a peer lied about a task. The evidence consists of three receipts
     (signed lists of result hashes): the liar's, and those of two peers that contradict it.
     """
-    names: Callable[[Iterable[PeerId]], str]
+    names: NamesOf
     """Returns the names of machines as a phrase for the user."""
 
 

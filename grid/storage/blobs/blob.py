@@ -6,13 +6,14 @@ receives. Peers transfer a large blob in chunks of 1 MiB.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from pathlib import Path
 from typing import NewType, TypeAlias
 
 from blake3 import blake3
 
-from dht.core.identity import PeerId
+from dht.core.callbacks import NameOf
+from dht.core.identity import PeerId, short_hash, short_id
 
 BlobId = NewType("BlobId", bytes)
 """The name of a blob: the 32-byte BLAKE3 hash of its content."""
@@ -71,13 +72,13 @@ class BlobUnavailable(Exception):
     def __init__(self, blob: BlobId, tried: Mapping[bytes, str]) -> None:
         self.blob = blob
         self.tried = dict(tried)
-        super().__init__(self.describe(lambda peer: peer.hex()[:12]))
+        super().__init__(self.describe(lambda peer: short_id(peer, 12)))
 
-    def describe(self, name: Callable[[PeerId], str]) -> str:
+    def describe(self, name: NameOf) -> str:
         """Return the error's text, in which each peer is called `name(peer)`."""
         reasons = "; ".join(f"{name(PeerId(peer))}: {why}" for peer, why in self.tried.items())
         return (
-            f"blob {self.blob.hex()[:12]} is not available from any peer "
+            f"blob {short_hash(self.blob)} is not available from any peer "
             f"({reasons or 'no holder is known'})"
         )
 

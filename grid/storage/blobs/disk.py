@@ -113,11 +113,9 @@ def is_full(error: OSError) -> bool:
 
 
 @contextmanager
-def opened(
-    disk: Disk, path: Path, flags: int = os.O_RDONLY, mode: int = FILE_MODE
-) -> Iterator[int]:
+def opened(disk: Disk, path: Path, flags: int = os.O_RDONLY) -> Iterator[int]:
     """Open a file, yield its descriptor, and close it when the block ends."""
-    fd = disk.open(path, flags, mode)
+    fd = disk.open(path, flags)
     try:
         yield fd
     finally:

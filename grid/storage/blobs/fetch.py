@@ -21,7 +21,8 @@ from typing import TypeAlias
 import trio
 
 from dht.core.bounded import BoundedTable
-from dht.core.identity import PeerId
+from dht.core.callbacks import NameOf, PeerPredicate
+from dht.core.identity import PeerId, short_id
 from grid.protocol.messages import Chunks, Fetching, decode, encode
 from grid.storage.blobs.blob import BLOB_BYTES_MAX, BlobId, BlobUnavailable
 from grid.storage.blobs.disk import opened, unlink_quietly, write_all
@@ -72,8 +73,8 @@ class Fetcher:
         chunks_in_flight_max: int = CHUNKS_IN_FLIGHT_MAX,
         request: Request | None = None,
         me: bytes = b"",
-        is_connected: Callable[[PeerId], bool] = lambda peer: False,
-        name: Callable[[PeerId], str] = lambda peer: peer.hex()[:8],
+        is_connected: PeerPredicate = lambda peer: False,
+        name: NameOf = short_id,
     ) -> None:
         """Create a fetcher.
 

@@ -32,6 +32,8 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
+from dht.core.callbacks import Clock
+from dht.core.identity import short_hash
 from grid.storage.blobs import disk as files
 from grid.storage.blobs.blob import (
     BLOB_BYTES_MAX,
@@ -96,7 +98,7 @@ class BlobStore:
         self,
         root: Path,
         quota_bytes: int,
-        clock: Callable[[], float] = time.time,
+        clock: Clock = time.time,
         disk: Disk | None = None,
         memory_bytes_max: int = MEMORY_BYTES_MAX,
     ) -> None:
@@ -231,7 +233,7 @@ class BlobStore:
             )
             synced = self._publish(temp, found, size)
             if found != blob:
-                raise ValueError(f"its hash is {found.hex()[:12]} instead of {blob.hex()[:12]}")
+                raise ValueError(f"its hash is {short_hash(found)} instead of {short_hash(blob)}")
         await self._pin_and_sync(blob, durable=True, synced=synced, owner=owner)
 
     def open_writer(self, blob: BlobId, size: int) -> Writer:
@@ -243,7 +245,7 @@ class BlobStore:
         if not 0 <= size <= BLOB_BYTES_MAX:
             raise ValueError(f"a blob's size must be from 0 to {BLOB_BYTES_MAX} bytes, not {size}")
         if blob in self.writing:
-            raise RuntimeError(f"blob {blob.hex()[:12]} has a writer already")
+            raise RuntimeError(f"blob {short_hash(blob)} has a writer already")
         room, taken = self._room, allocated(size)
         room.release(self._partials.take(blob))
         room.reserve(taken)

@@ -33,6 +33,7 @@ from typing import TypeAlias
 
 import trio
 
+from dht.core.callbacks import PeerPredicate
 from dht.core.identity import PeerId
 from grid.storage.blobs.blob import (
     BLOB_ID_BYTES,
@@ -96,7 +97,7 @@ class Transfer:
         owner: str,
         look: Look,
         first: int = 0,
-        is_connected: Callable[[PeerId], bool] = lambda peer: False,
+        is_connected: PeerPredicate = lambda peer: False,
     ) -> None:
         """Prepare a download from `holders`. If all of them fail, `more_holders` is called to find
         others.

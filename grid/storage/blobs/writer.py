@@ -15,14 +15,15 @@ A blob's chunks of 1 MiB may arrive in any order, and chunk number i belongs at 
 from __future__ import annotations
 
 import os
-from collections import OrderedDict
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from pathlib import Path
 
 from blake3 import blake3
 
-from grid.ipc.ranges import RangeSet
+from dht.core.bounded import BoundedTable
+from dht.core.identity import short_hash
+from grid.ipc.ranges import Range, RangeSet
 from grid.storage.blobs.blob import (
     BLOB_ID_BYTES,
     CHUNK_BYTES,
@@ -51,15 +52,12 @@ class KnownChunks:
 
     def __init__(self, read: Callable[[BlobId, int, int], Awaitable[bytes]]) -> None:
         self._read = read
-        self._places: OrderedDict[bytes, tuple[BlobId, int, int]] = OrderedDict()
+        self._places = BoundedTable[bytes, tuple[BlobId, int, int]](KNOWN_CHUNKS_MAX)
 
     def add(self, blob: BlobId, size: int, hashes: bytes) -> None:
         """Remember the chunks of a stored blob, whose concatenated hashes are `hashes`."""
         for index in range(min(chunk_count(size), KNOWN_CHUNKS_MAX)):
-            self._places[digest := _hash_at(hashes, index)] = blob, *chunk_span(size, index)
-            self._places.move_to_end(digest)
-        while len(self._places) > KNOWN_CHUNKS_MAX:
-            self._places.popitem(last=False)
+            self._places.renew(_hash_at(hashes, index), (blob, *chunk_span(size, index)))
 
     async def get(self, digest: bytes) -> bytes:
         """Return the chunk with this hash, or no bytes if it is unknown or has been evicted."""
@@ -174,7 +172,7 @@ class Writer:
         if found != self.blob:
             self.have.clear()
             raise BadBlob(
-                f"the data for blob {self.blob.hex()[:12]} has the hash {found.hex()[:12]}"
+                f"the data for blob {short_hash(self.blob)} has the hash {short_hash(found)}"
             )
         self._shut()
         self._ended(True, False)
@@ -213,7 +211,7 @@ class Writer:
             os.fchmod(self._fd, FILE_MODE)
         return found
 
-    def _matching(self, hashes: bytes) -> list[tuple[int, int]]:
+    def _matching(self, hashes: bytes) -> list[Range]:
         found = []
         for index in range(self.chunks):
             offset, length = chunk_span(self.size, index)

@@ -18,7 +18,7 @@ from __future__ import annotations
 
 import errno
 import os
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from functools import partial
 from typing import Final, NamedTuple
 
@@ -26,6 +26,7 @@ import trio
 from trio.abc import HalfCloseableStream
 
 from dht.address import UNSPECIFIED, format_address, parse_address
+from dht.core.callbacks import Entropy
 from dht.core.codec import CodecError
 from dht.core.identity import Identity
 from dht.core.invite import Invite
@@ -36,7 +37,7 @@ from dht.network import Address, Network
 from grid.transport.channel import Path, SecureChannel, Way, initiate
 from grid.transport.dialling import Race, likely_address, open_stream
 from grid.transport.errors import BrokenOff, JoinError, Refused
-from grid.transport.hello import JOIN, Code, Credentials, Hello, Verdict
+from grid.transport.hello import JOIN, Code, Credentials, Hello, OnHello, Verdict
 from grid.transport.join.failures import explain
 from grid.transport.limits import ADMIT_S, JOIN_AGAIN_S, JOIN_PAUSE_S
 
@@ -70,7 +71,7 @@ class Applicant:
         *,
         name: str = "",
         via: Sequence[Address] = (),
-        entropy: Callable[[int], bytes] = os.urandom,
+        entropy: Entropy = os.urandom,
     ) -> None:
         """Prepare to join the grid with `invite`, under the machine name `name`.
 
@@ -159,7 +160,7 @@ class Applicant:
         self,
         stream: HalfCloseableStream,
         path: Path,
-        authenticated: Callable[[Hello], None] = lambda hello: None,
+        authenticated: OnHello = lambda hello: None,
     ) -> tuple[SecureChannel, Verdict]:
         """Ask the member on `stream` for admission, set `joined`, and close the stream.
 

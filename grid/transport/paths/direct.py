@@ -28,6 +28,7 @@ import trio
 from trio.abc import HalfCloseableStream
 
 from dht.address import Address, parse_address
+from dht.core.identity import short_id
 from dht.core.rates import Buckets
 from dht.network import Network, local_address
 from dht.supervision import Nursery
@@ -115,7 +116,7 @@ class DirectPaths:
                 await self._attempt(link)
                 return
             except (*_FAILURES, trio.TooSlowError) as error:
-                log.debug("no direct path to %s: %r", link.channel.peer.hex()[:8], error)
+                log.debug("no direct path to %s: %r", short_id(link.channel.peer), error)
             with trio.move_on_after(pause_s):
                 await link.ended.wait()
             pause_s = min(4 * pause_s, RETRY_S_MAX)

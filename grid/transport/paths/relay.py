@@ -25,7 +25,7 @@ from weakref import WeakValueDictionary
 import trio
 from trio.abc import HalfCloseableStream
 
-from dht.core.identity import PeerId
+from dht.core.identity import PeerId, short_id
 from dht.core.rates import Buckets
 from dht.supervision import Nursery
 from grid.protocol import codec
@@ -167,7 +167,7 @@ class Relay:
                         nursery.start_soon(self._copy, one, other, near.peer, scope)
                         nursery.start_soon(self._copy, other, one, far.peer, scope)
         except (OSError, TransportError, trio.TooSlowError) as error:
-            log.debug("no circuit to %s: %r", target.channel.peer.hex()[:8], error)
+            log.debug("no circuit to %s: %r", short_id(target.channel.peer), error)
         finally:
             del self._circuits[circuit]
 

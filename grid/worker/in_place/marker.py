@@ -24,7 +24,7 @@ from typing import Final, NamedTuple, TypeVar
 
 import trio
 
-from dht.core.identity import PeerId
+from dht.core.identity import PeerId, peer_from_hex
 from grid.protocol.job import InPlace, JobId
 from grid.storage import trees
 from grid.worker.processes.fork_server import WorkerStartError
@@ -98,7 +98,7 @@ class Marker:
         """Return all tickets."""
         names = set(await self._in_marker(os.listdir))
         return [
-            Holder(name, PeerId(bytes.fromhex(m[2])), m[1] == "leader", name + REVOKED in names)
+            Holder(name, peer_from_hex(m[2]), m[1] == "leader", name + REVOKED in names)
             for name in sorted(names)
             if (m := TICKET.fullmatch(name))
         ]

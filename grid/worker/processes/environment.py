@@ -29,7 +29,7 @@ import secrets
 import stat
 import sys
 import sysconfig
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
@@ -44,7 +44,7 @@ from grid.platform import features, loader
 from grid.storage import trees
 from grid.worker.processes import package_bytecode, shared_files
 from grid.worker.processes.tools import EnvironmentFailed as EnvironmentFailed
-from grid.worker.processes.tools import run_uv
+from grid.worker.processes.tools import Variables, run_uv
 
 if TYPE_CHECKING:
     from grid.worker.processes.installer import Installer, Prefix
@@ -121,7 +121,7 @@ class Environment:
     """The folders that the dynamic loader searches first. The interpreter may need them to
     start.
     """
-    script_variables: Mapping[str, str] | None = field(default=None, compare=False, repr=False)
+    script_variables: Variables | None = field(default=None, compare=False, repr=False)
     """The environment variables that the script was started with, if the user ran it directly with
     `python job.py`. Otherwise None.
     """
@@ -150,7 +150,7 @@ class Environment:
         path: Iterable[str],
         prefix: str = "",
         flags: Iterable[str] = (),
-        script_variables: Mapping[str, str] | None = None,
+        script_variables: Variables | None = None,
     ) -> Environment:
         """Return the environment of a user's own process, such as `python job.py`."""
         entries = tuple(entry or os.getcwd() for entry in path)

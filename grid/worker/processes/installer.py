@@ -37,7 +37,7 @@ from grid.platform import loader
 from grid.storage import trees
 from grid.worker.processes import indexes, tools, uv_settings
 from grid.worker.processes.members import OWN_PACKAGE, IndexFailed, Members
-from grid.worker.processes.tools import CANT_BUILD, EnvironmentFailed
+from grid.worker.processes.tools import CANT_BUILD, EnvironmentFailed, Variables
 from grid.worker.processes.watch import Limits
 from grid.worker.processes.wheels import InstallPlan, Pin, Target, Wheel, requirements
 from grid.worker.sandbox.sandbox import TMPDIR, Sandbox
@@ -77,7 +77,7 @@ class Prefix:
         """The site-packages folder of its Python."""
         return f"{self.path}/lib/python{self.version.rpartition('.')[0]}/site-packages"
 
-    def activated(self, outside: Mapping[str, str]) -> dict[str, str]:
+    def activated(self, outside: Variables) -> dict[str, str]:
         """Return `outside` with the prefix's variables, whose search paths come first."""
         paths: dict[str, str] = {
             name: self.variables[name] + os.pathsep + outside[name]
@@ -114,7 +114,7 @@ class Installer:
         command += ["--no-deps", "--no-compile-bytecode", "--link-mode", "copy"]
         command.append(requirement or f"{OWN_PACKAGE}=={metadata.version(OWN_PACKAGE)}")
 
-        async def install(defaults: Mapping[str, str]) -> None:
+        async def install(defaults: Variables) -> None:
             async with uv_settings.for_installs(venv.parent.parent) as settings:
                 with IndexFailed.recognized():
                     await tools.run(command, venv.parent, {**defaults, **settings.variables})
@@ -173,7 +173,7 @@ class Installer:
             return []
         empty = await trio.to_thread.run_sync(_listing, venv)
 
-        async def from_index(some: list[Pin], defaults: Mapping[str, str]) -> None:
+        async def from_index(some: list[Pin], defaults: Variables) -> None:
             try:
                 with IndexFailed.recognized():
                     await self._from_index(some, venv, python, defaults)
@@ -186,7 +186,7 @@ class Installer:
         return await self.members.obtain(pins, from_index, python, venv.with_name("wheels"))
 
     async def _from_index(
-        self, pins: list[Pin], venv: Path, python: str, defaults: Mapping[str, str]
+        self, pins: list[Pin], venv: Path, python: str, defaults: Variables
     ) -> None:
         """Install packages from this machine's index, and build those that have no wheel there.
 
@@ -271,7 +271,7 @@ class Installer:
         writable: Sequence[Path],
         python: str,
         network: bool = False,
-        variables: Mapping[str, str] | None = None,
+        variables: Variables | None = None,
         readable: Sequence[str] = (),
     ) -> str:
         """Run a program that may run the packages' code, and return the end of its stdout.

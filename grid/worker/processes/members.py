@@ -12,7 +12,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, Protocol, TypeAlias
 
-from grid.worker.processes.tools import EnvironmentFailed
+from grid.worker.processes.tools import EnvironmentFailed, Variables
 
 if TYPE_CHECKING:
     from grid.worker.processes.wheels import Pin
@@ -56,7 +56,7 @@ class Members(Protocol):
     `python` is the path of the job's interpreter. All methods raise EnvironmentFailed or OSError.
     """
 
-    async def try_index(self, install: Callable[[Mapping[str, str]], Awaitable[object]]) -> bool:
+    async def try_index(self, install: Callable[[Variables], Awaitable[object]]) -> bool:
         """Call `install` with variables that make uv give up soon, and return True if it succeeds.
 
         Return False if it raises IndexFailed, or at once if the index was unreachable lately.

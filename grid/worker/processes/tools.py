@@ -16,7 +16,7 @@ from dataclasses import dataclass
 from functools import partial
 from io import FileIO
 from pathlib import Path
-from typing import Final
+from typing import Final, TypeAlias
 
 import trio
 
@@ -42,6 +42,9 @@ _VERSIONS: Final = re.compile(
     r"|NO_(SOURCES|BINARY)(_PACKAGE)?|NO_BUILD_ISOLATION)"
 )
 """uv's variables that choose versions and files. `uv_settings.py` explains these kinds."""
+
+Variables: TypeAlias = Mapping[str, str]
+"""Environment variables, by name."""
 
 
 class EnvironmentFailed(PeerError):
@@ -97,7 +100,7 @@ async def run_uv(folder: Path, *arguments: str, downloads: bool = False) -> str:
 async def run(
     argv: Sequence[str],
     folder: Path,
-    env: Mapping[str, str],
+    env: Variables,
     fds: Sequence[int] = (),
     limits: Limits | None = None,
     kept_bytes: int = OUTPUT_BYTES_KEPT,

@@ -26,7 +26,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 import trio
 
 from dht.core.identity import Identity
-from grid.ipc.ranges import RangeSet, TaskRange
+from grid.ipc.ranges import RangeSet, StageRange, StageTasks, TaskRange
 from grid.ipc.verification import BATCH_TASKS_MAX
 from grid.protocol import codec, limits
 from grid.protocol.evidence import RECEIPT_DOMAIN, Receipt
@@ -98,7 +98,7 @@ class CompletionQueue:
         self._identity = identity
         self._results: deque[_Result] = deque()
         self._failures: deque[TaskFailure] = deque()
-        self._waiting: dict[int, RangeSet] = {}
+        self._waiting: StageTasks = {}
         """The ranges in `_results` and `_failures`, by stage."""
         self._to_resend: deque[_Batch] = deque()
         """The batches that a previous leader did not acknowledge."""
@@ -165,11 +165,11 @@ class CompletionQueue:
         """True if the leader has acknowledged everything."""
         return not (self._waiting or self._to_resend or self._sent)
 
-    def ranges(self) -> Iterator[tuple[int, int, int]]:
+    def ranges(self) -> Iterator[StageRange]:
         """Yield (stage, lo, hi) for all tasks that are finished but not acknowledged."""
         return self._ranges([*self._sent.values(), *self._to_resend])
 
-    def offered(self) -> Iterator[tuple[int, int, int]]:
+    def offered(self) -> Iterator[StageRange]:
         """Yield (stage, lo, hi) for finished tasks that the current leader may not know about.
 
         These tasks are either not in a batch yet, or were first reported to a previous leader.
@@ -181,7 +181,7 @@ class CompletionQueue:
             ]
         )
 
-    def _ranges(self, batches: list[_Batch]) -> Iterator[tuple[int, int, int]]:
+    def _ranges(self, batches: list[_Batch]) -> Iterator[StageRange]:
         for stage, ranges in self._waiting.items():
             for lo, hi in ranges:
                 yield stage, lo, hi

@@ -50,7 +50,7 @@ import trio
 
 from dht.core.backoff import Backoff
 from dht.core.bounded import BoundedTable
-from dht.core.identity import BadSignature, Identity, PeerId
+from dht.core.identity import BadSignature, Identity, PeerId, short_id
 from dht.supervision import Nursery
 from grid.protocol import limits
 from grid.protocol.codec import CodecError
@@ -422,8 +422,8 @@ class Helper:
         ) as error:
             log.debug(
                 "job %s: the request for work from peer %s failed: %s",
-                ask.job.hex()[:8],
-                ask.victim.hex()[:8],
+                short_id(ask.job),
+                short_id(ask.victim),
                 error,
             )
         finally:
@@ -457,7 +457,7 @@ class Helper:
             steal = helped.remote.ask(ask.slots)
         else:
             steal = self._services.slots.request(ask.job, entry.announcement.epoch, ask.slots)
-        answer = decode(await self._mesh.request(ask.victim, encode(steal), limits.STEAL_TIMEOUT_S))
+        answer = await self._request(ask.victim, steal)
         if isinstance(answer, Needs) and answer.give is not None:
             # An honest peer never grants tasks that need features which this peer lacks. Such a
             # grant is declined, and its list of features is not recorded. Otherwise any helper
@@ -483,7 +483,7 @@ class Helper:
                 self._outgoing.post(ask.victim, JobsWanted())
             return _Answer(
                 False,
-                tuple(PeerId(hint) for hint in answer.hints[: limits.HINTS_MAX]),
+                tuple(map(PeerId, answer.hints[: limits.HINTS_MAX])),
                 answer.parked,
             )
         if (
@@ -517,6 +517,9 @@ class Helper:
             raise
         helped.granted_s = trio.current_time()
         return _Answer(granted=True)
+
+    async def _request(self, peer: PeerId, message: Message) -> Message:
+        return decode(await self._mesh.request(peer, encode(message), limits.STEAL_TIMEOUT_S))
 
     def _decline(self, ask: Ask, give: Give, epoch: int) -> None:
         """Tell the peer that sent a grant that this peer will not run its tasks."""
@@ -555,11 +558,11 @@ class Helper:
         except Exception as error:
             reason = in_one_line(error)
             if isinstance(cause_of(error), TicketLost):
-                log.info("job %s: %s", job.hex()[:8], reason)
+                log.info("job %s: %s", short_id(job), reason)
                 return
             log.warning(
                 "job %s can't run here: %s",
-                job.hex()[:8],
+                short_id(job),
                 reason,
                 exc_info=not isinstance(cause_of(error), PeerError),
             )
@@ -604,11 +607,8 @@ class Helper:
 
         async def ask(blob: bytes, task: Task | None = None) -> Holders:
             """Ask the leader which peers hold a blob."""
-            question = encode(FindBlob(job, blob, task))
             try:
-                answer = decode(
-                    await self._mesh.request(helped.leader, question, limits.STEAL_TIMEOUT_S)
-                )
+                answer = await self._request(helped.leader, FindBlob(job, blob, task))
             except (TransportError, CodecError, trio.TooSlowError):
                 answer = None
             return answer if isinstance(answer, Holders) else Holders((), again=True)
@@ -689,8 +689,7 @@ class Helper:
         """Ask the leader for the files that the job has from earlier jobs, if it has any."""
         if not entry.spec.after or entry.spec.in_place:
             return None
-        question = encode(InheritedWanted(job))
-        answer = decode(await self._mesh.request(leader, question, limits.STEAL_TIMEOUT_S))
+        answer = await self._request(leader, InheritedWanted(job))
         if not isinstance(answer, Inherited):
             raise RefusedError(f"the job's leader has answered with {type(answer).__name__}")
         return answer
@@ -710,7 +709,7 @@ class Helper:
         except (PeerError, OSError) as error:
             log.warning(
                 "finished results of job %s can't be kept: %s",
-                remote.job.hex()[:8],
+                short_id(remote.job),
                 in_one_line(error),
             )
             return remote.completions.unacknowledged()

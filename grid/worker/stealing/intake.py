@@ -172,19 +172,20 @@ class GrantIntake:
             segment = Segment(ref.first, ref.count, ref.size, ref.refs)
             store.hold(ref.stage, segment, inline or None, ref.blob, (granter, self._leader))
             self._inherited.discard((ref.stage, ref.first))
+        stages = store.stages
         for stage, index, attempt in grant.attempts:
-            if stage in store.stages:
-                store.stages[stage].attempts[index] = attempt
+            if stage in stages:
+                stages[stage].attempts[index] = attempt
         for stage, lo, hi in grant.probed:
-            if stage in store.stages and lo < hi:
-                probed = store.stages[stage].probed = store.stages[stage].probed or RangeSet()
+            if stage in stages and lo < hi:
+                probed = stages[stage].probed = stages[stage].probed or RangeSet()
                 probed.add(lo, hi)
         for stage, pace_us in grant.pace_us:
-            if stage in store.stages:
-                store.stages[stage].pace.hint(pace_us / 1e6)
+            if stage in stages:
+                stages[stage].pace.hint(pace_us / 1e6)
         for work in works if grant.stay_ms else ():
-            if work.stage in store.stages:
-                store.stages[work.stage].stays_until_s = trio.current_time() + grant.stay_ms / 1e3
+            if work.stage in stages:
+                stages[work.stage].stays_until_s = trio.current_time() + grant.stay_ms / 1e3
         return grant, works
 
     async def _declare(

@@ -32,7 +32,7 @@ import trio
 
 from dht.core.identity import Identity, PeerId
 from grid.ipc import wire
-from grid.ipc.ranges import RangeSet, TaskRange
+from grid.ipc.ranges import RangeSet, StageTasks, TaskRange
 from grid.protocol import features, limits
 from grid.protocol.errors import RefusedError
 from grid.protocol.gossip.needs import in_words
@@ -594,18 +594,18 @@ class RemoteScheduler:
 
     # ---- the tasks that this peer holds ----
 
-    def held(self) -> dict[int, RangeSet]:
+    def held(self) -> StageTasks:
         """Return the tasks that this peer claims, including unacknowledged results, by stage."""
         return by_stage(self.completions.ranges(), self._unfinished())
 
-    def _unfinished(self) -> dict[int, RangeSet]:
+    def _unfinished(self) -> StageTasks:
         return by_stage(self.granter.held(), self.runner.held())
 
     def _release_segments(self, ranges: list[TaskRange]) -> None:
         """Free the arguments of these tasks, except segments that an unfinished task also uses."""
         self._release(self._unfinished(), ranges)
 
-    def _release(self, held: dict[int, RangeSet], ranges: list[TaskRange]) -> None:
+    def _release(self, held: StageTasks, ranges: list[TaskRange]) -> None:
         """Free the segments in `ranges` that none of the `held` tasks uses."""
         store, nothing = self.runner.store, RangeSet()
         for index, lo, hi in ranges:

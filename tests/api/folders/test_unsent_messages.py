@@ -70,7 +70,7 @@ def test_error_says_how_to_send_the_file(look: Callable[[], object], note: str) 
 
 def test_session_has_no_command_to_type() -> None:
     error = FileNotFoundError(2, "No such file or directory", "a.csv")
-    unsent_messages.explain(error, msgspec.structs.replace(SETUP, script=f"{DESK}/session"))
+    unsent_messages.explain(error, msgspec.structs.replace(SETUP, kind=wire.JobKind.SESSION))
     assert error.__notes__ == [
         "a.csv is not on peer red: grid.connect() doesn't send your files, "
         "so pass their contents to the tasks"

@@ -62,7 +62,7 @@ class Story:
             assert replicas is not None
             try:
                 with trio.fail_after(30):
-                    await replicas.found(spec, signed, replicas.choose(spec))
+                    await replicas.found(signed, replicas.choose(spec))
             except (PeerError, trio.TooSlowError):
                 continue
             return

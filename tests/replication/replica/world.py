@@ -347,7 +347,7 @@ class World:
             if candidates is not None
             else replicas.choose(spec)
         )
-        await replicas.found(spec, signed, chosen)
+        await replicas.found(signed, chosen)
         return job_id(signed.payload)
 
     def leader(self, job: JobId) -> Host | None:

@@ -1,0 +1,29 @@
+"""Builds a `JobAnswers` without the other parts of a peer."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from dht.core.identity import PeerId
+from grid.peer.job_registry import JobRegistry, KnownJob
+from grid.peer.jobs.job_answers import JobAnswers
+
+
+async def _absent(*arguments: object) -> Any:
+    raise AssertionError(f"a part of the peer that this test lacks was called with {arguments}")
+
+
+def answers_of(
+    jobs: JobRegistry,
+    check_cancel: Callable[[KnownJob, PeerId, bool], None] = lambda run, by, force: None,
+) -> JobAnswers:
+    return JobAnswers(
+        jobs,
+        check_cancel,
+        refusing=lambda spec: [],
+        for_owner=_absent,
+        reusable=_absent,
+        machines=_absent,
+        why_leaderless=lambda job: "",
+    )
