@@ -81,7 +81,7 @@ class Notice(NamedTuple):
 class _Child:
     """A command's running process. The constructor raises OSError if it can't be started."""
 
-    def __init__(self, argv: list[str], streams: list[FileIO], env: Mapping[str, str]) -> None:
+    def __init__(self, argv: list[str], streams: list[FileIO], env: Mapping[Any, Any]) -> None:
         actions = [(os.POSIX_SPAWN_DUP2, file.fileno(), fd) for fd, file in enumerate(streams)]
         # Python ignores these signals, and a program would inherit that.
         defaults = signal.SIGPIPE, signal.SIGXFSZ
@@ -191,7 +191,7 @@ def execute(
     logs: Sequence[IO[bytes] | None] = (None, None),
     notice: Notice | None = None,
     steps: Callable[[], list[int]] = list,
-    env: Mapping[str, str] = os.environ,
+    env: Mapping[Any, Any] = os.environb,
     folder: str = "",
 ) -> Ended:
     """Run a command to its end, with the file at the path `stdin` as its input.

@@ -19,11 +19,12 @@ import sys
 import time
 from functools import partial
 from io import FileIO
+from os import unlink  # The patches would take longer than a small program does.
 from typing import Final, NamedTuple
 
 from grid.api.commands import plan, process, slurm
 from grid.api.errors import GridError
-from grid.api.folders import large_files, observer
+from grid.api.folders import large_files, observer, opens
 from grid.api.session.current import current
 from grid.ipc import wire
 from grid.platform.files import copy_range
@@ -80,7 +81,9 @@ def run(settings: plan.Settings, line: str) -> Result:
             # A file that is missing from `copies` was copied only in part.
             if state is not None and state == copies.get(path, state):
                 with contextlib.suppress(PermissionError):
-                    os.unlink(path)
+                    unlink(path)
+            elif state is not None:
+                opens.note_overwritten(os.path.abspath(path))
         for folder in reversed(created):
             with contextlib.suppress(OSError):  # The folder holds output.
                 os.rmdir(folder)
@@ -108,7 +111,7 @@ def fetch(name: str) -> str:
 
 def _copy(path: str, mode: int) -> None:
     """Copy one of a command's own files to `path`, with its modification time."""
-    with _open_input(plan.input_name(path)) as source, open(path, "wb", buffering=0) as target:
+    with _open_input(plan.input_name(path)) as source, FileIO(path, "w") as target:
         status = os.fstat(source.fileno())
         copy_range(source.fileno(), target.fileno(), 0, status.st_size)
         os.fchmod(target.fileno(), mode)

@@ -33,6 +33,8 @@ PATHS_MAX: Final = 1_000_000
 """The maximum number of paths of each kind that are recorded for one task. A job can't return more
 files than this.
 """
+APPENDS_MAX: Final = 10_000
+"""The number of recent files whose appends a worker can pass on after an interruption."""
 WAS_EMPTY: Final = 1 << 40
 """A flag of our own that is combined with the `os.O_*` flags. It means that the file was absent or
 empty when it was first opened for appending.
@@ -218,6 +220,11 @@ def _add_flags(path: str, flags: int) -> None:
         opened[path] = first, together | flags
 
 
+def note_overwritten(path: str) -> None:
+    """Record that the task began by writing the whole file at this absolute path, unobserved."""
+    _add_flags(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC)
+
+
 def note_missing(path: str) -> None:
     """Record that the job's own code looked for a file at this absolute path and found none."""
     if len(missing) < PATHS_MAX and _script_log is None:
@@ -246,7 +253,9 @@ def _take(entry: Entry) -> None:
         if (kind, path) in seen:
             seen[APPENDED_AGAIN, path] = 0
             _appends.get(name, []).append(entry)
-        elif len(_appends) < PATHS_MAX:
+        else:
+            if len(_appends) >= APPENDS_MAX:
+                _appends.clear()
             _appends[name] = [entry]
         if number <= 0:
             _add_flags(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND | WAS_EMPTY | NOT_BY_PYTHON)
