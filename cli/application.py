@@ -135,16 +135,14 @@ def _for_typer(function: parameters.Function, line: Sequence[str]) -> parameters
         parameters.call(function, values, line)
 
     signature = []
-    for name, annotation, declared, default in parameters.parameters_of(function):
-        declare = typer.Argument if isinstance(declared, parameters.Argument) else typer.Option
-        hint = Annotated[annotation, declare(*declared.names, **declared.settings)]  # type: ignore[valid-type]
-        command.__annotations__[name] = hint
+    for each in parameters.parameters_of(function):
+        declare = typer.Option if each.names else typer.Argument
+        hint = Annotated[each.annotation, declare(*each.names, **each.declared.settings)]  # type: ignore[name-defined]
+        command.__annotations__[each.name] = hint
+        default = inspect.Parameter.empty if each.default is parameters.REQUIRED else each.default
         signature.append(
             inspect.Parameter(
-                name,
-                inspect.Parameter.KEYWORD_ONLY,
-                default=inspect.Parameter.empty if default is parameters.REQUIRED else default,
-                annotation=hint,
+                each.name, inspect.Parameter.KEYWORD_ONLY, default=default, annotation=hint
             )
         )
     vars(command)["__signature__"] = inspect.Signature(signature)

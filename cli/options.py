@@ -7,12 +7,12 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Iterable, Iterator, Sequence
-from typing import Annotated, Any, TypeVar
+from typing import Any, TypeVar
 
 from cli.display.console import console
 from cli.display.text import clean, short
 from cli.errors import Exit, UsageError
-from cli.parameters import Argument, Option
+from cli.parameters import argument, option
 from grid.ipc.answers.jobs import JobRow, Resolved
 from grid.ipc.answers.values import NAME_CHARS_MAX
 from grid.ipc.control_client import Client, ControlError, typed
@@ -23,7 +23,7 @@ Answer = TypeVar("Answer")
 
 def requirements_option(panel: str | None = None) -> Any:
     """Return the option `-r`. `panel` is the heading under which the help lists it."""
-    return Option(
+    return option(
         "--requirements",
         "-r",
         metavar="FILE",
@@ -32,19 +32,13 @@ def requirements_option(panel: str | None = None) -> Any:
     )
 
 
-Json = Annotated[bool, Option("--json", help="Print the output as JSON.")]
-Module = Annotated[
-    bool,
-    Option("--module", "-m", help="Run the named module in place of a file, like python -m."),
-]
+JSON = option(help="Print the output as JSON.")
+MODULE = option("--module", "-m", help="Run the named module in place of a file, like python -m.")
 """This is a flag, and the name takes the script's place. Options after it thus go to the module."""
-Overwrite = Annotated[
-    bool, Option("--overwrite", help="Replace existing files. This is the default.")
-]
+OVERWRITE = option(help="Replace existing files. This is the default.")
 """A flag that has no effect. Programs written for the first release still pass this flag, so it is
 accepted. It does not disable the safety checks in `cli.destination`.
 """
-Debug = Annotated[bool, Option("--debug", help="Show tracebacks.", hidden=True)]
 
 
 def _complete_job(incomplete: str) -> list[tuple[str, str]]:
@@ -66,16 +60,10 @@ JOB_HELP = (
     "A job's name, its id, or the start of its id. "
     "'last' is the newest job submitted from this machine."
 )
-JobArgument = Annotated[
-    str,
-    Argument(metavar="JOB", help=JOB_HELP, show_default=False, autocompletion=_complete_job),
-]
+JOB = argument(metavar="JOB", help=JOB_HELP, autocompletion=_complete_job)
 _LAST_HELP = f"{JOB_HELP.rstrip('.')}, or the grid's newest job if this machine submitted none."
-LastJob = Annotated[str, Argument(metavar="JOB", help=_LAST_HELP, autocompletion=_complete_job)]
+LAST_JOB = argument(default="last", metavar="JOB", help=_LAST_HELP, autocompletion=_complete_job)
 """A job argument for commands in which it is optional and defaults to "last"."""
-OptionalJob = Annotated[
-    str | None, Argument(metavar="JOB", help=JOB_HELP, autocompletion=_complete_job)
-]
 
 
 def open_client() -> tuple[Home, Client]:

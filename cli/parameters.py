@@ -1,7 +1,7 @@
 """Declares the parameters of commands, and reads plain command lines without importing typer.
 
-A command declares its parameters in its annotations, as typer expects, but with this module's
-`Option` and `Argument`. `cli.application` passes these declarations on to typer.
+A command declares each parameter by giving it `option(...)` or `argument(...)` as its default.
+`cli.application` passes these declarations on to typer.
 
 Importing typer takes longer than all the rest of a short command, and converting a value there
 imports pydantic too. `read` therefore handles the command lines that are plainly correct. It
@@ -16,24 +16,52 @@ import typing
 from collections.abc import Callable, Sequence
 from typing import Any, Final, NamedTuple, NoReturn
 
+import msgspec
+
 from cli.display.console import console
 from cli.errors import Exit
 from grid import __version__
 
 Function = Callable[..., None]
+Repeated = list[str] | None
+"""The type of a parameter that may be given any number of times."""
 REQUIRED: Final = ...
 """The default of a parameter that has none."""
 
 
-class Option:
-    """The declaration of an option. It takes the arguments of `typer.Option`."""
+class Option(NamedTuple):
+    """The declaration of an option, as the arguments for `typer.Option`."""
 
-    def __init__(self, *names: str, **settings: Any) -> None:
-        self.names, self.settings = names, settings
+    names: Sequence[str]
+    default: Any
+    settings: dict[str, Any]
 
 
 class Argument(Option):
-    """The declaration of a positional argument. It takes the arguments of `typer.Argument`."""
+    """The declaration of a positional argument, as the arguments for `typer.Argument`."""
+
+
+def option(*names: str, default: Any = REQUIRED, **settings: Any) -> Any:
+    """Declare an option. Without `names`, the parameter `dry_run` is spelt `--dry-run`.
+
+    Without a `default`, a `bool` is False, a type that allows None is None, and any other parameter
+    is required.
+    """
+    return Option(names, default, settings)
+
+
+def argument(default: Any = REQUIRED, **settings: Any) -> Any:
+    """Declare a positional argument. Its default is found as that of an `option`."""
+    return Argument((), default, settings)
+
+
+class Flags(msgspec.Struct, frozen=True):
+    """A command line as one struct. A field that isn't given has its declared default."""
+
+    def __post_init__(self) -> None:
+        for each in _declared(type(self)):
+            if getattr(self, each.name) is each.declared:
+                msgspec.structs.force_setattr(self, each.name, each.default)
 
 
 class Parameter(NamedTuple):
@@ -42,7 +70,22 @@ class Parameter(NamedTuple):
     name: str
     annotation: Any
     declared: Option
-    default: Any
+
+    @property
+    def default(self) -> Any:
+        """The value if the command line has none, or `REQUIRED`."""
+        if self.declared.default is not REQUIRED:
+            return self.declared.default
+        if self.annotation is bool:
+            return False
+        return None if type(None) in typing.get_args(self.annotation) else REQUIRED
+
+    @property
+    def names(self) -> Sequence[str]:
+        """The spellings of an option. An argument has none."""
+        if isinstance(self.declared, Argument):
+            return ()
+        return self.declared.names or [f"--{self.name.replace('_', '-')}"]
 
     @property
     def kind(self) -> Any:
@@ -59,9 +102,17 @@ class Parameter(NamedTuple):
         return any(typing.get_origin(kind) is list for kind in kinds)
 
 
-@functools.cache
-def _hints(owner: Any) -> dict[str, Any]:
-    return typing.get_type_hints(owner, include_extras=True)
+_DEBUG = Parameter("debug", bool, option(help="Show tracebacks.", hidden=True))
+"""Every command takes this option, and only `console` gets its value."""
+
+_hints = functools.cache(typing.get_type_hints)
+
+
+def _declared(owner: Any) -> list[Parameter]:
+    """Return the parameters of a function, or the fields of a subclass of `Flags`."""
+    defaults = getattr(owner, "__struct_defaults__", None) or owner.__defaults__
+    hints = [each for each in _hints(owner).items() if each[0] != "return"]
+    return [Parameter(*hint, declared) for hint, declared in zip(hints, defaults, strict=True)]
 
 
 def parameters_of(function: Function) -> list[Parameter]:
@@ -69,15 +120,7 @@ def parameters_of(function: Function) -> list[Parameter]:
 
     A command with many options takes them as a single struct, in a parameter called `flags`.
     """
-    record = _hints(function).get("flags")
-    hints = _hints(record or function)
-    given = record.__struct_defaults__ if record else function.__defaults__ or ()
-    names = [name for name in hints if name not in ("return", "line")]
-    defaults = [*[REQUIRED] * (len(names) - len(given)), *given]
-    return [
-        Parameter(name, hints[name].__origin__, hints[name].__metadata__[0], default)
-        for name, default in zip(names, defaults, strict=True)
-    ]
+    return [*_declared(_hints(function).get("flags", function)), _DEBUG]
 
 
 def options_of(function: Function) -> dict[str, tuple[Parameter, bool]]:
@@ -85,8 +128,7 @@ def options_of(function: Function) -> dict[str, tuple[Parameter, bool]]:
     return {
         spelling: (each, place == 0)
         for each in parameters_of(function)
-        if not isinstance(each.declared, Argument)
-        for name in each.declared.names or [f"--{each.name.replace('_', '-')}"]
+        for name in each.names
         for place, spelling in enumerate(name.split("/"))
     }
 
@@ -94,7 +136,7 @@ def options_of(function: Function) -> dict[str, tuple[Parameter, bool]]:
 def call(function: Function, values: dict[str, Any], line: Sequence[str]) -> None:
     """Run a command. If it has a parameter called `line`, that gets the whole command line."""
     console.json = console.json or values.get("json", False)
-    console.debug = values["debug"]
+    console.debug = values.pop("debug")
     record = _hints(function).get("flags")
     extra = {"line": line} if "line" in _hints(function) else {}
     function(**({"flags": record(**values)} if record else values), **extra)
@@ -122,8 +164,8 @@ def read(function: Function, words: Sequence[str], verbatim: bool) -> dict[str, 
             elif word == "-" or not word.startswith("-"):
                 arguments += [word, *(left if verbatim else ())]
             else:
-                option, is_positive = options[word]
-                given[option.name].append(is_positive if option.kind is bool else next(left))
+                each, is_positive = options[word]
+                given[each.name].append(is_positive if each.kind is bool else next(left))
         for each in parameters:
             if isinstance(each.declared, Argument):
                 count = len(arguments) if each.is_list else 1

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 import shutil
-from typing import Annotated, Final
+from typing import Final
 
 from msgspec.structs import replace
 
@@ -12,8 +12,8 @@ from cli.commands.members import RoleName
 from cli.display.console import console
 from cli.display.text import one_line
 from cli.errors import FAILED, Exit, UsageError
-from cli.options import Debug, Json
-from cli.parameters import Argument, Option
+from cli.options import JSON
+from cli.parameters import Repeated, argument, option
 from cli.peer_process.setting_flags import SettingFlags, rare
 from cli.records import Added
 from grid.ipc.control_client import ControlError
@@ -36,37 +36,26 @@ OUTCOMES: Final = {
 class AddFlags(SettingFlags, frozen=True):
     """The command line of `grid add`."""
 
-    until: Annotated[
-        str | None,
-        Option(metavar="TIME", help="Always refused here. Borrow a machine with grid join."),
-    ] = None
-    hosts: Annotated[
-        list[str] | None,
-        Argument(
-            metavar="HOST",
-            help="Machines as you name them to ssh, such as ws1 or ada@ws2.example.org.",
-            show_default=False,
-        ),
-    ] = None
-    role: Annotated[RoleName, rare(help="The role of the machines that join.")] = RoleName.member
-    same_owner: Annotated[
-        bool,
-        rare(
-            "--same-owner/--own-owner",
-            help="Treat the machines that join, and their jobs, as your own.",
-        ),
-    ] = True
-    python: Annotated[
-        str | None,
-        rare(metavar="PATH", help="Use this Python on the hosts (default: search for one)."),
-    ] = None
-    home: Annotated[
-        str | None,
-        rare(metavar="DIR", help="Folder for each host's data (default: its $GRID_HOME)."),
-    ] = None
-    json: Json = False
-    debug: Debug = False
-    identify: Annotated[bool, Option("--identify", hidden=True)] = False
+    until: str | None = option(
+        metavar="TIME", help="Always refused here. Borrow a machine with grid join."
+    )
+    hosts: Repeated = argument(
+        metavar="HOST", help="Machines as you name them to ssh, such as ws1 or ada@ws2.example.org."
+    )
+    role: RoleName = rare(default=RoleName.member, help="The role of the machines that join.")
+    same_owner: bool = rare(
+        "--same-owner/--own-owner",
+        default=True,
+        help="Treat the machines that join, and their jobs, as your own.",
+    )
+    python: str | None = rare(
+        metavar="PATH", help="Use this Python on the hosts (default: search for one)."
+    )
+    home: str | None = rare(
+        metavar="DIR", help="Folder for each host's data (default: its $GRID_HOME)."
+    )
+    json: bool = JSON
+    identify: bool = option(hidden=True)
     """Only print `release.identity`. The agent uses this to recognize a host's installation."""
 
 

@@ -2,7 +2,7 @@
 
 A command's options are the parameters of its function (see `cli.parameters`), and users see the
 function's docstring as help. `submit` and `join` have so many options that they declare them as the
-fields of a struct instead.
+fields of a `Flags` struct instead.
 
 - Machines: `join.py`, `members.py` (invite, revoke, leave), `admit.py`, `keys.py`, `trust.py`,
   `status.py` and `doctor.py`. `grid add` has the package `cli.adding`.

@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-from typing import Annotated
-
 from cli.display.console import console
 from cli.display.text import clean, short
-from cli.options import Debug, Json, connect, unless_json
-from cli.parameters import Argument
+from cli.options import JSON, connect, unless_json
+from cli.parameters import argument
 from grid.ipc.answers.following import Note
 from grid.ipc.answers.members import Newcomer
 from grid.ipc.control_client import typed
@@ -15,16 +13,10 @@ from grid.peer.home import parse_remote
 
 
 def admit(
-    address: Annotated[
-        str,
-        Argument(
-            metavar="HOST[:PORT]",
-            help="An address of the machine on which grid join waits.",
-            show_default=False,
-        ),
-    ],
-    json: Json = False,
-    debug: Debug = False,
+    address: str = argument(
+        metavar="HOST[:PORT]", help="An address of the machine on which grid join waits."
+    ),
+    json: bool = JSON,
 ) -> None:
     """Dial a machine that can't reach this one, and let it join.
 

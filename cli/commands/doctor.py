@@ -19,7 +19,7 @@ import msgspec
 
 from cli.display.console import console
 from cli.errors import FAILED, Exit
-from cli.options import Debug, Json
+from cli.options import JSON
 from cli.records import Diagnosis
 from grid.ipc import release
 from grid.ipc.answers.machines import Check, Checks
@@ -36,7 +36,7 @@ YEAR_2025_S = 1_735_689_600
 """The Unix time of 1 January 2025. A clock that shows an earlier time is certainly wrong."""
 
 
-def doctor(json: Json = False, debug: Debug = False) -> None:
+def doctor(json: bool = JSON) -> None:
     """Check this machine's Python, uv, sandbox, network, clock and disk."""
     checks = []
     for check in _checks():

@@ -6,22 +6,19 @@ removed the job and those that still keep it.
 
 from __future__ import annotations
 
-from typing import Annotated
-
 from cli.display.console import console
 from cli.display.text import clean, listed, short
 from cli.errors import FAILED, Exit
-from cli.options import JOB_HELP, Debug, Json, open_client, resolve_job
-from cli.parameters import Argument
+from cli.options import JOB_HELP, JSON, open_client, resolve_job
+from cli.parameters import argument
 from cli.records import Refusal, Removals
 from grid.ipc.answers.jobs import Forgotten
 from grid.ipc.control_client import ConnectionLost, ControlError, typed
 
 
 def forget(
-    jobs: Annotated[list[str], Argument(metavar="JOB...", help=JOB_HELP, show_default=False)],
-    json: Json = False,
-    debug: Debug = False,
+    jobs: list[str] = argument(metavar="JOB...", help=JOB_HELP),  # noqa: B008
+    json: bool = JSON,
 ) -> None:
     """Remove your ended jobs, with their output and files, from all machines."""
     home, client = open_client()

@@ -10,15 +10,14 @@ from __future__ import annotations
 import errno
 import posixpath
 from contextlib import suppress
-from typing import Annotated
 
 from msgspec import UNSET
 
 from cli.display.console import console
 from cli.display.text import clean, format_age, listed, table
 from cli.errors import FAILED, Exit, UsageError
-from cli.options import Debug, Json
-from cli.parameters import Argument, Option
+from cli.options import JSON
+from cli.parameters import argument, option
 from cli.records import Changed, Entries, Entry
 from grid.api.remote_files import fs, fs_link
 from grid.ipc import file_requests
@@ -27,13 +26,8 @@ from grid.ipc.control_client import ControlError, typed
 from grid.ipc.patterns import has_magic, matcher
 from grid.ipc.phrases import format_size, plural
 
-Urls = Annotated[
-    list[str],
-    Argument(metavar="grid://PATH...", help="Paths or patterns, such as 'grid://logs/*.txt'."),
-]
-NoClobber = Annotated[
-    bool, Option("--no-clobber", "--if-absent", "-n", help="Fail rather than replace a file.")
-]
+URLS = argument(metavar="grid://PATH...", help="Paths or patterns, such as 'grid://logs/*.txt'.")
+NO_CLOBBER = option("--no-clobber", "--if-absent", "-n", help="Fail rather than replace a file.")
 
 
 def remote(url: str) -> str:
@@ -103,17 +97,12 @@ def _say_unreachable(machines: list[CutOff]) -> None:
 
 
 def ls(
-    url: Annotated[
-        str, Argument(metavar="[grid://PATH]", help="A folder, a file or a pattern.")
-    ] = "grid://",
-    recursive: Annotated[
-        bool, Option("--recursive", "-r", "-R", help="List the files in all subfolders.")
-    ] = False,
-    long: Annotated[
-        bool, Option("--long", "-l", help="Show each file's size, number of copies and age.")
-    ] = False,
-    json: Json = False,
-    debug: Debug = False,
+    url: str = argument(
+        default="grid://", metavar="[grid://PATH]", help="A folder, a file or a pattern."
+    ),
+    recursive: bool = option("--recursive", "-r", "-R", help="List the files in all subfolders."),
+    long: bool = option("--long", "-l", help="Show each file's size, number of copies and age."),
+    json: bool = JSON,
 ) -> None:
     """List the grid's files."""
     stale = False
@@ -163,13 +152,10 @@ def _cells(info: fs.Info) -> tuple[str, ...]:
 
 
 def rm(
-    urls: Urls,
-    recursive: Annotated[
-        bool, Option("--recursive", "-r", "-R", help="Remove folders, too.")
-    ] = False,
-    force: Annotated[bool, Option("--force", "-f", help="Ignore paths that don't exist.")] = False,
-    json: Json = False,
-    debug: Debug = False,
+    urls: list[str] = URLS,
+    recursive: bool = option("--recursive", "-r", "-R", help="Remove folders, too."),
+    force: bool = option("--force", "-f", help="Ignore paths that don't exist."),
+    json: bool = JSON,
 ) -> None:
     """Permanently remove files from the grid. Their space is freed in about a minute."""
     found: dict[str, list[fs.Info]] = {}
@@ -193,25 +179,15 @@ def rm(
 
 
 def mv(
-    urls: Annotated[
-        list[str],
-        Argument(
-            metavar="grid://FROM... grid://TO",
-            help=(
-                "The sources and the new name. If TO ends with /, "
-                "move the sources into that folder."
-            ),
-        ),
-    ],
-    no_clobber: NoClobber = False,
-    replace: Annotated[
-        bool,
-        Option(
-            "--replace", help="When moving a folder, replace the folder TO and everything in it."
-        ),
-    ] = False,
-    json: Json = False,
-    debug: Debug = False,
+    urls: list[str] = argument(  # noqa: B008
+        metavar="grid://FROM... grid://TO",
+        help="The sources and the new name. If TO ends with /, move the sources into that folder.",
+    ),
+    no_clobber: bool = NO_CLOBBER,
+    replace: bool = option(
+        help="When moving a folder, replace the folder TO and everything in it."
+    ),
+    json: bool = JSON,
 ) -> None:
     """Rename a file or folder on the grid atomically."""
     *sources, url = urls
@@ -239,28 +215,16 @@ def _report(files: int, what: str) -> None:
 
 
 def fsck(
-    scrub: Annotated[
-        bool,
-        Option("--scrub", help="First read every copy, and repair the damaged ones."),
-    ] = False,
-    accept_loss: Annotated[
-        bool,
-        Option(
-            "--accept-loss",
-            help="Use this if most machines that kept the list of files in grid:// are lost for "
-            "good. The list on the remaining machines then becomes the valid one.",
-        ),
-    ] = False,
-    create: Annotated[
-        bool,
-        Option(
-            "--create",
-            help="Use this to store the grid's first file while most machines are switched off. "
-            "Any files that they have are merged in when they return.",
-        ),
-    ] = False,
-    json: Json = False,
-    debug: Debug = False,
+    scrub: bool = option(help="First read every copy, and repair the damaged ones."),
+    accept_loss: bool = option(
+        help="Use this if most machines that kept the list of files in grid:// are lost for "
+        "good. The list on the remaining machines then becomes the valid one."
+    ),
+    create: bool = option(
+        help="Use this to store the grid's first file while most machines are switched off. "
+        "Any files that they have are merged in when they return."
+    ),
+    json: bool = JSON,
 ) -> None:
     """Show each machine's disk usage, and check that all files have enough copies.
 

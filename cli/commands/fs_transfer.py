@@ -16,18 +16,18 @@ from collections.abc import Iterator
 from concurrent.futures import CancelledError, ThreadPoolExecutor
 from contextlib import closing, suppress
 from pathlib import Path
-from typing import IO, Annotated
+from typing import IO
 
 from blake3 import blake3
 from msgspec import UNSET, UnsetType
 
-from cli.commands.fs import NoClobber, Urls, is_folder, matches, name_unreachable, remote
+from cli.commands.fs import NO_CLOBBER, URLS, is_folder, matches, name_unreachable, remote
 from cli.destination import written_whole
 from cli.display.console import console
 from cli.display.text import clean
 from cli.errors import UsageError
-from cli.options import Debug, Json
-from cli.parameters import Argument
+from cli.options import JSON
+from cli.parameters import argument
 from cli.records import Transferred
 from grid.api.remote_files import fs, fs_link
 from grid.ipc import file_requests
@@ -79,16 +79,12 @@ class _Progress:
 
 
 def put(
-    paths: Annotated[
-        list[str],
-        Argument(
-            metavar="PATH... grid://DIR/",
-            help="Local files or folders (- for stdin), followed by the destination.",
-        ),
-    ],
-    no_clobber: NoClobber = False,
-    json: Json = False,
-    debug: Debug = False,
+    paths: list[str] = argument(  # noqa: B008
+        metavar="PATH... grid://DIR/",
+        help="Local files or folders (- for stdin), followed by the destination.",
+    ),
+    no_clobber: bool = NO_CLOBBER,
+    json: bool = JSON,
 ) -> None:
     """Store files on the grid.
 
@@ -255,15 +251,11 @@ def _walk(local: str, path: str, above: tuple[str, ...]) -> Iterator[tuple[str, 
 
 
 def get(
-    paths: Annotated[
-        list[str],
-        Argument(
-            metavar="grid://PATH... [DEST]",
-            help="Paths or patterns on the grid, followed by the local destination.",
-        ),
-    ],
-    json: Json = False,
-    debug: Debug = False,
+    paths: list[str] = argument(  # noqa: B008
+        metavar="grid://PATH... [DEST]",
+        help="Paths or patterns on the grid, followed by the local destination.",
+    ),
+    json: bool = JSON,
 ) -> None:
     """Download files from the grid.
 
@@ -337,7 +329,7 @@ def _read(source: IO[bytes], info: fs.Info, start: int = 0) -> bytes:
         raise OSError(error.errno, error.strerror, info.url) from None
 
 
-def cat(urls: Urls, debug: Debug = False) -> None:
+def cat(urls: list[str] = URLS) -> None:
     """Print the contents of files on the grid."""
     for url in urls:
         for top, (info, *_) in matches(url).items():

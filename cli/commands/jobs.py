@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import sys
 import time
-from typing import Annotated
 
 from msgspec import UNSET
 
@@ -16,8 +15,8 @@ from cli.display.console import console, is_terminal, size
 from cli.display.overview import LIVE_STATES, in_order, job_lines, owner_of, plain_jobs
 from cli.display.text import Cell, Line, format_age, listed, one_line, short, table, wrap_line
 from cli.display.verify import checks_of, name_in
-from cli.options import Debug, JobArgument, Json, LastJob, job_rows, open_client, open_job
-from cli.parameters import Option
+from cli.options import JOB, JSON, LAST_JOB, job_rows, open_client, open_job
+from cli.parameters import option
 from cli.records import Findings, JobList, JobState, NotableTasks, OfJob, UnreadableItem
 from grid.ipc.answers.jobs import Cancelled, Description, Explanation
 from grid.ipc.control_client import Client, ControlError, typed
@@ -37,7 +36,7 @@ then use the parts at hand.
 RECOVERED = "yes: the job continued although most machines with a copy of it were gone"
 
 
-def jobs(json: Json = False, debug: Debug = False) -> None:
+def jobs(json: bool = JSON) -> None:
     """List the grid's jobs, with running jobs first and then the newest."""
     home, client = open_client()
     with client:
@@ -69,7 +68,7 @@ def jobs(json: Json = False, debug: Debug = False) -> None:
         )
 
 
-def show(job: LastJob = "last", json: Json = False, debug: Debug = False) -> None:
+def show(job: str = LAST_JOB, json: bool = JSON) -> None:
     """Show a job's progress, the machines that keep it, and the work that each did."""
     with open_job(job) as (_, client, full):
         found = client.call("show", job=full, reach=True)
@@ -195,12 +194,9 @@ def _finished_tasks(job: Description) -> list[Line]:
 
 
 def cancel(
-    job: JobArgument,
-    force: Annotated[
-        bool, Option("--force", help="Cancel another owner's job (needs the admin role).")
-    ] = False,
-    json: Json = False,
-    debug: Debug = False,
+    job: str = JOB,
+    force: bool = option(help="Cancel another owner's job (needs the admin role)."),
+    json: bool = JSON,
 ) -> None:
     """Cancel a job, from any machine of the grid."""
     with open_job(job, own=True) as (_, client, full):
@@ -211,7 +207,7 @@ def cancel(
         console.say(f"job {short(full)} is {typed(Cancelled, found).state}")
 
 
-def explain(job: LastJob = "last", json: Json = False, debug: Debug = False) -> None:
+def explain(job: str = LAST_JOB, json: bool = JSON) -> None:
     """Say why a job's tasks are waiting or how it ended, and where its time went."""
     with open_job(job) as (_, client, full):
         answer = client.call("explain", job=full)

@@ -16,15 +16,14 @@ import sys
 import time
 from contextlib import ExitStack
 from pathlib import Path
-from typing import Annotated
 
 from msgspec.structs import replace
 
 from cli.display.console import console, is_terminal
 from cli.display.ready import announce
 from cli.errors import UsageError
-from cli.options import Debug, Json
-from cli.parameters import Argument, Option
+from cli.options import JSON
+from cli.parameters import Repeated, argument, option
 from cli.peer_process.join_options import (
     as_arguments,
     check_ports,
@@ -43,51 +42,28 @@ from grid.transport.codes.code import resembles_code
 class JoinFlags(SettingFlags, frozen=True):
     """The command line of `grid join`: a machine's settings, and the way in which it joins."""
 
-    words: Annotated[
-        list[str] | None,
-        Argument(
-            metavar="INVITE",
-            help=(
-                "The text that grid invite prints on a member, or the words from grid invite "
-                "--short. Use - to read it from stdin, where other users can't see it."
-            ),
-            show_default=False,
-        ),
-    ] = None
-    detach: Annotated[bool, Option("--detach", "-d", help="Run in the background.")] = False
-    service: Annotated[
-        bool,
-        Option(
-            "--service",
-            help="Run in the background, now and whenever this machine starts (systemd).",
-        ),
-    ] = False
-    wait: Annotated[
-        bool,
-        network(
-            "--wait",
-            help="If no member answers, wait for one to dial this machine with grid admit.",
-        ),
-    ] = False
-    home: Annotated[
-        Path | None,
-        rare(metavar="DIR", help="Folder for this peer's data (default: $GRID_HOME)."),
-    ] = None
-    new_identity: Annotated[
-        bool,
-        rare(
-            "--new-identity",
-            help=(
-                "Give this machine a new identity. "
-                "Use it if the disk was copied from another member."
-            ),
-        ),
-    ] = False
-    as_service: Annotated[bool, Option("--as-service", hidden=True)] = False
-    throwaway: Annotated[bool, Option("--throwaway", hidden=True)] = False
-    invites: Annotated[str | None, Option(hidden=True)] = None
-    json: Json = False
-    debug: Debug = False
+    words: Repeated = argument(
+        metavar="INVITE",
+        help="The text that grid invite prints on a member, or the words from grid invite "
+        "--short. Use - to read it from stdin, where other users can't see it.",
+    )
+    detach: bool = option("--detach", "-d", help="Run in the background.")
+    service: bool = option(
+        help="Run in the background, now and whenever this machine starts (systemd)."
+    )
+    wait: bool = network(
+        help="If no member answers, wait for one to dial this machine with grid admit."
+    )
+    home: Path | None = rare(
+        metavar="DIR", help="Folder for this peer's data (default: $GRID_HOME)."
+    )
+    new_identity: bool = rare(
+        help="Give this machine a new identity. Use it if the disk was copied from another member."
+    )
+    as_service: bool = option(hidden=True)
+    throwaway: bool = option(hidden=True)
+    invites: str | None = option(hidden=True)
+    json: bool = JSON
 
 
 def join(flags: JoinFlags) -> None:

@@ -11,15 +11,14 @@ import os
 import stat
 import sys
 from pathlib import Path
-from typing import Annotated
 
 from msgspec import UNSET
 
 from cli.display.console import console
 from cli.display.text import short
 from cli.errors import UsageError
-from cli.options import Debug, Json, connect
-from cli.parameters import Argument
+from cli.options import JSON, connect
+from cli.parameters import argument
 from cli.peer_process.migrating import open_migrated
 from cli.records import Imported, KeyFile
 from grid.ipc.answers.members import RecoveryKey
@@ -39,19 +38,13 @@ class Action(enum.StrEnum):
 
 
 def keys(
-    action: Annotated[
-        Action,
-        Argument(
-            metavar="export|import",
-            help="Create a recovery key, or use an existing one.",
-            show_default=False,
-        ),
-    ],
-    file: Annotated[
-        str, Argument(metavar="FILE", help="The key file, or - for stdout or stdin.")
-    ] = "-",
-    json: Json = False,
-    debug: Debug = False,
+    action: Action = argument(  # noqa: B008
+        metavar="export|import", help="Create a recovery key, or use an existing one."
+    ),
+    file: str = argument(
+        default="-", metavar="FILE", help="The key file, or - for stdout or stdin."
+    ),
+    json: bool = JSON,
 ) -> None:
     """Export a recovery key, or import one to make this machine an admin."""
     if file == "-" and (sys.stdout if action is Action.export else sys.stdin).isatty():

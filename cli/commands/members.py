@@ -9,7 +9,6 @@ from __future__ import annotations
 import enum
 import sys
 import time
-from typing import Annotated
 
 from msgspec import UNSET, UnsetType
 
@@ -17,8 +16,8 @@ from cli.display.console import console, is_terminal
 from cli.display.ready import offer_invite
 from cli.display.text import clean, listed, short, table
 from cli.errors import DETACHED, Exit, UsageError
-from cli.options import Debug, Json, call_peer, connect, unless_json
-from cli.parameters import Argument, Option
+from cli.options import JSON, call_peer, connect, unless_json
+from cli.parameters import Repeated, argument, option
 from cli.records import CodeStep, InviteTerms, Left
 from grid.ipc.answers.following import Note
 from grid.ipc.answers.members import (
@@ -49,47 +48,29 @@ class RoleName(enum.StrEnum):
 
 
 def invite(
-    uses: Annotated[
-        int,
-        Option(
-            "--uses",
-            min=1,
-            max=10_000,
-            help="How many machines may join with this invite (at most 256).",
-        ),
-    ] = 1,
-    expires: Annotated[
-        str,
-        Option("--expires", metavar="TIME", help="How long the invite is valid (at most 30d)."),
-    ] = EXPIRES,
-    role: Annotated[
-        RoleName,
-        Option("--role", help="The role of the machines that join with this invite."),
-    ] = RoleName.member,
-    same_owner: Annotated[
-        bool,
-        Option("--same-owner", help="Treat the machines that join, and their jobs, as your own."),
-    ] = False,
-    short_: Annotated[
-        bool,
-        Option(
-            "--short",
-            help="Print a code of a few words to type, and wait for one machine (at most 10m).",
-        ),
-    ] = False,
-    list_: Annotated[
-        bool, Option("--list", help="List this machine's invites that can still be used.")
-    ] = False,
-    revoke: Annotated[
-        str | None,
-        Option(
-            "--revoke",
-            metavar="ID",
-            help="Revoke the invite with this id. Use - to read the invite itself from stdin.",
-        ),
-    ] = None,
-    json: Json = False,
-    debug: Debug = False,
+    uses: int = option(
+        default=1,
+        min=1,
+        max=10_000,
+        help="How many machines may join with this invite (at most 256).",
+    ),
+    expires: str = option(
+        default=EXPIRES, metavar="TIME", help="How long the invite is valid (at most 30d)."
+    ),
+    role: RoleName = option(  # noqa: B008
+        default=RoleName.member, help="The role of the machines that join with this invite."
+    ),
+    same_owner: bool = option(help="Treat the machines that join, and their jobs, as your own."),
+    short_: bool = option(
+        "--short",
+        help="Print a code of a few words to type, and wait for one machine (at most 10m).",
+    ),
+    list_: bool = option("--list", help="List this machine's invites that can still be used."),
+    revoke: str | None = option(
+        metavar="ID",
+        help="Revoke the invite with this id. Use - to read the invite itself from stdin.",
+    ),
+    json: bool = JSON,
 ) -> None:
     """Print an invite for a colleague's machine, or with --same-owner for one of your own.
 
@@ -237,23 +218,13 @@ def _revoke_invite(text: str) -> None:
 
 
 def revoke(
-    peer: Annotated[
-        str, Argument(metavar="PEER", help="A machine's name, or its id.", show_default=False)
-    ],
-    with_invited: Annotated[
-        bool,
-        Option("--with-invited", help="Also revoke all machines that joined through PEER."),
-    ] = False,
-    keep: Annotated[
-        list[str] | None,
-        Option(
-            "--keep",
-            metavar="PEER",
-            help="Keep the named machine, although it joined through a revoked one. Repeatable.",
-        ),
-    ] = None,
-    json: Json = False,
-    debug: Debug = False,
+    peer: str = argument(metavar="PEER", help="A machine's name, or its id."),
+    with_invited: bool = option(help="Also revoke all machines that joined through PEER."),
+    keep: Repeated = option(  # noqa: B008
+        metavar="PEER",
+        help="Keep the named machine, although it joined through a revoked one. Repeatable.",
+    ),
+    json: bool = JSON,
 ) -> None:
     """Permanently remove a machine from the grid. This needs the admin role.
 
@@ -299,23 +270,13 @@ def _confirmations(count: int | UnsetType) -> str:
 
 
 def leave(
-    forget: Annotated[
-        bool,
-        Option(
-            "--forget", help="Also give up the membership, so that rejoining needs a new invite."
-        ),
-    ] = False,
-    force: Annotated[
-        bool,
-        Option(
-            "--force",
-            help=(
-                "With --forget, leave even if jobs or files that only this machine keeps are lost."
-            ),
-        ),
-    ] = False,
-    json: Json = False,
-    debug: Debug = False,
+    forget: bool = option(
+        help="Also give up the membership, so that rejoining needs a new invite."
+    ),
+    force: bool = option(
+        help="With --forget, leave even if jobs or files that only this machine keeps are lost."
+    ),
+    json: bool = JSON,
 ) -> None:
     """Take this machine out of the grid. Its jobs continue elsewhere.
 

@@ -6,30 +6,22 @@ A paused machine stays in its grid, and keeps its copies of jobs and files.
 from __future__ import annotations
 
 import time
-from typing import Annotated
 
 from cli.display.console import console
-from cli.options import Debug, Json, call_peer, unless_json
-from cli.parameters import Argument, Option
+from cli.options import JSON, call_peer, unless_json
+from cli.parameters import argument, option
 from grid.ipc.answers.machines import Rest
 from grid.ipc.phrases import plural
 from grid.peer.rest.times import in_words, parse_end
 
 
 def pause(
-    until: Annotated[
-        str | None,
-        Argument(
-            metavar="[TIME]",
-            help="How long to pause or until when, e.g. 2h or 17:30 (default: until grid resume).",
-            show_default=False,
-        ),
-    ] = None,
-    finish: Annotated[
-        bool, Option("--finish", help="Let the running tasks end, but start no others.")
-    ] = False,
-    json: Json = False,
-    debug: Debug = False,
+    until: str | None = argument(
+        metavar="[TIME]",
+        help="How long to pause or until when, e.g. 2h or 17:30 (default: until grid resume).",
+    ),
+    finish: bool = option(help="Let the running tasks end, but start no others."),
+    json: bool = JSON,
 ) -> None:
     """Hand this machine's tasks back, and run none for a while.
 
@@ -42,7 +34,7 @@ def pause(
     console.say(f"This machine is paused{when}.{busy} To continue: grid resume")
 
 
-def resume(json: Json = False, debug: Debug = False) -> None:
+def resume(json: bool = JSON) -> None:
     """End a pause, so that this machine runs tasks again."""
     if why := unless_json(Rest, call_peer("resume")).rests_because:
         console.say(f"This machine is not paused, but it rests: {why}")

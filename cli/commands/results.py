@@ -12,21 +12,20 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Any
 
 from cli.display.console import console
 from cli.display.text import Line, files_line, short
 from cli.display.verify import checks_of, name_in
 from cli.errors import DETACHED, TIMED_OUT, Exit, Failure, status_of_outcome
 from cli.options import (
-    Debug,
-    Json,
-    LastJob,
-    Overwrite,
+    JSON,
+    LAST_JOB,
+    OVERWRITE,
     open_job,
     parse_task,
 )
-from cli.parameters import Option
+from cli.parameters import option
 from cli.records import LogPiece, NamedFile, OfJob, Output
 from cli.submitting import in_place_hint
 from cli.submitting.reruns import offer
@@ -47,16 +46,12 @@ STAGES_MAX = 5
 
 
 def logs(
-    job: LastJob = "last",
-    follow: Annotated[
-        bool, Option("--follow", "-f", help="Keep printing new output until the job ends.")
-    ] = False,
-    task: Annotated[
-        str | None,
-        Option(metavar="S:I", help="Print only the output of task I in stage S (see: grid show)."),
-    ] = None,
-    json: Json = False,
-    debug: Debug = False,
+    job: str = LAST_JOB,
+    follow: bool = option("--follow", "-f", help="Keep printing new output until the job ends."),
+    task: str | None = option(
+        metavar="S:I", help="Print only the output of task I in stage S (see: grid show)."
+    ),
+    json: bool = JSON,
 ) -> None:
     """Print the output of a job's script, or of one of its tasks."""
     stage, index = parse_task(task) if task else (None, None)
@@ -126,12 +121,9 @@ def _log(name: str, piece: Piece, body: bytes, text: bytearray | None) -> None:
 
 
 def wait(
-    job: LastJob = "last",
-    timeout: Annotated[
-        str | None, Option(metavar="TIME", help="Give up after this long (exit status 124).")
-    ] = None,
-    json: Json = False,
-    debug: Debug = False,
+    job: str = LAST_JOB,
+    timeout: str | None = option(metavar="TIME", help="Give up after this long (exit status 124)."),
+    json: bool = JSON,
 ) -> None:
     """Wait until a job ends, and exit with its script's exit status."""
     deadline = time.monotonic() + parse_duration(timeout) if timeout else None
@@ -158,14 +150,12 @@ def wait(
 
 
 def result(
-    job: LastJob = "last",
-    output: Annotated[
-        Path | None,
-        Option("--output", "-o", metavar="DIR", help="Download the job's files into DIR."),
-    ] = None,
-    overwrite: Overwrite = False,
-    json: Json = False,
-    debug: Debug = False,
+    job: str = LAST_JOB,
+    output: Path | None = option(  # noqa: B008
+        "--output", "-o", metavar="DIR", help="Download the job's files into DIR."
+    ),
+    overwrite: bool = OVERWRITE,
+    json: bool = JSON,
 ) -> None:
     """Print a job's output, and download its files if -o is given."""
     from cli.download import FileList, fetch

@@ -22,12 +22,12 @@ from collections.abc import Sequence
 from functools import partial
 from importlib.util import find_spec
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING
 
 from cli.display.console import console
 from cli.errors import FAILED, Failure
-from cli.options import Debug, Module, requirements_option
-from cli.parameters import Argument, Option
+from cli.options import MODULE, requirements_option
+from cli.parameters import Repeated, argument, option
 from grid.api.session.launch import OWN_PYTHON
 from grid.ipc.errors import PackError
 
@@ -38,19 +38,13 @@ if TYPE_CHECKING:
 
 
 def run(
-    script: Annotated[Path, Argument(metavar="JOB.py", help="The script.", show_default=False)],
-    arguments: Annotated[
-        list[str] | None, Argument(metavar="ARGS", help="Arguments for the script.")
-    ] = None,
-    module: Module = False,
-    requirement: Annotated[
-        list[str] | None,
-        Option(
-            "--with", metavar="REQUIREMENT", help="Install this package for the script. Repeatable."
-        ),
-    ] = None,
-    requirements: Annotated[list[str] | None, requirements_option()] = None,
-    debug: Debug = False,
+    script: Path = argument(metavar="JOB.py", help="The script."),  # noqa: B008
+    arguments: Repeated = argument(metavar="ARGS", help="Arguments for the script."),  # noqa: B008
+    module: bool = MODULE,
+    requirement: Repeated = option(  # noqa: B008
+        "--with", metavar="REQUIREMENT", help="Install this package for the script. Repeatable."
+    ),
+    requirements: Repeated = requirements_option(),  # noqa: B008
 ) -> None:
     """Run a script on this machine only, with the packages that it declares."""
     from grid.packing.own_code import runnable

@@ -13,12 +13,10 @@ import os
 import re
 import sys
 from collections.abc import Iterator
-from typing import Annotated
 
 from cli.display.console import console
 from cli.errors import UsageError
-from cli.options import Debug
-from cli.parameters import Argument, Option
+from cli.parameters import argument, option
 from dht.atomic import replacing
 from grid.ipc import secrets
 from grid.ipc.control_client import Client, NoPeer
@@ -31,9 +29,8 @@ NAME = (
 
 
 def secret(
-    name: Annotated[str | None, Argument(metavar="[NAME]", help=NAME, show_default=False)] = None,
-    drop: Annotated[bool, Option("--drop", help="Delete the secret.")] = False,
-    debug: Debug = False,
+    name: str | None = argument(metavar="[NAME]", help=NAME),
+    drop: bool = option(help="Delete the secret."),
 ) -> None:
     """Store a password on this machine, for a table's URL that ends in ?secret=NAME.
 

@@ -19,15 +19,14 @@ import subprocess
 import sys
 from collections.abc import Iterable
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Any
 
 from cli.commands.sql_tables import Tables
 from cli.destination import written_whole
 from cli.display.console import console, is_terminal
 from cli.errors import DETACHED, FAILED, Exit, Failure, UsageError, status_of_outcome
 from cli.interrupts import termination_raises
-from cli.options import Debug
-from cli.parameters import Argument, Option
+from cli.parameters import Repeated, argument, option
 from grid.api.remote_files import fs
 from grid.data.sql import PARTITIONS_VARIABLE, formats, text
 from grid.data.sql.errors import SqlError
@@ -54,7 +53,7 @@ QUERY = "A SELECT, such as \"SELECT count(*) FROM 'sales/*.parquet'\"; a .sql fi
 TABLE = """Give a table a name. PATH is a file, folder or pattern on this machine, in grid:// \
 or at s3:// or https:// (Parquet, CSV, JSON, Excel, Delta or Iceberg), or FILE.db/TABLE, \
 or postgresql://USER@HOST/DB/TABLE. Repeatable."""
-NamedTables = Annotated[list[str] | None, Option("--table", "-t", metavar="NAME=PATH", help=TABLE)]
+NAMED_TABLES = option("--table", "-t", metavar="NAME=PATH", help=TABLE)
 FORMAT = (
     "One of table, csv, json, parquet or xlsx. The default follows the suffix of -o. "
     "Without -o, it is table on a terminal and csv otherwise."
@@ -72,27 +71,20 @@ class Format(enum.StrEnum):
 
 
 def sql(
-    query: Annotated[str, Argument(metavar="QUERY", help=QUERY, show_default=False)],
-    table: NamedTables = None,
-    form: Annotated[Format | None, Option("--format", metavar="FORMAT", help=FORMAT)] = None,
-    output: Annotated[
-        str | None,
-        Option("--output", "-o", metavar="FILE", help="Write the result to this file."),
-    ] = None,
-    explain: Annotated[
-        bool, Option("--explain", help="Show the query's plan instead of running it.")
-    ] = False,
-    memory: Annotated[str | None, Option(metavar="SIZE", help="Memory per task, e.g. 1G.")] = None,
-    partitions: Annotated[
-        int | None,
-        Option(
-            metavar="N",
-            min=1,
-            max=512,
-            help="Number of tasks for each stage of the query (default: based on the data's size).",
-        ),
-    ] = None,
-    debug: Debug = False,
+    query: str = argument(metavar="QUERY", help=QUERY),
+    table: Repeated = NAMED_TABLES,
+    form: Format | None = option("--format", metavar="FORMAT", help=FORMAT),  # noqa: B008
+    output: str | None = option(
+        "--output", "-o", metavar="FILE", help="Write the result to this file."
+    ),
+    explain: bool = option(help="Show the query's plan instead of running it."),
+    memory: str | None = option(metavar="SIZE", help="Memory per task, e.g. 1G."),
+    partitions: int | None = option(
+        metavar="N",
+        min=1,
+        max=512,
+        help="Number of tasks for each stage of the query (default: based on the data's size).",
+    ),
 ) -> None:
     """Run a SQL query over files.
 

@@ -10,15 +10,14 @@ from __future__ import annotations
 import contextlib
 import os
 from dataclasses import replace
-from typing import Annotated
 
 from cli.commands import sql
 from cli.commands.sql_tables import Tables, table_files
 from cli.display.console import console
 from cli.errors import FAILED, Exit, Failure, UsageError
 from cli.interrupts import termination_raises
-from cli.options import Debug, Json
-from cli.parameters import Argument, Option
+from cli.options import JSON
+from cli.parameters import Repeated, argument, option
 from cli.records import DroppedView, NamedView, ViewList
 from grid.api.remote_files import fs
 from grid.data.sql import text
@@ -35,14 +34,11 @@ QUERY = "A SELECT, a .sql file, or - for stdin. Omit it to show the view."
 
 
 def view(
-    name: Annotated[str | None, Argument(metavar="[NAME]", help=NAME, show_default=False)] = None,
-    query: Annotated[
-        str | None, Argument(metavar="[QUERY]", help=QUERY, show_default=False)
-    ] = None,
-    table: sql.NamedTables = None,
-    drop: Annotated[bool, Option("--drop", help="Remove the view.")] = False,
-    json: Json = False,
-    debug: Debug = False,
+    name: str | None = argument(metavar="[NAME]", help=NAME),
+    query: str | None = argument(metavar="[QUERY]", help=QUERY),
+    table: Repeated = sql.NAMED_TABLES,
+    drop: bool = option(help="Remove the view."),
+    json: bool = JSON,
 ) -> None:
     """Save a query as a view, which queries on every machine can use as a table."""
     if name in VERBS:

@@ -9,14 +9,14 @@ import contextlib
 import sys
 import time
 from collections.abc import Callable
-from typing import Annotated, Any
+from typing import Any
 
 from cli.display.console import console, is_terminal, size
 from cli.display.links import alone_warning
 from cli.display.overview import in_order, overview, plain_jobs, plain_machines
 from cli.display.text import Line, unfolded
-from cli.options import Debug, Json, OptionalJob, job_rows, open_client, resolve_job
-from cli.parameters import Option
+from cli.options import JOB, JSON, job_rows, open_client, resolve_job
+from cli.parameters import option
 from grid.ipc.answers.status import Status
 from grid.ipc.control_client import Client, typed
 from grid.peer.home import Home
@@ -26,12 +26,9 @@ WATCH_FOOTER = "q closes this view; everything keeps running"
 
 
 def status(
-    job: OptionalJob = None,
-    watch: Annotated[
-        bool, Option("--watch", "-w", help="Keep updating the display until q or Ctrl-C.")
-    ] = False,
-    json: Json = False,
-    debug: Debug = False,
+    job: str | None = JOB,
+    watch: bool = option("--watch", "-w", help="Keep updating the display until q or Ctrl-C."),
+    json: bool = JSON,
 ) -> None:
     """Show the grid's jobs and machines, or how one job is doing.
 

@@ -6,12 +6,10 @@ stored with `grid secret`. This machine's peer keeps the list.
 
 from __future__ import annotations
 
-from typing import Annotated
-
 from cli.display.console import console
 from cli.errors import UsageError
-from cli.options import Debug, Json, call_peer, unless_json
-from cli.parameters import Argument, Option
+from cli.options import JSON, call_peer, unless_json
+from cli.parameters import Repeated, argument, option
 from grid.ipc.answers.machines import Trust
 
 PEERS = (
@@ -21,15 +19,9 @@ PEERS = (
 
 
 def trust(
-    peers: Annotated[
-        list[str] | None, Argument(metavar="[PEER]...", help=PEERS, show_default=False)
-    ] = None,
-    drop: Annotated[
-        bool,
-        Option("--drop", help="Stop trusting these machines. With 'all', clear the list."),
-    ] = False,
-    json: Json = False,
-    debug: Debug = False,
+    peers: Repeated = argument(metavar="[PEER]...", help=PEERS),  # noqa: B008
+    drop: bool = option(help="Stop trusting these machines. With 'all', clear the list."),
+    json: bool = JSON,
 ) -> None:
     """Let another machine's jobs run here even if there is no sandbox.
 

@@ -3,11 +3,8 @@
 from __future__ import annotations
 
 from functools import partial
-from typing import Annotated
 
-import msgspec
-
-from cli.parameters import Option
+from cli.parameters import Flags, Repeated, option
 from cli.peer_process.join_options import (
     checked_address,
     checked_advertised,
@@ -27,185 +24,110 @@ from grid.peer.offered import SLOTS_MAX
 
 # Each of these declares an option that the help lists under the given heading. The help begins
 # with the options that have no heading, and the headings follow in the order of the fields.
-_when = partial(Option, rich_help_panel="When it runs tasks")
-_jobs = partial(Option, rich_help_panel="What jobs may use")
-network = partial(Option, rich_help_panel="Network")
-rare = partial(Option, rich_help_panel="Rarely needed")
+_when = partial(option, rich_help_panel="When it runs tasks")
+_jobs = partial(option, rich_help_panel="What jobs may use")
+network = partial(option, rich_help_panel="Network")
+rare = partial(option, rich_help_panel="Rarely needed")
 
 
-class SettingFlags(msgspec.Struct, frozen=True):
+class SettingFlags(Flags, frozen=True):
     """The settings as they were typed, in the order of the help. None leaves one as it is."""
 
-    name: Annotated[
-        str | None,
-        Option(metavar="NAME", help="This machine's name in the grid (default: its host name)."),
-    ] = None
-    slots: Annotated[
-        int | None,
-        Option(
-            metavar="N",
-            min=0,
-            max=SLOTS_MAX,
-            help="How many tasks to run at once (default: one per CPU core).",
-        ),
-    ] = None
-    memory: Annotated[
-        str | None,
-        Option(metavar="SIZE|all", help="Memory that all tasks together may use, e.g. 8G."),
-    ] = None
-    gpus: Annotated[
-        str | None,
-        Option(
-            metavar="LIST|all|none",
-            help="Offer these GPUs to tasks, by number or UUID, e.g. 0,1 (default: none).",
-        ),
-    ] = None
-    tag: Annotated[
-        list[str] | None,
-        Option(
-            metavar="T",
-            help='Set the tags by which jobs select this machine. Repeatable. Use "" for none.',
-        ),
-    ] = None
-    no_work: Annotated[
-        bool | None,
-        _when("--no-work/--work", help="Only submit and follow jobs; run no tasks here."),
-    ] = None
-    when_idle: Annotated[
-        bool | None,
-        _when(
-            "--when-idle/--no-when-idle",
-            help="Run tasks only while nobody uses this machine and it isn't on battery.",
-        ),
-    ] = None
-    hours: Annotated[
-        str | None,
-        _when(
-            metavar="FROM-TO",
-            help="Run tasks only at these local times, e.g. 19:00-07:00 (default: off).",
-        ),
-    ] = None
-    until: Annotated[
-        str | None,
-        _when(
-            metavar="TIME",
-            help="Hand everything over and leave by then, e.g. 4h or 17:30 (default: off).",
-        ),
-    ] = None
-    share: Annotated[
-        list[str] | None,
-        _jobs(
-            metavar="PATH[:rw]",
-            help=(
-                "Let jobs read this folder, or also write it with :rw. Repeatable. "
-                'Use "" to share nothing.'
-            ),
-        ),
-    ] = None
-    allow_network: Annotated[
-        bool | None,
-        _jobs("--allow-network/--no-network", help="Also run jobs that ask for the network."),
-    ] = None
-    cores: Annotated[
-        int | None, _jobs(metavar="N", min=1, help="Limit all jobs together to N CPU cores.")
-    ] = None
-    scratch: Annotated[
-        str | None,
-        _jobs(
-            metavar="SIZE",
-            help="Disk space for each job's working files (default: 90% of the free space).",
-        ),
-    ] = None
-    storage: Annotated[
-        str | None,
-        _jobs(
-            metavar="SIZE",
-            help="Disk space for grid://, e.g. 500G or 0 (default: 40% of the free space).",
-        ),
-    ] = None
-    keep: Annotated[
-        str | None,
-        _jobs(
-            metavar="TIME",
-            help="How long to keep ended jobs and their files, e.g. 90d (default: 30d).",
-        ),
-    ] = None
-    listen: Annotated[
-        str | None,
-        network(
-            metavar="HOST:PORT",
-            help=(
-                "Listen on this address "
-                "(default: all IPv4 and IPv6 addresses, on port 4743 or the next free one)."
-            ),
-        ),
-    ] = None
-    advertise: Annotated[
-        list[str] | None,
-        network(
-            metavar="HOST[:PORT]",
-            help=(
-                "Tell other machines to also try this address, such as a forwarded port. "
-                'Repeatable. Use "" to advertise none.'
-            ),
-        ),
-    ] = None
-    via: Annotated[
-        list[str] | None,
-        network(
-            metavar="HOST[:PORT]",
-            help=(
-                "Also look for the grid at this member's address, such as a cloud VM's public one. "
-                "Repeatable."
-            ),
-        ),
-    ] = None
-    discovery: Annotated[
-        bool | None,
-        network(
-            "--discovery/--no-discovery",
-            help="Find the grid's machines on the local network by mDNS.",
-        ),
-    ] = None
-    relay: Annotated[
-        bool | None,
-        network(
-            "--relay/--no-relay",
-            help="Forward traffic between members that can't reach each other (default: on).",
-        ),
-    ] = None
-    relay_rate: Annotated[
-        str | None,
-        rare(
-            metavar="SIZE",
-            help="Bytes per second to forward for others, e.g. 5M (default: 0, which is no limit).",
-        ),
-    ] = None
-    processes: Annotated[
-        int | None,
-        rare(
-            metavar="N",
-            min=16,
-            help="Limit on each job's processes and threads (default: 4096, plus 128 per core).",
-        ),
-    ] = None
-    metrics: Annotated[
-        str | None,
-        rare(
-            metavar="HOST:PORT",
-            help=(
-                "Serve Prometheus metrics, without authentication, e.g. at 127.0.0.1:9743 "
-                "(default: off)."
-            ),
-        ),
-    ] = None
-    trust: Annotated[
-        list[str] | None,
-        rare(
-            metavar="PEER|all",
-            help="Run this member's jobs even if there is no sandbox here. Repeatable.",
-        ),
-    ] = None
+    name: str | None = option(
+        metavar="NAME", help="This machine's name in the grid (default: its host name)."
+    )
+    slots: int | None = option(
+        metavar="N",
+        min=0,
+        max=SLOTS_MAX,
+        help="How many tasks to run at once (default: one per CPU core).",
+    )
+    memory: str | None = option(
+        metavar="SIZE|all", help="Memory that all tasks together may use, e.g. 8G."
+    )
+    gpus: str | None = option(
+        metavar="LIST|all|none",
+        help="Offer these GPUs to tasks, by number or UUID, e.g. 0,1 (default: none).",
+    )
+    tag: Repeated = option(
+        metavar="T",
+        help='Set the tags by which jobs select this machine. Repeatable. Use "" for none.',
+    )
+    no_work: bool | None = _when(
+        "--no-work/--work", help="Only submit and follow jobs; run no tasks here."
+    )
+    when_idle: bool | None = _when(
+        "--when-idle/--no-when-idle",
+        help="Run tasks only while nobody uses this machine and it isn't on battery.",
+    )
+    hours: str | None = _when(
+        metavar="FROM-TO",
+        help="Run tasks only at these local times, e.g. 19:00-07:00 (default: off).",
+    )
+    until: str | None = _when(
+        metavar="TIME",
+        help="Hand everything over and leave by then, e.g. 4h or 17:30 (default: off).",
+    )
+    share: Repeated = _jobs(
+        metavar="PATH[:rw]",
+        help="Let jobs read this folder, or also write it with :rw. Repeatable. "
+        'Use "" to share nothing.',
+    )
+    allow_network: bool | None = _jobs(
+        "--allow-network/--no-network", help="Also run jobs that ask for the network."
+    )
+    cores: int | None = _jobs(metavar="N", min=1, help="Limit all jobs together to N CPU cores.")
+    scratch: str | None = _jobs(
+        metavar="SIZE",
+        help="Disk space for each job's working files (default: 90% of the free space).",
+    )
+    storage: str | None = _jobs(
+        metavar="SIZE",
+        help="Disk space for grid://, e.g. 500G or 0 (default: 40% of the free space).",
+    )
+    keep: str | None = _jobs(
+        metavar="TIME", help="How long to keep ended jobs and their files, e.g. 90d (default: 30d)."
+    )
+    listen: str | None = network(
+        metavar="HOST:PORT",
+        help="Listen on this address "
+        "(default: all IPv4 and IPv6 addresses, on port 4743 or the next free one).",
+    )
+    advertise: Repeated = network(
+        metavar="HOST[:PORT]",
+        help="Tell other machines to also try this address, such as a forwarded port. "
+        'Repeatable. Use "" to advertise none.',
+    )
+    via: Repeated = network(
+        metavar="HOST[:PORT]",
+        help="Also look for the grid at this member's address, such as a cloud VM's public one. "
+        "Repeatable.",
+    )
+    discovery: bool | None = network(
+        "--discovery/--no-discovery", help="Find the grid's machines on the local network by mDNS."
+    )
+    relay: bool | None = network(
+        "--relay/--no-relay",
+        help="Forward traffic between members that can't reach each other (default: on).",
+    )
+    relay_rate: str | None = rare(
+        metavar="SIZE",
+        help="Bytes per second to forward for others, e.g. 5M (default: 0, which is no limit).",
+    )
+    processes: int | None = rare(
+        metavar="N",
+        min=16,
+        help="Limit on each job's processes and threads (default: 4096, plus 128 per core).",
+    )
+    metrics: str | None = rare(
+        metavar="HOST:PORT",
+        help="Serve Prometheus metrics, without authentication, e.g. at 127.0.0.1:9743 "
+        "(default: off).",
+    )
+    trust: Repeated = rare(
+        metavar="PEER|all",
+        help="Run this member's jobs even if there is no sandbox here. Repeatable.",
+    )
 
     def checked(self, *, is_service: bool = False, is_change: bool = False) -> JoinOptions:
         """Return the settings as the peer's options. Raises ControlError if a value is invalid.

@@ -5,13 +5,11 @@ from __future__ import annotations
 import os
 from functools import partial
 from pathlib import Path
-from typing import Annotated, Any
-
-import msgspec
+from typing import Any
 
 from cli.errors import UsageError
-from cli.options import Debug, requirements_option
-from cli.parameters import Argument, Option
+from cli.options import requirements_option
+from cli.parameters import Flags, Repeated, argument, option
 from cli.submitting import notify
 from cli.submitting.reuse import check_options
 from grid.ipc.units import GPUS_MAX, PRIORITY_MAX, checked_gpus
@@ -22,255 +20,147 @@ SEED_MAX = (1 << 63) - 1
 ENVIRONMENT = "What it needs"
 # Each of these declares an option that the help lists under the given heading. The help begins
 # with the options that have no heading, and the headings follow in the order of the fields.
-_need = partial(Option, rich_help_panel=ENVIRONMENT)
-_limit = partial(Option, rich_help_panel="Time limits and failures")
-_rare = partial(Option, rich_help_panel="Rarely needed")
+_need = partial(option, rich_help_panel=ENVIRONMENT)
+_limit = partial(option, rich_help_panel="Time limits and failures")
+_rare = partial(option, rich_help_panel="Rarely needed")
 _items = partial(
-    Option,
+    option,
     rich_help_panel="Run a command for each item (in it: {} {.} {/} {//} {/.} {#} {1} {name})",
 )
 
 
-class SubmitFlags(msgspec.Struct, frozen=True):
+class SubmitFlags(Flags, frozen=True):
     """The command line of `grid submit`, with the fields in the order of the help."""
 
-    script: Annotated[
-        Path | None,
-        Argument(
-            metavar="JOB.py",
-            help="A Python script, a shell script, or a program (after --).",
-            show_default=False,
-        ),
-    ] = None
-    arguments: Annotated[
-        list[str] | None, Argument(metavar="ARGS", help="Arguments for the script.")
-    ] = None
-    detach: Annotated[
-        bool, Option("--detach", "-d", help="Return as soon as this machine can be switched off.")
-    ] = False
-    name: Annotated[
-        str | None, Option(metavar="NAME", help="The job's name (default: the script's).")
-    ] = None
-    notify: Annotated[
-        str | None,
-        Option(
-            metavar="COMMAND",
-            help="Run this shell command on this machine when the job ends. It gets a summary on "
-            "stdin and in $GRID_JOB_SUMMARY.",
-        ),
-    ] = None
-    output: Annotated[
-        Path | None,
-        Option(
-            metavar="DIR",
-            help="Save the job's files in DIR, and not at the paths where the script wrote them.",
-        ),
-    ] = None
-    in_place: Annotated[
-        bool,
-        Option(
-            "--in-place",
-            help="Work in this folder itself, on the machines that share it. No file is sent.",
-        ),
-    ] = False
-    after: Annotated[
-        list[str] | None,
-        Option(
-            metavar="JOB",
-            help="Start when this job has succeeded, with its output files. Repeatable.",
-        ),
-    ] = None
-    file: Annotated[
-        list[str] | None,
-        _need(
-            metavar="PATH",
-            help="Send this file, folder or pattern with the job. Open it with grid.files(). "
-            "A dotfile needs its exact name. "
-            "hf://ORG/MODEL sends a model from Hugging Face. Repeatable.",
-        ),
-    ] = None
-    requirement: Annotated[
-        list[str] | None,
-        _need(
-            "--with",
-            metavar="REQUIREMENT",
-            help="Install this package: a name, a wheel, a folder or a Git URL. Repeatable.",
-        ),
-    ] = None
-    requirements: Annotated[list[str] | None, requirements_option(ENVIRONMENT)] = None
-    env: Annotated[
-        list[str] | None,
-        _need(metavar="NAME[=VALUE]", help="Set an environment variable. Repeatable."),
-    ] = None
-    network: Annotated[
-        bool,
-        _need(
-            "--network",
-            help="Give the job network access. It then runs only on machines that allow this.",
-        ),
-    ] = False
-    cpus: Annotated[
-        int | None, _need(metavar="N", min=1, max=4096, help="CPU cores per task (default 1).")
-    ] = None
-    memory: Annotated[str | None, _need(metavar="SIZE", help="Memory per task, e.g. 4G.")] = None
-    gpus: Annotated[
-        str | None, _need(metavar="N", help="GPUs per task, or a part of one, e.g. 0.5.")
-    ] = None
-    tag: Annotated[
-        list[str] | None,
-        _need(metavar="T", help="Use only machines that joined with this tag. Repeatable."),
-    ] = None
-    each: Annotated[
-        list[str] | None,
-        _items(
-            metavar="PATTERN",
-            help="Each file that matches this quoted pattern is an item. Repeatable.",
-        ),
-    ] = None
-    each_line: Annotated[
-        list[str] | None,
-        _items(
-            metavar="FILE|-", help="Each line of this file is an item (- for this command's stdin)."
-        ),
-    ] = None
-    each_row: Annotated[
-        list[str] | None,
-        _items(metavar="FILE|-", help="Each row of this CSV or TSV table is an item."),
-    ] = None
-    each_value: Annotated[
-        list[str] | None,
-        _items(
-            metavar="[NAME=]A,B",
-            help="Each of these values is an item. Several lists give every combination.",
-        ),
-    ] = None
-    array: Annotated[
-        list[str] | None,
-        _items(
-            metavar="NUMBERS", help="Each of these numbers is an item, e.g. 1-200 or 1,3,10-90:10."
-        ),
-    ] = None
-    commands: Annotated[
-        str | None, _items(metavar="FILE|-", help="Run each line of this file as a shell command.")
-    ] = None
-    jobs: Annotated[
-        int | None,
-        _items("--jobs", "-j", metavar="N", min=0, help="Run at most N at once in the whole grid."),
-    ] = None
-    fail_fast: Annotated[
-        bool, _items("--fail-fast", help="Stop all commands when the first one fails.")
-    ] = False
-    dry_run: Annotated[bool, _items("--dry-run", help="Print the commands, and send nothing.")] = (
-        False
+    script: Path | None = argument(
+        metavar="JOB.py", help="A Python script, a shell script, or a program (after --)."
     )
-    timeout: Annotated[
-        str | None, _limit(metavar="TIME", help="Stop the job after this long, e.g. 2h.")
-    ] = None
-    task_timeout: Annotated[
-        str | None, _limit(metavar="TIME", help="Stop a task after this long, e.g. 90s.")
-    ] = None
-    retries: Annotated[
-        int | None,
-        _limit(
-            metavar="N",
-            min=0,
-            max=1000,
-            help="Retry a task up to N times if it raises an exception.",
-        ),
-    ] = None
-    reuse: Annotated[
-        str | None,
-        _limit(
-            metavar="JOB", help="Take the results of unchanged calls from this ended job of yours."
-        ),
-    ] = None
-    module: Annotated[
-        bool,
-        _rare("--module", "-m", help="Run the named module in place of a file, like python -m."),
-    ] = False
-    dependency: Annotated[
-        str | None,
-        _rare(
-            metavar="LIST",
-            help="Wait for other jobs, as with sbatch: afterok:JOB is --after, and afterany:JOB "
-            "also starts if that job fails.",
-        ),
-    ] = None
-    stdin: Annotated[
-        str | None,
-        _rare(
-            metavar="FILE|-",
-            help="Use this file as the script's stdin (- for this command's stdin).",
-        ),
-    ] = None
-    null: Annotated[
-        bool,
-        _rare("--null", "-0", help="The lines of --each-line or --commands end in NUL bytes."),
-    ] = False
-    no_header: Annotated[
-        bool, _rare("--no-header", help="The first row of --each-row is data, and not headings.")
-    ] = False
-    local: Annotated[
-        int | None,
-        _rare(metavar="N", min=1, max=64, help="Use a throwaway grid of N peers on this machine."),
-    ] = None
-    priority: Annotated[
-        int | None,
-        _rare(
-            metavar="N",
-            min=-PRIORITY_MAX,
-            max=PRIORITY_MAX,
-            help="Your jobs with a higher priority get slots before your others (default 0).",
-        ),
-    ] = None
-    seed: Annotated[
-        int | None, _rare(metavar="N", help="Set the job's random seed, to make runs repeatable.")
-    ] = None
-    keep_results_of: Annotated[
-        list[str] | None,
-        _rare(
-            metavar="NAME",
-            help="With --reuse: take this function's or program's finished results even if it has "
-            "changed. Repeatable.",
-        ),
-    ] = None
-    verify: Annotated[
-        str | None,
-        _rare(
-            metavar="MODE",
-            help="Have other owners' machines check the results: none, spot:P% or quorum:N.",
-        ),
-    ] = None
-    replicas: Annotated[
-        int | None,
-        _rare(
-            metavar="N",
-            min=1,
-            max=99,
-            help="Number of machines that keep a copy of the job (default 5).",
-        ),
-    ] = None
-    strict: Annotated[
-        bool,
-        _rare(
-            "--strict", help="Pause the job while most machines with a copy of it are unreachable."
-        ),
-    ] = False
-    alone_after: Annotated[
-        str | None,
-        _rare(
-            metavar="TIME",
-            help=(
-                "If most machines with a copy of the job are unreachable, "
-                "hold back its output for this long (default 2m)."
-            ),
-        ),
-    ] = None
-    overwrite: Annotated[
-        bool, _rare("--overwrite", help="Replace existing files. This is the default.")
-    ] = False
-    json: Annotated[bool, _rare("--json", help="With -d: print the job's id as JSON.")] = False
-    debug: Debug = False
+    arguments: Repeated = argument(metavar="ARGS", help="Arguments for the script.")
+    detach: bool = option(
+        "--detach", "-d", help="Return as soon as this machine can be switched off."
+    )
+    name: str | None = option(metavar="NAME", help="The job's name (default: the script's).")
+    notify: str | None = option(
+        metavar="COMMAND",
+        help="Run this shell command on this machine when the job ends. It gets a summary on "
+        "stdin and in $GRID_JOB_SUMMARY.",
+    )
+    output: Path | None = option(
+        metavar="DIR",
+        help="Save the job's files in DIR, and not at the paths where the script wrote them.",
+    )
+    in_place: bool = option(
+        help="Work in this folder itself, on the machines that share it. No file is sent."
+    )
+    after: Repeated = option(
+        metavar="JOB", help="Start when this job has succeeded, with its output files. Repeatable."
+    )
+    file: Repeated = _need(
+        metavar="PATH",
+        help="Send this file, folder or pattern with the job. Open it with grid.files(). "
+        "A dotfile needs its exact name. "
+        "hf://ORG/MODEL sends a model from Hugging Face. Repeatable.",
+    )
+    requirement: Repeated = _need(
+        "--with",
+        metavar="REQUIREMENT",
+        help="Install this package: a name, a wheel, a folder or a Git URL. Repeatable.",
+    )
+    requirements: Repeated = requirements_option(ENVIRONMENT)
+    env: Repeated = _need(metavar="NAME[=VALUE]", help="Set an environment variable. Repeatable.")
+    network: bool = _need(
+        help="Give the job network access. It then runs only on machines that allow this."
+    )
+    cpus: int | None = _need(metavar="N", min=1, max=4096, help="CPU cores per task (default 1).")
+    memory: str | None = _need(metavar="SIZE", help="Memory per task, e.g. 4G.")
+    gpus: str | None = _need(metavar="N", help="GPUs per task, or a part of one, e.g. 0.5.")
+    tag: Repeated = _need(
+        metavar="T", help="Use only machines that joined with this tag. Repeatable."
+    )
+    each: Repeated = _items(
+        metavar="PATTERN", help="Each file that matches this quoted pattern is an item. Repeatable."
+    )
+    each_line: Repeated = _items(
+        metavar="FILE|-", help="Each line of this file is an item (- for this command's stdin)."
+    )
+    each_row: Repeated = _items(
+        metavar="FILE|-", help="Each row of this CSV or TSV table is an item."
+    )
+    each_value: Repeated = _items(
+        metavar="[NAME=]A,B",
+        help="Each of these values is an item. Several lists give every combination.",
+    )
+    array: Repeated = _items(
+        metavar="NUMBERS", help="Each of these numbers is an item, e.g. 1-200 or 1,3,10-90:10."
+    )
+    commands: str | None = _items(
+        metavar="FILE|-", help="Run each line of this file as a shell command."
+    )
+    jobs: int | None = _items(
+        "--jobs", "-j", metavar="N", min=0, help="Run at most N at once in the whole grid."
+    )
+    fail_fast: bool = _items(help="Stop all commands when the first one fails.")
+    dry_run: bool = _items(help="Print the commands, and send nothing.")
+    timeout: str | None = _limit(metavar="TIME", help="Stop the job after this long, e.g. 2h.")
+    task_timeout: str | None = _limit(metavar="TIME", help="Stop a task after this long, e.g. 90s.")
+    retries: int | None = _limit(
+        metavar="N", min=0, max=1000, help="Retry a task up to N times if it raises an exception."
+    )
+    reuse: str | None = _limit(
+        metavar="JOB", help="Take the results of unchanged calls from this ended job of yours."
+    )
+    module: bool = _rare(
+        "--module", "-m", help="Run the named module in place of a file, like python -m."
+    )
+    dependency: str | None = _rare(
+        metavar="LIST",
+        help="Wait for other jobs, as with sbatch: afterok:JOB is --after, and afterany:JOB "
+        "also starts if that job fails.",
+    )
+    stdin: str | None = _rare(
+        metavar="FILE|-", help="Use this file as the script's stdin (- for this command's stdin)."
+    )
+    null: bool = _rare(
+        "--null", "-0", help="The lines of --each-line or --commands end in NUL bytes."
+    )
+    no_header: bool = _rare(help="The first row of --each-row is data, and not headings.")
+    local: int | None = _rare(
+        metavar="N", min=1, max=64, help="Use a throwaway grid of N peers on this machine."
+    )
+    priority: int | None = _rare(
+        metavar="N",
+        min=-PRIORITY_MAX,
+        max=PRIORITY_MAX,
+        help="Your jobs with a higher priority get slots before your others (default 0).",
+    )
+    seed: int | None = _rare(
+        metavar="N", help="Set the job's random seed, to make runs repeatable."
+    )
+    keep_results_of: Repeated = _rare(
+        metavar="NAME",
+        help="With --reuse: take this function's or program's finished results even if it has "
+        "changed. Repeatable.",
+    )
+    verify: str | None = _rare(
+        metavar="MODE",
+        help="Have other owners' machines check the results: none, spot:P% or quorum:N.",
+    )
+    replicas: int | None = _rare(
+        metavar="N",
+        min=1,
+        max=99,
+        help="Number of machines that keep a copy of the job (default 5).",
+    )
+    strict: bool = _rare(
+        help="Pause the job while most machines with a copy of it are unreachable."
+    )
+    alone_after: str | None = _rare(
+        metavar="TIME",
+        help="If most machines with a copy of the job are unreachable, "
+        "hold back its output for this long (default 2m).",
+    )
+    overwrite: bool = _rare(help="Replace existing files. This is the default.")
+    json: bool = _rare(help="With -d: print the job's id as JSON.")
 
     @property
     def sources(self) -> dict[str, list[str]]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from cli.commands import fs
+from tests.cli import run_command
 
 CUT_OFF = [{"id": "00", "name": "attic", "why": "no member reaches both"}]
 
@@ -32,7 +33,7 @@ def test_loss_is_suggested_only_for_a_catalogue_whose_machines_may_be_gone(
         "unreachable": unreachable,
     }
     monkeypatch.setattr(fs.fs_link, "ask", lambda request: report)
-    fs.fsck()
+    run_command(fs.fsck)
     text = capsys.readouterr().err
     assert "attic" in text
     assert text.endswith(f"{advice}\n")

@@ -12,6 +12,7 @@ from grid.filesystem.node import TIDY_S
 from grid.ipc import file_requests
 from grid.storage import read_cache
 from grid.storage.loans import Loans
+from tests.cli import run_command
 from tests.filesystem.world import Host, World, until
 
 SIZE = 100 << 10
@@ -60,7 +61,7 @@ async def test_least_recently_read_files_go_and_fsck_shows_the_rest(
         server.id.hex(): (0, (1 << 30) // 10),
     }
     monkeypatch.setattr(fs.fs_link, "ask", lambda request: report)
-    fs.fsck()
+    run_command(fs.fsck)
     assert f"{fs.format_size(2 * SIZE)} of {fs.format_size(2 * SIZE)}" in capsys.readouterr().out
     assert await laptop.files() == FILES
 

@@ -38,6 +38,7 @@ from grid.peer.owners import Owners
 from grid.protocol import answers, codec, messages
 from simulations.doubles import sources
 from simulations.host import LocalCall
+from tests.cli import run_command
 from tests.e2e.grids import Grid, runs
 from tests.security.fuzz.inputs import ODD, places, replaced
 from tests.security.fuzz.member import JOB, member_beside
@@ -45,12 +46,12 @@ from tests.security.fuzz.parsers import HARMFUL
 from tests.security.lab import Lab, simulated
 
 PRESENCE = SimpleNamespace(name=lambda peer: "desk", names=lambda peers: "desk", gone=dict)
-COMMANDS: dict[str, list[Callable[[], None]]] = {
+COMMANDS: dict[str, list[Callable[..., None]]] = {
     "show": [jobs.show, results.wait],
     "poll": [results.wait],
     "files": [results.result],
     "explain": [jobs.explain],
-    "cancel": [lambda: jobs.cancel("last")],
+    "cancel": [jobs.cancel],
     "jobs": [jobs.jobs],
 }
 
@@ -152,10 +153,10 @@ class Asker:
     def __exit__(self, *_: object) -> None: ...
 
 
-def run(command: Callable[[], None]) -> None:
+def run(command: Callable[..., None]) -> None:
     """Run a command. It may report an error, but not that it can't read its peer's answer."""
     try:
-        command()
+        run_command(command, *(["last"] if command is jobs.cancel else []))
     except Exit:
         pass
     except ControlError as error:

@@ -11,7 +11,7 @@ import os
 import time
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
-from typing import Annotated, Any, NamedTuple
+from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
@@ -20,8 +20,8 @@ from cli.display.offers import quoted_tag
 from cli.display.ready import remark
 from cli.display.text import clean
 from cli.errors import UsageError
-from cli.options import Debug, Json, call_peer
-from cli.parameters import Option
+from cli.options import JSON, call_peer
+from cli.parameters import Repeated, option
 from cli.peer_process import service
 from cli.peer_process.join_options import check_ports, checked_gpus
 from cli.peer_process.migrating import open_migrated
@@ -91,23 +91,14 @@ LIVE_DEFAULTS: dict[str, Any] = {"memory_bytes": 0, "gpus": "none", "tags": ()}
 class SetFlags(SettingFlags, frozen=True):
     """The command line of `grid set`."""
 
-    add_tag: Annotated[list[str] | None, Option(metavar="T", help="Add a tag. Repeatable.")] = None
-    drop_tag: Annotated[list[str] | None, Option(metavar="T", help="Remove a tag. Repeatable.")] = (
-        None
+    add_tag: Repeated = option(metavar="T", help="Add a tag. Repeatable.")
+    drop_tag: Repeated = option(metavar="T", help="Remove a tag. Repeatable.")
+    reset: Repeated = option(
+        metavar="SETTING", help="Return to a setting's default, e.g. cores. Repeatable."
     )
-    reset: Annotated[
-        list[str] | None,
-        Option(metavar="SETTING", help="Return to a setting's default, e.g. cores. Repeatable."),
-    ] = None
-    restart: Annotated[
-        bool,
-        rare("--restart", help="Start the peer anew from this installation, as after an upgrade."),
-    ] = False
-    force: Annotated[
-        bool, rare("--force", help="Restart even if that ends the job of a grid.connect().")
-    ] = False
-    json: Json = False
-    debug: Debug = False
+    restart: bool = rare(help="Start the peer anew from this installation, as after an upgrade.")
+    force: bool = rare(help="Restart even if that ends the job of a grid.connect().")
+    json: bool = JSON
 
 
 def set_(flags: SetFlags) -> None:

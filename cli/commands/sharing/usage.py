@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import time
 from collections.abc import Sequence
-from typing import Annotated
 
 from cli.display.console import console
 from cli.display.overview import owner_of
 from cli.display.text import clean, listed, table
 from cli.errors import UsageError
-from cli.options import Debug, Json, call_peer, unless_json
-from cli.parameters import Option
+from cli.options import JSON, call_peer, unless_json
+from cli.parameters import option
 from grid.ipc.answers.usage import OwnerUsage, Uncounted, Usage
 from grid.peer.home import parse_duration
 
@@ -19,11 +18,10 @@ TITLES = "owner", "core-hours given", "core-hours used", "GPU-hours given", "GPU
 
 
 def usage(
-    since: Annotated[
-        str, Option(metavar="TIME", help="How far to look back, e.g. 12h, 7d or 52w.")
-    ] = "30d",
-    json: Json = False,
-    debug: Debug = False,
+    since: str = option(
+        default="30d", metavar="TIME", help="How far to look back, e.g. 12h, 7d or 52w."
+    ),
+    json: bool = JSON,
 ) -> None:
     """Show the core-hours and GPU-hours that each owner has given and used."""
     period_s = parse_duration(since)

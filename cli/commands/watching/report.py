@@ -4,13 +4,12 @@ from __future__ import annotations
 
 import os
 from pathlib import Path
-from typing import Annotated
 
 from cli.display.console import console
 from cli.display.text import clean, short
 from cli.errors import UsageError
-from cli.options import Debug, Json, LastJob, open_job
-from cli.parameters import Option
+from cli.options import JSON, LAST_JOB, open_job
+from cli.parameters import option
 from cli.records import Written
 from grid.ipc import umask
 from grid.ipc.control_client import ControlError
@@ -20,18 +19,14 @@ from grid.storage.disk import write_file
 
 
 def report(
-    job: LastJob = "last",
-    output: Annotated[
-        str | None,
-        Option(
-            "--output",
-            "-o",
-            metavar="FILE",
-            help="The file to write, or - for stdout (default: report-ID.html).",
-        ),
-    ] = None,
-    json: Json = False,
-    debug: Debug = False,
+    job: str = LAST_JOB,
+    output: str | None = option(
+        "--output",
+        "-o",
+        metavar="FILE",
+        help="The file to write, or - for stdout (default: report-ID.html).",
+    ),
+    json: bool = JSON,
 ) -> None:
     """Write a job's timeline, tasks and output into one HTML file."""
     from cli.ui.job_view import job_view

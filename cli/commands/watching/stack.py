@@ -9,7 +9,7 @@ import msgspec
 
 from cli.display.console import console
 from cli.display.text import Line, listed, short
-from cli.options import Debug, Json, LastJob, open_job
+from cli.options import JSON, LAST_JOB, open_job
 from cli.records import OfJob, ScriptStack, Stacks, TaskStack, Thread
 from grid.ipc.answers.watching import Place, Stacked
 from grid.ipc.control_client import typed
@@ -23,7 +23,7 @@ TASKS_NAMED_MAX: Final = 5
 """The number of tasks that are named above a stack that they share. `--json` lists them all."""
 
 
-def stack(job: LastJob = "last", json: Json = False, debug: Debug = False) -> None:
+def stack(job: str = LAST_JOB, json: bool = JSON) -> None:
     """Print where a job's script and its running tasks are now.
 
     Tasks that are at the same place are shown together. The job goes on undisturbed.

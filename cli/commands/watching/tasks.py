@@ -5,15 +5,15 @@ from __future__ import annotations
 import re
 import sys
 from contextlib import suppress
-from typing import Annotated, Final
+from typing import Final
 
 from msgspec import UNSET
 
 from cli.display.console import console, is_terminal, size
 from cli.display.text import Cell, Line, cell_len, fit, fit_line, one_line, short, table
 from cli.errors import UsageError
-from cli.options import Debug, Json, LastJob, open_job
-from cli.parameters import Option
+from cli.options import JSON, LAST_JOB, open_job
+from cli.parameters import option
 from cli.records import TaskList, TaskRun
 from cli.trace.reading import JobTrace, TraceReader
 from grid.ipc.control_client import Client, ControlError
@@ -32,16 +32,11 @@ _STYLES: Final = {FAILED: "red", RAISED: "yellow", RETRIED: "yellow", RUNNING: "
 
 
 def tasks(
-    job: LastJob = "last",
-    failed: Annotated[
-        bool, Option("--failed", help="List the tasks that failed after all retries.")
-    ] = False,
-    running: Annotated[
-        bool, Option("--running", help="List the tasks that are running now.")
-    ] = False,
-    slowest: Annotated[bool, Option("--slowest", help="List the slowest tasks first.")] = False,
-    json: Json = False,
-    debug: Debug = False,
+    job: str = LAST_JOB,
+    failed: bool = option(help="List the tasks that failed after all retries."),
+    running: bool = option(help="List the tasks that are running now."),
+    slowest: bool = option(help="List the slowest tasks first."),
+    json: bool = JSON,
 ) -> None:
     """List a job's running, slow and failed tasks, with machine, time, memory and arguments."""
     if failed + running + slowest > 1:

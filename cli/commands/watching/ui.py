@@ -7,12 +7,11 @@ import signal
 import sys
 import threading
 from contextlib import suppress
-from typing import Annotated
 
 from cli.display.console import console, is_terminal
 from cli.interrupts import handled, termination_raises
-from cli.options import Debug, Json, open_client
-from cli.parameters import Option
+from cli.options import JSON, open_client
+from cli.parameters import option
 from cli.records import PageLink
 from grid.platform.host import has_screen
 
@@ -21,22 +20,16 @@ SIGNAL_CHECK_S = 0.5
 
 
 def ui(
-    port: Annotated[
-        int,
-        Option(
-            "--port",
-            min=0,
-            max=65_535,
-            metavar="PORT",
-            help="The port on 127.0.0.1 (default: a free one).",
-            show_default=False,
-        ),
-    ] = 0,
-    no_open: Annotated[
-        bool, Option("--no-open", "--no-browser", help="Only print the page's link.")
-    ] = False,
-    json: Json = False,
-    debug: Debug = False,
+    port: int = option(
+        default=0,
+        min=0,
+        max=65_535,
+        metavar="PORT",
+        help="The port on 127.0.0.1 (default: a free one).",
+        show_default=False,
+    ),
+    no_open: bool = option("--no-open", "--no-browser", help="Only print the page's link."),
+    json: bool = JSON,
 ) -> None:
     """Open a page that shows the grid's machines and jobs, until Ctrl-C."""
     import trio

@@ -12,6 +12,7 @@ from grid.protocol import codec
 from grid.protocol.messages import MachineStacks
 from grid.protocol.reports.stacks import MAIN, Frame, Stack, Thread
 from grid.protocol.reports.trace import RUNNING, Task
+from tests.cli import run_command
 
 
 class Client(nullcontext):
@@ -33,7 +34,7 @@ def printed(monkeypatch, capsys):
         client = Client(answers, {"name": "job.py", "state": state, "missing": missing})
         monkeypatch.setattr(options, "open_client", lambda: (None, client))
         monkeypatch.setattr(options, "resolve_job", lambda *_, own: "cd" * 32)
-        command.stack()
+        run_command(command.stack)
         return capsys.readouterr()
 
     return printed
