@@ -38,6 +38,9 @@ OPTIONS_SHOWN_MAX: Final = 3
 TIME_STEP_NS_MAX: Final = 2 * 10**9
 """The coarsest step to which a file system rounds times."""
 
+_Files = Mapping[str, File]
+"""A job's files, by the absolute paths of their usual places."""
+
 
 def unseen_flag(file: File) -> int:
     """Return `APPENDED_UNSEEN`, `MAYBE_UNSEEN` or 0. Only a regular file has such a flag."""
@@ -76,29 +79,27 @@ class Aside:
         is_as_old = not file.time_ns or abs(time_ns - file.time_ns) < step_ns
         return not (is_as_old and self._is_same(file, path))
 
-    def write_project_files(self, files: Mapping[str, File]) -> list[str]:
+    def write_project_files(self, files: _Files) -> list[str]:
         """Write project files aside, say so, and return the names that were refused."""
         folder, refused = self._write(files)
         if written := [name for name in self._shown(files) if name not in refused]:
-            console.say(
+            console.alert(
                 f"{listed(written)} went into the new folder {clean(folder)}, "
-                "because a job must not choose the packages of your next submission",
-                "yellow",
+                "because a job must not choose the packages of your next submission"
             )
         return refused
 
-    def write_appended(self, files: Mapping[str, File]) -> list[str]:
+    def write_appended(self, files: _Files) -> list[str]:
         """Write the job's parts of files aside, warn, and return the names that were refused."""
         folder, refused = self._write(files)
-        console.say(
-            f"warning: the job appended to an empty file instead of {listed(self._shown(files))}, "
+        console.warn(
+            f"the job appended to an empty file instead of {listed(self._shown(files))}, "
             "which you did not send. What you had is unchanged, and the job's part is in "
-            f"{clean(folder)}. To append in place, add {_options(files.values())}",
-            "yellow",
+            f"{clean(folder)}. To append in place, add {_options(files.values())}"
         )
         return refused
 
-    def keep_previous(self, files: Mapping[str, File]) -> None:
+    def keep_previous(self, files: _Files) -> None:
         """Save the user's versions that `files` are about to replace, and warn about them.
 
         They stay in their places too, so an interrupted download leaves no file missing.
@@ -122,14 +123,13 @@ class Aside:
         folder = self._folder({name: partial(_are_equal, path) for name, path in sources.items()})
         for name, path in sources.items():
             _save(path, os.path.join(folder, name))
-        console.say(
-            f"warning: the job's output replaces {listed(self._shown(kept))}, which you did not "
+        console.warn(
+            f"the job's output replaces {listed(self._shown(kept))}, which you did not "
             f"send. What you had is kept in {clean(os.path.join(folder, PREVIOUS))}. "
-            f"If the job should build on it, add {_options(kept.values())}",
-            "yellow",
+            f"If the job should build on it, add {_options(kept.values())}"
         )
 
-    def _write(self, files: Mapping[str, File]) -> tuple[str, list[str]]:
+    def _write(self, files: _Files) -> tuple[str, list[str]]:
         """Write the job's `files` aside. Return the folder, and the names that were refused."""
         named = dict(zip(self._names(files), files.values(), strict=True))
         folder = self._folder({name: partial(self._is_same, file) for name, file in named.items()})

@@ -42,9 +42,8 @@ class DeadPaths:
     def warn(self) -> None:
         """Print one warning for all files that were found, if there are any."""
         if self._names:
-            console.say(
-                f"warning: the paths in {clean(listed(self._names))} lead into the job's copy of "
+            console.warn(
+                f"the paths in {clean(listed(self._names))} lead into the job's copy of "
                 "your folder, which is gone. Have the job write relative paths, without $PWD or "
-                "realpath",
-                "yellow",
+                "realpath"
             )

@@ -161,10 +161,9 @@ def reconnect(job: str, ask: Callable[[], Stream], staging: Staging | None) -> S
 
     Raises Failure if the peer doesn't come back within `RECONNECT_S`. The job may still be running.
     """
-    console.say(
+    console.alert(
         "Lost the connection to this machine's peer; the job continues on the other machines. "
-        "Waiting for the peer …",
-        "yellow",
+        "Waiting for the peer …"
     )
     deadline = time.monotonic() + RECONNECT_S
     while True:

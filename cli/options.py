@@ -13,10 +13,11 @@ from cli.display.console import console
 from cli.display.text import clean, short
 from cli.errors import Exit, UsageError
 from cli.parameters import argument, option
+from grid.ipc.answers.following import Note
 from grid.ipc.answers.jobs import JobRow, Resolved
 from grid.ipc.answers.values import NAME_CHARS_MAX
-from grid.ipc.control_client import Client, ControlError, typed
-from grid.peer.home import Home
+from grid.ipc.control_client import Client, ControlError, Stream, typed
+from grid.peer.home import Home, JoinOptions
 
 Answer = TypeVar("Answer")
 
@@ -75,6 +76,11 @@ def open_client() -> tuple[Home, Client]:
     return home, Client.open(home.path)
 
 
+def saved_options(home: Home) -> JoinOptions:
+    """Return the options with which a plain `grid join` would start the peer."""
+    return home.settle(JoinOptions(), save=False)
+
+
 def connect() -> Client:
     """Return a connection to the peer, for a command that doesn't need the home."""
     return open_client()[1]
@@ -92,6 +98,13 @@ def unless_json(kind: type[Answer], answer: Any) -> Answer:
         console.record(answer)
         raise Exit
     return typed(kind, answer)
+
+
+def show_notes(stream: Stream) -> None:
+    """Print the peer's notes until the request has ended."""
+    for name, data, _body in stream:
+        if name == "note":
+            console.note(typed(Note, data).text)
 
 
 def job_rows(rows: Iterable[dict[str, Any]]) -> list[JobRow]:
@@ -112,7 +125,7 @@ def resolve_job(home: Home, client: Client, text: str, *, own: bool = False) -> 
         return home.last_job or _job_of_grid([] if own else job_rows(client.call("jobs")))
     found = client.ask(Resolved, "resolve", prefix=text)
     if found.warning:
-        console.say(f"warning: {clean(found.warning)}", "yellow")
+        console.warn(clean(found.warning))
     return found.id
 
 

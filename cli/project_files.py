@@ -12,10 +12,10 @@ don't count, which lets a job save a model together with its `requirements.txt`.
 
 from __future__ import annotations
 
-import contextlib
 import os
 import re
 from collections.abc import Iterable
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
@@ -51,7 +51,7 @@ class ProjectFiles:
         """The paths, in lower case, to which the user's project files are symbolic links."""
         for start in starts:
             for folder in _and_above(start):
-                with contextlib.suppress(OSError):
+                with suppress(OSError):
                     self._is_obeyed[_identity(folder)] = True
                     self._linked.update(
                         os.path.realpath(folder / name).lower()

@@ -16,6 +16,9 @@ from grid.ipc.answers.machines import Checks
 from grid.ipc.answers.values import Later
 from grid.ipc.answers.watching import Place
 
+TaskKey = tuple[int, int]
+"""A task's stage, and its index in that stage."""
+
 
 class Failed(Struct):
     """The object of any command that has failed."""
@@ -230,7 +233,7 @@ class Advice(Struct):
     """The sentence, for people."""
     peer: str | None = None
     """The id of the machine that it is about."""
-    task: tuple[int, int] | None = None
+    task: TaskKey | None = None
     """The stage and the index of the task that it is about."""
 
 
@@ -277,7 +280,7 @@ class TaskOn(Struct):
     """The time that the run took, or has taken so far."""
 
     @property
-    def key(self) -> tuple[int, int]:
+    def key(self) -> TaskKey:
         return self.stage, self.index
 
 
@@ -318,11 +321,11 @@ class NotableTasks(Struct):
 
     tasks: list[TaskRun]
     """The recorded runs that are `running`, `lost` or `failed`, the longest first."""
-    slow_tasks: list[tuple[int, int]]
+    slow_tasks: list[TaskKey]
     """The stage and index of each running task that has taken three times as long as any finished
     task of its function.
     """
-    copied_tasks: list[tuple[int, int]]
+    copied_tasks: list[TaskKey]
     """The stage and index of each running task that has a second copy on another machine."""
 
 

@@ -10,12 +10,12 @@ folder stays if a download is interrupted, and the next download of the job cont
 
 from __future__ import annotations
 
-import contextlib
 import os
 import shlex
 import shutil
 import stat
 from collections.abc import Mapping
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
@@ -64,7 +64,7 @@ class Staging:
         if not self._is_usable():
             return lost
         for path in self.folder.glob("*"):
-            with contextlib.suppress(FileNotFoundError):
+            with suppress(FileNotFoundError):
                 if path.stem in blobs:
                     files_bytes -= path.stat().st_blocks * 512
                 else:

@@ -9,7 +9,6 @@ only looks up this machine's link in `~/.local/share/peergrid/machines`, which l
 
 from __future__ import annotations
 
-import contextlib
 import fcntl
 import getpass
 import json
@@ -19,6 +18,7 @@ import socket
 import subprocess
 import sys
 from collections.abc import Mapping
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
 
@@ -70,7 +70,7 @@ HINTS: Final = dict.fromkeys(
 
 def _last_line(*words: str | Path) -> str:
     """Run a program, and return the last line of its output, or "" if it fails."""
-    with contextlib.suppress(OSError, subprocess.SubprocessError):
+    with suppress(OSError, subprocess.SubprocessError):
         options: Any = {"input": b"", "timeout": PROBE_S, "start_new_session": True}
         output = subprocess.check_output(words, stderr=subprocess.DEVNULL, **options)
         return os.fsdecode(output).strip().rpartition("\n")[2]
@@ -105,7 +105,7 @@ def _grid(python: str, env: Mapping[str, str], *words: str, stdin: str = "") -> 
 
 def _running(home: Home) -> str:
     """Return the version of the home's peer, or "" if that is not running."""
-    with contextlib.suppress(NoPeer), Client.open(home.path) as client:
+    with suppress(NoPeer), Client.open(home.path) as client:
         return client.peer_version()
     return ""
 
@@ -201,7 +201,7 @@ def _link(release: str) -> None:
     is_ours = launcher.exists() and launcher.read_bytes() == LAUNCHER
     if not (is_ours or _is_release(release, float("inf"), launcher)):
         launcher.parent.mkdir(parents=True, exist_ok=True)
-        with contextlib.suppress(FileNotFoundError):
+        with suppress(FileNotFoundError):
             launcher.rename(launcher.with_name("grid.before"))
         write_file(launcher, LAUNCHER, 0o755)
     if shutil.which("grid") is None:
@@ -258,7 +258,7 @@ def main() -> int:
     """Report the outcome, and return the exit status for `bootstrap.py`."""
     # After Ctrl-C, an earlier agent may still be restarting the peer. Agents therefore take turns,
     # by a lock that lasts until the process ends.
-    with contextlib.suppress(OSError):
+    with suppress(OSError):
         fcntl.flock(os.open(OWN.parent, os.O_RDONLY), fcntl.LOCK_EX)
     try:
         tell("done", outcome=_enrol())

@@ -9,7 +9,6 @@ and the interpreter, so machines that share a home directory share the folder on
 
 from __future__ import annotations
 
-import contextlib
 import hashlib
 import io
 import json
@@ -23,6 +22,7 @@ import sysconfig
 import tarfile
 import tempfile
 import venv
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
 
@@ -34,7 +34,7 @@ UNUSED: Final = 3
 
 def tell(step: str, **facts: object) -> None:
     """Send a message to `grid add`. Errors are ignored, so a lost session can't abort a restart."""
-    with contextlib.suppress(OSError):
+    with suppress(OSError):
         os.write(1, f"\n{MARK} {step} {json.dumps(facts)}\n".encode())
 
 

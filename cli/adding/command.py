@@ -81,7 +81,7 @@ def add(flags: AddFlags) -> None:
     terms = {"role": flags.role.value, "same_owner": flags.same_owner}
     rollout, failed = Rollout(settings, terms, flags.python, flags.home), []
     for number, host in enumerate(hosts, 1):
-        console.say(f"{host} ({number} of {len(hosts)})", "dim")
+        console.note(f"{host} ({number} of {len(hosts)})")
         result = rollout.add(host)
         _report(result)
         if result.problem is not None:
@@ -116,9 +116,8 @@ def _report(result: Added) -> None:
         console.record(result)
         return
     if problem := result.problem:
-        message = f"{result.host}: {problem.message}"
-        console.fail(ControlError(problem.code, message, problem.hint))
+        console.fail(replace(problem, message=f"{result.host}: {problem.message}"))
     else:
         console.say(f"{result.host}: {OUTCOMES[result.outcome]}", "green")
     for note in result.notes:
-        console.say(f"warning: {result.host}: {one_line(note)}", "yellow")
+        console.warn(f"{result.host}: {one_line(note)}")

@@ -7,11 +7,11 @@ running job has a leader and as many live replicas as it had, and no blob waits 
 
 from __future__ import annotations
 
-import contextlib
 import json
 import socket
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
@@ -63,7 +63,7 @@ def _wait(obstacle: Callable[[], str], deadline_s: float) -> str:
     shown = ""
     while (why := obstacle()) and time.monotonic() < deadline_s:
         if why != shown:
-            console.say(f"  waiting: {why}", "dim")
+            console.note(f"  waiting: {why}")
         shown = why
         time.sleep(POLL_S)
     return why
@@ -121,7 +121,7 @@ class Rollout:
             case "release":
                 answer = self._orders["release"]
             case "size":
-                console.say("  installing", "dim")
+                console.note("  installing")
                 answer = len(release.tarball(**facts))
             case "archive":
                 return release.tarball(**facts)
@@ -133,7 +133,7 @@ class Rollout:
             case "member":
                 answer = self._is_new(result, **facts)
             case "invite":
-                console.say("  joining", "dim")
+                console.note("  joining")
                 answer = call_peer("invite", uses=1, expires_s=INVITE_S, **self.terms)["invite"]
             case "restart":
                 self._permit_restart(result)
@@ -167,7 +167,7 @@ class Rollout:
                 message = f"its peer was not restarted, because only it has the job {job.name}"
                 raise ControlError("jobs-here", message, "run this again when that job has ended")
         self._restarted, self._replicas, self._deadline_s = result, replicas, 0.0
-        console.say("  updating its peer", "dim")
+        console.note("  updating its peer")
 
     def _danger(self, replicas: dict[str, int]) -> str:
         """Return why no peer may restart now, or "" if one may.
@@ -178,7 +178,7 @@ class Rollout:
         alive = _alive(status)
         for job in _running(status):
             shown = Description()
-            with contextlib.suppress(ControlError):
+            with suppress(ControlError):
                 shown = typed(Description, call_peer("show", job=job.id))
             replicas[job.id] = len(alive & {*shown.replicas}) if shown.leader in alive else 0
             wanted = min(self._replicas.get(job.id, 0), len(alive))

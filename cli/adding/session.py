@@ -7,7 +7,6 @@ configuration may have for interactive logins.
 
 from __future__ import annotations
 
-import contextlib
 import json
 import os
 import socket
@@ -15,6 +14,7 @@ import subprocess
 import sysconfig
 import tempfile
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
 
@@ -53,6 +53,8 @@ PYTHONS: Final = " ".join(
 REMEMBERED: Final = '~/.local/share/peergrid/machines/"$(uname -n)"/bin/python'
 """The Python of the release that an earlier `grid add` has installed for the host."""
 
+_Answer = Callable[[str, Any], bytes]
+
 
 def remote_command(python: str | None) -> str:
     """Return the command that finds a Python on the host, and runs the next line of stdin in it.
@@ -75,7 +77,7 @@ def remote_command(python: str | None) -> str:
     )
 
 
-def converse(host: str, python: str | None, answer: Callable[[str, Any], bytes]) -> Any:
+def converse(host: str, python: str | None, answer: _Answer) -> Any:
     """Run `bootstrap.py` on the host, and return the facts of its message "done".
 
     `answer` gets the step and the facts of each other message, and returns the bytes to send back.
@@ -99,7 +101,7 @@ def converse(host: str, python: str | None, answer: Callable[[str, Any], bytes])
         try:
             incoming.settimeout(3 * connect_s)
             outgoing.settimeout(SILENT_S)
-            with contextlib.suppress(ConnectionError):
+            with suppress(ConnectionError):
                 return _exchange(incoming, outgoing, answer)
         except TimeoutError:
             process.kill()
@@ -110,7 +112,7 @@ def converse(host: str, python: str | None, answer: Callable[[str, Any], bytes])
         finally:
             outgoing.close()
             incoming.close()
-            with contextlib.suppress(subprocess.TimeoutExpired):
+            with suppress(subprocess.TimeoutExpired):
                 process.wait(END_S)
             process.kill()
             process.wait()
@@ -123,9 +125,7 @@ def converse(host: str, python: str | None, answer: Callable[[str, Any], bytes])
     raise ControlError("host-failed", said, hint)
 
 
-def _exchange(
-    incoming: socket.socket, outgoing: socket.socket, answer: Callable[[str, Any], bytes]
-) -> Any:
+def _exchange(incoming: socket.socket, outgoing: socket.socket, answer: _Answer) -> Any:
     """Answer messages until the last one. Raises ConnectionError if the session ends before."""
     with incoming.makefile("rb") as lines:
         while line := lines.readline(LINE_BYTES_MAX):

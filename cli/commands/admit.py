@@ -26,7 +26,7 @@ def admit(
     with connect() as client:
         for _name, data, _body in (stream := client.stream("admit", address=address)):
             if not json:
-                console.say(typed(Note, data).text, "dim")
+                console.note(typed(Note, data).text)
     done = unless_json(Newcomer, stream.result)
     what = "has joined the grid" if done.joined else "is a member already, and is connected"
     console.say(f"{clean(done.name)} ({short(done.id)}) {what}")

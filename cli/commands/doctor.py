@@ -19,13 +19,13 @@ import msgspec
 
 from cli.display.console import console
 from cli.errors import FAILED, Exit
-from cli.options import JSON
+from cli.options import JSON, saved_options
 from cli.records import Diagnosis
 from grid.ipc import release
 from grid.ipc.answers.machines import Check, Checks
 from grid.ipc.control_client import Client, ControlError, NoPeer
 from grid.ipc.phrases import format_size
-from grid.peer.home import ConfigError, Home, JoinOptions
+from grid.peer.home import ConfigError, Home
 from grid.platform import features
 from grid.platform.memory import has_memfd
 from grid.replication.aside import Unreadable, unreadable
@@ -198,7 +198,7 @@ def _sandbox() -> Check:
 def _gpus(home: Home) -> list[Check]:
     from grid.worker.gpu_devices import checks
 
-    return checks(home.settle(JoinOptions(), save=False).gpus)
+    return checks(saved_options(home).gpus)
 
 
 def _ports(home: Home) -> Check:
@@ -209,7 +209,7 @@ def _ports(home: Home) -> Check:
     from grid.peer.network.listening import free_address
 
     try:
-        found = trio.run(free_address, home, home.settle(JoinOptions(), save=False), RealNetwork())
+        found = trio.run(free_address, home, saved_options(home), RealNetwork())
     except ConfigError as error:
         return Check(
             "ports", False, error.message, "choose another port: grid set --listen HOST:PORT"

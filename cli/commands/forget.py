@@ -7,13 +7,14 @@ removed the job and those that still keep it.
 from __future__ import annotations
 
 from cli.display.console import console
-from cli.display.text import clean, listed, short
+from cli.display.text import clean, short
 from cli.errors import FAILED, Exit
 from cli.options import JOB_HELP, JSON, open_client, resolve_job
 from cli.parameters import argument
 from cli.records import Refusal, Removals
 from grid.ipc.answers.jobs import Forgotten
 from grid.ipc.control_client import ConnectionLost, ControlError, typed
+from grid.ipc.phrases import series
 
 
 def forget(
@@ -48,13 +49,11 @@ def forget(
 def _report(result: Forgotten) -> None:
     job = short(result.job)
     if names := [clean(machine.name) for machine in result.removed_from]:
-        console.say(f"job {job} is removed from {listed(names, len(names))}")
+        console.say(f"job {job} is removed from {series(names)}")
     elif not result.kept_on:
         console.say(f"job {job} has already been removed")
     for machine in result.kept_on:
-        console.say(
-            f"{clean(machine.name)} still keeps job {job}: {clean(machine.reason)}", "yellow"
-        )
+        console.alert(f"{clean(machine.name)} still keeps job {job}: {clean(machine.reason)}")
     if result.kept_on:
         console.say(
             "A machine that is off removes the job when it is back, if its peergrid is current. "

@@ -74,7 +74,7 @@ def matches(url: str) -> dict[str, list[fs.Info]]:
 def _noted(found: fs.Listing) -> fs.Listing:
     """Warn the user if the listing may be out of date, and return it."""
     if found.stale:
-        console.say(fs.STALE, "yellow")
+        console.alert(fs.STALE)
         name_unreachable()
     return found
 
@@ -88,12 +88,9 @@ def name_unreachable() -> None:
 
 def _say_unreachable(machines: list[CutOff]) -> None:
     for each in machines:
-        console.say(
-            clean(f"{each.name} is running but can't be reached from here: {each.why}"),
-            "yellow",
-        )
+        console.alert(clean(f"{each.name} is running but can't be reached from here: {each.why}"))
     if machines:
-        console.say("To find out what would help, type: grid doctor", "yellow")
+        console.alert("To find out what would help, type: grid doctor")
 
 
 def ls(
@@ -112,9 +109,8 @@ def ls(
     except FileNotFoundError:
         if not has_magic(url):
             raise
-        tops = matches(fs_link.SCHEME + fs.normal(url)).items()
         found = []
-        for top, files in tops:
+        for top, files in matches(fs_link.SCHEME + fs.normal(url)).items():
             if recursive or files[0].path == top:
                 found += files
             else:
@@ -147,8 +143,8 @@ def _entry(info: fs.Info) -> Entry:
 
 def _cells(info: fs.Info) -> tuple[str, ...]:
     if info.is_dir:
-        return clean(info.url) + "/", "", "", ""
-    return clean(info.url), format_size(info.size), str(info.copies), format_age(info.modified_s)
+        return info.url + "/", "", "", ""
+    return info.url, format_size(info.size), str(info.copies), format_age(info.modified_s)
 
 
 def rm(
@@ -208,10 +204,7 @@ def mv(
 
 
 def _report(files: int, what: str) -> None:
-    if console.json:
-        console.record(Changed(files))
-    else:
-        console.say(f"{plural(files, 'file')} {what}")
+    console.report(Changed(files), f"{plural(files, 'file')} {what}")
 
 
 def fsck(
@@ -238,7 +231,7 @@ def fsck(
     else:
         rows = [
             (
-                clean(peer.name),
+                peer.name,
                 format_size(peer.used_bytes),
                 format_size(peer.quota_bytes),
                 str(peer.damaged),
@@ -273,13 +266,13 @@ def _cache_use(peer: Store) -> str:
 def _explain_absence(report: FileReport) -> None:
     """Name the machines that a report of `grid fsck` lacks, and say what to do about them."""
     if report.stale:
-        console.say(f"{fs.STALE}, and no space is freed.", "yellow")
+        console.alert(f"{fs.STALE}, and no space is freed.")
     _say_unreachable(report.unreachable)
     if report.unreachable:
         return
     if report.absent and (report.stale or report.unavailable):
-        console.say(clean(f"There is no answer from {listed(report.absent)}."), "yellow")
+        console.alert(clean(f"There is no answer from {listed(report.absent)}."))
     if report.stale and any(peer.keeps_names for peer in report.peers):
-        console.say("If those machines are permanently lost: grid fsck --accept-loss", "yellow")
+        console.alert("If those machines are permanently lost: grid fsck --accept-loss")
     elif report.stale:
-        console.say("To begin grid:// without them: grid fsck --create", "yellow")
+        console.alert("To begin grid:// without them: grid fsck --create")

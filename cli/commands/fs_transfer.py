@@ -50,6 +50,9 @@ their own, which every release can read, and whose space is freed as soon as eac
 UNPACKED_MAX = 200_000
 """About this many files fit into grid:// without packs."""
 
+_Download = tuple[Path, fs.Info]
+"""A local path, and the file to save there."""
+
 
 class _Progress:
     def __init__(self, files: int, size: int) -> None:
@@ -72,10 +75,10 @@ class _Progress:
 
     def end(self, where: str, copies: int | UnsetType = UNSET) -> None:
         console.live([])
-        if console.json:
-            console.record(Transferred(self.files, self.bytes, copies))
-        else:
-            console.say(f"{plural(self.files, 'file')} ({format_size(self.bytes)}) {where}")
+        console.report(
+            Transferred(self.files, self.bytes, copies),
+            f"{plural(self.files, 'file')} ({format_size(self.bytes)}) {where}",
+        )
 
 
 def put(
@@ -144,10 +147,9 @@ def put(
         where = tops[0] if len(tops) == 1 else target
     progress.end(f"stored at grid://{where}, on {plural(copies, 'machine')}", copies=copies)
     if copies == 1:
-        console.say(
+        console.alert(
             "Only one machine has a copy. Other machines get a copy when they join or come back: "
-            "see grid fsck",
-            "yellow",
+            "see grid fsck"
         )
     if copies < COPIES:
         name_unreachable()
@@ -157,10 +159,9 @@ def _warn_of_absent(path: str) -> None:
     """Warn the user if too few machines answer to tell what the grid has at `path`."""
     with suppress(FileNotFoundError):
         if fs_link.ask(file_requests.List(path, 1, ""), path)[2]:
-            console.say(
+            console.alert(
                 "Most machines don't answer, so grid:// may have files that can't be seen from "
-                "here. They are merged in when those machines return: see grid fsck",
-                "yellow",
+                "here. They are merged in when those machines return: see grid fsck"
             )
 
 
@@ -197,11 +198,12 @@ def _can_pack(count: int) -> bool:
     try:
         fs.check_packs()
     except OSError as error:
-        if error.errno == errno.ENOTSUP and count > UNPACKED_MAX:
+        if error.errno != errno.ENOTSUP:
+            return False
+        if count > UNPACKED_MAX:
             text = f"to store more than {UNPACKED_MAX:,} files, {error.strerror}"
             raise OSError(error.errno, text) from None
-        if error.errno == errno.ENOTSUP:
-            console.say(clean(f"To store many files faster, {error.strerror}"), "yellow")
+        console.alert(clean(f"To store many files faster, {error.strerror}"))
         return False
     return True
 
@@ -289,7 +291,7 @@ def get(
                 f"to write to {real}, give that path as the destination",
             )
     progress = _Progress(len(files), sum(info.size for info in files.values()))
-    by_blob: dict[str, list[tuple[Path, fs.Info]]] = {}
+    by_blob: dict[str, list[_Download]] = {}
     for local, info in files.items():
         by_blob.setdefault(info.blob, []).append((local, info))
     pool = ThreadPoolExecutor(GETS_AT_ONCE)
@@ -303,7 +305,7 @@ def get(
     progress.end(f"fetched to {os.path.commonpath(list(files) or [Path(dest)]) or dest}")
 
 
-def _fetch(files: list[tuple[Path, fs.Info]], stopped: list[bool]) -> tuple[int, int]:
+def _fetch(files: list[_Download], stopped: list[bool]) -> tuple[int, int]:
     """Download files of one blob, each atomically. Return their number and their total size.
 
     The download is abandoned as soon as the list `stopped` is not empty.

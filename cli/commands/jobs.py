@@ -11,9 +11,18 @@ import time
 from msgspec import UNSET
 
 from cli.commands.results import ending_lines, time_taken
-from cli.display.console import console, is_terminal, size
+from cli.display.console import console, is_terminal, size, stdout_width
 from cli.display.overview import LIVE_STATES, in_order, job_lines, owner_of, plain_jobs
-from cli.display.text import Cell, Line, format_age, listed, one_line, short, table, wrap_line
+from cli.display.text import (
+    Lines,
+    Row,
+    format_age,
+    listed,
+    one_line,
+    short,
+    table,
+    wrap_line,
+)
 from cli.display.verify import checks_of, name_in
 from cli.options import JOB, JSON, LAST_JOB, job_rows, open_client, open_job
 from cli.parameters import option
@@ -58,14 +67,9 @@ def jobs(json: bool = JSON) -> None:
     else:
         console.lines(plain_jobs(found))
     for item in unreadable[:UNREADABLE_SHOWN_MAX]:
-        console.say(
-            f"warning: {item.path} is kept but not used: {item.reason}. Try: {item.hint}", "yellow"
-        )
+        console.warn(f"{item.path} is kept but not used: {item.reason}. Try: {item.hint}")
     if len(unreadable) > UNREADABLE_SHOWN_MAX:
-        console.say(
-            f"warning: {len(unreadable)} items in all can't be read. List them: grid doctor",
-            "yellow",
-        )
+        console.warn(f"{len(unreadable)} items in all can't be read. List them: grid doctor")
 
 
 def show(job: str = LAST_JOB, json: bool = JSON) -> None:
@@ -81,7 +85,7 @@ def show(job: str = LAST_JOB, json: bool = JSON) -> None:
         console.lines([line for part in parts if part for line in ([], *part)][1:])
 
 
-def _properties(job: Description) -> list[Line]:
+def _properties(job: Description) -> Lines:
     """Return a table without titles, which has a row for each property that the job has."""
     # Several machines keep a copy of each job. If a network fault separates them, the job may
     # continue in two places. Each continuation is called a branch, and `conflicts` lists the
@@ -124,7 +128,7 @@ def _properties(job: Description) -> list[Line]:
     }
     if job.state not in LIVE_STATES:
         fields["ran on"] = fields.pop("runs on")
-    rows: list[list[str | Cell]] = []
+    rows: list[Row] = []
     for title, value in fields.items():
         for number, line in enumerate(value.splitlines()):
             label = title if number == 0 else ""
@@ -180,7 +184,7 @@ def _kept_until(job: Description) -> str:
     return f"{when}, unless disk space runs short"
 
 
-def _stages(job: Description) -> list[Line]:
+def _stages(job: Description) -> Lines:
     rows = [[str(s.index), s.name, f"{s.done}/{s.total}", str(s.failed)] for s in job.stages]
     # The column of stage numbers has a title only after failures, when the user needs the number
     # for `grid logs --task`.
@@ -188,7 +192,7 @@ def _stages(job: Description) -> list[Line]:
     return table([title, "function", "done", "failed"], rows) if rows else []
 
 
-def _finished_tasks(job: Description) -> list[Line]:
+def _finished_tasks(job: Description) -> Lines:
     rows = [[name_in(job, peer), str(each.done)] for peer, each in job.peers.items() if each.done]
     return table(["machine", "tasks finished"], rows) if rows else []
 
@@ -225,12 +229,12 @@ def explain(job: str = LAST_JOB, json: bool = JSON) -> None:
     if remarks:
         console.lines(remarks)
     if shown.state == "running":
-        console.say(f"to see where the script and the tasks are: grid stack {short(full)}", "dim")
+        console.note(f"to see where the script and the tasks are: grid stack {short(full)}")
     for update in found.updates or ():
         console.lines([[(update.text, "yellow")]])
 
 
-def findings_of(client: Client, job: str) -> tuple[Findings, list[Line], NotableTasks]:
+def findings_of(client: Client, job: str) -> tuple[Findings, Lines, NotableTasks]:
     """Return the findings from a job's trace, their lines, and its notable tasks.
 
     All are empty without a trace.
@@ -243,9 +247,9 @@ def findings_of(client: Client, job: str) -> tuple[Findings, list[Line], Notable
     except ControlError:
         return Findings(None, []), [], NotableTasks([], [], [])
     found = advice(trace)
-    lines: list[Line] = [[("advice: ", "yellow"), (found.text, "")]] if found else []
+    lines: Lines = [[("advice: ", "yellow"), (found.text, "")]] if found else []
     if missing := trace.missing_text():
         lines.append([(one_line(missing), "dim")])
-    if is_terminal(sys.stdout):
-        lines = [part for line in lines for part in wrap_line(line, size()[0])]
+    if width := stdout_width():
+        lines = [part for line in lines for part in wrap_line(line, width)]
     return Findings(found, trace.missing()), lines, notable_tasks(trace)

@@ -144,11 +144,10 @@ def _prepare_for_invite(place: Home, invite: str, new_identity: bool) -> None:
             ) from None
         forget_if_out(place)
         if not new_identity and (role := role_despite(place, invite)):
-            console.say(
-                f"warning: this machine is in that grid already, and keeps its role ({role}) and "
+            console.warn(
+                f"this machine is in that grid already, and keeps its role ({role}) and "
                 "its owner. To take those of the invite, type grid leave, and then: "
-                "grid join -d --new-identity - <<<INVITE",
-                "yellow",
+                "grid join -d --new-identity - <<<INVITE"
             )
 
 
@@ -173,7 +172,7 @@ def _start(place: Home, options: JoinOptions, flags: JoinFlags) -> None:
         run_peer(place, options)
 
 
-def _invite_or_code(words: list[str] | None) -> str | None:
+def _invite_or_code(words: Repeated) -> str | None:
     """Return the text that the user gave as arguments, on stdin or at the prompt."""
     if not words:
         return None
@@ -187,8 +186,7 @@ def _invite_or_code(words: list[str] | None) -> str | None:
             )
     # A code needs no such warning, because it is spent within seconds.
     elif text and is_terminal(sys.stderr) and not resembles_code(text):
-        console.say(
-            "Other users of this machine can see that invite. Next time: grid join -d - <<<INVITE",
-            "dim",
+        console.note(
+            "Other users of this machine can see that invite. Next time: grid join -d - <<<INVITE"
         )
     return text

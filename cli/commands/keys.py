@@ -61,8 +61,9 @@ def keys(
 
 
 def _export(file: str) -> None:
+    to_stdout = file == "-"
     with connect() as client:
-        if file == "-":
+        if to_stdout:
             made = typed(RecoveryKey, answer := client.call("export_key"))
             # If stdout is redirected to a file, the shell may have made that file readable by other
             # users. The key is a secret, so restrict the file to its owner.
@@ -79,19 +80,18 @@ def _export(file: str) -> None:
                     os.unlink(file)
                     raise
     if console.json:
-        if file != "-":
+        if not to_stdout:
             del answer["key"]
-        console.record(answer, KeyFile(UNSET if file == "-" else file))
+        console.record(answer, KeyFile(UNSET if to_stdout else file))
         return
-    if file == "-":
+    if to_stdout:
         console.raw(made.key.encode())
     console.say(
         "Store this recovery key somewhere safe, not on this machine. "
         "Anyone who has the key is an admin of the grid."
     )
-    console.say(
-        f"To use the key: grid keys import FILE. If it is lost: grid revoke {short(made.id)}",
-        "dim",
+    console.note(
+        f"To use the key: grid keys import FILE. If it is lost: grid revoke {short(made.id)}"
     )
 
 
@@ -103,9 +103,8 @@ def _import(file: str) -> None:
     home = open_migrated()
     with home.lock():
         admin = import_key(home, text)
-    if console.json:
-        console.record(Imported(admin.grid.hex(), admin.identity.id.hex(), "admin"))
-    else:
-        console.say(
-            f"This machine is an admin of grid {short(admin.grid.hex())}. Start it: grid join -d"
-        )
+    grid = admin.grid.hex()
+    console.report(
+        Imported(grid, admin.identity.id.hex(), "admin"),
+        f"This machine is an admin of grid {short(grid)}. Start it: grid join -d",
+    )

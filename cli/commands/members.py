@@ -16,10 +16,9 @@ from cli.display.console import console, is_terminal
 from cli.display.ready import offer_invite
 from cli.display.text import clean, listed, short, table
 from cli.errors import DETACHED, Exit, UsageError
-from cli.options import JSON, call_peer, connect, unless_json
+from cli.options import JSON, call_peer, connect, show_notes, unless_json
 from cli.parameters import Repeated, argument, option
 from cli.records import CodeStep, InviteTerms, Left
-from grid.ipc.answers.following import Note
 from grid.ipc.answers.members import (
     Joined,
     Member,
@@ -155,7 +154,7 @@ def _invite_short(uses: int, expires: str, role: RoleName, same_owner: bool) -> 
 def _show_code(offer: ShortCode) -> None:
     via = f"--via {offer.address}"
     if is_terminal(sys.stdout):
-        console.say("On the other machine, type:", "dim")
+        console.note("On the other machine, type:")
         console.data(f"grid join -d {offer.code}" + ("" if offer.announced else f" {via}"))
     else:
         console.data(offer.code)
@@ -168,10 +167,9 @@ def _show_code(offer: ShortCode) -> None:
         advice = (
             f"This peer is not announced on the local network, so grid join needs {via}.\n{advice}"
         )
-    console.say(
+    console.note(
         f"{advice}\nWaiting. The code admits one machine. It ends after "
-        f"{format_duration(offer.expires_s)}, after one wrong guess, or on Ctrl-C.",
-        "dim",
+        f"{format_duration(offer.expires_s)}, after one wrong guess, or on Ctrl-C."
     )
 
 
@@ -182,13 +180,13 @@ def _list_invites() -> None:
             f"{each.role}, same owner" if each.same_owner else each.role,
             f"{len(each.used_by)}/{each.uses}",
             format_duration(max(0, int(each.expires_at_s - time.time()))),
-            clean(", ".join(each.used_by)),
+            ", ".join(each.used_by),
         ]
         for each in unless_json(OpenInvites, call_peer("invites")).invites
     ]
     if rows:
         console.lines(table(["id", "role", "used", "expires in", "used by"], rows))
-        console.say("To revoke an invite: grid invite --revoke ID", "dim")
+        console.note("To revoke an invite: grid invite --revoke ID")
     else:
         console.say("This machine has no invite that can still be used")
 
@@ -307,11 +305,7 @@ def leave(
         console.say("The peer was not running. Its service has been removed")
         return
     with client:
-        for name, data, _body in client.stream(
-            "leave", forget=forget, **({"force": True} if force else {})
-        ):
-            if name == "note":
-                console.say(typed(Note, data).text, "dim")
+        show_notes(client.stream("leave", forget=forget, **({"force": True} if force else {})))
     wait_until_free(home)
     had_service = service.remove(home)
     if forget:
@@ -324,10 +318,7 @@ def leave(
 
 
 def _report_left(forgotten: bool, back: str) -> None:
-    if console.json:
-        console.record(Left(True, forgotten))
-    else:
-        console.say(f"This machine has left the grid. {back}")
+    console.report(Left(True, forgotten), f"This machine has left the grid. {back}")
 
 
 def _confirm(question: str) -> None:

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from cli.display.console import console
-from cli.display.text import Line, files_line, short
+from cli.display.text import Line, Lines, files_line, short
 from cli.display.verify import checks_of, name_in
 from cli.errors import DETACHED, TIMED_OUT, Exit, Failure, status_of_outcome
 from cli.options import (
@@ -95,7 +95,7 @@ def _watch(
                     offset = typed(Piece, data).offset
                     if new := body[max(skipped[name] - offset, 0) :]:
                         shown[name] = offset + len(body)
-                        _log(name, Piece(shown[name] - len(new)), new, text)
+                        _log(name, shown[name] - len(new), new, text)
                 return stream.result
             except ConnectionLost:
                 from cli.follow import reconnect
@@ -109,11 +109,11 @@ def _watch(
         progress.close()
 
 
-def _log(name: str, piece: Piece, body: bytes, text: bytearray | None) -> None:
+def _log(name: str, offset: int, body: bytes, text: bytearray | None) -> None:
     if text is not None:
         text += body
     elif console.json:
-        console.record(LogPiece(name, piece.offset, body.decode("utf-8", "surrogateescape")))
+        console.record(LogPiece(name, offset, body.decode("utf-8", "surrogateescape")))
     elif name == "stdout":
         console.raw(body)
     else:
@@ -195,7 +195,7 @@ def result(
         if output is not None:
             fetch(client, full, files, output)
             if not files:
-                console.say("The job left no files.", "dim")
+                console.note("The job left no files.")
         if status and not json:
             offer(home, client, full)
     raise Exit(status)
@@ -214,17 +214,16 @@ def report_end(client: Client, job: str, outcome: Ending, *, output: bool = Fals
     with suppress(ControlError):
         shown = client.ask(Description, "show", job=job)
     if shown.failed_alone:
-        console.say(
+        console.alert(
             "the job has failed here without most of the machines that keep it, and may still be "
-            f"running on those. When they are back, type: grid wait {short(job)}",
-            "yellow",
+            f"running on those. When they are back, type: grid wait {short(job)}"
         )
     if error := outcome.error:
-        console.fail(ControlError(error.code, error.message, error.hint))
+        console.fail(error)
         return
     console.say_line(end_line(shown.name or f"job {short(job)}", outcome, shown))
     if advice := in_place_hint.hint(client, shown):
-        console.say(advice, "yellow")
+        console.alert(advice)
     if output:
         files = f" -o .  ({plural(shown.files, 'file')})" if shown.files else ""
         console.say(
@@ -261,7 +260,7 @@ def time_taken(job: Description) -> str:
     return format_duration(job.ended_s - job.submitted_s) if job.ended_s and job.submitted_s else ""
 
 
-def ending_lines(client: Client, job: str, shown: Description) -> list[Line]:
+def ending_lines(client: Client, job: str, shown: Description) -> Lines:
     """Return the explanation of an ended job."""
     has_failed, error = shown.state == "failed", shown.error
     name = shown.name or f"job {short(job)}"
@@ -289,8 +288,6 @@ def ending_lines(client: Client, job: str, shown: Description) -> list[Line]:
 def _end_of_stderr(client: Client, job: str) -> str:
     """Return the last lines of an ended job's stderr, or "" if no machine has them."""
     tail = b""
-    with suppress(ControlError):
-        for event, _, body in client.stream("follow", job=job, from_stdout=-1, prints=False):
-            if event == "stderr":
-                tail = (tail + body)[-STDERR_BYTES_MAX:]
+    for body in in_place_hint.stderr_of(client, job):
+        tail = (tail + body)[-STDERR_BYTES_MAX:]
     return "\n".join(tail.decode(errors="replace").strip().splitlines()[-STDERR_LINES:])

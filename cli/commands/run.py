@@ -123,7 +123,7 @@ def _prepare(
 
     cache = Path(platformdirs.user_cache_dir("peergrid")) / "environments"
     for note in choice.notes:
-        console.say(note, "dim")
+        console.note(note)
     with tempfile.TemporaryDirectory() as staging:
         shipment = ship(choice, Path(staging))
         wheels = [Path(wheel) for wheel in shipment.wheels]
@@ -149,15 +149,16 @@ def _interpreter(built: Environment, folder: Path) -> str:
     own = sysconfig.get_path("purelib")
     content = "\0".join((*built.sites, own, sys.executable))
     place = folder / hashlib.blake2b(os.fsencode(content), digest_size=16).hexdigest()
+    python = str(place / "bin/python")
     if place.exists():
-        return str(place / "bin" / "python")
+        return python
     folder.mkdir(parents=True, exist_ok=True)
     work = Path(tempfile.mkdtemp(dir=folder))
     site = work / os.path.relpath(built.sites[0], built.prefix)
     site.mkdir(parents=True)
     (work / "bin").mkdir()
     base = os.path.realpath(built.python)
-    (work / "bin" / "python").symlink_to(base)
+    (work / "bin/python").symlink_to(base)
     (work / "pyvenv.cfg").write_text(
         f"home = {os.path.dirname(base)}\ninclude-system-site-packages = false\n"
     )
@@ -169,4 +170,4 @@ def _interpreter(built: Environment, folder: Path) -> str:
     # Another process has created the same environment in the meantime.
     except OSError:
         shutil.rmtree(work, ignore_errors=True)
-    return str(place / "bin" / "python")
+    return python

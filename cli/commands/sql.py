@@ -199,9 +199,7 @@ def _run_here(script: Path, env: dict[str, str], result: str, output: str | None
     except PackError as error:
         raise Failure(error.code, error.message, error.hint, status=FAILED) from None
     console.live([])
-    status = subprocess.run(
-        [python, script], cwd=script.parent, env=os.environ | env, check=False
-    ).returncode
+    status = subprocess.run([python, script], cwd=script.parent, env=os.environ | env).returncode
     if status < 0:
         raise Failure("killed", f"the query's process was ended by signal {-status}", status=FAILED)
     if status == 0:

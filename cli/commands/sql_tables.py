@@ -65,12 +65,11 @@ class Tables:
             self.places = {
                 name: list(map(self._place, texts)) for name, texts in _used(query, given).items()
             }
-            kinds = views.kinds(query, self.places).union(
-                *(place.kinds for each in self.places.values() for place in each)
-            )
+            used = [place for each in self.places.values() for place in each]
+            kinds = views.kinds(query, self.places).union(*(place.kinds for place in used))
         except errors.SqlError as error:
             raise UsageError(str(error)) from None
-        here = any(place.kind == "postgresql" for each in self.places.values() for place in each)
+        here = any(place.kind == "postgresql" for place in used)
         self.options = {"network": bool(kinds & {"postgresql", "s3", "web"}), "here": here}
         """The job's options. The option `here` makes the job's script run on this machine. It is
         set for a PostgreSQL table, because other machines may lack access to the database or its
@@ -232,7 +231,7 @@ def _absolute(place: str, query: str) -> str:
     except PackError as error:
         raise UsageError(error.message, error.hint) from None
     for note in notes:
-        console.say(f"warning: {note}", "yellow")
+        console.warn(note)
     if not count:
         console.say(f"error: {errors.at_word(f'no file matches {place!r}', query, place)}")
         raise Exit(FAILED)

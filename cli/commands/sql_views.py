@@ -46,32 +46,32 @@ def view(
     # The peer's data folder is opened only as a check. The call raises an error if this release of
     # peergrid must not modify the folder.
     Home.open()
-    kept = Views()
+    kept, key = Views(), (name or "").lower()
     try:
         if name is None and not drop:
             _list(kept)
-        elif name is None or not views.NAME.fullmatch(name) or name.lower() in VERBS:
+        elif name is None or not views.NAME.fullmatch(name) or key in VERBS:
             raise UsageError(
                 "a view needs a name that consists of letters, digits and _, "
                 "and is not list, show or drop",
                 'grid view NAME "SELECT …"',
             )
         elif query is not None and not drop:
-            _define(kept, name.lower(), sql.query_text(query), table or [])
-        elif drop and name.lower() in kept.names():
-            _drop(kept, name.lower())
-        elif (found := kept.get(name.lower())) is None:
+            _define(kept, key, sql.query_text(query), table or [])
+        elif drop and key in kept.names():
+            _drop(kept, key)
+        elif (found := kept.get(key)) is None:
             raise Failure(
                 "no-view", f"no view is named {name}", "list them with: grid view", status=FAILED
             )
         elif json:
-            console.record(_record(name.lower(), found))
+            console.record(_record(key, found))
         else:
             named = [
-                f"-- --table {key}={place}"
-                for key, each in found.tables.items()
+                f"-- --table {alias}={place}"
+                for alias, each in found.tables.items()
                 for place in each
-                if place != key
+                if place != alias
             ]
             console.data("\n".join([found.query, *named]))
     except SqlError as error:
@@ -86,7 +86,7 @@ def _all(kept: Views, but: str = "") -> dict[str, View]:
                 views[name] = found
         # Any member of the grid can store a broken view, and that must not hide the other views.
         except SqlError as error:
-            console.say(str(error), "yellow")
+            console.alert(str(error))
     return views
 
 
@@ -130,12 +130,12 @@ def _define(kept: Views, name: str, query: str, given: list[str]) -> None:
         before.copies in place for each in made.tables.values() for place in each
     ):
         _remove_copies(before)
-    if console.json:
-        console.record(_record(name, made))
-    else:
-        where = "This machine is not on a grid, so only this machine" if kept.folder else "The grid"
-        what = "view" if before is None else "new view"
-        console.say(f'{where} keeps the {what} {name}. Try: grid sql "SELECT * FROM {name}"')
+    where = "This machine is not on a grid, so only this machine" if kept.folder else "The grid"
+    what = "view" if before is None else "new view"
+    console.report(
+        _record(name, made),
+        f'{where} keeps the {what} {name}. Try: grid sql "SELECT * FROM {name}"',
+    )
 
 
 def _copy(name: str, tables: Tables) -> str:

@@ -5,16 +5,16 @@
 
 from __future__ import annotations
 
-import contextlib
 import sys
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Any
 
-from cli.display.console import console, is_terminal, size
+from cli.display.console import console, is_terminal, size, stdout_width
 from cli.display.links import alone_warning
 from cli.display.overview import in_order, overview, plain_jobs, plain_machines
-from cli.display.text import Line, unfolded
+from cli.display.text import Lines, unfolded
 from cli.options import JOB, JSON, job_rows, open_client, resolve_job
 from cli.parameters import option
 from grid.ipc.answers.status import Status
@@ -35,7 +35,7 @@ def status(
     With JOB, show the job's progress, why it waits, and its failed or hanging tasks.
     """
     home, client = open_client()
-    with client, contextlib.suppress(KeyboardInterrupt):
+    with client, suppress(KeyboardInterrupt):
         full = None if job is None else resolve_job(home, client, job)
         if not watch:
             _print(home, client, full)
@@ -66,11 +66,11 @@ def _print(home: Home, client: Client, job: str | None) -> None:
         console.lines(lines)
 
 
-def _job_status(home: Home, client: Client, job: str) -> tuple[list[Any], list[Line]]:
+def _job_status(home: Home, client: Client, job: str) -> tuple[list[Any], Lines]:
     # The code that reads traces would slow down the start of a plain `grid status`.
     from cli.commands.watching.job_status import job_status
 
-    return job_status(home, client, job, size()[0] if is_terminal(sys.stdout) else 0)
+    return job_status(home, client, job, stdout_width())
 
 
 def show(answer: dict[str, Any]) -> None:
@@ -84,13 +84,10 @@ def show(answer: dict[str, Any]) -> None:
         # Two lines are left for the shell's prompts before and after the output.
         console.lines(overview(found, width, height - 2))
     else:
-        jobs = in_order(found.jobs)
-        if jobs:
-            console.lines([*plain_jobs(jobs), [], *plain_machines(found)])
-        else:
-            console.lines(plain_machines(found))
+        jobs = [*plain_jobs(in_order(found.jobs)), []] if found.jobs else []
+        console.lines(jobs + plain_machines(found))
         if found.alone:
-            console.say(f"warning: {alone_warning(found.alone)}. See: grid doctor", "yellow")
+            console.warn(f"{alone_warning(found.alone)}. See: grid doctor")
 
 
 def _status(answer: dict[str, Any]) -> Status:
@@ -106,7 +103,8 @@ def _watch_on_screen(
         while True:
             if job is None:
                 found = _status(client.call("status"))
-                lines = overview(found, *size(), rate=rate.update(found), footer=WATCH_FOOTER)
+                per_s = rate.update(found, time.monotonic())
+                lines = overview(found, *size(), rate=per_s, footer=WATCH_FOOTER)
             else:
                 lines = [*unfolded(_job_status(home, client, job)[1]), [], [(WATCH_FOOTER, "dim")]]
             console.frame(lines)
@@ -119,10 +117,10 @@ class Rate:
     def __init__(self) -> None:
         self._samples: list[tuple[float, dict[str, int]]] = []
 
-    def update(self, found: Status, now_s: float | None = None) -> float:
+    def update(self, found: Status, now_s: float) -> float:
         """Record the status reply `found` from the monotonic time `now_s`, and return the rate."""
         done = {job.id: job.done for job in found.jobs}
-        self._samples = [*self._samples[-4:], (time.monotonic() if now_s is None else now_s, done)]
+        self._samples = [*self._samples[-4:], (now_s, done)]
         (first_s, before), (last_s, _) = self._samples[0], self._samples[-1]
         gained = sum(max(count - before.get(job, 0), 0) for job, count in done.items())
         return gained / (last_s - first_s) if last_s > first_s else 0.0

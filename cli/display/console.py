@@ -18,12 +18,13 @@ import sys
 import threading
 import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from typing import BinaryIO, TextIO
+from typing import TextIO
 
 from msgspec import Struct, to_builtins
 
 from cli.display.terminal import Filter, Screen
-from cli.display.text import Line, clean, fit_line, one_line, unfolded, wrap_line
+from cli.display.text import Line, Lines, clean, fit_line, one_line, unfolded, wrap_line
+from grid.ipc.answers.following import Problem
 from grid.ipc.errors import CodedError
 from grid.ipc.phrases import EMPTY, format_duration
 
@@ -53,7 +54,7 @@ class Console:
     def __init__(self) -> None:
         self.json = False
         self.debug = False
-        self._live: list[Line] = []
+        self._live: Lines = []
         self._drawn = 0
         self._busy_with = ""
         self._busy_over = threading.Event()
@@ -91,9 +92,8 @@ class Console:
             return
         self._erase()
         try:
-            stream: BinaryIO = sys.stdout.buffer
-            stream.write(data)
-            stream.flush()
+            sys.stdout.buffer.write(data)
+            sys.stdout.buffer.flush()
         except (BrokenPipeError, ValueError):
             self._swallow_stdout()
             raise StdoutClosed from None
@@ -122,6 +122,25 @@ class Console:
         """Print a message to stderr in a single style."""
         self.say_line(*[[(line, style)] for line in text.splitlines() or [""]])
 
+    def note(self, text: str) -> None:
+        """Print a minor message, dimmed."""
+        self.say(text, "dim")
+
+    def alert(self, text: str) -> None:
+        """Print a message that needs the user's attention."""
+        self.say(text, "yellow")
+
+    def warn(self, text: str) -> None:
+        """Print an alert that begins with "warning:"."""
+        self.alert(f"warning: {text}")
+
+    def report(self, record: Struct, text: str) -> None:
+        """Print `record` with `--json`, and otherwise the message `text`."""
+        if self.json:
+            self.record(record)
+        else:
+            self.say(text)
+
     def say_line(self, *lines: Line) -> None:
         """Print styled lines to stderr. On a terminal they are wrapped to its width."""
         self._erase()
@@ -130,11 +149,7 @@ class Console:
         lines = tuple(unfolded(lines))
         if is_terminal(sys.stderr):
             width, _ = size()
-            lines = tuple(
-                part
-                for line in lines
-                for part in wrap_line([(clean(text), style) for text, style in line], width)
-            )
+            lines = tuple(part for line in lines for part in wrap_line(_cleaned(line), width))
         self._error_text("".join(f"{render(line, sys.stderr)}\n" for line in lines))
         self._draw()
 
@@ -149,13 +164,12 @@ class Console:
             self._at_error_line_start = data.endswith(b"\n")
             self._draw()
 
-    def fail(self, error: CodedError) -> None:
+    def fail(self, error: CodedError | Problem) -> None:
         """Print an error as one line on stderr or, with `--json`, as one JSON object on stdout."""
         self.live([])
         message, hint = one_line(error.message), one_line(error.hint)
         if self.json:
             from cli.records import Failed
-            from grid.ipc.answers.following import Problem
 
             with contextlib.suppress(StdoutClosed):
                 self.record(Failed(Problem(error.code, message, hint)))
@@ -171,7 +185,7 @@ class Console:
         """Replace the live lines with `lines`. Do nothing if stderr is not a terminal."""
         if is_terminal(sys.stderr):
             self._erase()
-            self._live = [[(clean(text), style) for text, style in line] for line in lines]
+            self._live = [_cleaned(line) for line in lines]
             self._draw()
 
     def busy(self, text: str) -> None:
@@ -192,11 +206,11 @@ class Console:
             self.live([[(f"{self._busy_with} … {elapsed}", "dim")]])
 
     @contextlib.contextmanager
-    def whole_screen(self) -> Iterator[Console]:
+    def whole_screen(self) -> Iterator[None]:
         """Switch to the terminal's alternate screen during the block, for use with `frame`."""
         self._write(b"\x1b[?1049h\x1b[?25l")
         try:
-            yield self
+            yield
         finally:
             self._write(b"\x1b[?25h\x1b[?1049l")
 
@@ -261,6 +275,11 @@ def size() -> tuple[int, int]:
     return shutil.get_terminal_size()
 
 
+def stdout_width() -> int:
+    """Return the width of the terminal on stdout, or 0 if lines may have any length."""
+    return size()[0] if is_terminal(sys.stdout) else 0
+
+
 def is_terminal(stream: TextIO) -> bool:
     """Return whether `stream` is a terminal that supports cursor movement."""
     return _is_tty(stream) and os.environ.get("TERM") != "dumb"
@@ -280,6 +299,10 @@ def render(line: Line, stream: TextIO) -> str:
             clean(text.upper() if style == "title" else text) for text, style in line
         ).rstrip()
     return "".join(_painted(clean(text), _STYLES.get(style, "")) for text, style in line)
+
+
+def _cleaned(line: Line) -> Line:
+    return [(clean(text), style) for text, style in line]
 
 
 def _painted(text: str, code: str) -> str:

@@ -5,7 +5,7 @@ A peer of an earlier release sends none of these keys. Nothing is then shown.
 
 from __future__ import annotations
 
-from cli.display.text import Cell, Line, clean, fit, short, wrap_line
+from cli.display.text import Cell, Lines, clean, fit, short, wrap_line
 from grid.ipc.answers.machines import Machine
 from grid.ipc.answers.status import Status
 
@@ -31,7 +31,7 @@ def alone_warning(why: str) -> str:
     return f"this machine reaches no other member of its grid yet: {clean(why)}"
 
 
-def warning_lines(status: Status, width: int, room: int) -> list[Line]:
+def warning_lines(status: Status, width: int, room: int) -> Lines:
     """Return a blank line, and up to `room` lines that say why machines can't be reached."""
     by_reason: dict[str, list[str]] = {}
     for peer in status.peers:

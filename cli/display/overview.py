@@ -22,6 +22,8 @@ from cli.display.text import (
     COLUMN_LEAST,
     Cell,
     Line,
+    Lines,
+    Row,
     cell_len,
     clean,
     fit,
@@ -68,7 +70,7 @@ def overview(
     rate: float | None = None,
     news: bool = True,
     footer: str = "",
-) -> list[Line]:
+) -> Lines:
     """Return the whole overview in at most `height` lines.
 
     `rate` is the number of tasks per second, if the caller has measured it. `news` selects whether
@@ -80,13 +82,11 @@ def overview(
         tail += links.warning_lines(status, width, height // 4)
     if height >= SMALL:
         tail += _updates(status.updates, width, height // 4)
-    if news and height >= SMALL and (latest := status.news[-NEWS_MOST:]):
-        tail += [
-            [],
-            *(news_line(item.at_s, item.text) for item in latest[-max(height // 10, 1) :]),
-        ]
-    if footer and height >= SMALL:
-        tail += [[], [(footer, "dim")]]
+        if news and (latest := status.news[-NEWS_MOST:]):
+            tail.append([])
+            tail += [news_line(item.at_s, item.text) for item in latest[-max(height // 10, 1) :]]
+        if footer:
+            tail += [[], [(footer, "dim")]]
     # The summary line and the blank line after it take two lines.
     room = height - 2 - len(tail)
     # The table of jobs needs two more lines, for its titles and a blank line.
@@ -117,7 +117,7 @@ def _head(peers: Sequence[Machine], jobs: Sequence[JobRow], rate: float | None) 
     return line
 
 
-def _updates(updates: Sequence[Update], width: int, room: int) -> list[Line]:
+def _updates(updates: Sequence[Update], width: int, room: int) -> Lines:
     """Return a blank line, followed by up to `room` lines that say why machines need an update."""
     if not updates:
         return []
@@ -144,7 +144,7 @@ def news_line(at_s: float, text: str) -> Line:
     ]
 
 
-def plain_jobs(jobs: Sequence[JobRow]) -> list[Line]:
+def plain_jobs(jobs: Sequence[JobRow]) -> Lines:
     """Return a table with one untruncated line per job, suitable for `grep` and `awk`."""
     return table(
         ["job", "id", "state", "done", "failed", "submitted", "by", "where"],
@@ -164,7 +164,7 @@ def plain_jobs(jobs: Sequence[JobRow]) -> list[Line]:
     )
 
 
-def plain_machines(status: Status) -> list[Line]:
+def plain_machines(status: Status) -> Lines:
     """Return a table with one untruncated line per machine, suitable for `grep` and `awk`."""
     jobs, peers = status.jobs, status.peers
     offered = offers.columns(peers, models=True, chars_max=CELL_CHARS_MAX)
@@ -201,7 +201,7 @@ def in_order(jobs: Sequence[JobRow]) -> list[JobRow]:
 
 def job_lines(
     jobs: Sequence[JobRow], width: int, height: int, *, ids: bool = False, known: int = 0
-) -> list[Line]:
+) -> Lines:
     """Return a table of jobs with progress bars, and a count of the jobs that don't fit.
 
     If `ids` is true, the jobs' ids are shown even on a narrow terminal. `known` is the total number
@@ -322,18 +322,17 @@ def _machines(
     own: str,
     width: int,
     height: int,
-) -> list[Line]:
+) -> Lines:
     """Return one line per machine if they fit into `height` lines.
 
     Otherwise this machine (`own`) and the machines that have a remark (see `_note`) come first, and
     the rest are arranged in columns.
     """
     names = short_names([peer.name or short(peer.id) for peer in peers])
-    names = [
-        f"{name} (this)" if peer.id == own else name
+    rows = [
+        (f"{name} (this)" if peer.id == own else name, peer, _note(peer, jobs))
         for name, peer in zip(names, peers, strict=True)
     ]
-    rows = [(name, peer, _note(peer, jobs)) for name, peer in zip(names, peers, strict=True)]
     if len(rows) < height:
         return _machine_table(rows, width, height)
     notable = [row for row in rows if row[2][0] or row[1].id == own][: max(height // 3, 1)]
@@ -368,9 +367,7 @@ def _machines(
     return lines
 
 
-def _machine_table(
-    rows: Sequence[tuple[str, Machine, Cell]], width: int, height: int
-) -> list[Line]:
+def _machine_table(rows: Sequence[tuple[str, Machine, Cell]], width: int, height: int) -> Lines:
     """Return a table of machines. If it has no room for the reasons why machines are idle, these
     follow it, as far as they fit into `height` lines.
     """
@@ -393,7 +390,7 @@ def _machine_table(
     ):
         busy, total = _cores(peer)
         load: str | Cell = (bar(busy, total, BAR_CHARS), "green") if total else ""
-        row: list[str | Cell] = [name, load, _cores_of(peer), *cells]
+        row: Row = [name, load, _cores_of(peer), *cells]
         if wide:
             row += [peer.address, fit(owner, OWNER_CHARS_MAX), peer.role]
         row += _link_and_note(peer, note, has_links)
@@ -428,17 +425,21 @@ def _note(peer: Machine, jobs: Sequence[JobRow]) -> Cell:
     The remark doesn't say why a machine needs an update. `_updates` shows that below the table.
     """
     text, style = _condition(peer, jobs)
-    text = "; ".join(filter(None, [text, _departure(peer)]))
+    text = _joined(text, _departure(peer))
     if not peer.update:
         return text, style
-    return "; ".join(filter(None, ["update it", text])), "red" if style == "red" else "yellow"
+    return _joined("update it", text), "red" if style == "red" else "yellow"
 
 
 def _whole_note(peer: Machine, jobs: Sequence[JobRow]) -> str:
     update = f"update it: {peer.update}" if peer.update else ""
     relayed = links.relayed(peer, CELL_CHARS_MAX) if peer.link == "relayed" else ""
     condition = peer.unreachable_because or _condition(peer, jobs)[0]
-    return "; ".join(filter(None, [relayed, condition, _departure(peer), update]))
+    return _joined(relayed, condition, _departure(peer), update)
+
+
+def _joined(*remarks: str) -> str:
+    return "; ".join(filter(None, remarks))
 
 
 def _departure(peer: Machine) -> str:

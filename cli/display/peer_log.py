@@ -11,9 +11,13 @@ import logging
 import time
 from collections import Counter
 from collections.abc import Callable, Mapping
+from typing import TYPE_CHECKING
 
 from cli.display.console import console
 from dht.core.rates import Buckets
+
+if TYPE_CHECKING:
+    from dht.core.callbacks import Clock
 
 WARNINGS = (1 / 60, 20)
 """The rate limit for warnings and errors, as (entries per second, burst size). It applies to each
@@ -29,14 +33,17 @@ ENTRY_CHARS_MAX = 8_000
 cutting out their middle.
 """
 
+Event = Mapping[str, object]
+"""A report of the running peer, such as a log entry or the news that it is ready."""
+
 
 class LogHandler(logging.Handler):
     """A logging handler that applies the limits and passes each entry to the callback `report`."""
 
     def __init__(
         self,
-        report: Callable[[Mapping[str, object]], None],
-        now: Callable[[], float] = time.monotonic,
+        report: Callable[[Event], None],
+        now: Clock = time.monotonic,
     ) -> None:
         super().__init__(logging.DEBUG if console.debug else logging.INFO)
         self.setFormatter(logging.Formatter("%(message)s"))

@@ -13,7 +13,7 @@ from __future__ import annotations
 import sys
 import time
 from collections import deque
-from collections.abc import Callable
+from typing import TYPE_CHECKING
 
 from cli.display.console import Console, is_terminal
 from cli.display.text import Line, one_line
@@ -22,6 +22,9 @@ from grid.ipc.answers.jobs import Stage
 from grid.ipc.control_client import typed
 from grid.ipc.phrases import bar, format_duration, format_size, plural, progress_words
 from grid.ipc.wire import ACTOR_PREFIX
+
+if TYPE_CHECKING:
+    from dht.core.callbacks import Clock
 
 REDRAW_INTERVAL_S = 0.1
 LINE_INTERVAL_S = 10.0
@@ -50,7 +53,7 @@ class Progress:
     """Shows the progress of one job's stages."""
 
     def __init__(
-        self, console: Console, now: Callable[[], float] = time.monotonic, *, lasting: bool = True
+        self, console: Console, now: Clock = time.monotonic, *, lasting: bool = True
     ) -> None:
         """If `lasting` is false, only the temporary progress display is drawn on a terminal. The
         periodic progress lines and the summaries of finished stages are not printed.
@@ -75,7 +78,7 @@ class Progress:
         elif name == "waiting":
             self._wait(typed(following.Waiting, data))
         elif name == "note":
-            self._console.say(typed(following.Note, data).text, "dim")
+            self._console.note(typed(following.Note, data).text)
 
     def close(self) -> None:
         """Remove the progress bars from the terminal."""
@@ -150,9 +153,7 @@ class Progress:
 class Prints:
     """Shows the lines that tasks print, with a [stage:index] prefix and a rate limit."""
 
-    def __init__(
-        self, console: Console, job: str, now: Callable[[], float] = time.monotonic
-    ) -> None:
+    def __init__(self, console: Console, job: str, now: Clock = time.monotonic) -> None:
         self._console = console
         self._job = job
         self._now = now
@@ -181,10 +182,9 @@ class Prints:
         """Report how many lines were omitted since the last one that was shown."""
         if self._left_out:
             left_out = plural(self._left_out, "printed line")
-            self._console.say(
+            self._console.note(
                 f"… {left_out} left out. To see all output of a task: "
-                f"grid logs {self._job[:8]} --task STAGE:INDEX",
-                "dim",
+                f"grid logs {self._job[:8]} --task STAGE:INDEX"
             )
             self._left_out = 0
 
@@ -192,9 +192,7 @@ class Prints:
 class Transfer:
     """Turns reports of the bytes that a transfer still lacks into a rate and the time left."""
 
-    def __init__(
-        self, console: Console, total: int = 0, now: Callable[[], float] = time.monotonic
-    ) -> None:
+    def __init__(self, console: Console, total: int = 0, now: Clock = time.monotonic) -> None:
         self._console = console
         self._total = total
         self._now = now

@@ -36,9 +36,9 @@ def remark(ready: Ready) -> None:
         console.say(ready.note)
     if ready.alone:
         text = f"warning: {alone_warning(ready.alone)}. It keeps trying. See: grid doctor"
-        console.say(text, "yellow")
+        console.alert(text)
     if ready.warning:
-        console.say(f"warning: {ready.warning}. See: grid doctor, grid trust", "yellow")
+        console.warn(f"{ready.warning}. See: grid doctor, grid trust")
 
 
 def offer_invite(invite: str, *, same_owner: bool) -> None:

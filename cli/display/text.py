@@ -20,6 +20,9 @@ from grid.ipc.phrases import format_size, plural, series
 
 Cell: TypeAlias = tuple[str, str]
 Line: TypeAlias = list[Cell]
+Lines: TypeAlias = list[Line]
+Row: TypeAlias = list[str | Cell]
+"""A row of a `table`. A plain text is a cell without a style."""
 
 SHORT_ID_CHARS = 8
 GAP = 2
@@ -81,7 +84,7 @@ def fit_line(line: Line, width: int) -> Line:
     return fitted
 
 
-def wrap_line(line: Line, width: int) -> list[Line]:
+def wrap_line(line: Line, width: int) -> Lines:
     """Wrap a line at spaces to `width`.
 
     A `grid` command at the end of the line is not broken, so that the user can copy it.
@@ -112,9 +115,7 @@ def _clean_cell(cell: str | Cell) -> Cell:
     return clean(cell[0]), cell[1]
 
 
-def table(
-    titles: Sequence[str], rows: Iterable[Sequence[str | Cell]], width: int = 0
-) -> list[Line]:
+def table(titles: Sequence[str], rows: Iterable[Sequence[str | Cell]], width: int = 0) -> Lines:
     """Return the lines of a table with these titles and rows.
 
     If the table is wider than `width`, its first and last columns are shrunk. A `width` of 0 means

@@ -8,7 +8,6 @@ This module loads trio, so `grid join` imports it only if the peer runs in the c
 
 from __future__ import annotations
 
-import contextlib
 import errno
 import gc
 import logging
@@ -17,7 +16,7 @@ import resource
 import signal
 import sys
 import time
-from collections.abc import Mapping
+from contextlib import suppress
 from typing import Any, TypeAlias
 
 import trio
@@ -25,7 +24,7 @@ from msgspec.structs import replace
 
 from cli.display.console import StdoutClosed, console, is_terminal, size
 from cli.display.overview import news_line, overview
-from cli.display.peer_log import LogHandler
+from cli.display.peer_log import Event, LogHandler
 from cli.display.ready import announce, offer_invite
 from dht.supervision import contained
 from grid.ipc.answers.status import Ready, Status
@@ -49,6 +48,12 @@ DEPART_S = 28.0
 FOOTER = "Add a machine: grid invite     Stop helping: Ctrl-C (jobs continue elsewhere)"
 LOG_LINES_LEAST = 6
 """The number of terminal lines above the overview that are reserved for the peer's log."""
+BIND_ERRORS = {
+    errno.EADDRINUSE: "the port is taken",
+    errno.EACCES: "this user is not allowed to use the port",
+    errno.EADDRNOTAVAIL: "the address to listen on does not belong to this machine",
+}
+
 Successor: TypeAlias = tuple[JoinOptions, JoinOptions | None]
 """The options for the peer's next start, and those to fall back on if that start fails."""
 
@@ -63,17 +68,17 @@ class Report:
     def __init__(self, live: bool) -> None:
         self._live = live
 
-    def __call__(self, event: Mapping[str, object]) -> None:
+    def __call__(self, event: Event) -> None:
         # The command that started a background peer exits after reading the first line of stdout,
         # so later writes to stdout may fail.
-        with contextlib.suppress(StdoutClosed):
+        with suppress(StdoutClosed):
             self._report(event)
 
-    def _report(self, event: Mapping[str, object]) -> None:
+    def _report(self, event: Event) -> None:
         if event.get("event") == "ready":
             announce(typed(Ready, event))
         elif event.get("event") == "invite" and not console.json:
-            console.say("That invite was used.", "dim")
+            console.note("That invite was used.")
             offer_invite(str(event["invite"]), same_owner=True)
         elif event.get("text"):
             first, *others = str(event["text"]).splitlines()
@@ -87,7 +92,7 @@ class Report:
         """Ask the peer for the grid's status every second, and redraw the overview."""
         while self._live:
             # The request fails while the peer is starting or stopping.
-            with contained("the view of the grid"), contextlib.suppress(ControlError):
+            with contained("the view of the grid"), suppress(ControlError):
                 found = typed(Status, await _ask(home, "status"))
                 width, height = size()
                 console.live(
@@ -108,8 +113,8 @@ class Report:
         """Remove the overview. If `may_continue` is true, tell the user how to rejoin."""
         if self._live:
             console.live([])
-        if self._live and may_continue:
-            console.say("This machine has stopped helping. To continue: grid join")
+            if may_continue:
+                console.say("This machine has stopped helping. To continue: grid join")
 
 
 def run_peer(home: Home, options: JoinOptions) -> None:
@@ -153,7 +158,7 @@ def _serve(
     fallback, the error is raised.
     """
 
-    def on_event(event: Mapping[str, object]) -> None:
+    def on_event(event: Event) -> None:
         nonlocal fallback
         if event.get("event") == "ready" and not options.throwaway:
             # Save the options for the next start only when the peer is ready. That way, options
@@ -212,7 +217,7 @@ async def _stop_on_signal(scope: trio.CancelScope, home: Home, options: JoinOpti
     with trio.open_signal_receiver(signal.SIGINT, signal.SIGTERM, signal.SIGHUP) as signals:
         number = await anext(signals)
     if number == signal.SIGTERM and options.until_s:
-        with contextlib.suppress(ControlError), trio.move_on_after(DEPART_S):
+        with suppress(ControlError), trio.move_on_after(DEPART_S):
             await _ask(home, "depart")
             await trio.sleep_forever()
     scope.cancel()
@@ -235,7 +240,7 @@ async def _stop_at_end_of_input(scope: trio.CancelScope) -> None:
     exits.
     """
     async with trio.lowlevel.FdStream(os.dup(0)) as stream:
-        with contextlib.suppress(OSError, trio.BrokenResourceError):
+        with suppress(OSError, trio.BrokenResourceError):
             while await stream.receive_some():
                 pass
     scope.cancel()
@@ -252,16 +257,10 @@ def _leaf(error: BaseException) -> BaseException:
             (each for each in error.exceptions if isinstance(each, ControlError)),
             error.exceptions[0],
         )
-    numbers = (errno.EADDRINUSE, errno.EACCES, errno.EADDRNOTAVAIL)
-    if isinstance(error, OSError) and error.errno in numbers and error.filename is None:
-        what = {
-            errno.EADDRINUSE: "the port is taken",
-            errno.EACCES: "this user is not allowed to use the port",
-        }
-        message = what.get(error.errno, "the address to listen on does not belong to this machine")
+    if isinstance(error, OSError) and error.errno in BIND_ERRORS and error.filename is None:
         return ControlError(
             "listen",
-            message,
+            BIND_ERRORS[error.errno],
             "choose another address with: --listen HOST:PORT (port 0 picks a free port)",
         )
     return error

@@ -47,13 +47,11 @@ def checked_invite(text: str | None) -> str | None:
     try:
         invite = Invite.decode(text)
     except InviteError as error:
-        message, _, hint = str(error).partition(": ")
-        raise UsageError(message, hint) from None
+        raise UsageError(*str(error).split(": ", 1)) from None
     try:
         invite.check(time.time())
     except InviteError as error:
-        message, _, hint = str(error).partition(": ")
-        raise ControlError("invite-expired", message, hint) from None
+        raise ControlError("invite-expired", *str(error).split(": ", 1)) from None
     return text
 
 
@@ -135,11 +133,11 @@ def checked_memory(text: str, *, refuses: bool) -> int:
             f"{MEMORY_BYTES_MIN >> 20}M. For gigabytes, write a size such as 8G"
         )
         if refuses:
-            raise UsageError(problem, "")
-        console.say(f"warning: {problem}", "yellow")
+            raise UsageError(problem)
+        console.warn(problem)
     elif size > (total := physical_bytes()):
         problem = f"--memory {text} is more than the {format_size(total)} that this machine has"
-        console.say(f"warning: {problem}", "yellow")
+        console.warn(problem)
     return size
 
 
@@ -203,7 +201,7 @@ def checked_until(text: str | None, service: bool) -> float | None:
 
 def checked_name(text: str | None) -> str | None:
     if text is not None and (not text.isprintable() or not 0 < len(text) <= 64):
-        raise UsageError("a machine's name must have 1 to 64 printable characters", "")
+        raise UsageError("a machine's name must have 1 to 64 printable characters")
     return text
 
 
@@ -245,9 +243,13 @@ def as_arguments(options: JoinOptions) -> list[str]:
         ("--when-idle", "--no-when-idle"): options.when_idle,
         ("--relay", "--no-relay"): options.relay,
     }
-    pairs = [(option, str(value)) for option, value in values.items() if value is not None]
-    pairs += [(option, value) for option, given in lists.items() for value in given or ()]
-    words = [word for pair in pairs for word in pair]
+    words: list[str] = []
+    for option, value in values.items():
+        if value is not None:
+            words += option, str(value)
+    for option, texts in lists.items():
+        for text in texts or ():
+            words += option, text
     words += [on if value else off for (on, off), value in switches.items() if value is not None]
     if options.wait:
         words.append("--wait")

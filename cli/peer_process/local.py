@@ -10,16 +10,16 @@ home.
 
 from __future__ import annotations
 
-import contextlib
 import os
 import signal
 import subprocess
 import time
 from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
 
 from cli.interrupts import handled, interrupted_later
-from cli.peer_process.spawn import start_peer, wait_ready
+from cli.peer_process.spawn import PeerProcess, start_peer, wait_ready
 from grid.ipc.answers.members import NewInvite
 from grid.ipc.control_client import Client
 from grid.ipc.temporary import TemporaryFolder
@@ -43,8 +43,7 @@ class LocalGrid:
         self._shares = shares
         self._peers = peers
         self._slots = max(1, capacity.cpus() // peers)
-        self._processes: list[subprocess.Popen[bytes]] = []
-        self._root = Path()
+        self._processes: list[PeerProcess] = []
 
     def __enter__(self) -> LocalGrid:
         self._temporary = TemporaryFolder()
@@ -113,19 +112,19 @@ class LocalGrid:
         """
         with handled(signal.SIG_IGN):
             for process in self._processes:
-                with contextlib.suppress(OSError):
+                with suppress(OSError):
                     process.terminate()
             deadline = time.monotonic() + STOP_TIMEOUT_S
             for process in self._processes:
-                with contextlib.suppress(subprocess.TimeoutExpired):
+                with suppress(subprocess.TimeoutExpired):
                     process.wait(max(deadline - time.monotonic(), 0.01))
-                with contextlib.suppress(OSError):
+                with suppress(OSError):
                     # Kill any processes that remain in the peer's process group.
                     os.killpg(process.pid, signal.SIGKILL)
                 process.wait()
                 for pipe in (process.stdin, process.stdout):
                     if pipe is not None:
-                        with contextlib.suppress(OSError):
+                        with suppress(OSError):
                             pipe.close()
             # `trees.remove` also handles deep or unwritable folders that jobs may have left.
             trees.remove(self._root)

@@ -8,17 +8,20 @@ they start the peer.
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from cli.display.console import console
 from grid.peer.home import FORMAT, Home
+
+if TYPE_CHECKING:
+    from dht.core.callbacks import Clock
 
 PROGRESS_INTERVAL_S = 2.0
 """The time between lines of progress. A migration that is faster than this prints nothing."""
 
 
-def open_migrated(path: Path | None = None, clock: Callable[[], float] = time.monotonic) -> Home:
+def open_migrated(path: Path | None = None, clock: Clock = time.monotonic) -> Home:
     """Open the home at `path`, creating or upgrading it as needed. Raises ConfigError."""
     home = Home.open(path, create=True)
     if home.read_format() == FORMAT:

@@ -11,21 +11,20 @@ machine keeps continues from its log after the restart.
 
 from __future__ import annotations
 
-import contextlib
 import time
+from contextlib import suppress
 from typing import Any
 
 import msgspec
 
-from cli.display.console import console
 from cli.interrupts import interrupted_later
+from cli.options import show_notes
 from cli.peer_process import service
 from cli.peer_process.join_options import as_arguments
 from cli.peer_process.migrating import open_migrated
 from cli.peer_process.spawn import detach
-from grid.ipc.answers.following import Note
 from grid.ipc.answers.status import Ready, Status
-from grid.ipc.control_client import Client, ConnectionLost, ControlError, typed
+from grid.ipc.control_client import Client, ConnectionLost, ControlError
 from grid.peer.home import NEVER, ConfigError, Home, JoinOptions
 
 STOP_TIMEOUT_S = 10.0
@@ -45,7 +44,7 @@ def restart(home: Home, change: JoinOptions, *, force: bool) -> Ready:
     return service.started(home)
 
 
-def relaunch(home: Home, *, force: bool = False) -> Ready:
+def relaunch(home: Home, *, force: bool) -> Ready:
     """Replace the running peer by one of this installation, with the same settings.
 
     A service stays a service, and any other peer continues in the background. Raises NoPeer if no
@@ -73,9 +72,8 @@ def until_of(home: Home) -> float | None:
 def _stop(home: Home, method: str, **params: Any) -> bool:
     """Send a request that stops the peer. Return False if its release lacks that method."""
     try:
-        with contextlib.suppress(ConnectionLost), Client.open(home.path) as client:
-            for _name, data, _body in client.stream(method, **params):
-                console.say(typed(Note, data).text, "dim")
+        with suppress(ConnectionLost), Client.open(home.path) as client:
+            show_notes(client.stream(method, **params))
     except ControlError as error:
         if error.code != "unknown-method":
             raise
@@ -87,6 +85,6 @@ def wait_until_free(home: Home) -> None:
     """Wait until the peer unlocks its data folder, so that a subsequent `grid join` succeeds."""
     deadline = time.monotonic() + STOP_TIMEOUT_S
     while time.monotonic() < deadline:
-        with contextlib.suppress(ConfigError), home.lock():
+        with suppress(ConfigError), home.lock():
             return
         time.sleep(0.02)

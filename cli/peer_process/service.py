@@ -11,7 +11,6 @@ folder, because a unit file is readable by everybody, and jobs never see that fo
 
 from __future__ import annotations
 
-import contextlib
 import getpass
 import hashlib
 import os
@@ -19,6 +18,7 @@ import re
 import subprocess
 import sys
 import time
+from contextlib import suppress
 from pathlib import Path
 
 from cli.display.console import console
@@ -145,9 +145,9 @@ def save_settings(home: Home) -> None:
             lines[name] = f'{name}="{escaped}"\n'.encode()
         # systemd would reject the whole file.
         except UnicodeEncodeError:
-            console.say(f"warning: the service won't have {name}, which is not UTF-8", "yellow")
+            console.warn(f"the service won't have {name}, which is not UTF-8")
     replace_file(RealDisk(), home.path / SETTINGS_FILE, b"".join(lines.values()), 0o600)
-    console.say(f"The service keeps this shell's {', '.join(['PATH', *lines])}.", "dim")
+    console.note(f"The service keeps this shell's {', '.join(['PATH', *lines])}.")
 
 
 def _quoted(word: str) -> str:
@@ -216,7 +216,7 @@ def remove(home: Home) -> bool:
     if not unit.exists():
         return False
     # A failure is harmless, because deleting the unit file also keeps the peer from starting.
-    with contextlib.suppress(ControlError):
+    with suppress(ControlError):
         _systemctl("disable", unit.name)
     unit.unlink()
     return True
@@ -229,7 +229,7 @@ def started(home: Home, invites: str = NEVER) -> Ready:
     """
     deadline = time.monotonic() + START_S_MAX
     while time.monotonic() < deadline and not home.out.exists():
-        with contextlib.suppress(NoPeer, ConnectionLost), Client.open(home.path) as client:
+        with suppress(NoPeer, ConnectionLost), Client.open(home.path) as client:
             return client.ask(Ready, "started", invites=invites)
         time.sleep(POLL_S)
     unit = unit_path(home)
@@ -261,6 +261,6 @@ def _systemctl(*words: str) -> None:
 
 def _run(*words: str) -> bool:
     try:
-        return subprocess.run(words, capture_output=True, check=False).returncode == 0
+        return subprocess.run(words, capture_output=True).returncode == 0
     except OSError:
         return False

@@ -43,7 +43,7 @@ def with_invite(
                 "after that, and then the code again",
             )
     if not options.via and not console.json:
-        console.say(f"Looking for the machine with code {code.number} on this network", "dim")
+        console.note(f"Looking for the machine with code {code.number} on this network")
     try:
         invite, address = trio.run(redeem, RealNetwork(), code, options.via)
     except JoinError as error:

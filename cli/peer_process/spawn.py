@@ -6,7 +6,6 @@ one line of JSON to stdout, which is either a "ready" event or an error.
 
 from __future__ import annotations
 
-import contextlib
 import json
 import os
 import selectors
@@ -14,6 +13,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import IO
 
@@ -33,33 +33,33 @@ LINE_BYTES_MAX = 64 << 10
 LOG_BYTES_MAX = 8 << 20
 """A log above this size is rotated when a detached peer starts. One old log is kept."""
 
+PeerProcess = subprocess.Popen[bytes]
+
 
 def detach(home: Home, arguments: Sequence[str], invite: str | None) -> Ready:
     """Start a peer that outlives this command, and return its "ready" event."""
     # If a peer is already running, taking the home's lock fails here with a clear message.
     with home.lock():
         pass
-    with contextlib.suppress(OSError):
+    with suppress(OSError):
         if home.log.stat().st_size > LOG_BYTES_MAX:
             home.log.replace(home.log.with_suffix(".log.1"))
     with home.log.open("ab") as log:
         home.log.chmod(0o600)
         process = start_peer(["--home", str(home.path), *arguments], log, invite)
     assert process.stdin is not None
-    with contextlib.suppress(BrokenPipeError):
+    with suppress(BrokenPipeError):
         process.stdin.close()
     try:
         return wait_ready(process, home.log)
     except BaseException:
-        with contextlib.suppress(OSError):
+        with suppress(OSError):
             process.kill()
         process.wait()
         raise
 
 
-def start_peer(
-    arguments: Sequence[str], log: IO[bytes], invite: str | None
-) -> subprocess.Popen[bytes]:
+def start_peer(arguments: Sequence[str], log: IO[bytes], invite: str | None) -> PeerProcess:
     """Start `grid join --json` with these arguments, in a new session.
 
     The process's stdin and stdout are pipes, and its stderr goes to `log`. An `invite` is a secret,
@@ -79,30 +79,28 @@ def start_peer(
     )
     if invite:
         assert process.stdin is not None
-        with contextlib.suppress(BrokenPipeError):
+        with suppress(BrokenPipeError):
             process.stdin.write(f"{invite}\n".encode())
             process.stdin.flush()
     return process
 
 
-def wait_ready(
-    process: subprocess.Popen[bytes], log: Path, timeout_s: float = READY_TIMEOUT_S
-) -> Ready:
+def wait_ready(process: PeerProcess, log: Path) -> Ready:
     """Wait for the peer's "ready" event and return it.
 
     Raises ControlError with the error that the peer printed. If the peer exits silently or times
     out, the error quotes the last line of `log`.
     """
-    line = _read_line(process, timeout_s)
+    line = _read_line(process)
     # Unlike msgspec, `json` accepts the lone surrogates that a path in a message may contain.
-    with contextlib.suppress(ValueError, msgspec.ValidationError):
+    with suppress(ValueError, msgspec.ValidationError):
         found = json.loads(line)
         if error := msgspec.convert(found, Failed).error:
             raise ControlError(error.code, error.message, error.hint)
         return msgspec.convert(found, Ready)
     status = process.poll()
     what = (
-        f"was not ready within {timeout_s:.0f} s"
+        f"was not ready within {READY_TIMEOUT_S:.0f} s"
         if status is None
         else f"exited during startup (status {status})"
     )
@@ -111,9 +109,9 @@ def wait_ready(
     )
 
 
-def _read_line(process: subprocess.Popen[bytes], timeout_s: float) -> bytes:
+def _read_line(process: PeerProcess) -> bytes:
     assert process.stdout is not None
-    deadline = time.monotonic() + timeout_s
+    deadline = time.monotonic() + READY_TIMEOUT_S
     line = b""
     with selectors.DefaultSelector() as selector:
         selector.register(process.stdout, selectors.EVENT_READ)

@@ -94,9 +94,8 @@ def _announce(reason: str, addresses: list[Address], until_expiry: bool) -> None
     console.say(f"Waiting {how_long} (Ctrl-C stops). On the machine that made the invite, type:")
     console.say(f"  grid admit {first}", "bold")
     also = f" This one also has {', '.join(others)}." if others else ""
-    console.say(
+    console.note(
         "Give any address at which that machine reaches this one, such as a cloud VM's public "
         f"address.{also} If you know another address of a member, start again with: "
-        "grid join -d --via HOST[:PORT] - <<<INVITE",
-        "dim",
+        "grid join -d --via HOST[:PORT] - <<<INVITE"
     )

@@ -32,9 +32,13 @@ programs give their children a pipe that they never write to or close.
 """
 
 
+CommandOrScript = Command | list[str]
+"""A job of commands, or the words of a Python job: its script and the script's arguments."""
+
+
 def command_of(
     words: list[str], has_dashes: bool, flags: SubmitFlags, line: Sequence[str], notes: list[str]
-) -> Command | list[str]:
+) -> CommandOrScript:
     """Interpret the words that follow the options of `grid submit`, whose whole `line` is given.
 
     Return a command, or else the words of a Python job: its script and the script's arguments.

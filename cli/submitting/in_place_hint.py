@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import os
 import re
+from collections.abc import Iterator
 from contextlib import suppress
 from typing import Final
 
+from cli.options import saved_options
 from cli.submitting import folders
 from grid.ipc.answers.jobs import Description
 from grid.ipc.control_client import Client, ControlError
-from grid.peer.home import Home, JoinOptions
+from grid.peer.home import Home
 
 SEARCHED_BYTES_MAX: Final = 1 << 20
 """Only this much of the job's stderr is searched."""
@@ -29,7 +31,7 @@ def hint(client: Client, shown: Description) -> str:
     home = Home.open()
     if not (folder := folders.of_job(home, shown.id)):
         return ""
-    shares = home.settle(JoinOptions(), save=False).shares or ()
+    shares = saved_options(home).shares or ()
     shared = [share.removesuffix(":rw") for share in shares]
     known = "|".join(re.escape(path) for path in (folder, *shared) if path != "/")
     path = re.compile(rf"(?<![\w./-])(?:{known})(?![\w.-])")
@@ -41,8 +43,15 @@ def hint(client: Client, shown: Description) -> str:
 
 def _stderr(client: Client, job: str) -> str:
     data = bytearray()
+    for body in stderr_of(client, job):
+        if len(data) < SEARCHED_BYTES_MAX:
+            data += body
+    return os.fsdecode(bytes(data))
+
+
+def stderr_of(client: Client, job: str) -> Iterator[bytes]:
+    """Yield the pieces of an ended job's stderr, as far as any machine has them."""
     with suppress(ControlError):
         for event, _, body in client.stream("follow", job=job, from_stdout=-1, prints=False):
-            if event == "stderr" and len(data) < SEARCHED_BYTES_MAX:
-                data += body
-    return os.fsdecode(bytes(data))
+            if event == "stderr":
+                yield body

@@ -37,9 +37,7 @@ POLL_S: Final = 0.1
 
 def check(command: str) -> None:
     """Raise UsageError if the command is empty, or if the shell can't parse it."""
-    parsed = subprocess.run(
-        ["/bin/sh", "-n", "-c", "--", command], capture_output=True, check=False
-    )
+    parsed = subprocess.run(["/bin/sh", "-n", "-c", "--", command], capture_output=True)
     if parsed.returncode or not command.strip():
         why = parsed.stderr.decode(errors="replace").strip() or "it is empty"
         raise UsageError(
@@ -76,7 +74,7 @@ def notifying(
         try:
             store(path, notification)
         except OSError as error:
-            console.say(f"warning: --notify won't run: {path}: {error.strerror}", "yellow")
+            console.warn(f"--notify won't run: {path}: {error.strerror}")
             return
         stack.callback(_report, home, job, throwaway)
         # On a network disk without locks, the command merely doesn't wait for the job's files.
@@ -114,4 +112,4 @@ def _report(home: Path, job: str, throwaway: bool) -> None:
             time.sleep(POLL_S)
     if (found := load(path)) and (found.failure or throwaway):
         what = found.failure or "did not finish, because the throwaway grid has ended"
-        console.say(f"warning: the command of --notify {what}", "yellow")
+        console.warn(f"the command of --notify {what}")

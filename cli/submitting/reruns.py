@@ -73,12 +73,14 @@ def offer(home: Home, client: Client, job: str) -> None:
     Nothing is printed for any other job, for one without a finished task, or for one that was
     submitted on another machine.
     """
-    saved = _offers(home).get(job)
-    shown = Description()
-    with suppress(ControlError):
-        shown = client.ask(Description, "show", job=job) if saved else shown
+    if (saved := _offers(home).get(job)) is None:
+        return
+    try:
+        shown = client.ask(Description, "show", job=job)
+    except ControlError:
+        return
     stages, is_cancelled = shown.stages, shown.state == "cancelled"
-    if saved is None or not (is_cancelled or shown.state == "failed"):
+    if not (is_cancelled or shown.state == "failed"):
         return
     if not any(stage.done for stage in stages):
         return

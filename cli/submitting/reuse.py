@@ -37,14 +37,16 @@ def check_programs(
     """
     from grid.api.commands.plan import runs
 
-    if command is not None and reuse is not None and not kept:
+    if command is None:
+        return
+    if reuse is not None and not kept:
         notes.append(
             "warning: all commands run again, because --reuse can't tell what a program depends "
             "on. To keep the finished ones, add: "
             f"--keep-results-of {shlex.quote(command.program_name)}"
         )
     for name in kept:
-        if command is not None and not runs(command.program.words, name):
+        if not runs(command.program.words, name):
             raise UsageError(
                 f"the command doesn't run {name}",
                 f"write: --keep-results-of {shlex.quote(command.program_name)}",

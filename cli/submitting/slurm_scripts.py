@@ -5,12 +5,12 @@
 
 from __future__ import annotations
 
-import contextlib
 import re
-from typing import Any
+from contextlib import suppress
 
 from cli.submitting import steps
-from cli.submitting.submit_options import SubmitFlags
+from cli.submitting.command_jobs import CommandOrScript
+from cli.submitting.submit_options import JobOptions, SubmitFlags
 from grid.ipc.answers.machines import Machine
 from grid.ipc.answers.status import Status
 from grid.ipc.control_client import Client, NoPeer
@@ -29,12 +29,12 @@ GRID_BY_NAME = re.compile(r"""grid://|(?:backend|scheduler|filesystem)\W+["']gri
 
 
 def adapt(
-    found: Command | list[str],
+    found: CommandOrScript,
     flags: SubmitFlags,
-    options: dict[str, Any],
+    options: JobOptions,
     notes: list[str],
     after: list[steps.Wanted],
-) -> Command | list[str]:
+) -> CommandOrScript:
     """Make a script that was written for Slurm run as it would there. Return other jobs unchanged.
 
     `found` is the result of `command_of`. A script counts as Slurm's if it has `#SBATCH` lines or a
@@ -110,7 +110,7 @@ def _machines(local: int | None, tags: list[str]) -> list[Machine] | None:
 
     Return None if this machine's peer, or every machine that offers slots, is too old for that.
     """
-    with contextlib.suppress(NoPeer):
+    with suppress(NoPeer):
         if local is None:
             with Client.open(Home.open().path) as client:
                 peers = client.ask(Status, "status").peers

@@ -29,6 +29,10 @@ _items = partial(
 )
 
 
+JobOptions = dict[str, Any]
+"""A job's options, by their names in a script's header."""
+
+
 class SubmitFlags(Flags, frozen=True):
     """The command line of `grid submit`, with the fields in the order of the help."""
 
@@ -229,7 +233,7 @@ class SubmitFlags(Flags, frozen=True):
         if inputs.count("-") > 1:
             raise UsageError("two options can't both read stdin", "give one of them a file")
 
-    def job_options(self) -> dict[str, Any]:
+    def job_options(self) -> JobOptions:
         """Return the options that were given for the job, by their names in a script's header."""
         options = {
             "files": self.file or None,
@@ -256,7 +260,7 @@ class SubmitFlags(Flags, frozen=True):
         return {key: value for key, value in options.items() if value is not None}
 
 
-def check_local(options: dict[str, Any]) -> None:
+def check_local(options: JobOptions) -> None:
     """Raise UsageError if a throwaway grid would have too few GPUs for the job's `--gpus`."""
     if not (wanted := options.get("gpus")):
         return

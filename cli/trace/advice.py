@@ -26,10 +26,10 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from cli.display.text import fit, listed, one_line, short
-from cli.records import Advice, NotableTasks, TaskRun
+from cli.display.text import fit, listed, one_line
+from cli.records import Advice, NotableTasks, TaskKey, TaskRun
 from cli.trace.growth import growths
-from cli.trace.reading import LOST, JobTrace, PlacedLane
+from cli.trace.reading import LOST, JobTrace, PlacedLane, PlacedSpan
 from cli.trace.speeds import slow_machines
 from grid.ipc.phrases import format_duration, format_size, plural
 from grid.ipc.wire import ACTOR_PREFIX
@@ -58,8 +58,10 @@ SLICES: Final = 400
 CALL_WIDTH_MAX: Final = 80
 
 _OUT_OF_MEMORY: Final = re.compile(rf"^[\w.]*MemoryError\b|{kinds.OUT_OF_MEMORY}", re.MULTILINE)
-_Spans = Iterable[tuple[PlacedLane, Span]]
-_Transfers = list[tuple[PlacedLane, Span]]
+_Spans = Iterable[PlacedSpan]
+_Transfers = list[PlacedSpan]
+_Charges = Iterator[tuple[float, Advice]]
+"""Causes of waiting, each with the seconds for which the job waited for it."""
 
 
 def advice(trace: JobTrace) -> Advice | None:
@@ -103,7 +105,7 @@ class _Job:
 
     def __init__(self, trace: JobTrace) -> None:
         self.trace, self.seconds, self.tasks = trace, trace.seconds, trace.tasks()
-        self._names = trace.names
+        self.name = trace.name
         self._slice_s = max(self.seconds, 1e-3) / SLICES
         self.working = self.profile(trace.spans(*kinds.ROW_KINDS))
         # A takeover's gap begins when a leader is last heard of. Before the first known leader,
@@ -147,10 +149,7 @@ class _Job:
         times = min(seconds, self.seconds), self.seconds
         return " of ".join(format_duration(each if each < 10 else round(each)) for each in times)
 
-    def name(self, peer: str) -> str:
-        return self._names.get(peer) or short(peer)
-
-    def call(self, peer: str, task: tuple[int, int], function: str) -> str:
+    def call(self, peer: str, task: TaskKey, function: str) -> str:
         """Describe a task, as in "task 0:17, render(17), on laptop"."""
         texts = (row.arguments for row in self.tasks if row.key == task)
         arguments = max(texts, default="")
@@ -158,7 +157,7 @@ class _Job:
         return f"task {task[0]}:{task[1]}, {call}, on {self.name(peer)}"
 
 
-def _script(job: _Job) -> Iterator[tuple[float, Advice]]:
+def _script(job: _Job) -> _Charges:
     """Charge the script with the time in which it ran alone and was not downloading anything."""
     runs: dict[str, float] = defaultdict(float)
     for lane in job.trace.lanes:
@@ -179,7 +178,7 @@ def _script(job: _Job) -> Iterator[tuple[float, Advice]]:
         yield longest_s, Advice("serial_script", text, max(runs, key=runs.__getitem__))
 
 
-def _slow_task(job: _Job) -> Iterator[tuple[float, Advice]]:
+def _slow_task(job: _Job) -> _Charges:
     """Charge the longest task with the time in which only it ran, if no other is nearly as long."""
     # An actor's task is endless, and not slow.
     # A task may have run several times. The run that finished, or else the longest one that is
@@ -229,7 +228,7 @@ def _has_comparison(job: _Job, row: TaskRun) -> bool:
     return sum(function.tasks for function in sums) > is_done
 
 
-def _links(job: _Job) -> Iterator[tuple[float, Advice]]:
+def _links(job: _Job) -> _Charges:
     """Charge each kind of transfer with the time for which it left workers idle."""
     results, uploads, downloads = (
         _long_transfers(job.trace, kind) for kind in (kinds.RESULTS, kinds.UPLOAD, kinds.DOWNLOAD)
@@ -317,12 +316,8 @@ def _link_advice(job: _Job, peers: list[str], spans: _Transfers) -> Advice:
     }
     leader = max((peer for peer in leads if leads[peer]), key=leads.__getitem__, default=None)
     is_download = spans[0][1].kind == kinds.DOWNLOAD
-    if is_download:
-        receivers = peers
-    elif leader:
-        receivers = [leader]
-    else:
-        receivers = []
+    leaders = [leader] if leader else []
+    receivers = peers if is_download else leaders
     senders = [
         peer for peer in dict.fromkeys(starmap(_sender, spans)) if peer not in ("", *receivers)
     ]
@@ -345,7 +340,7 @@ def _link_advice(job: _Job, peers: list[str], spans: _Transfers) -> Advice:
     return Advice("slow_link", text, peers[0] if len(peers) == 1 and peers[0] else leader)
 
 
-def _install(job: _Job) -> Iterator[tuple[float, Advice]]:
+def _install(job: _Job) -> _Charges:
     """Charge the installation of packages with the time in which nothing else went on."""
     if installs := [*job.trace.spans(kinds.INSTALL)]:
         others = job.profile(job.trace.spans(kinds.SCRIPT, kinds.DOWNLOAD))

@@ -12,6 +12,7 @@ from collections.abc import Iterator
 from statistics import median
 from typing import Final, NamedTuple
 
+from cli.records import TaskKey
 from cli.trace.reading import JobTrace, PlacedLane
 from grid.protocol.reports.trace import MEMORY, TASKS, Span
 
@@ -31,7 +32,7 @@ class Growth(NamedTuple):
 
     peer: str
     function: str
-    task: tuple[int, int] | None
+    task: TaskKey | None
     """The stage and index of the task that grew, or None if the worker grew from task to task."""
     from_bytes: int
     to_bytes: int

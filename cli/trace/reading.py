@@ -10,6 +10,7 @@ import re
 from collections.abc import Iterator
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import cached_property
 from typing import Final, NamedTuple
 
 from cli.display.text import listed, short
@@ -54,6 +55,8 @@ class PlacedLane(NamedTuple):
         return functions[span.function].name if 0 <= span.function < len(functions) else "?"
 
 
+PlacedSpan = tuple[PlacedLane, Span]
+
 _NO_LANE: Final = PlacedLane("", 0.0, Lane("", 0, [], [], [], []))
 
 
@@ -77,24 +80,28 @@ class JobTrace:
         )
         return max(ends, default=0.0)
 
-    @property
+    @cached_property
     def names(self) -> dict[str, str]:
         """The names of the job's machines by their ids, including machines that have left."""
         recorded = {each.peer: each.lane.name for each in self.lanes if each.lane.name}
         return (self.job.names or {}) | recorded
 
-    def spans(self, *kinds: str) -> Iterator[tuple[PlacedLane, Span]]:
+    def name(self, peer: str) -> str:
+        """Return a machine's name, or else its short id."""
+        return self.names.get(peer) or short(peer)
+
+    def spans(self, *kinds: str) -> Iterator[PlacedSpan]:
         """Yield the spans of these kinds, each with its lane."""
         for each in self.lanes:
             yield from ((each, span) for span in each.lane.spans if span.kind in kinds)
 
     def tasks(self) -> list[TaskRun]:
         """Return the recorded runs of tasks as `grid tasks --json` lists them, in order of task."""
-        names, rows = self.names, []
+        rows = []
         newest_s = max((each.until_s for each in self.lanes), default=0.0)
         for each in self.lanes:
             is_live = self.job.state not in FINAL and each.until_s > newest_s - STALE_S
-            rows += [_row(each, task, is_live, names) for task in each.lane.tasks]
+            rows += [_row(self, each, task, is_live) for task in each.lane.tasks]
         rows = sorted(_joined(rows), key=lambda row: (*row.key, row.start_s))
         return self._with_final_failures(rows)
 
@@ -110,21 +117,21 @@ class JobTrace:
                 continue
             if key not in last:
                 task = Task(*key, functions.get(key[0], ""), trace.FAILED, 0, 0)
-                last[key] = _row(_NO_LANE, task, False, {})
+                last[key] = _row(self, _NO_LANE, task, False)
                 rows.append(last[key])
             last[key].state, last[key].error = trace.FAILED, error or last[key].error
         return sorted(rows, key=lambda row: row.key)
 
     def missing(self) -> list[Untraced]:
         """Return the machines that worked on the job, but whose lane is not in the trace."""
-        traced, names = {each.peer for each in self.lanes}, self.names
+        traced = {each.peer for each in self.lanes}
         done = {peer: tally.done for peer, tally in self.job.peers.items() if tally.done}
         if self.job.leader and self.job.state != "pending":
             done.setdefault(self.job.leader, 0)
         return [
             Untraced(
                 peer,
-                names.get(peer) or short(peer),
+                self.name(peer),
                 tasks,
                 "outdated" if peer in self.outdated else "unknown",
             )
@@ -174,7 +181,7 @@ class TraceReader:
         return JobTrace(answer.job, lanes, answer.outdated)
 
 
-def _row(lane: PlacedLane, task: Task, is_live: bool, names: dict[str, str]) -> TaskRun:
+def _row(job: JobTrace, lane: PlacedLane, task: Task, is_live: bool) -> TaskRun:
     peer = task.peer.hex() or lane.peer
     return TaskRun(
         stage=task.stage,
@@ -182,7 +189,7 @@ def _row(lane: PlacedLane, task: Task, is_live: bool, names: dict[str, str]) -> 
         function=task.function,
         state=LOST if task.state == trace.RUNNING and not is_live else task.state,
         peer=peer,
-        machine=names.get(peer) or short(peer),
+        machine=job.name(peer),
         row=task.row if task.row >= 0 else None,
         start_s=round(lane.offset_s + task.start_us / 1e6, 6),
         seconds=task.elapsed_us / 1e6,

@@ -18,7 +18,7 @@ from itertools import pairwise
 from statistics import median_low
 from typing import Final, NamedTuple
 
-from cli.trace.reading import JobTrace, PlacedLane
+from cli.trace.reading import JobTrace, PlacedSpan
 from grid.protocol.reports.trace import STOPPED, TASKS, Span
 
 RATIO_MIN: Final = 2.0
@@ -27,8 +27,6 @@ BORDER_RATIO_MIN: Final = 1.5
 """The least ratio at the borders. It is lower, because it is measured on few tasks."""
 DEVIATIONS_MIN: Final = 2.7
 """The least result of the rank test, in standard deviations. Chance reaches it once in 300."""
-
-_Sample = tuple[PlacedLane, Span]
 
 
 class SlowMachine(NamedTuple):
@@ -39,12 +37,12 @@ class SlowMachine(NamedTuple):
     tasks: int
     task_s: float
     others_s: float
-    spans: list[_Sample]
+    spans: list[PlacedSpan]
 
 
 def slow_machines(trace: JobTrace) -> Iterator[SlowMachine]:
     """Yield each machine that is slow, once for each function at which it is."""
-    functions: dict[str, dict[str, list[_Sample]]] = defaultdict(lambda: defaultdict(list))
+    functions: dict[str, dict[str, list[PlacedSpan]]] = defaultdict(lambda: defaultdict(list))
     # Stopped tasks count too, since other machines finish most tasks of a very slow one.
     for lane, span in trace.spans(TASKS, STOPPED):
         if span.busy_us and not span.failed and span.function >= 0:
@@ -62,7 +60,7 @@ def slow_machines(trace: JobTrace) -> Iterator[SlowMachine]:
             yield from _confirmed(suspects, [each for own in machines.values() for each in own])
 
 
-def _sums(samples: list[_Sample]) -> tuple[int, float]:
+def _sums(samples: list[PlacedSpan]) -> tuple[int, float]:
     tasks = sum(span.count or 1 for _, span in samples)
     return tasks, sum(span.busy_us for _, span in samples) / 1e6
 
@@ -71,7 +69,7 @@ def _task_us(span: Span) -> float:
     return span.busy_us / (span.count or 1)
 
 
-def _confirmed(suspects: list[SlowMachine], samples: list[_Sample]) -> Iterator[SlowMachine]:
+def _confirmed(suspects: list[SlowMachine], samples: list[PlacedSpan]) -> Iterator[SlowMachine]:
     times = sorted(_task_us(span) for _, span in samples)
     borders: dict[str, list[float]] = defaultdict(list)
     samples.sort(key=lambda each: (each[1].stage, each[1].first))

@@ -13,7 +13,6 @@ import json
 import posixpath
 import re
 from collections.abc import Callable
-from importlib.resources import files as package_files
 from pathlib import Path
 from typing import Any, Final, TypeVar
 from urllib.parse import quote
@@ -28,6 +27,7 @@ from cli.download import Packs
 from cli.ui.guard import DOWNLOAD_PATH, NEW_LINK, SESSION_PATH, Guard, json_response
 from cli.ui.passes import Passes
 from cli.ui.readers import GridReader, JobReader
+from cli.ui.report import PAGE
 from grid.ipc.answers.following import File
 from grid.ipc.answers.members import NewInvite
 from grid.ipc.control_client import Client, ConnectionLost, ControlError
@@ -54,7 +54,6 @@ MEDIA_TYPES: Final = {
     ".js": "text/javascript",
     ".svg": "image/svg+xml",
 }
-_PAGE: Final = package_files("cli.ui") / "page"
 
 
 class Api:
@@ -166,7 +165,7 @@ class Api:
 
 async def _page_file(request: Request) -> Response:
     name = request.path_params["name"] or "index.html"
-    for file in _PAGE.iterdir():
+    for file in PAGE.iterdir():
         if file.name == name and (media_type := MEDIA_TYPES.get(posixpath.splitext(name)[1])):
             return Response(file.read_bytes(), media_type=media_type)
     raise ControlError("not-found", "grid ui has nothing at this address")

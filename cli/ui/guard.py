@@ -15,6 +15,7 @@ from __future__ import annotations
 import json
 import re
 from contextlib import ExitStack
+from dataclasses import dataclass
 from typing import Any, Final
 
 import trio
@@ -63,6 +64,7 @@ def json_response(value: Any, status: int = 200) -> Response:
     return Response(json.dumps(value, separators=(",", ":")), status, None, "application/json")
 
 
+@dataclass(eq=False)
 class Guard:
     """An ASGI application that passes acceptable requests on, and turns errors into JSON.
 
@@ -70,8 +72,8 @@ class Guard:
     `ExitStack` in `request.state.resources` is closed when the response has ended.
     """
 
-    def __init__(self, app: ASGIApp, tokens: Passes[bool]) -> None:
-        self._app, self._tokens = app, tokens
+    _app: ASGIApp
+    _tokens: Passes[bool]
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         if scope["type"] == "lifespan":

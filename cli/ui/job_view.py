@@ -10,7 +10,6 @@ from typing import Final
 
 import msgspec
 
-from cli.display.text import short
 from cli.records import TaskRun
 from cli.trace.advice import SHARE_MIN, advice
 from cli.trace.growth import growths
@@ -21,10 +20,12 @@ from grid.protocol.reports.trace import DONE
 TASKS_MAX: Final = 100
 """The most tasks in each state that the page lists. A trace may hold that many for each machine."""
 
+JsonObject = dict[str, object]
 
-def job_view(trace: JobTrace) -> dict[str, object]:
+
+def job_view(trace: JobTrace) -> JsonObject:
     """Return all that the page shows about a job, apart from its output and its files."""
-    names, found = trace.names, advice(trace)
+    found = advice(trace)
     by_state: dict[str, list[TaskRun]] = {}
     for task in trace.tasks():
         by_state.setdefault(task.state, []).append(task)
@@ -47,19 +48,19 @@ def job_view(trace: JobTrace) -> dict[str, object]:
         "stale_s": STALE_S,
         "growths": grown,
         "slow_machines": slow_rows,
-        "lanes": [_lane(each, names) for each in trace.lanes],
+        "lanes": [_lane(each, trace) for each in trace.lanes],
         "tasks": msgspec.to_builtins(shown_tasks),
     }
 
 
-def _lane(placed: PlacedLane, names: dict[str, str]) -> dict[str, object]:
+def _lane(placed: PlacedLane, trace: JobTrace) -> JsonObject:
     peers = [peer.hex() for peer in placed.lane.peers]
     return {
         "peer": placed.peer,
-        "name": names.get(placed.peer) or short(placed.peer),
+        "name": trace.name(placed.peer),
         "offset_s": placed.offset_s,
         "until_s": placed.until_s,
-        "peers": [{"id": peer, "name": names.get(peer) or short(peer)} for peer in peers],
+        "peers": [{"id": peer, "name": trace.name(peer)} for peer in peers],
         # These structs become arrays, with their fields in the order of `reports/trace.py`.
         "functions": msgspec.to_builtins(placed.lane.functions),
         "spans": msgspec.to_builtins(placed.lane.spans),

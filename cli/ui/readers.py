@@ -18,7 +18,7 @@ from msgspec.structs import asdict, replace
 
 from cli.download import FileList
 from cli.trace.reading import JobTrace, TraceReader
-from cli.ui.job_view import job_view
+from cli.ui.job_view import JsonObject, job_view
 from grid.ipc.answers.following import File
 from grid.ipc.answers.jobs import JobRow
 from grid.ipc.answers.status import Status
@@ -50,7 +50,7 @@ class GridReader:
         """Make the next `read` fetch everything, because something is known to have changed."""
         self._expires_s = -math.inf
 
-    def read(self, client: Client) -> dict[str, object]:
+    def read(self, client: Client) -> JsonObject:
         """Return the answer to GET /api/grid."""
         with self._lock:
             if time.monotonic() >= self._expires_s:
@@ -72,11 +72,11 @@ class GridReader:
                 replace(machine, slots=pulse.peers.get(machine.id, machine).slots)
                 for machine in self._status.peers
             ]
-            status, loads = plain(replace(self._status, peers=peers)), plain(pulse.loads)
+            status = plain(replace(self._status, peers=peers))
             return {
                 "status": status,
                 "jobs": status["jobs"],
-                "loads": loads,
+                "loads": plain(pulse.loads),
                 "paused": pulse.paused,
             }
 
@@ -102,13 +102,13 @@ class JobReader:
         with self._trace_lock:
             return self._trace.read(client)
 
-    def view(self, client: Client) -> dict[str, object]:
+    def view(self, client: Client) -> JsonObject:
         """Return the job's description, advice, lanes and tasks."""
         return job_view(self.trace(client))
 
-    def output(self, client: Client) -> dict[str, object]:
+    def output(self, client: Client) -> JsonObject:
         """Return the ends of the script's stdout and stderr, and the bytes skipped before them."""
-        found: dict[str, object] = {}
+        found: JsonObject = {}
         for name, (known, data) in list(self._tails.items()):
             new = client.ask(Tail, "tail", job=self._job, stream=name, start=known, size=TAIL_BYTES)
             data = ((data if new.offset == known else b"") + new.data)[-TAIL_BYTES:]
@@ -117,9 +117,9 @@ class JobReader:
             found |= {name: data.decode(errors="replace"), f"{name}_skipped": length - len(data)}
         return found
 
-    def files(self, client: Client) -> dict[str, object]:
+    def files(self, client: Client) -> JsonObject:
         """Return the first of the job's files, and their total number. A running job has none."""
-        listed: list[dict[str, object]] = []
+        listed: list[JsonObject] = []
         total = 0
         for total, file in enumerate(self._entries(client), 1):
             if total <= FILES_LISTED_MAX:

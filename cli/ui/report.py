@@ -13,7 +13,7 @@ import re
 from importlib.resources import files as package_files
 from typing import Final
 
-_PAGE: Final = package_files("cli.ui") / "page"
+PAGE: Final = package_files("cli.ui") / "page"
 _STYLE_OR_SCRIPT: Final = re.compile(
     r'<link rel="stylesheet" href="(?P<style>[^"]+)">|<script src="(?P<script>[^"]+)"></script>'
 )
@@ -25,12 +25,12 @@ def report_html(view: object, output: object, files: object) -> str:
 
     def inline(match: re.Match[str]) -> str:
         tag = "style" if match["style"] else "script"
-        text = (_PAGE / match[tag]).read_text("utf-8")
+        text = (PAGE / match[tag]).read_text("utf-8")
         digest = base64.b64encode(hashlib.sha256(text.encode()).digest()).decode()
         hashes[tag].append(f"'sha256-{digest}'")
         return f"<{tag}>{text}</{tag}>"
 
-    page = _STYLE_OR_SCRIPT.sub(inline, (_PAGE / "index.html").read_text("utf-8"))
+    page = _STYLE_OR_SCRIPT.sub(inline, (PAGE / "index.html").read_text("utf-8"))
     page = page.replace('<link rel="icon" href="icon.svg">\n', "")
     allowed = "; ".join(f"{tag}-src {' '.join(found)}" for tag, found in hashes.items())
     policy = f"default-src 'none'; base-uri 'none'; form-action 'none'; {allowed}"

@@ -39,5 +39,5 @@ async def serve(app: Guard, listener: socket.socket) -> None:
         try:
             await hypercorn_serve(application, config, mode="asgi")
         except* Exception:
-            console.say("warning: a malformed request has interrupted all others", "yellow")
+            console.warn("a malformed request has interrupted all others")
         await trio.sleep(RESTART_S)

@@ -20,7 +20,7 @@ from cli.display.offers import quoted_tag
 from cli.display.ready import remark
 from cli.display.text import clean
 from cli.errors import UsageError
-from cli.options import JSON, call_peer
+from cli.options import JSON, call_peer, saved_options
 from cli.parameters import Repeated, option
 from cli.peer_process import service
 from cli.peer_process.join_options import check_ports, checked_gpus
@@ -116,8 +116,8 @@ def set_(flags: SetFlags) -> None:
             folder = os.open(home.path, os.O_RDONLY)
             stack.callback(os.close, folder)
             fcntl.flock(folder, fcntl.LOCK_EX)
-        before = home.settle(JoinOptions(), save=False)
-        _show(_apply(home, flags, before), before, home.settle(JoinOptions(), save=False))
+        before = saved_options(home)
+        _show(_apply(home, flags, before), before, saved_options(home))
 
 
 def _apply(home: Home, flags: SetFlags, before: JoinOptions) -> Offer:
@@ -189,7 +189,7 @@ def _restart_if_needed(
         until_s = given.until_s if flags.until else until_of(home)
         ready = restart(home, replace(given, until_s=until_s), force=flags.force)
     # If the peer is killed before it has saved the change, systemd starts it with the old settings.
-    saved = home.settle(JoinOptions(), save=False)
+    saved = saved_options(home)
     if any(getattr(after, name) != getattr(saved, name) for name in fields):
         message = "the peer died while it was restarting, and runs with its earlier settings"
         raise ControlError("peer-failed", message, "run this again")
@@ -211,7 +211,7 @@ def _without_peer(home: Home, given: JoinOptions) -> Offer:
             check_ports(home, given)
         with open_migrated(home.path).lock():
             home.settle(given)
-    options = home.settle(JoinOptions(), save=False)
+    options = saved_options(home)
     devices: tuple[str, ...] = ()
     # A peer starts without GPUs if the saved ones are gone.
     with suppress(ControlError):

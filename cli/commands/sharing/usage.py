@@ -33,12 +33,12 @@ def usage(
     start = time.strftime("%Y-%m-%d %H:%M", time.localtime(found.since_s))
     if owners := found.owners:
         console.say(f"Since {start}:")
-        rows = [[owner_of(row), *_hours(row), clean(listed(row.machines))] for row in owners]
+        rows = [[owner_of(row), *_hours(row), listed(row.machines)] for row in owners]
         console.lines(table([*TITLES, "machines"], rows))
     else:
         console.say(f"No task has been counted since {start}")
     for line in _missing(found.missing):
-        console.say(f"warning: {line}", "yellow")
+        console.warn(line)
 
 
 def _hours(row: OwnerUsage) -> list[str]:

@@ -13,7 +13,7 @@ from cli.commands.jobs import findings_of
 from cli.commands.results import ending_lines
 from cli.commands.watching.tasks import task_lines, task_name
 from cli.display.overview import LIVE_STATES
-from cli.display.text import Line, format_age, listed, one_line, short, unfolded, wrap_line
+from cli.display.text import Line, Lines, format_age, listed, one_line, short, unfolded, wrap_line
 from cli.records import NotableTasks, Notified, OfJob, TaskRun
 from grid.ipc.answers.jobs import Description, Explanation
 from grid.ipc.control_client import Client, typed
@@ -28,7 +28,7 @@ TASKS_MAX: Final = 3
 NOTIFY_STATES: Final = {notification.WAITING: "has not run yet", notification.RUNNING: "is running"}
 
 
-def job_status(home: Home, client: Client, job: str, width: int) -> tuple[list[Any], list[Line]]:
+def job_status(home: Home, client: Client, job: str, width: int) -> tuple[list[Any], Lines]:
     """Return the parts of a job's JSON object, and its lines. A `width` of 0 means no limit."""
     explained = client.call("explain", job=job)
     findings, remarks, tasks = findings_of(client, job)

@@ -46,11 +46,11 @@ def report(
     if not os.path.basename(path) or os.path.isdir(path):
         path = os.path.join(path, f"report-{short(full)}.html")
     _write(path, page)
-    if json:
-        console.record(Written(full, os.path.abspath(path), len(page)))
-    else:
-        so_far = "" if trace.job.state in FINAL else ". The job has not ended yet"
-        console.say(f"wrote {clean(path)} ({format_size(len(page))}){so_far}")
+    so_far = "" if trace.job.state in FINAL else ". The job has not ended yet"
+    console.report(
+        Written(full, os.path.abspath(path), len(page)),
+        f"wrote {clean(path)} ({format_size(len(page))}){so_far}",
+    )
 
 
 def _write(path: str, page: bytes) -> None:

@@ -8,7 +8,7 @@ from typing import Final
 import msgspec
 
 from cli.display.console import console
-from cli.display.text import Line, listed, short
+from cli.display.text import Line, Lines, listed, short
 from cli.options import JSON, LAST_JOB, open_job
 from cli.records import OfJob, ScriptStack, Stacks, TaskStack, Thread
 from grid.ipc.answers.watching import Place, Stacked
@@ -82,7 +82,7 @@ def _notes(job: str, answer: Stacked, found: Stacks, attached: list[str]) -> Ite
         yield "no task is running"
 
 
-def _entries(found: Stacks) -> Iterator[list[Line]]:
+def _entries(found: Stacks) -> Iterator[Lines]:
     """Yield the lines for the script, and then for each group of tasks with the same stack."""
     if script := found.script:
         yield [[(f"The script, on {script.machine}", "bold")], *_threads(script.threads)]
@@ -91,7 +91,7 @@ def _entries(found: Stacks) -> Iterator[list[Line]]:
         places = tuple((*thread.frames, thread.waits_for) for thread in row.threads)
         groups.setdefault((row.function, places), []).append(row)
     for rows in groups.values():
-        lines: list[Line] = [_heading(row) for row in rows[:TASKS_NAMED_MAX]]
+        lines: Lines = [_heading(row) for row in rows[:TASKS_NAMED_MAX]]
         if rest := rows[TASKS_NAMED_MAX:]:
             machines = listed(list(dict.fromkeys(row.machine for row in rest)))
             lines.append(

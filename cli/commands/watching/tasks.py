@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import re
-import sys
 from contextlib import suppress
 from typing import Final
 
 from msgspec import UNSET
 
-from cli.display.console import console, is_terminal, size
-from cli.display.text import Cell, Line, cell_len, fit, fit_line, one_line, short, table
+from cli.display.console import console, stdout_width
+from cli.display.text import Lines, Row, cell_len, fit, fit_line, one_line, short, table
 from cli.errors import UsageError
 from cli.options import JSON, LAST_JOB, open_job
 from cli.parameters import option
@@ -59,7 +58,7 @@ def tasks(
     if json:
         console.record(TaskList(full, rows, trace.missing()))
         return
-    width = size()[0] if is_terminal(sys.stdout) else 0
+    width = stdout_width()
     shown = rows[:TERMINAL_TASKS_MAX] if width else rows
     if shown:
         console.lines(task_lines(shown, width))
@@ -71,7 +70,7 @@ def tasks(
         hint = f"a task's output and traceback: grid logs {short(full)} --task {task_name(first)}"
         if COMMANDS in trace.job.needs:
             hint = f"the commands' output: grid logs {short(full)}"
-        console.say(f"to see {hint}", "dim")
+        console.note(f"to see {hint}")
 
 
 def task_name(row: TaskRun) -> str:
@@ -108,9 +107,9 @@ def _summary(error: str) -> str:
     return fit(one_line(text), TEXT_CHARS_MAX)
 
 
-def task_lines(rows: list[TaskRun], width: int) -> list[Line]:
+def task_lines(rows: list[TaskRun], width: int) -> Lines:
     """Return the table, with each task's error below its row. A `width` of 0 means no limit."""
-    cells: list[list[str | Cell]] = []
+    cells: list[Row] = []
     for row in rows:
         state = row.state, _STYLES.get(row.state, "")
         machine = fit(row.machine, MACHINE_WIDTH_MAX) if width else row.machine

@@ -59,9 +59,8 @@ def ui(
             # The browser gets a code of its own, so that the printed link still works.
             threading.Thread(target=_open, args=(new_link(),), daemon=True).start()
         enter = " Enter prints a new one." if is_terminal(sys.stdin) else ""
-        console.say(
-            f"The link works once, within {CODE_S / 60:g} minutes.{enter} Ctrl-C closes the page.",
-            "dim",
+        console.note(
+            f"The link works once, within {CODE_S / 60:g} minutes.{enter} Ctrl-C closes the page."
         )
         # Without this handler, reading from the terminal would stop `grid ui &`.
         with handled(signal.SIG_IGN, [signal.SIGTTIN]), suppress(OSError):

@@ -131,7 +131,7 @@ def test_failures_beyond_the_limit_are_counted(tasks):
 
 
 def test_table_fits_a_terminal_and_has_no_control_characters(tasks, monkeypatch):
-    monkeypatch.setattr(command, "is_terminal", lambda _: True)
+    monkeypatch.setattr(command, "stdout_width", lambda: 60)
     monkeypatch.setenv("COLUMNS", "60")
     job, text = MadeJob(), "\x1b]0;title\x07\r\x08" + "long " * 30
     for index in range(50):
