@@ -127,7 +127,7 @@ class Basis(enum.Enum):
     FIRST_LINE = enum.auto()
     """The task looked for the file in vain, and appended its first line like the rest."""
     ASSUMED_FIRST_LINE = enum.auto()
-    """The same, for a program of which nobody knows whether it looked."""
+    """A program appended all of a new file, and may have looked. There may be no header."""
 
 
 class FileChange(NamedTuple):

@@ -238,6 +238,16 @@ def test_a_header_is_recognized_by_how_it_was_written(peer, header):
     assert "several tasks began 'table' with the same line" in done.err
 
 
+@sees_programs
+def test_programs_that_read_and_append_to_a_log_keep_their_rows_in_each_run(peer):
+    line = ["--array", "1-2", "--", "sh", "-c", "grep -qs error run.log; echo $0 >> run.log", "{}"]
+    first, second = peer("submit", *line), peer("submit", *line)
+    assert (first.status, second.status) == (0, 0), second.err
+    assert (peer.folder / "run.log").read_text() == "1\n2\n1\n2\n"
+    assert "several tasks found 'run.log' missing" in first.err
+    assert "'run.log' while other tasks changed" in second.err
+
+
 def test_no_version_is_lost_if_programs_create_a_file_that_they_would_append_to(peer):
     line = "if [ -f all ]; then echo row$0 >> all; else echo row$0 > all; fi"
     done = peer("submit", "--array", "1-3", "--", "sh", "-c", line, "{}")
@@ -268,10 +278,11 @@ def test_a_task_that_reads_through_its_appending_descriptor_is_told(peer, use, c
 
 def test_a_listing_is_not_blamed_for_missing_the_logs_of_slurm(peer):
     (peer.folder / "job.sh").write_text(
-        "#!/bin/bash\n#SBATCH --array=1-3 -o run-%a.log -e run-%a.err\necho case_*\n"
+        "#!/bin/bash\n#SBATCH --array=1-3 -o run-%a.log -e run-%a.err\necho case_* $$ $RANDOM\n"
     )
-    done = peer("submit", "job.sh")
-    assert (done.status, "did not see" in done.err) == (0, False), done.err
+    for done in peer("submit", "job.sh"), peer("submit", "job.sh"):
+        assert (done.status, "run-" in " ".join(warnings_in(done))) == (0, False), done.err
+        assert "did not see" not in done.err
 
 
 def test_tasks_that_meet_outside_the_rule_are_told(peer):

@@ -214,16 +214,16 @@ class Arrivals:
     def _without_header(self, change: FileChange, path: str) -> FileChange:
         """Return what remains to be merged of an append, once the file has its header."""
         size, data = change.header_bytes, memoryview(change.data)
+        is_assumed = change.basis is Basis.ASSUMED_FIRST_LINE
         header = bytes(data[:size]) or kinds.first_line(data)
         if not os.path.isfile(path) or not os.path.getsize(path):
-            if size:
-                kind = WHOLE if change.basis is Basis.ASSUMED_HEADER else APPENDED
-                changes.make(self.root, change._replace(kind=kind, data=header))
+            if is_assumed or not size:
+                return change
+            kind = WHOLE if change.basis is Basis.ASSUMED_HEADER else APPENDED
+            changes.make(self.root, change._replace(kind=kind, data=header))
             return change._replace(data=data[size:])
         is_repeated = header.endswith(b"\n") and _beginning(path, len(header)) == header
-        if change.basis is Basis.ASSUMED_FIRST_LINE:
-            if not is_repeated:
-                return change
+        if is_repeated and size and is_assumed:
             self._keep_every_line(change, path)
         elif is_repeated and size:
             self._warn(
@@ -231,26 +231,34 @@ class Arrivals:
                 "all tasks: to avoid this message, write the header before the tasks start",
                 change.name,
             )
-        elif is_repeated:
-            self._warn(
-                "several tasks appended the line with which {} begins: "
-                "if that is a header, write it before the tasks start",
-                change.name,
-            )
-        elif change.basis is Basis.FIRST_LINE:
+        elif is_assumed or change.basis is Basis.FIRST_LINE:
             self._warn(
                 "several tasks found {} missing and appended to it: all their lines are kept, but "
-                "may be out of order; create the file before the tasks start",
+                "no task saw those of the others; to avoid this message, create the file first",
                 change.name,
             )
             return change
         elif size:
             return change._replace(kind=WHOLE, basis=Basis.UNSURE)
+        elif is_repeated and self._is_all_appended(change.name, path):
+            self._warn(
+                "several tasks appended the line with which {} begins: "
+                "if that is a header, write it before the tasks start",
+                change.name,
+            )
         return change._replace(data=data[size:])
+
+    def _is_all_appended(self, name: str, path: str) -> bool:
+        """Return True if all of a file's bytes belong to the pieces of tasks."""
+        return sum(piece.size for piece in self._pieces.get(name, ())) == os.path.getsize(path)
 
     def _keep_every_line(self, change: FileChange, path: str) -> None:
         """Keep a version with the lines that are taken for headers, since they may be data."""
         name = _version_name(change.name, "every-line")
+        if self._is_all_appended(change.name, path):
+            # From now on the first line is a header, which must stay before all pieces.
+            first = self._pieces[change.name][0]
+            self._pieces[change.name][0] = first._replace(size=first.size - change.header_bytes)
         if name not in self.made:
             self._make_version(FileChange(name, WHOLE, change.mode, changes.read(path)))
         self._make_version(change._replace(name=name))

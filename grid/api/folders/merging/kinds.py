@@ -42,7 +42,7 @@ def classify(
             return change
     if old is None or not old.size:
         basis, size = _header(path, state, old)
-        if size:
+        if basis is not Basis.NONE:
             return change._replace(kind=APPENDED, basis=basis, header_bytes=size)
     if old is None and path in opens.missing:
         return change._replace(kind=EDIT)
@@ -105,14 +105,15 @@ def _header(path: str, state: State, old: State | None) -> tuple[Basis, int]:
         # Nothing shows whether the task has tested an existing file for being empty.
         if old is not None or _was_touched(path) or _has_looked(path):
             return Basis.HEADER, size
-        return Basis.ASSUMED_HEADER, size if opens.is_by_program(path) else 0
+        return (Basis.ASSUMED_HEADER, size) if opens.is_by_program(path) else (Basis.NONE, 0)
     if old is not None or _by_flags(path, state, old, is_read=False) != APPENDED:
         return Basis.NONE, 0
-    if _has_looked(path):
-        return Basis.FIRST_LINE, len(first_line(changes.read(path)))
-    if opens.is_by_program(path) and (opens.APPENDED_AGAIN, path) not in opens.seen:
-        return Basis.ASSUMED_FIRST_LINE, len(first_line(changes.read(path)))
-    return Basis.NONE, 0
+    size = len(first_line(changes.read(path)))
+    if _has_looked(path) and size:
+        return Basis.FIRST_LINE, size
+    if not opens.is_by_program(path):
+        return Basis.NONE, 0
+    return Basis.ASSUMED_FIRST_LINE, 0 if (opens.APPENDED_AGAIN, path) in opens.seen else size
 
 
 def first_line(data: Any) -> bytes:
@@ -139,11 +140,11 @@ def compared(change: FileChange, path: str, is_sure: bool) -> FileChange:
     if not os.path.isfile(path):
         return change
     before, data = memoryview(changes.read(path)), memoryview(change.data)
-    is_appended = bool(opens.opened.get(path, (0, 0))[0] & os.O_APPEND)
     # A program that keeps the old contents must have opened the file while it had the old size.
+    is_appended = bool(opens.opened.get(path, (0, 0))[0] & os.O_APPEND)
+    is_appended |= opens.seen.get((open_log.APPENDED, path)) == before.nbytes
     # Every file begins with the contents of an empty one, so that alone proves no append.
-    sizes = [opens.seen.get((kind, path)) for kind in (open_log.APPENDED, open_log.KEPT)]
-    is_kept = bool(before.nbytes) and before.nbytes in sizes
+    is_kept = 0 < before.nbytes == opens.seen.get((open_log.KEPT, path))
     may_be_appended = not is_sure and (is_kept or not opens.sees_programs)
     has_grown = data.nbytes > before.nbytes
     if (is_appended or (has_grown and may_be_appended)) and _begins_with(data, before):

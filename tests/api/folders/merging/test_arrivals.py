@@ -94,10 +94,18 @@ def test_a_line_that_is_taken_for_a_header_is_also_kept_with_every_task(
     assert capsys.readouterr().err.count("'all.csv'") == 1
 
 
-def test_first_lines_that_differ_are_rows(arrivals, tmp_path, capsys):
-    for index in range(2):
+@pytest.mark.parametrize("order", ORDERS)
+def test_first_lines_that_differ_are_rows(arrivals, tmp_path, capsys, order):
+    for index in order:
         arrivals.make([headed(b"%d\n" % index, b"end\n", Basis.ASSUMED_FIRST_LINE)], (0, index))
-    assert (tmp_path / "all.csv").read_text() == "0\nend\n1\nend\n"
+    assert (tmp_path / "all.csv").read_text() == "0\nend\n1\nend\n2\nend\n"
+    assert capsys.readouterr().err.count("found 'all.csv' missing") == 1
+
+
+def test_a_log_that_had_content_has_no_header_to_warn_of(arrivals, tmp_path, capsys):
+    (tmp_path / "log").write_text("start\nyesterday\n")
+    for index in range(2):
+        arrivals.make([FileChange("log", APPENDED, FILE, b"start\n%d\n" % index)], (0, index))
     assert capsys.readouterr().err == ""
 
 

@@ -3,7 +3,7 @@
 These documented choices are no differences:
 
 - A file that the job removes stays in the user's folder as it was, and a message says so.
-- A message says that several tasks wrote a scratch file.
+- A message says that several tasks wrote a scratch file, or that their programs created a log.
 - An overwritten file keeps its mode if the job's version has the default mode.
 
 A message excuses something only if it names the file of the program's hazard. It then excuses only
@@ -25,7 +25,7 @@ from tests.e2e.files.oracle.runs import Entry, Run
 MESSAGE = re.compile(r"^(?:grid|warning|error|note|Traceback)\b.*(?:\n(?:[ \t]|hint:).*)*", re.M)
 """Matches a warning or an error with its continuation lines, and no line about the job's course."""
 REMOVED = re.compile(r"removed.*only from the job's cop")
-SCRATCH = re.compile(r"several tasks wrote")
+SCRATCH = re.compile(r"several tasks (wrote|found \S+ missing and appended)")
 STAYS = re.compile(r"^.*not sent: .*", re.M)
 """Matches the line with which `grid submit` names the files that stay at home."""
 REPEATED = re.compile(r"a signal interrupted a call that the grid had paused")

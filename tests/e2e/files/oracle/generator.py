@@ -191,6 +191,8 @@ class _Generator:
                 is_c_code = shell_is_exact and self.rng.random() < 0.5
                 template = signals.C_APPEND if is_c_code else signals.PYTHON_APPEND
             self.program.add(stage, task, template.format(path=path, **self._values()), is_shell)
+        if is_new and shell_is_exact:
+            self.program.scratch.append(path)
         self.model.files[path] = File()
 
     def _add_scratch(self, stage: int) -> None:

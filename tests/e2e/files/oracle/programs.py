@@ -79,7 +79,7 @@ class Program:
     commands has only the first map.
     """
     scratch: list[str] = field(default_factory=list)
-    """The files that several tasks overwrite."""
+    """The files that several tasks overwrite, or that their programs may create by appending."""
     hazard: Hazard | None = None
     step_count: int = 0
 
