@@ -15,11 +15,13 @@ import os
 import re
 import shutil
 import tarfile
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
+from contextlib import suppress
 from pathlib import Path
 
 from grid.ipc.errors import PackError
 from grid.ipc.patterns import RECOVERY_KEY
+from grid.packing.terms import NamedFiles, Sizes
 
 BYTES_MAX = 64 << 20
 """The maximum total size of the files in a tarball. The limit exists because every machine must
@@ -56,7 +58,7 @@ class FolderSnapshot:
         """Folders that the script may read but that were too large to send, relative to the working
         folder.
         """
-        self.substitutes: dict[str, Path] = {}
+        self.substitutes: NamedFiles = {}
         """Maps names in the tarball to files that are packed under them, in place of any others."""
         self.folders = {folders[0], *empty}
         """The folders that have entries of their own in the tarball."""
@@ -89,6 +91,14 @@ class FolderSnapshot:
             raise PackError(f"{error.filename or path} can't be packed: {error.strerror}") from None
 
 
+def first_bytes(path: str | Path, size: int) -> bytes:
+    """Return the first bytes of a regular file, or b"" if there is none that can be read."""
+    if os.path.isfile(path):
+        with suppress(OSError), open(path, "rb") as file:
+            return file.read(size)
+    return b""
+
+
 def refuse_key(fd: int, path: str | Path) -> None:
     """Raise PackError if the open file `fd` is a recovery key.
 
@@ -102,7 +112,7 @@ def refuse_key(fd: int, path: str | Path) -> None:
         raise PackError(message, "move it off this machine, or at least out of this folder")
 
 
-def write(path: Path, folders: Iterable[str], files: Mapping[str, Path]) -> None:
+def write(path: Path, folders: Iterable[str], files: NamedFiles) -> None:
     """Write a tar file at `path` with these empty folders and files, in the given order.
 
     `files` maps each name in the tarball to the file to read. Raises OSError, or PackError if one
@@ -124,7 +134,7 @@ def write(path: Path, folders: Iterable[str], files: Mapping[str, Path]) -> None
                 tarball.addfile(info, file)
 
 
-def fit(sizes: Mapping[str, int], room: int) -> tuple[list[str], int]:
+def fit(sizes: Sizes, room: int) -> tuple[list[str], int]:
     """Choose as many files as fit into `room` bytes, smallest first.
 
     `sizes` maps names to sizes. Return the chosen names and the number of bytes that remain.

@@ -35,6 +35,7 @@ from grid.ipc.patterns import is_hidden
 from grid.ipc.phrases import first_few, format_size, plural
 from grid.packing import inputs
 from grid.packing.path_literals import ANYWHERE, ROOTED, SHELL_VARIABLE, UNKNOWN, WORDS
+from grid.packing.terms import OrderedSet, Sizes
 from grid.platform.loader import LIBRARY_SUFFIX
 
 FILES_MAX = 20_000
@@ -75,7 +76,7 @@ class Group:
     """The absolute path or pattern."""
     label: str
     """The path or pattern as it is shown to the user."""
-    files: dict[str, int] | None
+    files: Sizes | None
     """Maps each file's absolute path to its size. It is None if there are too many files."""
     fallback: Group | None = None
     """A smaller group to pack if this one does not fit."""
@@ -96,8 +97,7 @@ class Group:
 class FileCollector:
     """Collects the files that strings refer to. It implements `path_literals.Finder`.
 
-    A method's argument `near` is the folder of the file in which the string was found. Dictionaries
-    whose values are None serve as ordered sets.
+    A method's argument `near` is the folder of the file in which the string was found.
     """
 
     cwd: Path
@@ -110,23 +110,23 @@ class FileCollector:
     """The candidates for packing, keyed by absolute path or pattern."""
     folders: dict[Path, None] = field(default_factory=dict)
     """Folders that are created on every machine, even if none of their files is packed."""
-    outside: dict[str, None] = field(default_factory=dict)
+    outside: OrderedSet = field(default_factory=dict)
     """Mentioned paths and patterns that lie outside the base folders. They are not sent."""
-    links: dict[str, None] = field(default_factory=dict)
+    links: OrderedSet = field(default_factory=dict)
     """Symbolic links in mentioned paths that point outside the base folders. None is followed."""
-    variables: dict[str, None] = field(default_factory=dict)
+    variables: OrderedSet = field(default_factory=dict)
     """The names, or prefixes of names, of environment variables that the job may read."""
-    absolute_folders: dict[str, None] = field(default_factory=dict)
+    absolute_folders: OrderedSet = field(default_factory=dict)
     """Folders that the source names by an absolute path. The script writes to them or checks that
     they exist.
     """
-    hidden: dict[str, None] = field(default_factory=dict)
+    hidden: OrderedSet = field(default_factory=dict)
     """Mentioned paths that exist, but that a leading dot keeps from being sent unasked."""
     words: set[str] = field(default_factory=set)
     """The words and the parts of paths in all text that was searched, to rank the unsent files."""
     argument_paths: list[Path] = field(default_factory=list)
     """Paths in the script's arguments. They may be sent even from outside the base folders."""
-    _known: dict[tuple[str, str], dict[str, int] | None] = field(default_factory=dict)
+    _known: dict[tuple[str, str], Sizes | None] = field(default_factory=dict)
     _listings: dict[str, list[tuple[str, str, int]] | None] = field(default_factory=dict)
 
     @property
@@ -138,6 +138,10 @@ class FileCollector:
     def typed(self) -> str:
         """The script as it is given to `grid submit`."""
         return f"-m {self.module}" if self.module else os.path.relpath(self.script)
+
+    def shown(self, path: str | Path) -> str:
+        """Return a path relative to the working folder, as messages show it."""
+        return os.path.relpath(path, self.cwd)
 
     def exists_near(self, text: str, near: Path) -> bool:
         """Return whether `text` refers to an existing file or folder that may be sent."""
@@ -156,9 +160,10 @@ class FileCollector:
             group.is_listed |= text.startswith(ROOTED) and patterns.has_magic(text)
         if not found:
             for path in self._places(text, near):
-                self._note_link(fixed_prefix(path))
-                if self._is_outside(fixed_prefix(path)):
-                    self.outside[fixed_prefix(path)] = None
+                head = fixed_prefix(path)
+                self._note_link(head)
+                if self._is_outside(head):
+                    self.outside[head] = None
                 elif self._matches_above(path):
                     self.outside[path] = None
             self._take_folder(os.path.dirname(text), near)
@@ -368,7 +373,7 @@ class FileCollector:
         For a pattern in a subfolder, the group is the whole subfolder, and its fallback holds only
         the matching files.
         """
-        label = os.path.relpath(path.removesuffix("**"), self.cwd).replace(UNKNOWN, "*")
+        label = self.shown(path.removesuffix("**")).replace(UNKNOWN, "*")
         if path.endswith("/**"):
             label += "/"
         head = fixed_prefix(path)
@@ -380,22 +385,17 @@ class FileCollector:
                 return exact
             return Group(
                 head,
-                os.path.relpath(head, self.cwd) + "/",
+                self.shown(head) + "/",
                 self._matching(head, "**"),
                 exact,
                 is_input,
             )
         if os.path.isdir(path):
-            return Group(path, label + "/", self._matching(path, "**"), None, is_input)
-        return Group(
-            path,
-            label,
-            {path: os.stat(path).st_size} if os.path.isfile(path) else {},
-            None,
-            is_input,
-        )
+            return Group(path, label + "/", self._matching(path, "**"), is_input=is_input)
+        files = {path: os.path.getsize(path)} if os.path.isfile(path) else {}
+        return Group(path, label, files, is_input=is_input)
 
-    def _matching(self, folder: str, pattern: str) -> dict[str, int] | None:
+    def _matching(self, folder: str, pattern: str) -> Sizes | None:
         """Map each file that matches `pattern`, or lies in a matching folder, to its size.
 
         Return None if there are too many.
@@ -405,8 +405,8 @@ class FileCollector:
             self._known[key] = self._measure(*key)
         return self._known[key]
 
-    def _measure(self, folder: str, pattern: str) -> dict[str, int] | None:
-        found: dict[str, int] = {}
+    def _measure(self, folder: str, pattern: str) -> Sizes | None:
+        found: Sizes = {}
         if "**" in pattern:
             listed = self._listed(folder)
             if listed is None:
@@ -443,11 +443,7 @@ class FileCollector:
                 for _, path, _ in listed
                 if path.endswith("/pyvenv.cfg")
             )
-            kept = (
-                [row for row in listed if not row[1].startswith(environments)]
-                if environments
-                else listed
-            )
+            kept = [row for row in listed if not row[1].startswith(environments)]
             self._listings[folder] = kept if len(listed) <= LOOKED_AT_MAX else None
         return self._listings[folder]
 
@@ -460,7 +456,7 @@ class FileCollector:
         Return the chosen files, the included groups and the omitted groups. The files in `known`
         are packed anyway, so they don't count against `room`.
         """
-        taken: dict[str, None] = dict.fromkeys(known)
+        taken: OrderedSet = dict.fromkeys(known)
         chosen: list[str] = []
         included: list[Group] = []
         omitted: list[Group] = []
@@ -474,7 +470,7 @@ class FileCollector:
                 if pick.files is None and _is_covered(pick.path.replace(UNKNOWN, "*"), taken):
                     break
                 new = [path for path in pick.files or () if path not in taken]
-                size = sum(os.path.getsize(path) for path in new)
+                size = sum(map(os.path.getsize, new))
                 if pick.files is not None and size <= room and len(chosen) + len(new) <= FILES_MAX:
                     if new:
                         included.append(pick)
@@ -537,9 +533,9 @@ def fixed_prefix(path: str) -> str:
     A file's name may literally contain wildcard characters. If `path` names such a file, return the
     whole path.
     """
-    if UNKNOWN not in path and not patterns.has_magic(path):
-        return path
-    if UNKNOWN not in path and os.path.lexists(path.lstrip(ROOTED)):
+    if UNKNOWN not in path and (
+        not patterns.has_magic(path) or os.path.lexists(path.lstrip(ROOTED))
+    ):
         return path
     parts = []
     for part in path.split("/"):

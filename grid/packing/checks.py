@@ -12,11 +12,11 @@ from collections.abc import Container, Iterable, Mapping
 from fnmatch import fnmatch
 from itertools import islice
 from pathlib import Path
-from typing import Any
 
 from grid.ipc.errors import PackError
 from grid.packing import locale
 from grid.packing.auto_files import SHOWN_MAX, FileCollector
+from grid.packing.terms import JobOptions, Notes, Sizes
 from grid.platform import proxies
 
 GIVEN_VARIABLES = ("PATH", "HOME", "USER", "LOGNAME", "SHELL", "TMPDIR", "PWD", "_")
@@ -47,7 +47,7 @@ def check_dotenv(collector: FileCollector, env: Mapping[str, str], inputs: Conta
         )
 
 
-def check_outside(collector: FileCollector, inputs: Mapping[str, int], notes: list[str]) -> None:
+def check_outside(collector: FileCollector, inputs: Sizes, notes: Notes) -> None:
     """Add notes about paths that the script mentions but that lie outside its folder.
 
     Such files are not sent. Without a note, a script that searches for them would silently find
@@ -55,7 +55,7 @@ def check_outside(collector: FileCollector, inputs: Mapping[str, int], notes: li
     """
 
     def note(path: str, reason: str) -> None:
-        name = os.path.relpath(path, collector.cwd)
+        name = collector.shown(path)
         notes.append(
             f"not sent because it {reason} the script's folder: {name}; to send it, "
             f"add --file {shlex.quote(name)}"
@@ -73,7 +73,7 @@ def check_outside(collector: FileCollector, inputs: Mapping[str, int], notes: li
         note(link, "is a link out of")
 
 
-def check_misplaced(options: list[str], modules: Iterable[Path], notes: list[str]) -> None:
+def check_misplaced(options: list[str], modules: Iterable[Path], notes: Notes) -> None:
     """Warn about options of `grid submit` that the user typed after the script's name.
 
     Such options are passed to the script, so `grid submit` does not apply them.
@@ -92,7 +92,7 @@ def check_misplaced(options: list[str], modules: Iterable[Path], notes: list[str
             )
 
 
-def check_absolute(collector: FileCollector, notes: list[str]) -> None:
+def check_absolute(collector: FileCollector, notes: Notes) -> None:
     """Add a note if the script mentions absolute folders, which the machines don't share."""
     if collector.absolute_folders:
         notes.append(
@@ -102,7 +102,7 @@ def check_absolute(collector: FileCollector, notes: list[str]) -> None:
         )
 
 
-def check_variables(collector: FileCollector, options: Mapping[str, Any], notes: list[str]) -> None:
+def check_variables(collector: FileCollector, options: JobOptions, notes: Notes) -> None:
     """Add a note about the environment variables that the script reads but the job won't have."""
     given = {*options["env"], *locale.variables(), *GIVEN_VARIABLES}
     if options.get("network"):

@@ -15,14 +15,15 @@ import functools
 import os
 import shutil
 import sqlite3
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 from contextlib import closing, suppress
 from pathlib import Path
 from typing import Final
 
 from grid.ipc.errors import PackError
 from grid.ipc.patterns import PACK_BYTES
-from grid.packing.archive import BYTES_MAX, FolderSnapshot
+from grid.packing.archive import BYTES_MAX, FolderSnapshot, first_bytes
+from grid.packing.terms import InputPaths, Sizes
 
 FOLDER: Final = "databases"
 """The subfolder of the staging folder that holds the copies."""
@@ -55,7 +56,7 @@ class Copies:
                 self._copies[path] = str(copy)
                 self.superseded.update(path + suffix for suffix in AUXILIARY)
 
-    def among_inputs(self, files: Mapping[str, str]) -> dict[str, str]:
+    def among_inputs(self, files: InputPaths) -> InputPaths:
         """Return a map from names to paths in which the copies replace the originals."""
         return {
             name: self._copies.get(path, path)
@@ -63,7 +64,7 @@ class Copies:
             if path not in self.superseded
         }
 
-    def into_tarball(self, snapshot: FolderSnapshot) -> dict[str, int]:
+    def into_tarball(self, snapshot: FolderSnapshot) -> Sizes:
         """Replace the originals in a tarball, and return the sizes of those that left it.
 
         A log can be far larger than its database. If a copy has outgrown the tarball in that way,
@@ -111,22 +112,15 @@ def _suspects(folder: str) -> set[str] | None:
         return None
 
 
-def _head(path: str, size: int) -> bytes:
-    """Return the first bytes of a regular file, or b"" if there is none that can be read."""
-    with suppress(OSError):
-        if os.path.isfile(path):
-            with open(path, "rb") as file:
-                return file.read(size)
-    return b""
-
-
 def _log_headers(path: str) -> list[bytes]:
-    return [_head(path + suffix, LOG_HEADER_BYTES) for suffix in LOGS]
+    return [first_bytes(path + suffix, LOG_HEADER_BYTES) for suffix in LOGS]
 
 
 def _has_log(path: str) -> bool:
     """Return whether `path` is a database with a log. An empty one may get rows at any moment."""
-    return any(os.path.exists(path + log) for log in LOGS) and _head(path, len(MAGIC)) == MAGIC
+    return (
+        any(os.path.exists(path + log) for log in LOGS) and first_bytes(path, len(MAGIC)) == MAGIC
+    )
 
 
 def _copy(path: str, copy: Path) -> None:

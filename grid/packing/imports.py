@@ -47,6 +47,7 @@ from grid.packing.own_code.runnable import Runnable
 from grid.packing.packages.provided import candidates
 from grid.packing.packages.resolver import name_of
 from grid.packing.path_literals import last_name
+from grid.packing.terms import ImportSites, Notes, top_level
 
 FILES_MAX = 20_000
 """The maximum number of files in a local package. A folder with more files is probably a data
@@ -70,7 +71,7 @@ class Imports:
 
     files: set[Path] = field(default_factory=set)
     """All files of the local modules, without the script itself."""
-    foreign: dict[str, str] = field(default_factory=dict)
+    foreign: ImportSites = field(default_factory=dict)
     """Maps the dotted name of each foreign module to the "file:line" of an import of it."""
     conditional: set[str] = field(default_factory=set)
     """The names in `foreign` that only conditional imports lead to."""
@@ -88,7 +89,7 @@ class Imports:
     """The folders that contain those places, in the order of the import path."""
     metadata: dict[str, str] = field(default_factory=dict)
     """The metadata of the user's own projects, as the text of each file by its relative path."""
-    notes: list[str] = field(default_factory=list)
+    notes: Notes = field(default_factory=list)
     uses_grid: bool = False
     """True if the script or one of the modules that it imports has an import of `grid`."""
 
@@ -108,7 +109,7 @@ def walk(
     search = [collector.script.parent if module is None else collector.cwd]
     packages = {*map(name_of, declared)}
     # The user's module that `-m` names is never replaced by a package.
-    own = module.name.partition(".")[0] if module and module.package is not None else ""
+    own = top_level(module.name) if module and module.package is not None else ""
     path = ImportPath(
         collector.script, lambda top: bool(packages and top != own and candidates(top) & packages)
     )
@@ -148,9 +149,9 @@ class _Walk:
         self._queue: list[tuple[Path, ast.Module, str]] = []
         # These imports, with their "file:line", wait until the import path is searched for all of
         # them at once.
-        self._waiting: dict[str, str] = {}
+        self._waiting: ImportSites = {}
         # Conditional imports wait until all others have been followed.
-        self._conditional: dict[str, str] | None = {}
+        self._conditional: ImportSites | None = {}
         # These modules might be imported dynamically. Errors in them are ignored.
         self._later: list[Path] = []
         # The script can run without these top-level modules. A name's value is True if the source
@@ -170,7 +171,7 @@ class _Walk:
         if module is not None:
             self._import(module.name, f"-m {module.name}")
         self._follow_required()
-        required = {name.partition(".")[0] for name in found.foreign}
+        required = set(map(top_level, found.foreign))
         conditional, self._conditional = self._conditional or {}, None
         for name, where in conditional.items():
             self._import(name, where)
@@ -179,7 +180,7 @@ class _Walk:
             for name, where in metadata.plugins(self._path, self._metadata()).items():
                 self._import(name, where)
             self._follow_required()
-        found.conditional = {name for name in found.foreign if name.split(".")[0] not in required}
+        found.conditional = {name for name in found.foreign if top_level(name) not in required}
         self._follow_optional()
         if self._uses_path or self._reads_metadata:
             found.metadata = self._metadata()
@@ -210,9 +211,9 @@ class _Walk:
         while self._queue or self._waiting:
             self._follow(strict=True)
             waiting, self._waiting = self._waiting, {}
-            locations = self._path.locate(name.partition(".")[0] for name in waiting)
+            locations = self._path.locate(map(top_level, waiting))
             for name, where in waiting.items():
-                self._import(name, where, locations[name.partition(".")[0]])
+                self._import(name, where, locations[top_level(name)])
 
     def _follow(self, strict: bool) -> None:
         """Analyse the queued modules. Unless `strict` is true, all their imports are optional."""
@@ -236,7 +237,7 @@ class _Walk:
 
     def _import(self, name: str, where: str, location: Location | None = None) -> None:
         """Follow an import that must succeed. `location` is the import path's answer, if known."""
-        top = name.partition(".")[0]
+        top = top_level(name)
         if top == "grid":
             _check_grid(self._folders[0])
             self._found.uses_grid = True
@@ -258,7 +259,7 @@ class _Walk:
 
     def _may_import(self, name: str, by_name: bool = False) -> None:
         """Send a module if it is local, without requiring it or anything that it imports."""
-        top = name.partition(".")[0]
+        top = top_level(name)
         if top == "grid" or top in sys.builtin_module_names:
             return
         if top in self._beside:
@@ -304,7 +305,7 @@ class _Walk:
         As in Python, the first regular module wins, and otherwise all folders of that name make up
         a namespace package.
         """
-        top = name.partition(".")[0]
+        top = top_level(name)
         near = [folder / top for folder in self._folders if top in self._beside]
         if regular := next(filter(is_regular, (*near, *location.own)), None):
             return [regular]
@@ -415,11 +416,9 @@ def _imports(tree: ast.Module, package: str) -> Iterator[tuple[str, ast.stmt, bo
             yield from ((name, node, may_fail) for name in _from(node, package))
         elif isinstance(node, ast.Try | ast.TryStar):
             catches = any(_catches_import_error(handler.type) for handler in node.handlers)
-            queue += ((child, guarded or catches) for child in node.body)
-            queue += (
-                (child, guarded or catches) for handler in node.handlers for child in handler.body
-            )
-            queue += ((child, guarded) for child in (*node.orelse, *node.finalbody))
+            handling = [child for handler in node.handlers for child in handler.body]
+            queue += ((child, guarded or catches) for child in node.body + handling)
+            queue += ((child, guarded) for child in node.orelse + node.finalbody)
         elif isinstance(node, ast.If) and last_name(node.test) == "TYPE_CHECKING":
             queue += ((child, guarded) for child in node.orelse)
         elif isinstance(node, ast.With) and any(
@@ -433,9 +432,9 @@ def _imports(tree: ast.Module, package: str) -> Iterator[tuple[str, ast.stmt, bo
 def _mentioned(tree: ast.Module) -> Iterator[str]:
     for node in ast.walk(tree):
         if isinstance(node, ast.Import):
-            yield from (alias.name.partition(".")[0] for alias in node.names)
+            yield from (top_level(alias.name) for alias in node.names)
         elif isinstance(node, ast.ImportFrom) and node.module and not node.level:
-            yield node.module.partition(".")[0]
+            yield top_level(node.module)
 
 
 def _from(node: ast.ImportFrom, package: str) -> Iterator[str]:
@@ -488,8 +487,8 @@ def _local(place: Path, name: str) -> list[tuple[Path, str]]:
     parts = name.split(".")
     for position, part in enumerate([place.name, *parts[1:]]):
         here = here / part
-        if (here / "__init__.py").is_file():
-            files.append((here / "__init__.py", ".".join(parts[: position + 1])))
+        if (file := here / "__init__.py").is_file():
+            files.append((file, ".".join(parts[: position + 1])))
         elif (file := Path(f"{here}.py")).is_file():
             files.append((file, ".".join(parts[:position])))
             break
@@ -503,14 +502,13 @@ def module_files(folder: Path, top: str) -> list[Path]:
 
     Raises PackError if there are more than `FILES_MAX`.
     """
-    if not (folder / top).is_dir():
-        return [
-            path for path in (folder / f"{top}.py", *extensions(folder / top)) if path.is_file()
-        ]
-    if (folder / f"{top}.py").is_file() and not (folder / top / "__init__.py").is_file():
-        return [folder / f"{top}.py"]
+    place, source = folder / top, folder / f"{top}.py"
+    if not place.is_dir():
+        return [path for path in (source, *extensions(place)) if path.is_file()]
+    if source.is_file() and not (place / "__init__.py").is_file():
+        return [source]
     files = []
-    for path in (folder / top).rglob("*"):
+    for path in place.rglob("*"):
         relative = path.relative_to(folder)
         if "__pycache__" in relative.parts or is_hidden(str(relative), is_file=True):
             continue

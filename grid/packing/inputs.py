@@ -10,12 +10,13 @@ metadata. Anything that is not a regular file is skipped with a note for the use
 from __future__ import annotations
 
 import os
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 
 from grid.ipc import patterns
 from grid.ipc.errors import PackError
 from grid.packing import archive, libraries
+from grid.packing.terms import FileSpec, InputPaths, Notes, Sizes
 
 CODE = frozenset({".py", ".pyi", ".so", ".pyd"})
 """The suffixes of code files. Every other file in a local package counts as data."""
@@ -28,16 +29,14 @@ MODEL_SCHEME = "hf://"
 """The beginning of a model's URL. The package `models` handles such inputs."""
 
 
-def find(
-    specs: Iterable[tuple[str, Path]], script_folder: Path, notes: list[str]
-) -> dict[str, str]:
+def find(specs: Iterable[FileSpec], script_folder: Path, notes: Notes) -> InputPaths:
     """Return a map from manifest name to absolute path for all files that `specs` match.
 
     Each spec pairs a path, folder or pattern with the folder that it is relative to. The names are
     relative to `script_folder`. Models' URLs are skipped. Raises PackError if a spec matches no
     file, or if there are too many files.
     """
-    found: dict[str, str] = {}
+    found: InputPaths = {}
     for spec, base in specs:
         if spec.startswith(MODEL_SCHEME):
             continue
@@ -58,12 +57,12 @@ def find(
     return found
 
 
-def models(specs: Iterable[tuple[str, Path]]) -> list[str]:
+def models(specs: Iterable[FileSpec]) -> list[str]:
     """Return the specs that `find` skips, because they are URLs of models."""
     return [spec for spec, _ in specs if spec.startswith(MODEL_SCHEME)]
 
 
-def placed(found: dict[str, str]) -> dict[str, int]:
+def placed(found: InputPaths) -> Sizes:
     """Return a map from path to size for the input files that have a location relative to the
     script.
 
@@ -81,7 +80,7 @@ def has_place(name: str) -> bool:
     return not name.startswith(("@/", patterns.STDLIB))
 
 
-def bulky(sizes: Mapping[str, int], folder: Path) -> set[str]:
+def bulky(sizes: Sizes, folder: Path) -> set[str]:
     """Return those of the files in `sizes` that belong in packs, even if the tarball has room.
 
     The tarball is read and sent whole whenever anything in it changes, so it takes only code and
@@ -118,7 +117,7 @@ def _plain_name(path: str, spec: str, script_folder: Path) -> str:
     return relative
 
 
-def expand(spec: str, base: Path, notes: list[str]) -> Iterator[str]:
+def expand(spec: str, base: Path, notes: Notes) -> Iterator[str]:
     """Yield the absolute paths of the regular files that a path, folder or pattern names."""
     if spec == patterns.STDLIB or spec.startswith(patterns.STDLIB + "/"):
         yield from (entry.path for _, entry in patterns.library(spec))
@@ -153,7 +152,7 @@ def expand(spec: str, base: Path, notes: list[str]) -> Iterator[str]:
                 yield os.path.join(root, relative)
 
 
-def _noter(notes: list[str], root: str) -> patterns.Skipped:
+def _noter(notes: Notes, root: str) -> patterns.Skipped:
     def note(relative: str, why: str) -> None:
         if len(notes) < NOTES_MAX:
             notes.append(f"left out {os.path.join(root, relative)}: {why}")

@@ -23,6 +23,8 @@ from collections.abc import Container, Iterable, Iterator
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from grid.packing.archive import first_bytes
+from grid.packing.terms import Notes
 from grid.platform import executables, loader
 
 LIBRARY: Final = re.compile(r"\.(so(\.\d\w*)*|dylib)\Z")
@@ -52,11 +54,7 @@ class _Place(NamedTuple):
 
 
 def _header(path: str | Path) -> bytes:
-    try:
-        with open(path, "rb") as file:
-            return file.read(HEADER_BYTES)
-    except OSError:
-        return b""
+    return first_bytes(path, HEADER_BYTES)
 
 
 def _read(path: Path) -> _Needs:
@@ -98,7 +96,7 @@ def _candidates(name: str, folders: Iterable[_Place], needer: Path, cwd: Path) -
     )
     platform = executables.platform_of(_header(needer))
     for path, travels in places:
-        header = _header(path) if os.path.isfile(path) else b""
+        header = _header(path)
         if header.startswith(executables.ELF) and executables.platform_of(header) == platform:
             # The tarball has no symbolic links, so ".." after one would lead elsewhere in it.
             plain = os.path.normpath(path)
@@ -119,7 +117,7 @@ def is_compiled(path: str) -> bool:
 
 
 def neighbours(
-    files: Iterable[str], cwd: Path, notes: list[str], named: Container[str] = ()
+    files: Iterable[str], cwd: Path, notes: Notes, named: Container[str] = ()
 ) -> list[str]:
     """Return the user's libraries that `files` need, directly or not, and that aren't among them.
 

@@ -22,9 +22,9 @@ from collections.abc import Callable, Sequence
 from concurrent.futures import Future, wait
 from contextlib import suppress
 from http.client import HTTPException
-from importlib import metadata
+from importlib.metadata import Distribution, distributions
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeAlias
 
 from packaging.utils import canonicalize_name
 
@@ -34,6 +34,7 @@ from grid.packing import archive, imports, libraries
 from grid.packing.own_code.import_path import is_peergrid
 from grid.packing.packages import pinned
 from grid.packing.packages.resolver import Request, Resolver
+from grid.packing.terms import NamedFiles, Notes
 from grid.worker.processes.environment import REFUSED
 from grid.worker.processes.indexes import without_credentials
 
@@ -51,6 +52,8 @@ LOCK_S_MAX = 30.0
 """The longest wait for an index that does answer. `grid.connect` gives up after 60 s."""
 _INSTALLED = re.compile(r"(site|dist)-packages$")
 _STANDARD = re.compile(r"(/python\d(\.\d+|\d+\.zip)|/lib-dynload)$")
+_Pinned: TypeAlias = dict[str, Distribution]
+"""The distributions that other machines install from an index, by their names."""
 
 
 def pack(path: Sequence[str], python: str, tarball: Path, *, alone: bool) -> tuple[str, list[str]]:
@@ -61,14 +64,14 @@ def pack(path: Sequence[str], python: str, tarball: Path, *, alone: bool) -> tup
     then consists of one line that starts with `REFUSED`, which marks it as unusable. No machine
     installs such a lock file, so machines that join later do not run this process's tasks.
     """
-    notes: list[str] = []
+    notes: Notes = []
     sites = [entry for entry in path if _INSTALLED.search(entry)]
     wanted, own = _distributions(sites)
     if alone:
         lock = f"{REFUSED}the session began before this peer joined\n"
     else:
         lock = _lock_in_time(wanted, own, python, notes)
-    modules: dict[str, Path] = {}
+    modules: NamedFiles = {}
     for entry in path:
         if entry not in sites and not _STANDARD.search(entry):
             _add_folder(modules, Path(entry), notes)
@@ -81,13 +84,13 @@ def pack(path: Sequence[str], python: str, tarball: Path, *, alone: bool) -> tup
 
 def _distributions(
     sites: Sequence[str],
-) -> tuple[dict[str, metadata.Distribution], list[metadata.Distribution]]:
+) -> tuple[_Pinned, list[Distribution]]:
     """Return two groups of distributions: those installed from a package index, keyed by name, and
     a list of all others.
     """
-    wanted: dict[str, metadata.Distribution] = {}
+    wanted: _Pinned = {}
     own = []
-    for distribution in metadata.distributions(path=list(sites)):
+    for distribution in distributions(path=list(sites)):
         name = canonicalize_name(distribution.metadata["Name"] or "")
         if not name or name == pinned.OWN_NAME or name in wanted:
             continue
@@ -119,10 +122,10 @@ def _ask(url: str) -> None:
 
 
 def _lock_in_time(
-    wanted: dict[str, metadata.Distribution],
-    own: list[metadata.Distribution],
+    wanted: _Pinned,
+    own: list[Distribution],
     python: str,
-    notes: list[str],
+    notes: Notes,
 ) -> str:
     """Call `_lock`, but give up on the other machines if the package index is slow.
 
@@ -131,8 +134,8 @@ def _lock_in_time(
     """
     resolver = Resolver(python)
     # The thread gets its own containers, because it may outlive this call.
-    unlisted: list[metadata.Distribution] = []
-    said: list[str] = []
+    unlisted: list[Distribution] = []
+    said: Notes = []
     lock = _begin(lambda: _lock(dict(wanted), unlisted, resolver, said))
     if wait([lock], CACHED_S).not_done:
         index = without_credentials(resolver.machine.default).rstrip("/")
@@ -151,10 +154,10 @@ def _lock_in_time(
 
 
 def _lock(
-    wanted: dict[str, metadata.Distribution],
-    own: list[metadata.Distribution],
+    wanted: _Pinned,
+    own: list[Distribution],
     resolver: Resolver,
-    notes: list[str],
+    notes: Notes,
 ) -> str:
     """Return the lock file.
 
@@ -188,7 +191,7 @@ def _lock(
     return f"{REFUSED}the session's packages could not be locked\n"
 
 
-def _add_folder(modules: dict[str, Path], folder: Path, notes: list[str]) -> None:
+def _add_folder(modules: NamedFiles, folder: Path, notes: Notes) -> None:
     """Add the modules in one folder of `sys.path`, except those that an earlier folder shadows."""
     if not folder.is_dir() or is_peergrid(folder):
         return
@@ -208,7 +211,7 @@ def _add_folder(modules: dict[str, Path], folder: Path, notes: list[str]) -> Non
         modules.update({file.relative_to(folder).as_posix(): file for file in files})
 
 
-def _add_distribution(modules: dict[str, Path], distribution: metadata.Distribution) -> None:
+def _add_distribution(modules: NamedFiles, distribution: Distribution) -> None:
     """Add the files of a distribution that can't be installed from an index."""
     for file in distribution.files or ():
         path = Path(str(distribution.locate_file(file)))
@@ -220,7 +223,7 @@ def _add_distribution(modules: dict[str, Path], distribution: metadata.Distribut
             modules.setdefault(file.as_posix(), path)
 
 
-def _add_mapped(modules: dict[str, Path], finder: Path) -> None:
+def _add_mapped(modules: NamedFiles, finder: Path) -> None:
     """Add the packages of an editable install, which setuptools lists in the module `finder`."""
     found = re.search(
         r"^MAPPING[^=]*= (\{.*\})$",
@@ -240,7 +243,7 @@ def _add_mapped(modules: dict[str, Path], finder: Path) -> None:
             )
 
 
-def _add_libraries(modules: dict[str, Path], notes: list[str]) -> None:
+def _add_libraries(modules: NamedFiles, notes: Notes) -> None:
     """Add the shared libraries that compiled modules need, at their places beside those modules."""
     folders: dict[str, list[str]] = {}
     for name, path in modules.items():
@@ -256,7 +259,7 @@ def _add_libraries(modules: dict[str, Path], notes: list[str]) -> None:
                 notes.append(f"{library} is not sent to other peers: it lies outside {folder}")
 
 
-def _write(modules: dict[str, Path], tarball: Path, notes: list[str]) -> None:
+def _write(modules: NamedFiles, tarball: Path, notes: Notes) -> None:
     """Write the tarball. If there is not enough room, the largest files are left out."""
     sizes = {name: path.stat().st_size for name, path in modules.items()}
     taken, _ = archive.fit(sizes, archive.BYTES_MAX)

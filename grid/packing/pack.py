@@ -17,9 +17,9 @@ import ast
 import dataclasses
 import os
 import shlex
-from collections.abc import Callable, Container, Iterable, Mapping
+from collections.abc import Container, Iterable
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from grid.ipc import patterns, script_header
 from grid.ipc.errors import PackError
@@ -48,6 +48,7 @@ from grid.packing.submission import (
     wanted_by,
     with_header,
 )
+from grid.packing.terms import FileSpec, InputPaths, JobOptions, Notes, PeersIndex, Sizes
 from grid.protocol import features
 
 __all__ = ["PackError", "Submission", "pack"]
@@ -56,12 +57,12 @@ __all__ = ["PackError", "Submission", "pack"]
 def pack(
     script: str | os.PathLike[str],
     args: Iterable[str],
-    options: Mapping[str, Any],
+    options: JobOptions,
     staging: Path,
     *,
     cache: Path | None = None,
     option_names: Container[str] = (),
-    peers_index: Callable[[], str] | None = None,
+    peers_index: PeersIndex = None,
     module: Runnable | None = None,
     recipient: Recipient | None = None,
 ) -> Submission:
@@ -128,7 +129,7 @@ class Prepared(NamedTuple):
     found: imports.Imports
     code: list[Path]
     """The script and its local modules."""
-    specs: list[tuple[str, Path]]
+    specs: list[FileSpec]
     """The input files of the command line and of the header, as `inputs.find` takes them."""
     submission: Submission
     """The submission so far, whose `script` is still an absolute path."""
@@ -137,10 +138,10 @@ class Prepared(NamedTuple):
 def prepare(
     path: Path,
     args: Iterable[str],
-    options: Mapping[str, Any],
+    options: JobOptions,
     staging: Path,
     cache: Path | None,
-    peers_index: Callable[[], str] | None,
+    peers_index: PeersIndex,
     module: Runnable | None,
 ) -> Prepared:
     """Take the steps of `pack` that a job with `--in-place` needs too. Raises PackError."""
@@ -168,7 +169,7 @@ def prepare(
 
 
 def add_inputs(
-    submission: Submission, files: dict[str, str], staging: Path, recipient: Recipient | None
+    submission: Submission, files: InputPaths, staging: Path, recipient: Recipient | None
 ) -> None:
     """Stage the submission's models and `files`, which maps names in the manifest to paths.
 
@@ -182,7 +183,7 @@ def add_inputs(
     stage(submission, files, staging, recipient)
 
 
-def _by_name(named: Mapping[str, str], large: Iterable[str], folder: Path) -> dict[str, str]:
+def _by_name(named: InputPaths, large: Iterable[str], folder: Path) -> InputPaths:
     """Return the files that go into packs, by their names in the manifest.
 
     These are the `large` files, and those of `named` that have no place beside the script.
@@ -197,11 +198,11 @@ def _by_name(named: Mapping[str, str], large: Iterable[str], folder: Path) -> di
 def _snapshot(
     collector: FileCollector,
     modules: Iterable[Path],
-    placed: Mapping[str, int],
+    placed: Sizes,
     sent: list[str],
-    notes: list[str],
+    notes: Notes,
     has_steps: bool,
-) -> tuple[archive.FolderSnapshot, dict[str, int], set[str]]:
+) -> tuple[archive.FolderSnapshot, Sizes, set[str]]:
     """Choose the files for the tarball. Describe the choice in `sent`, and its gaps in `notes`.
 
     The second result has the sizes of the files that go into packs instead (see `inputs.bulky`).
@@ -213,9 +214,9 @@ def _snapshot(
     the tarball. The script would otherwise silently give a wrong result.
     """
     code = {path for path in modules if path.suffix in inputs.CODE or path == collector.script}
-    room = archive.BYTES_MAX - sum(path.stat().st_size for path in code)
+    room = archive.BYTES_MAX - sum(map(os.path.getsize, code))
     if room < 0:
-        largest = max(code, key=lambda path: path.stat().st_size)
+        largest = max(code, key=os.path.getsize)
         raise PackError(
             f"the script and its local modules are more than {archive.BYTES_MAX >> 20} MiB",
             f"the largest is {os.path.relpath(largest)}",
@@ -238,28 +239,23 @@ def _snapshot(
             raise PackError(
                 f"the script lists the files in {auto_files.listed([group])}, "
                 "which is too large to send automatically",
-                f"grid submit --file {shlex.quote(group.label.rstrip('/'))} {collector.typed}",
+                f"grid submit {_file_option(group)} {collector.typed}",
             )
     reached = {*known, *large, *(each.path for each in omitted)}
     for path in sorted({path for path in modules if str(path) not in reached}):
-        omitted.append(
-            Group(str(path), os.path.relpath(path, collector.cwd), {str(path): path.stat().st_size})
-        )
+        omitted.append(Group(str(path), collector.shown(path), {str(path): path.stat().st_size}))
     if omitted:
-        ask = " ".join(
-            f"--file {shlex.quote(group.label.rstrip('/'))}"
-            for group in omitted[: auto_files.SHOWN_MAX]
-        )
+        ask = " ".join(map(_file_option, omitted[: auto_files.SHOWN_MAX]))
         notes.append(
             f"too large to send automatically: {auto_files.listed(omitted)}; to send it, add {ask}"
         )
-    files = [Path(path) for path in (*known, *chosen)]
+    files = map(Path, (*known, *chosen))
     folders = [
         *collector.bases,
         *map(Path, sorted({*map(os.path.dirname, (*known, *chosen, *large))})),
     ]
     left = sorted({Path(group.path) for group in omitted if os.path.isdir(group.path)})
-    left_names = [os.path.relpath(path, collector.cwd) for path in left]
+    left_names = list(map(collector.shown, left))
     oversized = {*map(str, left), *(path for group in omitted for path in group.files or ())}
     snapshot = archive.FolderSnapshot(
         folders, files, [*collector.folders, *left], left_names, has_steps
@@ -267,12 +263,16 @@ def _snapshot(
     return snapshot, large, oversized
 
 
+def _file_option(group: Group) -> str:
+    return "--file " + shlex.quote(group.label.rstrip("/"))
+
+
 def add_libraries(
     collector: FileCollector,
     packed: set[str],
     placed: Iterable[str],
     groups: tuple[list[Group], list[Group]],
-    notes: list[str],
+    notes: Notes,
 ) -> list[str]:
     """Return the shared libraries that the job's files need, as far as they fit beside `packed`.
 
@@ -285,12 +285,12 @@ def add_libraries(
     taken, _ = archive.fit(sizes, archive.BYTES_MAX - sum(map(os.path.getsize, packed)))
     included, omitted = groups
     for path, size in sizes.items():
-        group = Group(path, os.path.relpath(path, collector.cwd), {path: size})
+        group = Group(path, collector.shown(path), {path: size})
         (included if path in taken else omitted).append(group)
     return taken
 
 
-def _must_lay_out(collector: FileCollector, large: Mapping[str, int]) -> bool:
+def _must_lay_out(collector: FileCollector, large: Sizes) -> bool:
     """Return whether the `large` files must be at their paths before a task starts.
 
     That is so if the script might open one directly, whereas `grid.files` downloads on demand. Data

@@ -27,10 +27,14 @@ import ast
 import math
 import os
 import re
-from collections.abc import Iterable, Iterator
+from collections import defaultdict
+from collections.abc import Iterable
+from functools import reduce
 from itertools import product
 from pathlib import Path
-from typing import Protocol
+from typing import Protocol, TypeAlias
+
+from grid.packing.terms import OrderedSet
 
 UNKNOWN, ROOTED = "\0", "\1"
 ANYWHERE = UNKNOWN * 2
@@ -100,6 +104,8 @@ DOTENV = frozenset({"load_dotenv", "dotenv_values", "find_dotenv"})
 WORDS = re.compile(r"""[\s'"`;|<>()=,\[\]{}:#]+""")
 FIELD = re.compile(r"\{[^{}]*\}")
 CONVERSION = re.compile(r"%(?:\(\w+\))?[-+ #0-9.*]*[a-zA-Z]")
+_Values: TypeAlias = tuple[str, ...]
+"""The strings that an expression may produce."""
 
 
 class Finder(Protocol):
@@ -111,7 +117,7 @@ class Finder(Protocol):
     cwd: Path
     script: Path
     module: str
-    variables: dict[str, None]
+    variables: OrderedSet
     """The names, or prefixes such as "APP_", of environment variables that may be read."""
 
     def exists_near(self, text: str, near: Path) -> bool:
@@ -134,13 +140,13 @@ class References:
     """Clues to the dynamic imports that a module may make."""
 
     def __init__(self) -> None:
-        self.modules: dict[str, None] = {}
+        self.modules: OrderedSet = {}
         """Strings that may be dotted names of modules."""
         self.imports_by_name = False
         """True if the module calls a function such as `import_module`, which takes a module
         name.
         """
-        self.search: dict[str, None] = {}
+        self.search: OrderedSet = {}
         """The folders that the module adds to `sys.path`."""
 
 
@@ -184,11 +190,12 @@ class _Reader:
     def __init__(self, tree: ast.Module, path: Path, finder: Finder) -> None:
         self.named = References()
         self._path, self._script, self._finder = path, finder.script, finder
+        self._near = path.parent
         self._here = ROOTED + str(finder.cwd)
         # Maps each variable to the expressions assigned to it. None stands for an unknown value.
-        self._bound: dict[str, list[ast.expr | None]] = {}
-        self._loaded: dict[str, None] = {}
-        self._known: dict[ast.expr, tuple[str, ...]] = {}
+        self._bound: dict[str, list[ast.expr | None]] = defaultdict(list)
+        self._loaded: OrderedSet = {}
+        self._known: dict[ast.expr, _Values] = {}
         for node in ast.walk(tree):
             self._bind(node)
         self._read_variables(tree)
@@ -208,7 +215,7 @@ class _Reader:
             if isinstance(node, ast.Constant) and isinstance(node.value, str)
         ]
         searched = [SHELL_VARIABLE]
-        if not ENVIRONMENT.isdisjoint(last_name(node) for node in ast.walk(tree)):
+        if not ENVIRONMENT.isdisjoint(map(last_name, ast.walk(tree))):
             searched.append(re.compile(r"\w+"))
         for pattern in searched:
             self._finder.variables.update(
@@ -223,33 +230,33 @@ class _Reader:
                 self._loaded[name] = None
             case ast.Assign(targets=targets, value=value):
                 for target in targets:
-                    self._bind_target(target, [value])
+                    self._bind_target(target, value)
             case (
                 ast.AnnAssign(target=target, value=value)
                 | ast.NamedExpr(target=target, value=value)
             ):
-                self._bind_target(target, [value])
+                self._bind_target(target, value)
             case ast.AugAssign(target=target):
-                self._bind_target(target, [None])
+                self._bind_target(target, None)
             case ast.For(target=target, iter=many) | ast.comprehension(target=target, iter=many):
                 # A `Starred` node is used here to mean "any element of `many`".
-                self._bind_target(target, [ast.Starred(many)])
+                self._bind_target(target, ast.Starred(many))
             case ast.arg(arg=name):
-                self._bound.setdefault(name, []).append(None)
+                self._bound[name].append(None)
             case ast.Call(func=function) if last_name(function) in IMPORTING:
                 self.named.imports_by_name = True
 
-    def _bind_target(self, target: ast.expr, values: Iterable[ast.expr | None]) -> None:
+    def _bind_target(self, target: ast.expr, value: ast.expr | None) -> None:
         if isinstance(target, ast.Name):
-            self._bound.setdefault(target.id, []).extend(values)
+            self._bound[target.id].append(value)
         else:
             for name in ast.walk(target):
                 if isinstance(name, ast.Name):
-                    self._bound.setdefault(name.id, []).append(None)
+                    self._bound[name.id].append(None)
 
     # ---- values ----
 
-    def _values(self, node: ast.expr | None, depth: int = 0) -> tuple[str, ...]:
+    def _values(self, node: ast.expr | None, depth: int = 0) -> _Values:
         """Return the possible values of a string expression, or `(UNKNOWN,)` if none is known."""
         if node is None or depth > DEPTH_MAX:
             return (UNKNOWN,)
@@ -261,7 +268,7 @@ class _Reader:
         return self._known[node]
 
     def _evaluate(self, node: ast.expr, depth: int) -> Iterable[str]:
-        def values(of: ast.expr | None) -> tuple[str, ...]:
+        def values(of: ast.expr | None) -> _Values:
             return self._values(of, depth)
 
         match node:
@@ -270,15 +277,15 @@ class _Reader:
             case ast.Constant(value=bytes(data)):
                 return (os.fsdecode(data),)
             case ast.JoinedStr(values=parts):
-                return self._concatenated([values(part) for part in parts])
+                return _concatenated([values(part) for part in parts])
             case ast.FormattedValue(value=inner, format_spec=None):
                 return values(inner)
             case ast.BinOp(left=left, op=ast.Add(), right=right):
-                return self._concatenated([values(left), values(right)])
+                return _concatenated([values(left), values(right)])
             case ast.BinOp(left=left, op=ast.Mod()):
                 return [CONVERSION.sub(UNKNOWN, text) for text in values(left)]
             case ast.BinOp(left=left, op=ast.Div(), right=right):
-                return self._joined([values(left), values(right)])
+                return _joined([values(left), values(right)])
             case ast.IfExp(body=one, orelse=other):
                 return (*values(one), *values(other))
             case ast.BoolOp(values=parts):
@@ -338,15 +345,12 @@ class _Reader:
         return (UNKNOWN,)
 
     def _call(self, call: ast.Call, depth: int) -> Iterable[str]:
-        name, receiver = (
-            last_name(call.func),
-            call.func.value if isinstance(call.func, ast.Attribute) else None,
-        )
+        name, receiver = last_name(call.func), _receiver(call)
         arguments = [
             (UNKNOWN,) if isinstance(word, ast.Starred) else self._values(word, depth)
             for word in call.args
         ]
-        module = last_name(receiver) if receiver is not None else ""
+        module = last_name(receiver)
         if name in ("cwd", "getcwd", "getcwdb"):
             return (self._here,)
         if name == "home" and module.endswith("Path"):
@@ -354,57 +358,27 @@ class _Reader:
         if name in ("Path", "PurePath", "PosixPath") or (
             name == "join" and (receiver is None or module.endswith("path"))
         ):
-            return self._joined(arguments or [(".",)])
+            return _joined(arguments or [(".",)])
         if name in LISTING or name in GLOBBING:
             is_function = receiver is None or (
                 isinstance(receiver, ast.Name) and receiver.id in ("os", "glob", "shutil")
             )
             start = [] if is_function else [self._values(receiver, depth)]
             if name in LISTING:
-                return self._joined([(self._here,), *(start or arguments[:1]), ("**",)])
+                return _joined([(self._here,), *(start or arguments[:1]), ("**",)])
             start = start or [
                 self._values(word.value, depth) for word in call.keywords if word.arg == "root_dir"
             ]
             if name == "rglob":
                 start.append(("**",))
-            return self._joined([(self._here,), *start, *arguments[:1]])
+            return _joined([(self._here,), *start, *arguments[:1]])
         if name == "dirname" and arguments:
             return map(_parent, arguments[0])
         if name in PATH_PRESERVING:
             return arguments[0] if arguments else self._values(receiver, depth)
         if receiver is not None:
-            return self._method(name, self._values(receiver, depth), arguments)
+            return _method(name, self._values(receiver, depth), arguments)
         return (UNKNOWN,)
-
-    def _method(
-        self, name: str, receiver: tuple[str, ...], arguments: list[tuple[str, ...]]
-    ) -> Iterable[str]:
-        if name == "joinpath":
-            return self._joined([receiver, *arguments])
-        if name == "format":
-            return [FIELD.sub(UNKNOWN, text) for text in receiver]
-        if name == "with_name" and arguments:
-            return self._joined([tuple(map(_parent, receiver)), arguments[0]])
-        if name == "with_suffix" and arguments:
-            return [
-                os.path.splitext(text)[0] + suffix for text in receiver for suffix in arguments[0]
-            ]
-        return (UNKNOWN,)
-
-    @staticmethod
-    def _concatenated(parts: list[tuple[str, ...]]) -> Iterable[str]:
-        return (
-            re.sub(f"{UNKNOWN}+", UNKNOWN, "".join(combination))
-            for combination in _combinations(parts)
-        )
-
-    @staticmethod
-    def _joined(parts: list[tuple[str, ...]]) -> Iterator[str]:
-        for combination in _combinations(parts):
-            path = ""
-            for part in combination:
-                path = join(path, part)
-            yield path or "."
 
     # ---- uses ----
 
@@ -418,8 +392,7 @@ class _Reader:
                 self._path == self._script and name in self._loaded
             ):
                 if self._is_partly_known(value) and any(
-                    self._finder.exists_near(text, self._path.parent)
-                    for text in self._values(value)
+                    self._finder.exists_near(text, self._near) for text in self._values(value)
                 ):
                     # After `DATA = "data"`, the script might read just one file, such as `DATA +
                     # "/a.csv"`. We report the uses of the variable instead of this assignment, so
@@ -441,7 +414,7 @@ class _Reader:
             return []
         return [*ast.iter_child_nodes(node)]
 
-    def _is_partly_known(self, node: ast.expr) -> bool:
+    def _is_partly_known(self, node: ast.expr | None) -> bool:
         """Return whether the expression is a string of which at least a part is known."""
         return any(text.strip(UNKNOWN + ROOTED + "/") for text in self._values(node))
 
@@ -449,7 +422,7 @@ class _Reader:
         """Pass these strings to the finder, and return whether any of them refers to a file."""
         texts = [text for text in texts if text.strip(UNKNOWN)]
         self.named.modules.update(dict.fromkeys(texts))
-        found = [self._finder.take(text, self._path.parent) for text in texts]
+        found = [self._finder.take(text, self._near) for text in texts]
         return any(found)
 
     def _visit_call(self, call: ast.Call) -> list[ast.AST] | None:
@@ -458,12 +431,9 @@ class _Reader:
         Return the nodes that still have to be visited, or None if the caller should treat the call
         as an ordinary expression.
         """
-        name, receiver = (
-            last_name(call.func),
-            call.func.value if isinstance(call.func, ast.Attribute) else None,
-        )
-        if name in ("append", "insert", "extend", "addsitedir") and (
-            name == "addsitedir" or _is_search_path(receiver)
+        name, receiver = last_name(call.func), _receiver(call)
+        if name == "addsitedir" or (
+            name in ("append", "insert", "extend") and _is_search_path(receiver)
         ):
             for word in call.args:
                 self._add_search(word)
@@ -471,30 +441,30 @@ class _Reader:
         if name == "files" and (receiver is None or last_name(receiver) == "grid"):
             for text in self._values(call.args[0]) if call.args else ("**",):
                 self._finder.take(
-                    join(ROOTED + str(self._script.parent), text), self._path.parent, is_input=True
+                    join(ROOTED + str(self._script.parent), text), self._near, is_input=True
                 )
             return []
-        if name == "sql" and receiver is not None and last_name(receiver) == "grid":
+        if name == "sql" and last_name(receiver) == "grid":
             given = [*call.args, *(word.value for word in call.keywords)]
             for text in (
                 text for word in given for text in self._values(word) if text.strip(UNKNOWN)
             ):
                 for place in re.findall("'([^']+)'", text) or [text]:
                     for path in _paths_of_table(place):
-                        self._finder.take(path, self._path.parent, is_input=True)
+                        self._finder.take(path, self._near, is_input=True)
             return [word for word in given if not isinstance(word, ast.Constant)]
         if name in DOTENV and not call.args:
-            self._finder.take(".env", self._path.parent)
+            self._finder.take(".env", self._near)
         target = self._written(call, name, receiver)
         if name in ASKING:
-            if receiver is not None and self._is_partly_known(receiver):
+            if self._is_partly_known(receiver):
                 looked_at = self._values(receiver)
             else:
                 looked_at = self._values(call.args[0] if call.args else None)
             if not name.endswith("file"):
                 # Every folder must be taken, so the search doesn't stop at the first.
                 are_taken = [
-                    self._finder.take_folder(text, self._path.parent)
+                    self._finder.take_folder(text, self._near)
                     for text in looked_at
                     if UNKNOWN not in text
                 ]
@@ -512,7 +482,7 @@ class _Reader:
         for text in self._values(target):
             self._finder.take_folder(
                 text if name in ("makedirs", "mkdir", "rmtree") else _parent(text),
-                self._path.parent,
+                self._near,
             )
         parts: list[ast.AST | None] = [receiver, *call.args, *call.keywords]
         return [part for part in parts if part is not None and part is not target]
@@ -521,7 +491,7 @@ class _Reader:
         """Return the expression for the path that the call only writes to, or None."""
         if name in ("write_text", "write_bytes", "touch"):
             return receiver
-        is_method = receiver is not None and self._is_partly_known(receiver)
+        is_method = self._is_partly_known(receiver)
         if name == "open":
             words = call.args if is_method else call.args[1:]
             modes = [*words[:1], *(word.value for word in call.keywords if word.arg == "mode")]
@@ -547,7 +517,32 @@ class _Reader:
                 )
 
 
-def _combinations(parts: list[tuple[str, ...]]) -> Iterable[tuple[str, ...]]:
+def _receiver(call: ast.Call) -> ast.expr | None:
+    """Return the expression before the dot in a call such as `a.f()`, or None if there is none."""
+    return call.func.value if isinstance(call.func, ast.Attribute) else None
+
+
+def _method(name: str, receiver: _Values, arguments: list[_Values]) -> Iterable[str]:
+    if name == "joinpath":
+        return _joined([receiver, *arguments])
+    if name == "format":
+        return [FIELD.sub(UNKNOWN, text) for text in receiver]
+    if name == "with_name" and arguments:
+        return _joined([tuple(map(_parent, receiver)), arguments[0]])
+    if name == "with_suffix" and arguments:
+        return [os.path.splitext(text)[0] + suffix for text in receiver for suffix in arguments[0]]
+    return (UNKNOWN,)
+
+
+def _concatenated(parts: list[_Values]) -> Iterable[str]:
+    return (re.sub(f"{UNKNOWN}+", UNKNOWN, "".join(each)) for each in _combinations(parts))
+
+
+def _joined(parts: list[_Values]) -> Iterable[str]:
+    return (reduce(join, each, "") or "." for each in _combinations(parts))
+
+
+def _combinations(parts: list[_Values]) -> Iterable[_Values]:
     """Return every way to pick one value from each part. If there would be more than `VALUES_MAX`
     combinations, each part with several values is replaced by `UNKNOWN`.
     """

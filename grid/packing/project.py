@@ -12,13 +12,15 @@ import contextlib
 import os
 import re
 import sys
+import sysconfig
 import tomllib
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Final
+from typing import Final
 
 from grid.ipc.errors import PackError
+from grid.packing.terms import TomlTable
 
 PYPROJECT: Final = "pyproject.toml"
 REQUIREMENTS: Final = "requirements.txt"
@@ -49,7 +51,12 @@ class Project:
         return [*filter(None, map(self.at, _upwards(self.root)))]
 
     @property
-    def pyproject(self) -> dict[str, Any]:
+    def pyproject_path(self) -> Path:
+        """The path of `pyproject.toml`, whether or not the file exists."""
+        return self.root / PYPROJECT
+
+    @property
+    def pyproject(self) -> TomlTable:
         """The contents of `pyproject.toml`, or {} if there is none.
 
         An invalid file raises PackError only if it has settings of uv, which may name a private
@@ -58,18 +65,23 @@ class Project:
         if PYPROJECT not in self.files:
             return {}
         try:
-            return read_toml(self.root / PYPROJECT)
+            return read_toml(self.pyproject_path)
         except PackError:
             with contextlib.suppress(OSError):
-                if b"tool.uv" not in (self.root / PYPROJECT).read_bytes():
+                if b"tool.uv" not in (self.pyproject_path).read_bytes():
                     return {}
             raise
 
     @property
+    def table(self) -> TomlTable:
+        """The table `[project]`, or {} if there is none. Raises PackError."""
+        table = self.pyproject.get("project")
+        return table if isinstance(table, dict) else {}
+
+    @property
     def name(self) -> str:
         """The name in the table `[project]`, or "" if there is none. Raises PackError."""
-        table = self.pyproject.get("project")
-        return str(table.get("name", "")) if isinstance(table, dict) else ""
+        return str(self.table.get("name", ""))
 
 
 @dataclass(frozen=True)
@@ -110,7 +122,7 @@ def environments(project: Project | None) -> list[PythonEnvironment]:
     own = PythonEnvironment(
         Path(sys.prefix),
         Path(sys.executable),
-        f"{sys.version_info.major}.{sys.version_info.minor}",
+        sysconfig.get_python_version(),
         tuple(entry for entry in sys.path if entry.endswith(("site-packages", "dist-packages"))),
     )
     prefixes = []
@@ -130,7 +142,7 @@ def environments(project: Project | None) -> list[PythonEnvironment]:
     return list(dict.fromkeys(filter(None, found)))
 
 
-def read_toml(path: Path) -> dict[str, Any]:
+def read_toml(path: Path) -> TomlTable:
     """Return the contents of a TOML file. Raises PackError."""
     try:
         return tomllib.loads(path.read_text("utf-8-sig"))

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-import dataclasses
 from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
@@ -11,6 +11,7 @@ from grid.ipc.script_header import Header
 from grid.packing.imports import Imports
 from grid.packing.packages.choose import Wanted
 from grid.packing.packages.shipment import Shipment
+from grid.packing.terms import FileSpec, JobOptions, Notes
 from grid.protocol.job import InPlace, JobKind
 
 TARBALL = "code.tar"
@@ -19,7 +20,7 @@ NOT_PASSED_ON = ("name", "env", "files", "with", "requirements")
 """The options that packing consumes, or that have a field of their own in `Submission`."""
 
 
-@dataclasses.dataclass
+@dataclass
 class Submission:
     """The description of a job that the command hands to the peer, which then signs it.
 
@@ -42,16 +43,16 @@ class Submission:
     """The path of the concatenated hashes of the packs, which hold the input files' contents. The
     packs that the peer lacks are in the same folder, under their hashes in hex.
     """
-    pack_paths: list[str] = dataclasses.field(default_factory=list)
+    pack_paths: list[str] = field(default_factory=list)
     """The paths of all packs, in place of `packs`, if the peer runs an earlier release."""
-    env: dict[str, str] = dataclasses.field(default_factory=dict)
-    options: dict[str, Any] = dataclasses.field(default_factory=dict)
+    env: dict[str, str] = field(default_factory=dict)
+    options: dict[str, Any] = field(default_factory=dict)
     """The options of `grid submit` by name. Durations are in seconds and sizes are in bytes."""
-    notes: list[str] = dataclasses.field(default_factory=list)
+    notes: Notes = field(default_factory=list)
     """Messages to show to the user, for example about files that were not sent."""
     cwd: str = ""
     """The script's working folder, as a path within the tarball."""
-    left: list[str] = dataclasses.field(default_factory=list)
+    left: list[str] = field(default_factory=list)
     """Folders that the script may read but that were too large to send, relative to `cwd`."""
     unsent: str | None = None
     """The path of the list of nearby files that are not sent (see `unsent.py`). It is None if there
@@ -61,15 +62,15 @@ class Submission:
     """True if each machine must download all input files before its first task. Otherwise a machine
     downloads only the files that its tasks receive as `grid.File` arguments.
     """
-    needs: list[str] = dataclasses.field(default_factory=list)
+    needs: list[str] = field(default_factory=list)
     """The features that a peer must have to take part in the job (see `grid.protocol.features`)."""
-    models: list[str] = dataclasses.field(default_factory=list)
+    models: list[str] = field(default_factory=list)
     """The `hf://` URLs among the input files. `models.attach` adds their files afterwards."""
-    wheels: list[str] = dataclasses.field(default_factory=list)
+    wheels: list[str] = field(default_factory=list)
     """The paths of the wheels that travel with the job. Each file has a valid wheel's name, and
     `lock` lists its hash.
     """
-    platforms: list[str] = dataclasses.field(default_factory=list)
+    platforms: list[str] = field(default_factory=list)
     """The kinds of machine that can load the job's compiled code. Empty means any machine."""
     in_place: InPlace | None = None
     """The folder of a job with `--in-place`."""
@@ -78,7 +79,7 @@ class Submission:
 
 def with_header(
     header: Header, line: Mapping[str, Any], folder: Path
-) -> tuple[dict[str, Any], list[tuple[str, Path]]]:
+) -> tuple[dict[str, Any], list[FileSpec]]:
     """Combine the options in a script's header with those on the command line.
 
     The command line overrides the header, except that the variables of "env" are merged. The second
@@ -96,7 +97,7 @@ def with_header(
 def wanted_by(
     script: Path,
     header: Header,
-    options: Mapping[str, Any],
+    options: JobOptions,
     found: Imports,
     implied: Sequence[str] = (),
 ) -> Wanted:
@@ -117,7 +118,7 @@ def assemble(
     name: str,
     script: str,
     argv: list[str],
-    options: Mapping[str, Any],
+    options: JobOptions,
     shipment: Shipment,
     staging: Path,
 ) -> Submission:

@@ -21,6 +21,7 @@ from typing import Final
 from grid.ipc.errors import PackError
 from grid.packing.commands import shells
 from grid.packing.commands.items import Row, as_path
+from grid.packing.terms import Words
 
 BRACES: Final = re.compile(r"(?<!\$)\{(\{\w[^{}]*\}|[^{}]*)\}")
 """Matches what may be a placeholder. After a dollar sign, braces belong to a shell: `${HOME}`."""
@@ -40,7 +41,7 @@ class Template:
     """A command with placeholders. If it has none, the item's values become its last arguments."""
 
     def __init__(
-        self, words: list[str], headings: Row | None = None, named: Iterable[str] = ()
+        self, words: Words, headings: Row | None = None, named: Iterable[str] = ()
     ) -> None:
         """`headings` and `named` are as in `Command`. Raises PackError."""
         self._headings = headings
@@ -95,7 +96,7 @@ class Template:
         """Return whether `word` has a placeholder."""
         return bool(self._placeholders(word))
 
-    def command(self, row: Row, number: int) -> list[str]:
+    def command(self, row: Row, number: int) -> Words:
         """Return the command for an item, whose `number` counts from 1.
 
         Raises PackError if a shell would interpret a part of the item.
@@ -119,7 +120,7 @@ class Template:
             paths += [filled + suffix for filled in self._filled(path, row, number)]
         return paths
 
-    def _filled(self, word: str, row: Row, number: int) -> list[str]:
+    def _filled(self, word: str, row: Row, number: int) -> Words:
         """Replace a word's placeholders. A word such as `{}` becomes one word for each column."""
 
         def replaced(match: re.Match[str]) -> str:
@@ -155,7 +156,7 @@ def without_outputs(script: str) -> str:
     return OVERWRITTEN.sub(r"\1new-output", script)
 
 
-def shell_scripts(words: list[str]) -> list[str]:
+def shell_scripts(words: Words) -> Words:
     """Return the words that a shell in the command may run as a script, as in `sh -c SCRIPT`."""
     return [*shells.scripts(words)]
 

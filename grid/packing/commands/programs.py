@@ -17,6 +17,7 @@ from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 from grid.api.commands.plan import JOB_PYTHON
+from grid.packing.terms import Words
 from grid.platform.executables import COMPILED, platform_of
 
 PYTHON_SUFFIXES: Final = (".py", ".pyw", ".ipynb")
@@ -37,7 +38,7 @@ LINE_BYTES_MAX: Final = 4096
 class Program(NamedTuple):
     """A command, with what it takes to start it."""
 
-    words: list[str]
+    words: Words
     """The program, or the script, and its arguments."""
     interpreter: Sequence[str] = ()
     """The words that precede `words` when the command is started."""
@@ -71,7 +72,7 @@ def is_marked(path: str) -> bool:
     )
 
 
-def program_of(words: list[str]) -> Program:
+def program_of(words: Words) -> Program:
     """Return the way to start the command that consists of `words`."""
     first, *rest = words
     if first in ("python", "python3"):
@@ -100,7 +101,7 @@ def first_line(path: str) -> bytes:
     return b""
 
 
-def _sent(path: str, arguments: list[str], interpreter: list[str]) -> Program:
+def _sent(path: str, arguments: Words, interpreter: Words) -> Program:
     relative = os.path.relpath(path)
     word = relative if relative.startswith("../") else f"./{relative}"
     return Program([word, *arguments], interpreter, os.path.abspath(path))
@@ -113,7 +114,7 @@ def _is_installed(path: str, line: bytes) -> bool:
     return line.startswith(COMPILED) or os.path.dirname(path) in os.get_exec_path()
 
 
-def _shebang(line: bytes) -> list[str]:
+def _shebang(line: bytes) -> Words:
     """Return the words of a `#!` line, or [] for any other line."""
     if not line.startswith(b"#!"):
         return []

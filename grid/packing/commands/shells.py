@@ -16,6 +16,7 @@ import re
 from typing import Final
 
 from grid.packing.commands.programs import SHELL
+from grid.packing.terms import Words
 
 EXAMPLE: Final = """sh -c 'PROGRAM "$1"' _"""
 """A command that safely passes one more word to PROGRAM."""
@@ -38,7 +39,7 @@ WRAPPER_OPTION: Final = re.compile(r"(?:-[a-zA-Z]*?c|--(?:c|se)[a-z-]*)(.*)", re
 """Matches `-c`, `--command` and `--session-command`. The group is a value in the same word."""
 
 
-def scripts(words: list[str]) -> dict[str, str]:
+def scripts(words: Words) -> dict[str, str]:
     """Map each word that a shell may run as code to an example of safe use for that shell."""
     found: dict[str, str] = {}
     for at, word in enumerate(words, 1):
@@ -60,7 +61,7 @@ def scripts(words: list[str]) -> dict[str, str]:
     return found
 
 
-def _options(words: list[str], values: re.Pattern[str]) -> list[str]:
+def _options(words: Words, values: re.Pattern[str]) -> Words:
     """Return the options at the start of `words`, with their values."""
     expected = 0
     for at, word in enumerate(words):
@@ -74,7 +75,7 @@ def _options(words: list[str], values: re.Pattern[str]) -> list[str]:
     return words
 
 
-def _posix_script(name: str, words: list[str]) -> list[str]:
+def _posix_script(name: str, words: Words) -> Words:
     """Return a POSIX shell's options and its first operand, if that operand is a script."""
     options = _options(words, KSH_VALUES if "ksh" in name else SH_VALUES)
     # Even without `-c`, ksh93 runs an operand as code if no file has that name.
@@ -84,7 +85,7 @@ def _posix_script(name: str, words: list[str]) -> list[str]:
     return []
 
 
-def _handed_on(words: list[str]) -> list[str]:
+def _handed_on(words: Words) -> Words:
     """Return the values of `-c` among the arguments of a program such as `su`."""
     return [
         option[1] or following

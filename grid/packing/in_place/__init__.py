@@ -11,9 +11,7 @@ from __future__ import annotations
 
 import dataclasses
 import os
-from collections.abc import Callable, Mapping
 from pathlib import Path
-from typing import Any
 
 from grid.api.commands import plan
 from grid.ipc.errors import PackError
@@ -28,6 +26,7 @@ from grid.packing.pack import add_inputs, prepare
 from grid.packing.packages.shipment import pack_packages
 from grid.packing.staging import Recipient
 from grid.packing.submission import TARBALL, Submission, assemble
+from grid.packing.terms import FileSpec, InputPaths, JobOptions, PeersIndex
 from grid.protocol import features
 from grid.protocol.job import InPlace, JobKind
 
@@ -46,9 +45,9 @@ class _Folders(FolderSnapshot):
 class InPlacePacker:
     """Packs one job. The fields are the arguments of `grid.packing.pack.pack`."""
 
-    options: Mapping[str, Any]
+    options: JobOptions
     staging: Path
-    peers_index: Callable[[], str] | None
+    peers_index: PeersIndex
     recipient: Recipient
 
     def script(self, path: Path, args: list[str], module: Runnable | None) -> Submission:
@@ -90,8 +89,8 @@ class InPlacePacker:
         snapshot: _Folders,
         collector: FileCollector,
         found: imports.Imports,
-        specs: list[tuple[str, Path]],
-        files: dict[str, str],
+        specs: list[FileSpec],
+        files: InputPaths,
     ) -> Submission:
         """Write the tarball, stage `files` and the models in `specs`, and name the folder."""
         if submission.options.get("verify", "none") != "none":

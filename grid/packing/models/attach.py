@@ -17,6 +17,7 @@ from grid.ipc.patterns import is_hidden
 from grid.ipc.phrases import first_few, format_size, plural
 from grid.packing.models import hub, urls
 from grid.packing.submission import Submission
+from grid.packing.terms import InputPaths, NamedFiles, OrderedSet
 from grid.protocol import features
 
 FILES_MAX: Final = 2000
@@ -27,7 +28,7 @@ SHOWN_MAX: Final = 8
 """The number of a model's files that an error lists by name."""
 
 
-def attach(submission: Submission, staging: Path, show: Callable[[str], None]) -> dict[str, str]:
+def attach(submission: Submission, staging: Path, show: Callable[[str], None]) -> InputPaths:
     """Return the paths of the files that `submission.models` names, by their names in the manifest.
 
     The submission gets a note for each model, and the settings that models need.
@@ -36,7 +37,7 @@ def attach(submission: Submission, staging: Path, show: Callable[[str], None]) -
     wanted: dict[str, dict[str, list[str]]] = {}
     for model, revision, pattern in map(urls.parse, submission.models):
         wanted.setdefault(model, {}).setdefault(revision, []).append(pattern)
-    files: dict[str, Path] = {}
+    files: NamedFiles = {}
     try:
         with hub.connect() as client:
             for model, revisions in wanted.items():
@@ -68,11 +69,11 @@ def attach(submission: Submission, staging: Path, show: Callable[[str], None]) -
 
 def _download(
     client: hub.Hub, model: str, listing: hub.Listing, globs: list[str], show: Callable[[str], None]
-) -> dict[str, Path]:
+) -> NamedFiles:
     """Return the local path of each of the model's files that one of the patterns matches."""
     # Dotfiles such as .gitattributes are left out, as they are from all inputs.
     names = sorted(name for name in listing.names if not is_hidden(name, is_file=True))
-    chosen: dict[str, None] = {}
+    chosen: OrderedSet = {}
     for pattern in globs:
         if not (matched := list(filter(patterns.matcher(pattern), names))):
             holder = "the hub was not reached, and the cache" if listing.is_cached_copy else "it"
@@ -106,7 +107,7 @@ def _references(commits: dict[str, str]) -> dict[str, str]:
     return named if others else {urls.MAIN: first} | named
 
 
-def _note(model: str, listing: hub.Listing, paths: dict[str, Path]) -> str:
+def _note(model: str, listing: hub.Listing, paths: NamedFiles) -> str:
     size = format_size(sum(path.stat().st_size for path in paths.values()))
     note = (
         f"sent with the job: hf://{model}@{listing.commit} ({plural(len(paths), 'file')}, {size})"

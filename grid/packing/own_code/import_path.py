@@ -22,7 +22,7 @@ import re
 import subprocess
 from collections.abc import Callable, Iterable
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, TypeAlias
 
 from packaging.utils import canonicalize_name
 
@@ -68,6 +68,10 @@ class Location(NamedTuple):
     """True if an installed package or the standard library has the module, or a part of it."""
 
 
+Locations: TypeAlias = dict[str, Location]
+"""The locations of top-level modules, by their names."""
+
+
 class ImportPath:
     """The import path of a script, without the folders that the script itself puts there.
 
@@ -78,7 +82,7 @@ class ImportPath:
     def __init__(self, script: Path, is_declared: Callable[[str], bool] = lambda _: False) -> None:
         self._script = script
         self._is_declared = is_declared
-        self._known: dict[str, Location] = {}
+        self._known: Locations = {}
         self.variable = [
             Path(entry).resolve()
             for entry in os.environ.get("PYTHONPATH", "").split(os.pathsep)
@@ -96,7 +100,7 @@ class ImportPath:
         """The user's environments, the most likely one first."""
         return projects.environments(self.project)
 
-    def locate(self, names: Iterable[str]) -> dict[str, Location]:
+    def locate(self, names: Iterable[str]) -> Locations:
         """Return the location of each top-level module. Raises PackError.
 
         Each call with a new name starts interpreters, so pass as many names at once as possible.
@@ -111,7 +115,7 @@ class ImportPath:
                 break
         return {name: self._known.get(name, Location()) for name in names}
 
-    def _sources(self) -> list[Callable[[list[str]], dict[str, Location]]]:
+    def _sources(self) -> list[Callable[[list[str]], Locations]]:
         asks = [functools.partial(_ask, each.python) for each in self.environments]
         if self.project is None:
             return [*asks]
@@ -148,7 +152,7 @@ def is_peergrid(folder: Path) -> bool:
     return os.path.exists(folder / "grid" / "peer" / "peer.py")
 
 
-def _ask(python: Path, names: list[str]) -> dict[str, Location]:
+def _ask(python: Path, names: list[str]) -> Locations:
     """Ask an interpreter for the locations of modules. One that doesn't work finds nothing."""
     try:
         done = subprocess.run(
@@ -200,7 +204,7 @@ def _is_installed(place: Path) -> bool:
     )
 
 
-def _in_layout(project: Project, variable: list[Path], names: list[str]) -> dict[str, Location]:
+def _in_layout(project: Project, variable: list[Path], names: list[str]) -> Locations:
     """Return the modules that installing the project would make importable.
 
     The folders of PYTHONPATH, in `variable`, would take precedence. A folder that is named like one
@@ -211,8 +215,7 @@ def _in_layout(project: Project, variable: list[Path], names: list[str]) -> dict
         return {}
     if is_peergrid(root) or compiles(root):
         return {}
-    table = pyproject.get("project")
-    required = table.get("dependencies") if isinstance(table, dict) else None
+    required = project.table.get("dependencies")
     dependencies = {
         canonicalize_name(re.split(r"[^\w.-]", str(text).strip())[0])
         for text in (required if isinstance(required, list) else ())

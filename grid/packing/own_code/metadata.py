@@ -11,12 +11,13 @@ import re
 from collections.abc import Collection, Iterator
 from importlib.metadata import Distribution, distributions
 from pathlib import Path
-from typing import Any, Final
+from typing import Final, TypeAlias
 
 from packaging.utils import canonicalize_name
 
 from grid.api.pickling.module_origin import editable_root
 from grid.packing.own_code.import_path import ImportPath, is_peergrid
+from grid.packing.terms import TomlTable
 
 ENTRY_POINTS: Final = "entry_points.txt"
 ENTRY_MODULE: Final = re.compile(r"(?m)^[^\[=\n]+=\s*([\w.]+)")
@@ -26,14 +27,16 @@ REQUIRED: Final = re.compile(r"(?m)^Requires-Dist: *([\w.-]+)(?!.*\bextra *==)")
 """Matches the name of a dependency that is not optional."""
 CREDENTIALS: Final = re.compile(r"(?<=://)[^/\s]*@")
 """Matches the user and password in a URL, such as that of a dependency."""
+Texts: TypeAlias = dict[str, str]
+"""The text of each file of metadata, by its relative path."""
 
 
-def files(path: ImportPath, code: Collection[Path], folders: Collection[Path]) -> dict[str, str]:
+def files(path: ImportPath, code: Collection[Path], folders: Collection[Path]) -> Texts:
     """Return the metadata of each project that has a file of `code`, as texts by relative path.
 
     `folders` are the user's own folders on the import path. Raises PackError.
     """
-    found: dict[str, str] = {}
+    found: Texts = {}
     names = set()
     for name, version, text, entry_points in _projects(path, code, folders):
         name = canonicalize_name(name).replace("-", "_")
@@ -45,7 +48,7 @@ def files(path: ImportPath, code: Collection[Path], folders: Collection[Path]) -
     return found
 
 
-def lacking(path: ImportPath, code: Collection[Path], texts: dict[str, str]) -> str:
+def lacking(path: ImportPath, code: Collection[Path], texts: Texts) -> str:
     """Return a warning if `texts` lacks the script's project, although its code is sent, or ""."""
     project = path.project
     if project is None or not project.name or is_peergrid(project.root):
@@ -60,7 +63,7 @@ def lacking(path: ImportPath, code: Collection[Path], texts: dict[str, str]) -> 
     )
 
 
-def entry_modules(texts: dict[str, str]) -> list[str]:
+def entry_modules(texts: Texts) -> list[str]:
     """Return the modules that the entry points in a result of `files` refer to."""
     return [
         module
@@ -70,7 +73,7 @@ def entry_modules(texts: dict[str, str]) -> list[str]:
     ]
 
 
-def plugins(path: ImportPath, texts: dict[str, str]) -> dict[str, str]:
+def plugins(path: ImportPath, texts: Texts) -> dict[str, str]:
     """Return the modules that the projects in a result of `files` may load as plugins.
 
     These are the entry points, other than programs, of the projects and of their installed
@@ -108,8 +111,8 @@ def _projects(
         own = (each for each in distributions(path=[str(folder)]) if not each.read_text("RECORD"))
         yield from sorted(map(_described, own))
     if path.project is not None and has_code(path.project.root):
-        table = path.project.pyproject.get("project")
-        if isinstance(table, dict) and "name" in table:
+        table = path.project.table
+        if "name" in table:
             # An unpacked source distribution has a dynamic version in its file PKG-INFO.
             name = str(table["name"])
             version = str(table.get("version") or _described(Distribution.at(path.project.root))[1])
@@ -125,7 +128,7 @@ def _described(distribution: Distribution) -> tuple[str, str, str, str]:
     return name, version, text, distribution.read_text(ENTRY_POINTS) or ""
 
 
-def _entry_points(table: dict[str, Any]) -> str:
+def _entry_points(table: TomlTable) -> str:
     """Return the entry points of a `[project]` table in the format of `entry_points.txt`."""
     more = table.get("entry-points")
     groups = {"console_scripts": table.get("scripts"), "gui_scripts": table.get("gui-scripts")}

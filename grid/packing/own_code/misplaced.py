@@ -16,6 +16,7 @@ from typing import Final
 from grid.ipc.errors import PackError
 from grid.packing import project as projects
 from grid.packing.own_code.import_path import is_peergrid, is_regular
+from grid.packing.terms import top_level
 
 DEPTH_MAX: Final = 3
 """The search descends this many folders, which is enough for `libs/NAME/src`."""
@@ -31,7 +32,7 @@ def imports(script: Path, typed: str, missing: Mapping[str, str]) -> PackError |
     """
     folders = _folders(script)
     for name, where in missing.items():
-        top = name.partition(".")[0]
+        top = top_level(name)
         if (folder := _holder(folders, name)) is None:
             continue
         hint = f"PYTHONPATH={_shown(folder)} grid submit {typed}"
@@ -44,7 +45,7 @@ def imports(script: Path, typed: str, missing: Mapping[str, str]) -> PackError |
 
 def module(name: str, script: Path) -> PackError | None:
     """Return the error for `-m name` if that module is the user's own, or else None."""
-    folder, top = _holder(_folders(script), name), name.partition(".")[0]
+    folder, top = _holder(_folders(script), name), top_level(name)
     if folder is None:
         return None
     return PackError(

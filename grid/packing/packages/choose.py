@@ -25,7 +25,7 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Final
 
 from packaging.requirements import Requirement
 
@@ -36,9 +36,10 @@ from grid.packing import project as projects
 from grid.packing.own_code.import_path import compiles
 from grid.packing.packages import provided, settings, sources, wheels
 from grid.packing.packages.installed import Installed
-from grid.packing.packages.pinned import OWN_NAME, Package
+from grid.packing.packages.pinned import OWN_NAME, Package, Packages, names_in
 from grid.packing.packages.resolver import Request, Resolver, name_of
 from grid.packing.packages.sources import Source
+from grid.packing.terms import ImportSites, JobOptions, Notes, TomlTable, top_level
 
 if TYPE_CHECKING:
     from grid.packing.packages.conda import Solved
@@ -54,11 +55,11 @@ class Wanted:
 
     script: Path
     header: Header
-    options: Mapping[str, Sequence[str]] = field(default_factory=dict)
+    options: JobOptions = field(default_factory=dict)
     """The options of the command line, of which "with" and "requirements" matter."""
     implied: Sequence[str] = ()
     """The requirements of `grid.sql`, if the script uses it."""
-    imported: Mapping[str, str] = field(default_factory=dict)
+    imported: ImportSites = field(default_factory=dict)
     """Maps each module that a package must provide to the "file:line" of an import."""
     optional: Collection[str] = ()
     """The modules that the script imports only if they are installed."""
@@ -74,7 +75,7 @@ class Wanted:
     """True for a Python job, whose processes import peergrid. False for a job of commands."""
 
 
-def declared_by(header: Header, options: Mapping[str, Sequence[str]]) -> list[str]:
+def declared_by(header: Header, options: JobOptions) -> list[str]:
     """Return the requirements that a header and the command line's options name."""
     return [*header.dependencies, *header.options.get("with", ()), *(options.get("with") or ())]
 
@@ -84,9 +85,9 @@ class Choice:
     """The packages of a job."""
 
     resolver: Resolver
-    packages: list[Package] = field(default_factory=list)
-    notes: list[str] = field(default_factory=list)
-    absent: dict[str, str] = field(default_factory=dict)
+    packages: Packages = field(default_factory=list)
+    notes: Notes = field(default_factory=list)
+    absent: ImportSites = field(default_factory=dict)
     """The part of `Wanted.imported` that nothing provides."""
     private: Collection[str] = ()
     """The packages that would provide `absent` modules, but that the default index doesn't have."""
@@ -117,8 +118,13 @@ class _Chooser:
             *(self._script.parent / file for file in header.options.get("requirements", ())),
             *(Path(file).absolute() for file in wanted.options.get("requirements") or ()),
         ]
-        self._notes: list[str] = []
+        self._notes: Notes = []
         self._project = projects.find(self._script)
+
+    @property
+    def _named(self) -> list[str]:
+        """The requirements that the user has named, and those that the script implies."""
+        return [*self._declared, *self._wanted.implied]
 
     @property
     def _specified(self) -> set[str]:
@@ -151,7 +157,7 @@ class _Chooser:
             raise PackError(
                 f"{wanted.script} requires Python {requires}, but {files} has {solved.python}"
             )
-        named = [*self._declared, *wanted.implied]
+        named = self._named
         if wanted.runs_script:
             named.append(MSGSPEC)
         resolver.python = solved.python.rpartition(".")[0]
@@ -190,15 +196,15 @@ class _Chooser:
             )
         for file in self._files:
             settings.text_of(file)
-        is_named = self._declared or wanted.implied or self._files
+        is_named = self._named or self._files
         if not is_named and not wanted.imported:
             return Choice(resolver)
         resolver.settings = self._settings()
         packages = self._add_named(self._pins()) if is_named else []
         if self._files and not header.exists:
-            chosen = list(filter(_is_chosen, self._environments))
+            chosen = next(filter(_is_chosen, self._environments), None)
             if chosen:
-                packages = self._as_installed(packages, chosen[0])
+                packages = self._as_installed(packages, chosen)
         absent, is_certain = self._absent_from_named(packages)
         # If the job may well run as it is, only an import that is sure to fail adds packages.
         may_run = not is_certain and absent.keys().isdisjoint(wanted.eager)
@@ -206,10 +212,10 @@ class _Chooser:
             if part and (found := self._from_surroundings(part, is_certain)):
                 packages = self._add_named(found, keep_all=True) if is_named else found
                 rest = {name: absent[name] for name in absent if name not in part}
-                absent = provided.missing(rest, {package.name for package in packages})
+                absent = provided.missing(rest, names_in(packages))
                 break
         if absent and (may_run or all(name in wanted.conditional for name in absent)):
-            names = series(list(dict.fromkeys(name.partition(".")[0] for name in absent)))
+            names = series(list(dict.fromkeys(map(top_level, absent))))
             self._notes.append(
                 f"the job gets no package for {names}, so it must not reach imports such as the "
                 f"one at {next(iter(absent.values()))}"
@@ -219,7 +225,7 @@ class _Chooser:
             return Choice(resolver, packages, self._notes)
         return Choice(resolver, packages, self._notes, absent, self._private_among(absent))
 
-    def _attempts(self, absent: dict[str, str]) -> Iterator[dict[str, str]]:
+    def _attempts(self, absent: ImportSites) -> Iterator[ImportSites]:
         """Yield the parts of `absent` to find packages for, with ever fewer conditional modules."""
         yield absent
         required = {name: absent[name] for name in absent if name not in self._wanted.conditional}
@@ -230,7 +236,7 @@ class _Chooser:
         # A project's file gives all its packages, so one module is enough to choose that file.
         yield from [required] if required else ({name: absent[name]} for name in absent)
 
-    def _settings(self) -> dict[str, Any]:
+    def _settings(self) -> TomlTable:
         header = self._wanted.header
         table = header.tool.uv if header.exists else None
         found = settings.combined(self._project, table, self._script.parent)
@@ -245,19 +251,19 @@ class _Chooser:
         names = set().union(*map(provided.candidates, absent))
         found = names & settings.sources_of(self._project).keys()
         for environment in filter(_is_chosen, self._environments):
-            owners = set().union(*map(environment.owners, absent))
-            found |= {each.name for each in environment.private(owners, self._resolver)}
+            owners = environment.owners(*absent)
+            found |= names_in(environment.private(owners, self._resolver))
         return found
 
     # ---- packages that the user has named ----
 
-    def _pins(self) -> list[Package]:
+    def _pins(self) -> Packages:
         """Return the versions that the named packages should have, if they allow them."""
         if self._wanted.header.exists:
             return sources.of_script(self._script, self._resolver)
-        names = {*map(name_of, (*self._declared, *self._wanted.implied))}
+        names = {*map(name_of, self._named)}
         environment = self._environment(self._wanted.imported)
-        pins: dict[str, list[Package]] = {}
+        pins: dict[str, Packages] = {}
         locked: set[str] = set()
         for source in self._sources(environment, names):
             try:
@@ -269,7 +275,8 @@ class _Chooser:
                     raise
                 continue
             known = {*pins}
-            locked |= {package.name for package in found if source.is_lock} - known
+            if source.is_lock:
+                locked |= names_in(found) - known
             for package in found:
                 if package.name not in known:
                     pins.setdefault(package.name, []).append(package)
@@ -293,8 +300,8 @@ class _Chooser:
         return [package for versions in pins.values() for package in versions]
 
     def _installed_privately(
-        self, pins: Mapping[str, list[Package]], locked: Collection[str]
-    ) -> list[Package]:
+        self, pins: Mapping[str, Packages], locked: Collection[str]
+    ) -> Packages:
         """Return the named packages that the user has installed from elsewhere than the index.
 
         Their dependencies of that kind are included. A package is left out if a lock says where it
@@ -311,7 +318,7 @@ class _Chooser:
                 and all(pin.version == versions[name] for pin in pins.get(name, ())[-1:])
             }
             if own := environment.private(names, self._resolver):
-                needed = environment.needed_by([package.name for package in own])
+                needed = environment.needed_by(names_in(own))
                 return environment.private(needed - {*locked}, self._resolver)
         return []
 
@@ -320,14 +327,14 @@ class _Chooser:
         named = (Requirement(text) for text in self._declared if name_of(text) == name)
         return all(not each.url and (not version or version in each.specifier) for each in named)
 
-    def _add_named(self, pins: Sequence[Package], keep_all: bool = False) -> list[Package]:
+    def _add_named(self, pins: Sequence[Package], keep_all: bool = False) -> Packages:
         """Return the named packages and their dependencies, preferring the versions in `pins`.
 
         A pinned package that isn't public can only come from where it is pinned, unless the user
         names another path or URL. If `keep_all` is true, the result includes all of `pins`.
         """
         resolver = self._resolver
-        named = [*self._declared, *self._wanted.implied]
+        named = self._named
         direct = {name_of(text) for text in named if "@" in text}
         private = [each for each in pins if not resolver.is_default(each)]
         if self._wanted.header.exists:
@@ -340,7 +347,7 @@ class _Chooser:
             constraints=[each.exact for each in private if each.name not in direct],
         )
         found = resolver.resolve(request)
-        chosen: list[Package] = []
+        chosen: Packages = []
         for package in found:
             # The pinned entry knows the package's index, and its files for other platforms.
             pin = next((each for each in private if each.name == package.name), None)
@@ -348,10 +355,10 @@ class _Chooser:
                 marker = {"marker": package.entry["marker"]} if "marker" in package.entry else {}
                 package = pin.changed(**marker)
             chosen.append(package)
-        names = {package.name for package in found}
+        names = names_in(found)
         return [*chosen, *(each for each in pins if keep_all and each.name not in names)]
 
-    def _absent_from_named(self, packages: Sequence[Package]) -> tuple[dict[str, str], bool]:
+    def _absent_from_named(self, packages: Sequence[Package]) -> tuple[ImportSites, bool]:
         """Return the imports that the named packages lack, and whether that is an error.
 
         It is none if a named package matches no import. Such a package may provide the module in a
@@ -359,7 +366,7 @@ class _Chooser:
         """
         imported = self._wanted.imported
         declared = {*map(name_of, self._declared)}
-        absent = provided.missing(imported, {*declared, *(each.name for each in packages)})
+        absent = provided.missing(imported, declared | names_in(packages))
         # A path or URL has the name "", which matches no import.
         is_certain = not provided.has_unexplained(imported, declared)
         if not is_certain and (
@@ -373,7 +380,7 @@ class _Chooser:
 
     # ---- packages from the project or the environment ----
 
-    def _from_surroundings(self, absent: Mapping[str, str], is_certain: bool) -> list[Package]:
+    def _from_surroundings(self, absent: ImportSites, is_certain: bool) -> Packages:
         """Return packages that provide the `absent` modules, or [] if none are found."""
         before = self._resolver.python, self._resolver.interpreter, [*self._notes]
         try:
@@ -385,7 +392,7 @@ class _Chooser:
         self._resolver.python, self._resolver.interpreter, self._notes = before
         return []
 
-    def _search_surroundings(self, absent: Mapping[str, str]) -> list[Package]:
+    def _search_surroundings(self, absent: ImportSites) -> Packages:
         environment = self._environment(absent)
         self._choose_python(environment)
         imported = set().union(*map(provided.candidates, absent))
@@ -424,11 +431,11 @@ class _Chooser:
 
     def _from_environment(
         self, environment: Installed, absent: Collection[str], failure: PackError | None
-    ) -> list[Package]:
-        if unowned := {name.partition(".")[0] for name in absent if not environment.owners(name)}:
+    ) -> Packages:
+        if unowned := {top_level(name) for name in absent if not environment.owners(name)}:
             raise environment.not_on_index(sorted(unowned))
         modules = (*self._wanted.imported, *self._wanted.optional)
-        names = environment.needed_by(set().union(*map(environment.owners, modules)))
+        names = environment.needed_by(environment.owners(*modules))
         found = environment.packages(names - self._specified, self._resolver)
         self._notes.append(
             f"packages come from the environment {environment.environment.prefix}"
@@ -438,7 +445,7 @@ class _Chooser:
 
     def _compare(self, found: Sequence[Package], environment: Installed) -> None:
         """Add a warning for each imported package that `python` would run in another version."""
-        owners = set().union(*map(environment.owners, self._wanted.imported)) - self._specified
+        owners = environment.owners(*self._wanted.imported) - self._specified
         for installed in environment.versions():
             versions = [each.version for each in found if each.name == installed.name]
             if installed.name in owners and any(versions) and installed.version not in versions:
@@ -447,7 +454,7 @@ class _Chooser:
                     f"but {environment.environment.prefix} has {installed.version}"
                 )
 
-    def _as_installed(self, found: list[Package], environment: Installed) -> list[Package]:
+    def _as_installed(self, found: Packages, environment: Installed) -> Packages:
         """Replace packages by installed ones that have the same names but other code.
 
         A requirements file doesn't tell if the user has installed it with `pip --index-url`, nor
@@ -459,20 +466,20 @@ class _Chooser:
             if self._resolver.is_default(each) or environment.has_other_commit(each)
         }
         own = environment.private(names - self._specified, self._resolver)
-        replaced = {package.name for package in own}
+        replaced = names_in(own)
         return [*(each for each in found if each.name not in replaced), *own]
 
     def _absent_from(
         self,
         packages: Sequence[Package],
-        absent: Mapping[str, str],
+        absent: ImportSites,
         environment: Installed | None = None,
-    ) -> dict[str, str]:
+    ) -> ImportSites:
         """Return the modules in `absent` that `packages` lack. If names don't tell, files do.
 
         Raises PackError if those files can't be fetched.
         """
-        names = {package.name for package in packages}
+        names = names_in(packages)
         if environment is not None:
             return {name: absent[name] for name in absent if not environment.owners(name) & names}
         absent = provided.missing(absent, names)
@@ -480,7 +487,7 @@ class _Chooser:
             return {}
         folders = wheels.unpacked(self._resolver, packages).values()
         modules = set().union(*map(provided.modules_in, folders))
-        return {name: absent[name] for name in absent if name.partition(".")[0] not in modules}
+        return {name: absent[name] for name in absent if top_level(name) not in modules}
 
     def _sources(self, environment: Installed | None, names: Collection[str]) -> list[Source]:
         if self._project is None:

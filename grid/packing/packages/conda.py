@@ -11,15 +11,13 @@ provides is not installed again, unless a requirement rules its version out.
 from __future__ import annotations
 
 import contextlib
-import hashlib
 import os
 import re
-import time
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
-from typing import Any, Final, Literal
+from typing import Any, Final, Literal, TypeAlias
 
 import msgspec
 import trio
@@ -29,8 +27,8 @@ from packaging.utils import canonicalize_name
 
 from grid.ipc.errors import PackError
 from grid.packing.packages import settings
-from grid.packing.packages.pinned import Package
-from grid.packing.packages.resolver import CACHE_S, RESOLVE_S_MAX, Resolver
+from grid.packing.packages.pinned import Package, Packages
+from grid.packing.packages.resolver import RESOLVE_S_MAX, Resolver, cache_key, is_fresh
 from grid.worker.processes import environment
 from grid.worker.processes.conda import lock, prefix
 from grid.worker.processes.conda.channels import Channels
@@ -79,6 +77,10 @@ class _IndexEntry(msgspec.Struct):
     depends: list[str] = []
 
 
+_Records: TypeAlias = list[_IndexEntry]
+"""The packages that the solver has chosen for one platform."""
+
+
 @dataclass
 class Declared:
     """The combined contents of a job's environment files."""
@@ -105,7 +107,7 @@ class Solved:
     lock: lock.Lock
     python: str
     """The full version of their Python, or "" if they include none."""
-    provided: list[Package]
+    provided: Packages
     """The Python packages among them, under their names on PyPI."""
     is_free_threaded: bool
 
@@ -165,7 +167,7 @@ def solve(declared: Declared, resolver: Resolver, runs_script: bool) -> Solved:
     """
     with _reported(declared):
         channels = Channels.configured()
-    found: dict[str, list[_IndexEntry]] = {}
+    found: dict[str, _Records] = {}
     failures: list[PackError] = []
     limits: list[str] = []
     for platform in dict.fromkeys((COMMON_PLATFORM, lock.own_platform())):
@@ -188,9 +190,8 @@ def solve(declared: Declared, resolver: Resolver, runs_script: bool) -> Solved:
             continue
         found[platform] = records
         # Machines exchange pickles, so all need the same version of Python.
-        limits = [
-            f"python {version.rpartition('.')[0]}.*" for version in [_python(records)] if version
-        ]
+        version = _python(records)
+        limits = [f"python {version.rpartition('.')[0]}.*"] if version else []
     if not found:
         raise failures[0]
     first = next(iter(found.values()))
@@ -222,7 +223,7 @@ def _records(
     resolver: Resolver,
     platform: str,
     limits: list[str],
-) -> list[_IndexEntry]:
+) -> _Records:
     """Solve for one platform, or return the cached solution. Raises PackError."""
     entries = list(declared.channels)
     if "nodefaults" not in declared.channels:
@@ -243,13 +244,12 @@ def _records(
         "priority": PRIORITIES.get(str(channels.channel_priority).lower(), "Flexible"),
     }
     overrides = sorted(item for item in os.environ.items() if item[0].startswith("CONDA_OVERRIDE"))
-    key = hashlib.sha256(os.fsencode(repr((request, overrides)))).hexdigest()
-    path = resolver.cache / f"{key:.32}.txt"
+    path = resolver.cache / f"{cache_key((request, overrides))}.txt"
     with contextlib.suppress(OSError, msgspec.DecodeError):
-        if 0 <= time.time() - path.stat().st_mtime < CACHE_S:
-            return msgspec.json.decode(path.read_bytes(), type=list[_IndexEntry])
+        if is_fresh(path):
+            return msgspec.json.decode(path.read_bytes(), type=_Records)
     with _reported(declared):
-        records = msgspec.convert(trio.run(_ask, channels, resolver, request), list[_IndexEntry])
+        records = msgspec.convert(trio.run(_ask, channels, resolver, request), _Records)
     resolver.remember(msgspec.json.encode(records), path)
     return records
 
@@ -276,7 +276,7 @@ def _reported(declared: Declared) -> Iterator[None]:
         raise PackError(f"the packages in {declared.names} can't be resolved: {why}") from None
 
 
-def _solution(records: list[_IndexEntry], channels: Channels, declared: Declared) -> lock.Solution:
+def _solution(records: _Records, channels: Channels, declared: Declared) -> lock.Solution:
     """Return the lock's entry for one platform. Raises EnvironmentFailed or ValidationError."""
     names = {each.channel: channels.name(each.channel, declared.text) for each in records}
     # If not even this machine could download from a channel, say so before the job is sent.
@@ -288,17 +288,17 @@ def _solution(records: list[_IndexEntry], channels: Channels, declared: Declared
     return msgspec.convert(entry, lock.Solution)
 
 
-def _python(records: list[_IndexEntry]) -> str:
+def _python(records: _Records) -> str:
     """Return the version of the Python among the packages, without any suffix, or else ""."""
     version = next((each.version for each in records if each.name == "python"), "")
     return re.sub(r"[a-z].*", "", version)
 
 
-def _is_free_threaded(records: list[_IndexEntry]) -> bool:
+def _is_free_threaded(records: _Records) -> bool:
     return any(re.fullmatch(r"python-.*_cp\d+t\..*", each.fn) for each in records)
 
 
-def _can_run_scripts(records: list[_IndexEntry]) -> bool:
+def _can_run_scripts(records: _Records) -> bool:
     version = _python(records)
     return not version or (
         version in SpecifierSet(SCRIPTS_PYTHON) and not _is_free_threaded(records)

@@ -13,7 +13,6 @@ from __future__ import annotations
 
 import contextlib
 import filecmp
-import hashlib
 import json
 import os
 import re
@@ -30,9 +29,10 @@ from packaging.utils import canonicalize_name
 from grid.ipc.errors import PackError
 from grid.ipc.phrases import series
 from grid.packing.packages import provided, wheels
-from grid.packing.packages.pinned import OWN_NAME, Package
-from grid.packing.packages.resolver import Request, Resolver
+from grid.packing.packages.pinned import OWN_NAME, Package, Packages
+from grid.packing.packages.resolver import Request, Resolver, cache_key
 from grid.packing.project import PythonEnvironment
+from grid.packing.terms import top_level
 
 LOOKUPS_MAX: Final = 8
 """The number of packages that are looked up on the index at the same time."""
@@ -61,9 +61,12 @@ class Installed:
             found.setdefault(canonicalize_name(each.metadata["Name"] or ""), each)
         return {name: each for name, each in found.items() if name not in ("", OWN_NAME)}
 
-    def owners(self, module: str) -> set[str]:
-        """Return the names of the packages that provide a module, given by its dotted name."""
-        top = module.partition(".")[0]
+    def owners(self, *modules: str) -> set[str]:
+        """Return the names of the packages that provide these modules, given by dotted names."""
+        return set().union(*map(self._owners_of, modules))
+
+    def _owners_of(self, module: str) -> set[str]:
+        top = top_level(module)
         found = {name for name, modules in self._modules.items() if top in modules}
         # Several packages may share a namespace, such as `google`.
         path = re.compile(rf"(?m)^{re.escape(module.replace('.', '/'))}[/.]")
@@ -72,7 +75,7 @@ class Installed:
 
     def has(self, module: str) -> bool:
         """Return whether a module is installed, even if no package lists it as its own."""
-        top = module.partition(".")[0]
+        top = top_level(module)
         return any(top in provided.modules_in(Path(site)) for site in self.environment.sites)
 
     def has_other_commit(self, package: Package) -> bool:
@@ -85,7 +88,7 @@ class Installed:
             and found.get("commit_id") != wanted["commit-id"]
         )
 
-    def versions(self) -> list[Package]:
+    def versions(self) -> Packages:
         """Return the installed versions, in the form of preferences for the resolver."""
         return [
             Package({"name": name, "version": each.version})
@@ -120,7 +123,7 @@ class Installed:
                         queue += sorted(new)
         return {name for name, _ in seen}
 
-    def packages(self, names: Collection[str], resolver: Resolver) -> list[Package]:
+    def packages(self, names: Collection[str], resolver: Resolver) -> Packages:
         """Return the packages with these names, exactly as they are installed.
 
         Raises PackError if one is not on the index, and can't travel either.
@@ -131,7 +134,7 @@ class Installed:
             raise self.not_on_index(f"{name} {self.distributions[name].version}" for name in stuck)
         return [*public.values(), *(self._own(name, resolver) for name in others)]
 
-    def private(self, names: Collection[str], resolver: Resolver) -> list[Package]:
+    def private(self, names: Collection[str], resolver: Resolver) -> Packages:
         """Return those of the named packages that pip or uv has installed from elsewhere.
 
         Comparing a large package takes seconds, so the cache remembers those that are public.
@@ -151,20 +154,19 @@ class Installed:
     def _identity(self, name: str, resolver: Resolver) -> str:
         """Return a hash of a package's installed files and of the settings of the indexes."""
         record = self.distributions[name].read_text("RECORD")
-        key = repr((record, self.environment.prefix, resolver.settings, resolver.machine))
-        return hashlib.sha256(os.fsencode(key)).hexdigest()[:32]
+        return cache_key((record, self.environment.prefix, resolver.settings, resolver.machine))
 
     def _on_index(self, names: Collection[str], resolver: Resolver) -> dict[str, Package]:
         """Return those of the named packages that the index has with the same files, by name."""
         names = [name for name in names if not self._is_direct(name)]
 
-        def look_up(*some: str) -> list[Package]:
+        def look_up(*some: str) -> Packages:
             pins = [f"{name}=={self.distributions[name].version}" for name in sorted(some)]
             with contextlib.suppress(PackError):
                 return resolver.resolve(Request(pins, complete=True)) if pins else []
             return []
 
-        def matching(*some: Package) -> list[Package] | None:
+        def matching(*some: Package) -> Packages | None:
             with contextlib.suppress(PackError):
                 # Nothing is built, because that would run the code of a possible stranger.
                 folders = wheels.unpacked(resolver, some, "--no-build")

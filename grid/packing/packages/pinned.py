@@ -8,14 +8,16 @@ of pip's requirements files, has only names, versions, markers and hashes.
 from __future__ import annotations
 
 import tomllib
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, TypeAlias
 from urllib.parse import quote
 
 import tomli_w
 from packaging.utils import canonicalize_name
+
+from grid.packing.terms import TomlTable
 
 OWN_NAME: Final = "peergrid"
 """The name of this package. Jobs never install it, because every machine has it."""
@@ -27,7 +29,7 @@ NO_FILE: Final = "0" * 64
 class Package:
     """One version of a package, and the place that it comes from."""
 
-    entry: Mapping[str, Any]
+    entry: TomlTable
     """The package's table in `pylock.toml`, with absolute paths."""
     wheel: Path | None = field(default=None, compare=False)
     """A wheel of the package that has been made already."""
@@ -48,7 +50,7 @@ class Package:
         return str(self.entry.get("index", "")).rstrip("/")
 
     @property
-    def files(self) -> list[Mapping[str, Any]]:
+    def files(self) -> list[TomlTable]:
         """The tables of the package's wheels and of its source distribution on an index."""
         return [*self.entry.get("wheels", ()), *filter(None, [self.entry.get("sdist")])]
 
@@ -91,7 +93,11 @@ class Package:
         return replace(self, entry={**self.entry, **values})
 
 
-def read(text: str, folder: Path) -> list[Package]:
+Packages: TypeAlias = list[Package]
+"""Chosen or installed packages. One name may occur with a version for each platform."""
+
+
+def read(text: str, folder: Path) -> Packages:
     """Return the packages in the text of a `pylock.toml`, whose paths are relative to `folder`."""
     entries = tomllib.loads(text).get("packages", [])
     for entry in entries:
@@ -117,3 +123,8 @@ def lock_line(package: Package, more_hashes: Iterable[str] = ()) -> str:
     hashes = sorted({*package.hashes, *more_hashes}) or [NO_FILE]
     lines = [f"{package.name}=={package.version or 0}{package.condition}"]
     return " \\\n    ".join([*lines, *(f"--hash=sha256:{each}" for each in hashes)]) + "\n"
+
+
+def names_in(packages: Iterable[Package]) -> set[str]:
+    """Return the names of these packages."""
+    return {package.name for package in packages}

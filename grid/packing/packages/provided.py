@@ -17,6 +17,7 @@ from packaging.utils import canonicalize_name
 
 from grid.ipc.errors import PackError
 from grid.ipc.phrases import series
+from grid.packing.terms import ImportSites, top_level
 
 DISTRIBUTIONS = {
     "attr": "attrs",
@@ -96,22 +97,20 @@ def _installed() -> Mapping[str, list[str]]:
 
 def suggestion(name: str) -> str:
     """Return the distribution to declare for a module."""
-    top = name.partition(".")[0]
+    top = top_level(name)
     if top in DISTRIBUTIONS:
         return DISTRIBUTIONS[top].split()[0]
     owners = _installed().get(top)
     return owners[0] if owners else canonicalize_name(top)
 
 
-def missing(imported: Mapping[str, str], names: Collection[str]) -> dict[str, str]:
+def missing(imported: ImportSites, names: Collection[str]) -> ImportSites:
     """Return the part of `imported` that no package in `names` seems to provide.
 
     `imported` maps the dotted names of modules to the "file:line" of an import.
     """
-    provided = {name.partition(".")[0] for name in imported if candidates(name) & {*names}}
-    return {
-        name: where for name, where in imported.items() if name.partition(".")[0] not in provided
-    }
+    provided = {top_level(name) for name in imported if candidates(name) & {*names}}
+    return {name: where for name, where in imported.items() if top_level(name) not in provided}
 
 
 def has_unexplained(imported: Iterable[str], declared: Collection[str]) -> bool:
@@ -135,12 +134,12 @@ def modules_among(paths: Iterable[str]) -> set[str]:
     }
 
 
-def undeclared(script: str, absent: Mapping[str, str], private: Collection[str] = ()) -> PackError:
+def undeclared(script: str, absent: ImportSites, private: Collection[str] = ()) -> PackError:
     """Return the error for modules that nothing provides. `absent` maps them to "file:line".
 
     `private` names those of their packages for which `--with` would fetch a stranger's.
     """
-    listed = list(dict.fromkeys(name.partition(".")[0] for name in absent))
+    listed = list(dict.fromkeys(map(top_level, absent)))
     with_ = " ".join(f"--with {suggestion(top)}" for top in listed)
     return PackError(
         f"{next(iter(absent.values()))} imports {series(listed)}, which the job doesn't declare",

@@ -16,6 +16,7 @@ import re
 import shutil
 import subprocess
 import sys
+import sysconfig
 import tempfile
 import time
 import weakref
@@ -24,7 +25,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
 from pathlib import Path
-from typing import Any, Final
+from typing import Final, TypeAlias
 from urllib.parse import unquote
 
 import platformdirs
@@ -35,7 +36,8 @@ from packaging.version import Version
 
 from grid.ipc.errors import PackError
 from grid.packing.packages import pinned, settings
-from grid.packing.packages.pinned import OWN_NAME, Package
+from grid.packing.packages.pinned import OWN_NAME, Package, Packages
+from grid.packing.packages.settings import Settings
 from grid.packing.project import PYPROJECT
 from grid.worker.processes import indexes
 from grid.worker.processes.indexes import PYPI, Indexes, without_credentials
@@ -53,6 +55,8 @@ PYPI_FILES: Final = "https://files.pythonhosted.org/"
 LEFTOVERS: Final = ("build", "*.egg-info", "*/*.egg-info")
 """The folders that setuptools writes into a project when it builds it."""
 _LOCAL: Final = re.compile(r"file://([^\s\[#]+)")
+_Variables: TypeAlias = Mapping[str, str]
+"""Environment variables for one run of uv, in addition to this machine's."""
 
 
 @dataclass(frozen=True)
@@ -85,11 +89,11 @@ class Request:
 class Resolver:
     """Runs uv for one job."""
 
-    python: str = f"{sys.version_info.major}.{sys.version_info.minor}"
+    python: str = sysconfig.get_python_version()
     """The job's minor version of Python."""
     interpreter: str = sys.executable
     """An interpreter of that version, with which uv builds packages."""
-    settings: Mapping[str, Any] = field(default_factory=dict)
+    settings: Settings = field(default_factory=dict)
     """The job's own settings of uv (see `settings.py`)."""
     cache: Path = field(default_factory=lambda: platformdirs.user_cache_path("peergrid") / "locks")
     logins: list[str] = field(default_factory=list, repr=False)
@@ -119,11 +123,11 @@ class Resolver:
         defaults = (PYPI, without_credentials(self.machine.default).rstrip("/"))
         return bool(package.index and package.hashes) and package.index in defaults
 
-    def resolve(self, request: Request) -> list[Package]:
+    def resolve(self, request: Request) -> Packages:
         """Return the packages that satisfy a request. Raises PackError."""
         path = None if request.files and not request.caches_files else self._cache_file(request)
         with contextlib.suppress(OSError, ValueError):
-            if path and 0 <= time.time() - path.stat().st_mtime < CACHE_S:
+            if path and is_fresh(path):
                 return pinned.read(path.read_text("utf-8"), self.cache)
         self.logins += settings.logins_in(request.files)
         local = [unquote(url) for text in request.requirements for url in _LOCAL.findall(text)]
@@ -134,7 +138,7 @@ class Resolver:
             self.remember(pinned.write(found, self.temporary).read_bytes(), path)
         return found
 
-    def export(self, folder: Path, *options: str) -> list[Package]:
+    def export(self, folder: Path, *options: str) -> Packages:
         """Return the packages in a lock file of uv, which `options` select. Raises PackError."""
         words = ["export", "--format", "pylock.toml", "--no-header", "--prune", OWN_NAME, *options]
         # pip's index is left out, or uv would take every lock that names PyPI for outdated.
@@ -144,7 +148,7 @@ class Resolver:
         self,
         words: Sequence[str],
         project: Path,
-        variables: Mapping[str, str] | None = None,
+        variables: _Variables | None = None,
         *,
         cwd: Path | None = None,
         timeout_s: float = RESOLVE_S_MAX,
@@ -216,7 +220,7 @@ class Resolver:
                 "uv is not installed, and the script needs packages", "pip install uv"
             ) from None
 
-    def _resolve_with_pips_indexes(self, request: Request) -> list[Package]:
+    def _resolve_with_pips_indexes(self, request: Request) -> Packages:
         """Resolve a request, and search pip's additional indexes if uv has no index at all."""
         variables = self.index_variables
         if own := settings.default_index_in(request.files):
@@ -240,7 +244,7 @@ class Resolver:
             return self._compile(request, variables)
         return found
 
-    def _is_namesake(self, package: Package, variables: Mapping[str, str]) -> bool:
+    def _is_namesake(self, package: Package, variables: _Variables) -> bool:
         """Return whether a private package has a public one's name, under uv's `variables`."""
         try:
             found = self._compile(Request([package.name], complete=True), variables)
@@ -258,7 +262,7 @@ class Resolver:
         hashes = set().union(*(package.hashes for package in public))
         return all(package.hashes & hashes for package in packages)
 
-    def _compile(self, request: Request, variables: Mapping[str, str]) -> list[Package]:
+    def _compile(self, request: Request, variables: _Variables) -> Packages:
         """Choose versions for all platforms, or else for this one, which is all that pip needs."""
         try:
             return self._compile_once(request, variables, "--universal")
@@ -268,9 +272,7 @@ class Resolver:
                 raise
         return self._compile_once(request, variables, "--no-universal")
 
-    def _compile_once(
-        self, request: Request, variables: Mapping[str, str], platforms: str
-    ) -> list[Package]:
+    def _compile_once(self, request: Request, variables: _Variables, platforms: str) -> Packages:
         # uv applies `[tool.uv.sources]` only to a project's dependencies, which must have names.
         named = [text for text in request.requirements if name_of(text)]
         with self.scratch_project(named) as folder:
@@ -296,7 +298,7 @@ class Resolver:
                 self.run([*words, "-o", str(output)], folder, variables, cwd=cwd)
                 found = pinned.read(output.read_text("utf-8"), folder)
                 found = [each for each in found if not _is_among(each, request.installed)]
-                origins = dict.fromkeys((package.name for package in found), PYPI)
+                origins = {package.name: PYPI for package in found}
                 urls = (file.get("url", "") for package in found for file in package.files)
                 if not all(url.startswith(PYPI_FILES) for url in urls):
                     # Only uv's other format says which index a package is from.
@@ -326,8 +328,8 @@ class Resolver:
         # The files count by their contents, because a temporary one has a new path each time.
         texts += [text for _, text in settings.with_included(request.files)]
         request = replace(request, files=())
-        key = repr((request, self.python, self.settings, self.machine, uv, variables, texts))
-        return self.cache / f"{hashlib.sha256(os.fsencode(key)).hexdigest()[:32]}.toml"
+        key = cache_key((request, self.python, self.settings, self.machine, uv, variables, texts))
+        return self.cache / f"{key}.toml"
 
     def remember(self, choice: bytes, path: Path) -> None:
         """Write a file of the cache. A failure only makes the next submission slower."""
@@ -339,6 +341,16 @@ class Resolver:
             files = sorted(self.cache.glob("*.t*"), key=lambda file: file.stat().st_mtime)
             for file in files[:-CACHE_FILES_MAX]:
                 file.unlink(missing_ok=True)
+
+
+def cache_key(inputs: object) -> str:
+    """Return a hash of `repr(inputs)`, by which to name a file of the cache."""
+    return hashlib.sha256(os.fsencode(repr(inputs))).hexdigest()[:32]
+
+
+def is_fresh(path: Path) -> bool:
+    """Return whether a file of the cache is young enough to be reused. Raises OSError."""
+    return 0 <= time.time() - path.stat().st_mtime < CACHE_S
 
 
 def name_of(requirement: str) -> str:

@@ -12,12 +12,13 @@ import re
 from collections.abc import Iterable, Iterator, Mapping
 from itertools import islice
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, TypeAlias
 
 from packaging.utils import canonicalize_name
 
 from grid.ipc.errors import PackError
 from grid.packing.project import PYPROJECT, Project, read_toml
+from grid.packing.terms import TomlTable
 from grid.worker.processes.indexes import without_repeats
 
 NOT_INHERITED: Final = re.compile(
@@ -42,11 +43,11 @@ INCLUDED_MAX: Final = 100
 """The number of requirements files that are searched for an index. Files may include each other."""
 _OPTION: Final = re.compile(r"(?m)^\s*(-i|--index-url|-r|--requirement|-c|--constraint)[\s=]*(\S+)")
 _HASHED: Final = re.compile(r"(?m)^(\w[\w.-]*)\S* *==(.*--hash.*)")
+Settings: TypeAlias = Mapping[str, Any]
+"""The settings of uv by their names, or those of one of its indexes."""
 
 
-def combined(
-    project: Project | None, header: Mapping[str, Any] | None, folder: Path
-) -> dict[str, Any]:
+def combined(project: Project | None, header: Settings | None, folder: Path) -> TomlTable:
     """Return the settings for a script in `folder`.
 
     `header` is the table `[tool.uv]` of its header, or None if it has no header. The header's
@@ -71,7 +72,7 @@ def combined(
     return found
 
 
-def of_project(project: Project | None) -> dict[str, Any]:
+def of_project(project: Project | None) -> TomlTable:
     """Return the nearest settings at or above a project, or above its workspace if it has one."""
     for each in workspace(project).outwards if project else ():
         found = table(each)
@@ -84,7 +85,7 @@ def of_project(project: Project | None) -> dict[str, Any]:
     return {}
 
 
-def sources_of(project: Project | None) -> dict[str, list[dict[str, Any]]]:
+def sources_of(project: Project | None) -> dict[str, list[TomlTable]]:
     """Return the project's `[tool.uv.sources]` by normalized names, in a form that holds anywhere.
 
     Entries that refer to the project's workspace, extras or groups are left out.
@@ -92,7 +93,7 @@ def sources_of(project: Project | None) -> dict[str, list[dict[str, Any]]]:
     found = of_project(project).get("sources")
     if not isinstance(found, dict):
         return {}
-    sources: dict[str, list[dict[str, Any]]] = {}
+    sources: dict[str, list[TomlTable]] = {}
     for name, value in found.items():
         entries = value if isinstance(value, list) else [value]
         sources[canonicalize_name(name)] = [
@@ -113,7 +114,7 @@ def workspace(project: Project) -> Project:
     return project
 
 
-def names_index(settings: Mapping[str, Any]) -> bool:
+def names_index(settings: Settings) -> bool:
     """Return whether the settings name an index that is searched for any package."""
     pip = settings.get("pip", {})
     return any(not each.get("explicit") for each in _indexes(settings)) or any(
@@ -121,7 +122,7 @@ def names_index(settings: Mapping[str, Any]) -> bool:
     )
 
 
-def names_default_index(settings: Mapping[str, Any]) -> bool:
+def names_default_index(settings: Settings) -> bool:
     """Return whether the settings replace PyPI."""
     return any(each.get("default") for each in _indexes(settings)) or any(
         "index-url" in table for table in (settings, settings.get("pip", {}))
@@ -178,14 +179,14 @@ def text_of(file: Path) -> str:
     return data.decode("utf-16" if is_wide else "utf-8-sig", "replace")
 
 
-def table(project: Project) -> dict[str, Any]:
+def table(project: Project) -> TomlTable:
     """Return the table `[tool.uv]` of a project's `pyproject.toml`."""
     tools = project.pyproject.get("tool")
     found = tools.get("uv") if isinstance(tools, dict) else None
     return found if isinstance(found, dict) else {}
 
 
-def _indexes(settings: Mapping[str, Any]) -> list[Mapping[str, Any]]:
+def _indexes(settings: Settings) -> list[Settings]:
     """Return the well-formed indexes. uv itself reports the others."""
     found = settings.get("index")
     return [each for each in found if isinstance(each, dict)] if isinstance(found, list) else []

@@ -16,10 +16,10 @@ import hashlib
 import os
 import shutil
 import sysconfig
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Final
+from typing import Final, TypeAlias
 
 from packaging.version import Version
 
@@ -30,6 +30,7 @@ from grid.packing.packages import pinned, provided, wheels
 from grid.packing.packages.choose import Choice, Wanted, choose
 from grid.packing.packages.pinned import Package
 from grid.packing.packages.resolver import Resolver
+from grid.packing.terms import Notes, PeersIndex
 from grid.protocol import features
 from grid.worker.processes.indexes import PYPI, without_credentials
 
@@ -38,6 +39,8 @@ COMMON_PLATFORM: Final = "x86_64-manylinux_2_28"
 as a Mac, also sends the wheels for this one if the package's index has them.
 """
 NAMES_SHOWN_MAX: Final = 8
+_Wheels: TypeAlias = dict[str, list[Path]]
+"""The files of the wheels that travel, by their packages' names."""
 
 
 @dataclass
@@ -47,7 +50,7 @@ class Shipment:
     python: str
     lock: str | None = None
     wheels: list[str] = field(default_factory=list)
-    notes: list[str] = field(default_factory=list)
+    notes: Notes = field(default_factory=list)
     needs: list[str] = field(default_factory=list)
     env: Mapping[str, str] = field(default_factory=dict)
 
@@ -56,7 +59,7 @@ def pack_packages(
     wanted: Wanted,
     staging: Path,
     cache: Path | None = None,
-    peers_index: Callable[[], str] | None = None,
+    peers_index: PeersIndex = None,
 ) -> Shipment:
     """Choose a job's packages, and ship them (see `choose` and `ship`).
 
@@ -70,7 +73,7 @@ def pack_packages(
     return ship(choice, staging, peers_index)
 
 
-def ship(choice: Choice, staging: Path, peers_index: Callable[[], str] | None = None) -> Shipment:
+def ship(choice: Choice, staging: Path, peers_index: PeersIndex = None) -> Shipment:
     """Write the wheels that travel into the folder `staging`, and return the job's lock.
 
     `peers_index` returns the fingerprint of the default index of this machine's peer, or "" if that
@@ -89,9 +92,7 @@ def ship(choice: Choice, staging: Path, peers_index: Callable[[], str] | None = 
     return shipment
 
 
-def _ship_python_packages(
-    choice: Choice, staging: Path, peers_index: Callable[[], str] | None
-) -> Shipment:
+def _ship_python_packages(choice: Choice, staging: Path, peers_index: PeersIndex) -> Shipment:
     resolver, packages = choice.resolver, choice.packages
     if not packages:
         return Shipment(resolver.python, notes=choice.notes)
@@ -132,9 +133,9 @@ def _ship_python_packages(
     return shipment
 
 
-def _made(resolver: Resolver, packages: Sequence[Package]) -> dict[str, list[Path]]:
+def _made(resolver: Resolver, packages: Sequence[Package]) -> _Wheels:
     """Return the wheels of these packages by their names."""
-    made: dict[str, list[Path]] = {}
+    made: _Wheels = {}
     rest = []
     for package in packages:
         path = package.entry.get("archive", {}).get("path", "")
@@ -153,14 +154,14 @@ def _made(resolver: Resolver, packages: Sequence[Package]) -> dict[str, list[Pat
     return made
 
 
-def _built_from_source(resolver: Resolver, packages: Sequence[Package]) -> dict[str, list[Path]]:
+def _built_from_source(resolver: Resolver, packages: Sequence[Package]) -> _Wheels:
     """Return wheels for public packages that have none on their index.
 
     Most machines refuse to build a package for another member. A wheel with compiled code is left
     out, because it may need this machine's libraries. If the build fails here, it may yet succeed
     on a machine that has a compiler.
     """
-    made: dict[str, list[Path]] = {}
+    made: _Wheels = {}
     for package in packages:
         with contextlib.suppress(PackError):
             built = _fetched(resolver, [package])

@@ -18,7 +18,7 @@ from packaging.specifiers import InvalidSpecifier, SpecifierSet
 
 from grid.ipc.errors import PackError
 from grid.packing.packages import settings
-from grid.packing.packages.pinned import Package
+from grid.packing.packages.pinned import Package, Packages
 from grid.packing.packages.resolver import Request, Resolver, name_of, without_leftovers
 from grid.packing.project import PYPROJECT, REQUIREMENTS, Project, read_toml
 
@@ -31,7 +31,7 @@ class Source:
     """A file that declares packages."""
 
     path: Path
-    read: Callable[[], list[Package]]
+    read: Callable[[], Packages]
     """A function that returns the packages with all of their dependencies. Raises PackError."""
 
     @property
@@ -49,12 +49,12 @@ def of_project(
     dependency group is included if it lists one of `names`.
     """
 
-    def compiled(file: Path, versions: Sequence[Package], *options: str) -> list[Package]:
+    def compiled(file: Path, versions: Sequence[Package], *options: str) -> Packages:
         request = Request(files=[file], preferred=versions, folder=file.parent, options=options)
         return resolver.resolve(request)
 
-    def unlocked(versions: Sequence[Package], *options: str) -> list[Package]:
-        file = main.root / PYPROJECT
+    def unlocked(versions: Sequence[Package], *options: str) -> Packages:
+        file = main.pyproject_path
         words = (each.replace("--group=", f"--group={file}:") for each in options)
         found = compiled(file, versions, *words)
         if not main.name or "build-system" not in main.pyproject:
@@ -62,11 +62,11 @@ def of_project(
         own = Package({"name": main.name, "directory": {"path": str(main.root)}})
         return [*(each for each in found if each.name != own.name), own]
 
-    def locked(*options: str) -> list[Package]:
+    def locked(*options: str) -> Packages:
         # uv writes paths relative to the workspace's root.
         member = ["--package", main.name] if main.name else []
         export = partial(resolver.export, lock.parent, *member, *options)
-        resolver.logins += settings.logins_in([main.root / PYPROJECT])
+        resolver.logins += settings.logins_in([main.pyproject_path])
         with contextlib.suppress(PackError), without_leftovers([main.root]):
             return export(*chosen, "--locked")
         # The settings may demand another version of uv, and an outdated lock may lack the extras.
@@ -76,8 +76,8 @@ def of_project(
         selected = chosen if options else chosen + dev
         return unlocked(frozen, *selected)
 
-    def unreadable() -> list[Package]:
-        read_toml(project.root / PYPROJECT)
+    def unreadable() -> Packages:
+        read_toml(project.pyproject_path)
         return []
 
     main = declaring(project)
@@ -90,11 +90,11 @@ def of_project(
         yield Source(lock, partial(locked, "--no-default-groups"))
         yield Source(lock, locked)
     elif main.name:
-        yield Source(main.root / PYPROJECT, partial(unlocked, preferred, *chosen))
+        yield Source(main.pyproject_path, partial(unlocked, preferred, *chosen))
         if dev:
-            yield Source(main.root / PYPROJECT, partial(unlocked, preferred, *chosen, *dev))
+            yield Source(main.pyproject_path, partial(unlocked, preferred, *chosen, *dev))
     elif PYPROJECT in project.files:
-        yield Source(project.root / PYPROJECT, unreadable)
+        yield Source(project.pyproject_path, unreadable)
     for each in [each for each in project.outwards if REQUIREMENTS in each.files][:1]:
         file = each.root / REQUIREMENTS
         yield Source(file, partial(compiled, file, preferred))
@@ -108,7 +108,7 @@ def declaring(project: Project) -> Project:
 
 def _options_for(project: Project, names: Collection[str]) -> list[str]:
     """Return uv's options for the first extra or group that lists each of these packages."""
-    table = project.pyproject["project"] if project.name else {}
+    table = project.table if project.name else {}
     lists = [("", "", table.get("dependencies"))]
     for option, found in (
         ("--extra", table.get("optional-dependencies")),
@@ -125,7 +125,7 @@ def _options_for(project: Project, names: Collection[str]) -> list[str]:
     return options
 
 
-def of_script(script: Path, resolver: Resolver) -> list[Package]:
+def of_script(script: Path, resolver: Resolver) -> Packages:
     """Return the packages in the lock that `uv lock --script` has written beside a script.
 
     Return [] if there is no such lock. Raises PackError.
@@ -141,9 +141,9 @@ def python_of(project: Project, resolver: Resolver) -> tuple[str, str] | None:
     Return None if this process's Python will do. Raises PackError if no installed Python does.
     """
     project = declaring(project)
-    table = project.pyproject["project"] if project.name else {}
+    table = project.table if project.name else {}
     requires = str(table.get("requires-python", ""))
-    where = f"in {project.root / PYPROJECT}"
+    where = f"in {project.pyproject_path}"
     fits = allows(requires, platform.python_version(), where)
     if fits and not (project.root / ".python-version").is_file():
         return None
@@ -155,7 +155,7 @@ def python_of(project: Project, resolver: Resolver) -> tuple[str, str] | None:
     if fits:
         return None
     raise PackError(
-        f"{project.root / PYPROJECT} requires Python {requires}, but this machine has no such "
+        f"{project.pyproject_path} requires Python {requires}, but this machine has no such "
         f"version that is at least {'.'.join(map(str, PYTHON_MIN))}",
         f"uv python install '{requires}'",
     )

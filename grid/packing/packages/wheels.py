@@ -13,12 +13,11 @@ from __future__ import annotations
 
 import contextlib
 import email
-import hashlib
 import os
 import shutil
 import time
 import zipfile
-from collections.abc import Collection, Mapping
+from collections.abc import Collection
 from functools import partial
 from pathlib import Path
 from typing import BinaryIO, Final
@@ -31,7 +30,8 @@ from grid.ipc.phrases import series
 from grid.packing import archive
 from grid.packing.packages import pinned
 from grid.packing.packages.pinned import Package
-from grid.packing.packages.resolver import Resolver, without_leftovers
+from grid.packing.packages.resolver import Resolver, cache_key, without_leftovers
+from grid.packing.terms import NamedFiles
 
 FETCH_S_MAX: Final = 3600.0
 """The time limit for downloading and building. It allows for gigabytes on a slow connection."""
@@ -59,7 +59,7 @@ def unpacked(resolver: Resolver, packages: Collection[Package], *options: str) -
             with without_leftovers([each.folder for each in packages if each.folder]):
                 _install(resolver, words, folder)
         except PackError as error:
-            names = series(sorted({package.name for package in packages}))
+            names = series(sorted(pinned.names_in(packages)))
             raise PackError(f"{names} can't be fetched or built: {error.message}") from None
         return {
             canonicalize_name(link.parent.name.partition("-")[0]): link.resolve().parents[1]
@@ -84,14 +84,14 @@ def _install(resolver: Resolver, words: list[str], folder: Path) -> None:
             raise error from None
 
 
-def files_in(folder: Path) -> dict[str, Path]:
+def files_in(folder: Path) -> NamedFiles:
     """Return the files of an unpacked wheel by their names in the wheel."""
     return {
         path.relative_to(folder).as_posix(): path for path in folder.rglob("*") if path.is_file()
     }
 
 
-def zipped(files: Mapping[str, Path], resolver: Resolver) -> Path:
+def zipped(files: NamedFiles, resolver: Resolver) -> Path:
     """Return a wheel with these files, from the cache if it is there. Raises PackError."""
     cache = resolver.cache.with_name("wheels")
     with contextlib.suppress(OSError):
@@ -103,7 +103,7 @@ def zipped(files: Mapping[str, Path], resolver: Resolver) -> Path:
             (name, str(path), path.stat().st_size, path.stat().st_mtime_ns)
             for name, path in sorted(files.items())
         ]
-        folder = cache / hashlib.sha256(repr(stamps).encode()).hexdigest()[:32]
+        folder = cache / cache_key(stamps)
         wheel = folder / _file_name(files)
         folder.mkdir(mode=0o700, parents=True, exist_ok=True)
         os.utime(folder)
@@ -124,7 +124,7 @@ def tags_in(text: str) -> list[str]:
     return sorted(tag.strip() for tag in email.message_from_string(text).get_all("Tag", []))
 
 
-def _file_name(files: Mapping[str, Path]) -> str:
+def _file_name(files: NamedFiles) -> str:
     """Return the standard name of the wheel that has these files."""
     info = next(name for name in files if name.split("/")[1:] == ["WHEEL"] and ".dist-info" in name)
     name, _, version = info.partition(".dist-info")[0].rpartition("-")
@@ -133,7 +133,7 @@ def _file_name(files: Mapping[str, Path]) -> str:
     return "-".join((canonicalize_name(name).replace("-", "_"), version, *parts)) + ".whl"
 
 
-def _write(out: BinaryIO, files: Mapping[str, Path]) -> None:
+def _write(out: BinaryIO, files: NamedFiles) -> None:
     with zipfile.ZipFile(out, "w") as wheel:
         for name, source in sorted(files.items()):
             with source.open("rb") as file:

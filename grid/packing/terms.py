@@ -1,0 +1,35 @@
+"""The types that many steps of packing pass to each other, and the parts of a module's name."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from pathlib import Path
+from typing import Any, TypeAlias
+
+FileSpec: TypeAlias = tuple[str, Path]
+"""A path, folder or pattern of `--file`, and the folder that it is relative to."""
+ImportSites: TypeAlias = dict[str, str]
+"""Maps the dotted name of each module to the "file:line" of an import of it."""
+InputPaths: TypeAlias = dict[str, str]
+"""Maps the name of each input file in the job's manifest to its path on this machine."""
+JobOptions: TypeAlias = Mapping[str, Any]
+"""The options of a job by their names, from the command line or the script's header."""
+NamedFiles: TypeAlias = dict[str, Path]
+"""Maps each name in a tarball, a wheel or a model to the file on this machine."""
+Notes: TypeAlias = list[str]
+"""Remarks and warnings for the user. Each step of packing appends its own."""
+OrderedSet: TypeAlias = dict[str, None]
+"""Strings without repetitions, in the order in which they were added."""
+PeersIndex: TypeAlias = Callable[[], str] | None
+"""Returns the fingerprint of the default index of this machine's peer, or "" if it is unknown."""
+Sizes: TypeAlias = dict[str, int]
+"""Maps the path or name of each file to its size in bytes."""
+TomlTable: TypeAlias = dict[str, Any]
+"""A table of a TOML file."""
+Words: TypeAlias = list[str]
+"""A command, or a part of one, with one string for each argument."""
+
+
+def top_level(module: str) -> str:
+    """Return the first part of a module's dotted name, such as "os" for "os.path"."""
+    return module.partition(".")[0]
