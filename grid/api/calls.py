@@ -36,6 +36,7 @@ from grid.api.session.current import current
 from grid.api.session.function_table import Fixed, function_name
 from grid.api.session.session import Session
 from grid.api.stages import feed, progress
+from grid.api.stages.call_types import Args, Function, Iterables, Kwargs
 from grid.api.stages.dependent_map import DependentMap, has_futures
 from grid.api.stages.map_stage import MapStage
 from grid.api.stages.submit_stage import GridFuture, SubmitStage
@@ -279,9 +280,9 @@ class Options:
         self,
         session: Session,
         future: GridFuture,
-        function: Callable[..., Any],
-        args: tuple[Any, ...],
-        kwargs: dict[str, Any],
+        function: Function,
+        args: Args,
+        kwargs: Kwargs,
     ) -> None:
         """Do the same as `submit`, but with a `future` that the caller has created."""
         known = session.open_functions
@@ -293,7 +294,7 @@ class Options:
     def start(
         self,
         function: Callable[..., T],
-        iterables: tuple[Iterable[Any], ...],
+        iterables: Iterables,
         ordered: bool,
         return_exceptions: bool,
     ) -> MapStage | DependentMap:
@@ -344,7 +345,7 @@ class _Entry:
 
     __slots__ = ("captures", "function", "stage", "states", "used")
 
-    def __init__(self, stage: SubmitStage, function: Callable[..., Any]) -> None:
+    def __init__(self, stage: SubmitStage, function: Function) -> None:
         self.stage = stage
         self.used = -1
         """The number of the latest call that was added to the stage."""
@@ -369,9 +370,7 @@ class _Entry:
     def _forget(self, _: Any) -> None:
         self.captures = None
 
-    def stale(
-        self, function: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]
-    ) -> bool:
+    def stale(self, function: Function, args: Args, kwargs: Kwargs) -> bool:
         """Return whether a call with these arguments needs a new stage.
 
         A new stage is needed if this stage is closed. It is also needed if the function has changed
@@ -404,10 +403,10 @@ class OpenFunctions:
         self,
         session: Session,
         future: GridFuture,
-        function: Callable[..., Any],
+        function: Function,
         options: wire.Options,
-        args: tuple[Any, ...],
-        kwargs: dict[str, Any],
+        args: Args,
+        kwargs: Kwargs,
         name: str = "",
     ) -> None:
         """Add the call to the open stage of its function, or to a new stage.
@@ -445,7 +444,7 @@ class OpenFunctions:
         name = function_name(function)
         self.submit(session, future, _apply, options, (function, *args), kwargs, name)
 
-    def _is_fresh(self, function: Callable[..., Any], caller: object, old: _Entry | None) -> bool:
+    def _is_fresh(self, function: Function, caller: object, old: _Entry | None) -> bool:
         """Count a function that needs a new stage. Return True if it should go to `_apply`.
 
         Each `caller` has its own count, because tasks and limited executors can't share stages.
@@ -465,7 +464,7 @@ class OpenFunctions:
         return count > FRESH_CALLABLES_MAX
 
 
-def identity_of(function: Callable[..., Any]) -> object:
+def identity_of(function: Function) -> object:
     """Return a key for a callable, which need not be hashable. It is valid while that lives."""
     # Python creates a new object at each access to a bound method.
     if type(function) is types.MethodType:
@@ -473,7 +472,7 @@ def identity_of(function: Callable[..., Any]) -> object:
     return id(function)
 
 
-def _kind(function: Callable[..., Any]) -> Any:
+def _kind(function: Function) -> Any:
     """Return a key that is equal for callables with the same code, such as a loop's lambdas."""
     if isinstance(function, types.FunctionType):
         return function.__code__

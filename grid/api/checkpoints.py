@@ -62,6 +62,7 @@ from grid.api.session.attempts import TASK_GENERATORS, Attempt, generator_states
 from grid.api.session.current import current
 from grid.api.session.session import Session
 from grid.api.session.setups import SETUPS
+from grid.api.stages.call_types import Reduced
 from grid.api.stages.stored_results import spent
 from grid.api.stages.submit_stage import SubmitStage
 from grid.ipc import segment_format, wire
@@ -379,7 +380,7 @@ class _Call:
     def __init__(self, function: Any, *arguments: Any) -> None:
         self._call = function, arguments
 
-    def __reduce__(self) -> tuple[Any, ...]:
+    def __reduce__(self) -> Reduced:
         return self._call
 
 

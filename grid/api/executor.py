@@ -34,7 +34,7 @@ from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import BrokenExecutor, Future
 from functools import partial
-from typing import Any, NamedTuple, ParamSpec, TypedDict, TypeVar, Unpack
+from typing import Any, NamedTuple, ParamSpec, TypeAlias, TypedDict, TypeVar, Unpack
 
 import msgspec
 
@@ -44,7 +44,9 @@ from grid.api.session import initializers, refusals, task_output
 from grid.api.session.current import current
 from grid.api.session.function_table import function_name
 from grid.api.session.session import Session
+from grid.api.stages.call_types import Args, Deadline, Function, Iterables, Kwargs, deadline_after
 from grid.api.stages.dependent_map import DependentMap
+from grid.api.stages.futures import OnDone
 from grid.api.stages.map_stage import MapStage
 from grid.api.stages.outcomes import CANCELLED, Outcome
 from grid.api.stages.submit_stage import GridFuture, flush_all
@@ -70,6 +72,8 @@ _limited: dict[int, object] = {}
 """The numbers by which the leader knows the executors with `max_workers`. `shutdown` frees its
 executor's number, so that a later executor's calls can continue the same stages.
 """
+_InitializerKey: TypeAlias = tuple[int, ...]
+"""Identifies an executor's initializer, and is the same in every run of the script."""
 
 
 class LimitedFuture(GridFuture):
@@ -104,9 +108,9 @@ class LimitedFuture(GridFuture):
 
 class _Call(NamedTuple):
     future: Any
-    function: Callable[..., Any]
-    args: tuple[Any, ...]
-    kwargs: dict[str, Any]
+    function: Function
+    args: Args
+    kwargs: Kwargs
 
 
 class _EarlierNames(TypedDict, total=False):
@@ -179,7 +183,7 @@ class Executor(concurrent.futures.Executor):
         self._initializer = initializer
         self._initargs = initargs
         # Workers use this key to remember that they have run the initializer.
-        self._number: tuple[int, ...] = ()
+        self._number: _InitializerKey = ()
         self._prepared: dict[Any, _Prepared] = {}
         self._lock = threading.RLock()
         """The lock that guards the attributes below. The thread that receives all results takes
@@ -222,11 +226,11 @@ class Executor(concurrent.futures.Executor):
 
     def _start(
         self,
-        function: Callable[..., Any],
-        args: tuple[Any, ...],
-        kwargs: dict[str, Any],
-        on_done: Callable[[Future[Any]], None] | None = None,
-        on_settled: Callable[[Future[Any]], None] | None = None,
+        function: Function,
+        args: Args,
+        kwargs: Kwargs,
+        on_done: OnDone | None = None,
+        on_settled: OnDone | None = None,
         may_raise: bool = False,
     ) -> Future[Any]:
         """Submit a function that `_prepare` has returned.
@@ -284,7 +288,7 @@ class Executor(concurrent.futures.Executor):
             raise ValueError("chunksize must be >= 1.")
         if buffersize is not None and buffersize < 1:
             raise ValueError("buffersize must be None or > 0")
-        deadline = None if timeout is None else time.monotonic() + timeout
+        deadline = deadline_after(timeout)
         self._check()
         if not iterables:
             return iter(())
@@ -297,9 +301,7 @@ class Executor(concurrent.futures.Executor):
             iterables = tuple(list(column) for column in zip(*rows, strict=True)) or ((),)
         return self._start_map(self._prepare(fn), iterables).results(deadline)
 
-    def _start_map(
-        self, function: Callable[..., Any], iterables: tuple[Iterable[Any], ...]
-    ) -> MapStage | DependentMap:
+    def _start_map(self, function: Function, iterables: Iterables) -> MapStage | DependentMap:
         """Start an unlimited map of a function from `_prepare`, and return its stage."""
         stage = self._calls.start(function, iterables, True, False)
         self._stages.add(stage)
@@ -472,8 +474,8 @@ class Executor(concurrent.futures.Executor):
     def _map_some(
         self,
         fn: Callable[..., T],
-        rows: Iterator[tuple[Any, ...]],
-        deadline: float | None,
+        rows: Iterator[Args],
+        deadline: Deadline,
         size: int,
         buffersize: int | None,
     ) -> Iterator[T]:
@@ -544,7 +546,7 @@ class Executor(concurrent.futures.Executor):
             self._session.callbacks.complete(waiting, Outcome(error=BrokenExecutor(self._broken)))
 
 
-def _each(function: Callable[..., T], rows: list[tuple[Any, ...]]) -> list[T]:
+def _each(function: Callable[..., T], rows: list[Args]) -> list[T]:
     return [function(*row) for row in rows]
 
 
@@ -553,17 +555,17 @@ class _Prepared:
     process.
     """
 
-    _done: dict[tuple[int, ...], str | Callable[[], None]] | None = None
+    _done: dict[_InitializerKey, str | Callable[[], None]] | None = None
     """In a worker, the initializers that have run with the same globals. Each has its error, or the
     result of `initializers.run`.
     """
 
     def __init__(
         self,
-        function: Callable[..., Any],
-        number: tuple[int, ...],
+        function: Function,
+        number: _InitializerKey,
         initializer: Callable[..., object],
-        initargs: tuple[Any, ...],
+        initargs: Args,
     ) -> None:
         self.func = function
         self._number = number
@@ -599,13 +601,13 @@ class _Prepared:
         return self.func(*args, **kwargs)
 
 
-_latest: dict[str, tuple[int, ...]] = {}
+_latest: dict[str, _InitializerKey] = {}
 """The key of the executor for which each initializer has last run in this worker, by its name."""
 _numbering = threading.Lock()
-_numbered: tuple[int, ...] = (-1, -1, 0, -1)
+_numbered: _InitializerKey = (-1, -1, 0, -1)
 
 
-def _number_initializer() -> tuple[int, ...]:
+def _number_initializer() -> _InitializerKey:
     """Return a new key for an executor's initializer. Every run of the script produces the same
     sequence of keys.
     """

@@ -34,7 +34,14 @@ from grid.api.folders import large_files, unsent_messages
 from grid.api.pickling import values
 from grid.api.pickling.values import note_read
 from grid.api.remote_files import fs
-from grid.api.remote_files.extents import IN_CATALOGUE, Extent, ExtentReader, cut, materialize
+from grid.api.remote_files.extents import (
+    IN_CATALOGUE,
+    Extent,
+    ExtentReader,
+    Holders,
+    cut,
+    materialize,
+)
 from grid.api.session.current import attached, current
 from grid.api.session.session import Session
 from grid.ipc import wire
@@ -53,7 +60,7 @@ from grid.ipc.patterns import (
 
 HOLDERS_KNOWN_MAX = 200_000
 """The length above which `_holders` is cleared. `grid://` can hold about this many blobs."""
-_holders: dict[str, tuple[str, ...]] = {}
+_holders: dict[str, Holders] = {}
 """The ids of the machines that hold each blob of `grid://`, as of this process's last listing."""
 
 
@@ -353,7 +360,7 @@ def files(pattern: str | os.PathLike[str] = "**") -> list[File]:
     if fs.is_url(text):
         return _in_catalogue(text)
     session = attached()
-    folder = _script_folder(session)
+    folder = script_folder()
     submitted = session is not None and bool(session.setup.inputs)
     # The standard library may differ between machines. A submitted job therefore ignores this
     # machine's library files, and lists only those that were sent with the job.
@@ -383,7 +390,7 @@ def files(pattern: str | os.PathLike[str] = "**") -> list[File]:
     return sorted(found.values())
 
 
-def _near(blob: str, holders: tuple[str, ...]) -> tuple[str, ...]:
+def _near(blob: str, holders: Holders) -> Holders:
     """Return the ids of the machines that hold `blob`. Tasks that read the blob should preferably
     run on those machines.
     """
@@ -444,10 +451,7 @@ def _to_here(name: str, folder: str) -> str:
 
 def script_folder() -> str:
     """Return the folder that patterns are relative to."""
-    return _script_folder(attached())
-
-
-def _script_folder(session: Session | None) -> str:
+    session = attached()
     if session is not None and session.setup.script:
         return os.path.dirname(os.path.abspath(session.setup.script))
     main = getattr(sys.modules.get("__main__"), "__file__", None)

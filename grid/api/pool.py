@@ -37,6 +37,8 @@ from grid.api.pickling.definitions import SCALARS
 from grid.api.pool_results import AsyncResult, Callback, IMapIterator, as_in_a_pool
 from grid.api.session.current import current, is_embedded, is_forked
 from grid.api.session.function_table import Fixed, function_name
+from grid.api.stages.call_types import Args, Function, Kwargs
+from grid.api.stages.futures import OnDone
 
 CHUNKS_PER_PROCESS: Final = 4
 """Without a `chunksize`, a map makes this many chunks for each process, like a standard pool."""
@@ -237,7 +239,7 @@ class Pool:
         if not self._is_running:
             raise ValueError("Pool not running")
 
-    def _wrap(self, func: Callable[..., Any], for_chunks: bool = False) -> Fixed:
+    def _wrap(self, func: Function, for_chunks: bool = False) -> Fixed:
         """Return the function to send. Calls of one global function share theirs."""
         known = self._fixed.get((func, for_chunks)) if _is_global(func) else None
         self._warn_of_new_globals(func)
@@ -250,7 +252,7 @@ class Pool:
                 self._fixed[func, for_chunks] = known
         return known
 
-    def _warn_of_new_globals(self, func: Callable[..., Any]) -> None:
+    def _warn_of_new_globals(self, func: Function) -> None:
         """Warn if `func` uses a global of which a forked process would have an earlier value."""
         now = vars(sys.modules["__main__"])
         names = self._used.get(func) if _is_global(func) else None
@@ -271,7 +273,7 @@ class Pool:
 
     def _in_chunks(
         self,
-        func: Callable[..., Any],
+        func: Function,
         as_rows: Callable[[Sequence[Any]], Iterable[Any]],
         iterable: Iterable[Any],
         size: int | None,
@@ -301,7 +303,7 @@ class Pool:
         func, bound, keywords = _split(func)
         function = self._wrap(func, for_chunks=size > 1)
 
-        def start(chunk: list[Any], on_settled: Callable[[Future[Any]], None]) -> Future[Any]:
+        def start(chunk: list[Any], on_settled: OnDone) -> Future[Any]:
             if size > 1:
                 args = zip(chunk), bound, keywords
                 return self._executor._start(function, args, {}, None, on_settled)
@@ -327,7 +329,7 @@ _call_each: Any = lambda function, rows, bound, keywords: (  # noqa: E731
 """Runs a chunk. A lambda is sent with its code, so workers of earlier releases can run it too."""
 
 
-def _split(func: Any) -> tuple[Callable[..., Any], tuple[Any, ...], dict[str, Any]]:
+def _split(func: Any) -> tuple[Function, Args, Kwargs]:
     """Return the plain function behind a callable, and the arguments and keywords bound to it."""
     if type(func) is partial:
         function, bound, keywords = _split(func.func)
@@ -339,7 +341,7 @@ def _split(func: Any) -> tuple[Callable[..., Any], tuple[Any, ...], dict[str, An
     return func, (), {}
 
 
-def _has_objects(func: Callable[..., Any]) -> bool:
+def _has_objects(func: Function) -> bool:
     """Return True if something is bound to a callable that a task could change."""
     _, bound, keywords = _split(func)
     return any(type(value) not in SCALARS for value in (*bound, *keywords.values()))

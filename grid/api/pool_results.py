@@ -19,9 +19,10 @@ from typing import Any, Self, TypeAlias
 from grid.api.channel.condition import Condition
 from grid.api.errors import RemoteTraceback
 from grid.api.session.current import current
+from grid.api.stages.call_types import Deadline, deadline_after
+from grid.api.stages.futures import OnDone
 
 Callback: TypeAlias = Callable[[Any], object] | None
-_OnDone: TypeAlias = Callable[[Future[Any]], None]
 
 
 class as_in_a_pool:
@@ -37,7 +38,7 @@ class as_in_a_pool:
             BaseException.__setattr__(error, "__cause__", standard)
 
 
-def _ends_by(future: Future[Any], deadline: float | None) -> bool:
+def _ends_by(future: Future[Any], deadline: Deadline) -> bool:
     """Wait for a call until the monotonic time `deadline`, and return whether it has ended."""
     try:
         future.exception(_left_s(deadline))
@@ -46,11 +47,7 @@ def _ends_by(future: Future[Any], deadline: float | None) -> bool:
     return True
 
 
-def _deadline(timeout: float | None) -> float | None:
-    return None if timeout is None else time.monotonic() + timeout
-
-
-def _left_s(deadline: float | None) -> float | None:
+def _left_s(deadline: Deadline) -> float | None:
     return None if deadline is None else max(0.0, deadline - time.monotonic())
 
 
@@ -65,7 +62,7 @@ class AsyncResult:
 
     def __init__(
         self,
-        starts: Sequence[Callable[[_OnDone | None], Future[Any]]],
+        starts: Sequence[Callable[[OnDone | None], Future[Any]]],
         is_map: bool,
         callback: Callback = None,
         error_callback: Callback = None,
@@ -95,7 +92,7 @@ class AsyncResult:
 
     def wait(self, timeout: float | None = None) -> None:
         """Wait until the result is ready, or for `timeout` seconds."""
-        deadline = _deadline(timeout)
+        deadline = deadline_after(timeout)
         has_ended = all(_ends_by(future, deadline) for future in self._futures)
         if has_ended and self._called_back is not None:
             self._called_back.wait(_left_s(deadline))
@@ -115,7 +112,7 @@ class AsyncResult:
             values = [future.result() for future in futures]
         return list(itertools.chain.from_iterable(values)) if self._is_map else values[0]
 
-    def _calling_back(self, count: int, callback: Callback, error_callback: Callback) -> _OnDone:
+    def _calling_back(self, count: int, callback: Callback, error_callback: Callback) -> OnDone:
         """Return the function that calls back when the last of `count` futures is done."""
         # The last future may be done before `_futures` is assigned, so they are collected here too.
         ended: list[Future[Any]] = []
@@ -153,7 +150,7 @@ class IMapIterator:
 
     def __init__(
         self,
-        start: Callable[[list[Any], _OnDone], Future[Any]],
+        start: Callable[[list[Any], OnDone], Future[Any]],
         iterable: Iterable[Any],
         size: int,
         is_ordered: bool,
@@ -229,7 +226,7 @@ class IMapIterator:
     def next(self, timeout: float | None = None) -> Any:
         """Return the next result. Raises `multiprocessing.TimeoutError` after `timeout` seconds."""
         if not self._values:
-            deadline = _deadline(timeout)
+            deadline = deadline_after(timeout)
             if not self._futures and not self._wait(self._has_next, timeout):
                 raise multiprocessing.TimeoutError
             if not self._futures:

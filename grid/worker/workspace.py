@@ -25,12 +25,13 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass, field, replace
 from functools import cached_property, partial
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, TypeAlias
 
 import msgspec
 import trio
 
-from dht.core.identity import PeerId
+from dht.core.callbacks import Clock, NameOf
+from dht.core.identity import PeerId, short_id
 from dht.supervision import Nursery
 from grid.ipc import patterns, secrets, wire
 from grid.ipc.reuse import book
@@ -93,6 +94,8 @@ LANES_KEPT_MAX = 64
 """The number of jobs whose lane stays in memory after they have left this machine, so that their
 leaders can still collect it.
 """
+_Variables: TypeAlias = dict[str, str]
+"""Environment variables by name."""
 
 
 @dataclass
@@ -145,8 +148,8 @@ class Services:
     changes the file's ctime. Without the callback, the `grid://` file system would take that change
     as a sign of damage (see `Loans`).
     """
-    wall_s: Callable[[], float] = time.time
-    name_of: Callable[[PeerId], str] = lambda peer: peer.hex()[:8]
+    wall_s: Clock = time.time
+    name_of: NameOf = short_id
     """A function that returns a machine's name for a message to the user."""
     lanes: dict[JobId, LaneRecorder] = field(default_factory=dict)
     """This machine's part of the traces of its recent jobs, with the most recent job last."""
@@ -377,7 +380,7 @@ class _Builder:
             place = partial(_place, self._code, os.path.dirname(spec.script).lstrip("/"))
             await inputs.lay_out(place, replaces=inherited is not None)
 
-    async def variables(self, environment: Environment, sealed: dict[str, str]) -> dict[str, str]:
+    async def variables(self, environment: Environment, sealed: _Variables) -> _Variables:
         """Return the environment variables of the job's processes, and fill the model cache."""
         spec = self._spec
         # Nobody watches a notebook that a job executes, so it gets no progress bars.
@@ -393,7 +396,7 @@ class _Builder:
         return variables | dict(spec.env) | sealed
 
     async def setup(
-        self, epoch: int, caller: Caller | None, variables: dict[str, str], sealed: dict[str, str]
+        self, epoch: int, caller: Caller | None, variables: _Variables, sealed: _Variables
     ) -> wire.Setup:
         """Return the first message to each of the job's processes."""
         spec, services, data = self._spec, self._services, self._data
@@ -441,7 +444,7 @@ class _Builder:
             fills_placeholders=self.stubs is not None,
             placeholders=self.stubs.folder if self.stubs else "",
             script_copy_bytes=copy_bytes,
-            worker_copy_bytes=copy_bytes // max(self._services.slots.total, 1),
+            worker_copy_bytes=copy_bytes // max(services.slots.total, 1),
             defers_inputs=data.inputs is not None and data.inputs.is_deferred,
             in_place=spec.in_place is not None,
             kind=self._kind,
@@ -460,7 +463,7 @@ class _Builder:
 
         # The callback must not refer to `self`. It outlives the job, and would keep the job's data
         # in memory.
-        def gpu_variables(leased: tuple[str, ...], asked: bool) -> dict[str, str]:
+        def gpu_variables(leased: tuple[str, ...], asked: bool) -> _Variables:
             return gpu_devices.variables(services.slots.gpus, leased, asked or all_see_gpus)
 
         self._processes = await services.slots.pool.open_job(
@@ -615,7 +618,7 @@ async def fetch_segment(data: JobData, held: HeldSegment) -> None:
     except Exception as error:
         if held.body is None and isinstance(error.__cause__, StoreFull):
             raise
-        log.debug("job %s: a segment can't be fetched: %s", data.job.hex()[:8], error)
+        log.debug("job %s: a segment can't be fetched: %s", short_id(data.job), error)
 
 
 async def _choose_sandbox(

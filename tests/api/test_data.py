@@ -230,7 +230,7 @@ def test_file_of_a_notebook_is_read_where_it_lies(
     (tmp_path / "a.txt").write_text("here")
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(files_module.unsent_messages, "is_session", lambda setup: True)
-    monkeypatch.setattr(files_module, "_script_folder", lambda session: str(tmp_path))
+    monkeypatch.setattr(files_module, "script_folder", lambda: str(tmp_path))
     (file,) = grid.files("*.txt")
     monkeypatch.chdir("/")
     assert read(pickle.loads(pickle.dumps(file))) == ("a.txt", 4, "here")
@@ -247,7 +247,7 @@ def test_files_of_a_submitted_job(
     submitted: FakePeer, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(files_module, "_script_folder", lambda session: str(tmp_path))
+    monkeypatch.setattr(files_module, "script_folder", lambda: str(tmp_path))
     (tmp_path / "c").mkdir()
     (tmp_path / "c/small.txt").write_text("small")
     (tmp_path / "c/large.txt").symlink_to(tmp_path / "fetched")

@@ -19,7 +19,7 @@ import sys
 import threading
 import time
 import weakref
-from typing import Any, Final
+from typing import Final
 
 from grid.api.actors import parcels
 from grid.api.channel import open_stages
@@ -29,7 +29,8 @@ from grid.api.folders.effects import TaskEffects
 from grid.api.folders.merging import siblings
 from grid.api.session import task_output
 from grid.api.session.session import Session
-from grid.api.stages.outcomes import Outcome
+from grid.api.stages.call_types import Args
+from grid.api.stages.outcomes import Loaded, Outcome
 from grid.api.stages.submit_stage import GridFuture
 from grid.ipc import wire
 
@@ -117,7 +118,7 @@ class ActorCalls(open_stages.Stage):
             self.fail(session.error)
         return future
 
-    def repeat(self, actor: bytes, args: tuple[Any, ...]) -> ActorFuture | None:
+    def repeat(self, actor: bytes, args: Args) -> ActorFuture | None:
         """Return the finished future of a call whose answer has come ahead, or None.
 
         This is a shortcut for the commonest case of `call`, on which the speed of a replay depends.
@@ -264,7 +265,7 @@ class _Answer(Outcome):
         self.was_read = False
         self._parcel = parcel
 
-    def load(self, index: int) -> tuple[Any, BaseException | None]:
+    def load(self, index: int) -> Loaded:
         try:
             if self.failed:
                 return None, parcels.error_of(self._parcel)
@@ -293,7 +294,8 @@ class _Error(_Answer):
 
 def _text_of(answer: wire.Parcel) -> bytes | tuple[str, int]:
     if answer.printed == parcels.STORED:
-        return answer.blobs[-1][0].hex(), answer.blobs[-1][1]
+        blob, size = answer.blobs[-1]
+        return blob.hex(), size
     return answer.printed
 
 

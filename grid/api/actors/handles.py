@@ -18,6 +18,7 @@ from grid.api.needs import ACTORS, GPUS, need
 from grid.api.pickling import serialize
 from grid.api.session.current import current
 from grid.api.session.function_table import function_name
+from grid.api.stages.call_types import Args, Function, Kwargs, Reduced
 from grid.api.stages.outcomes import Outcome
 from grid.ipc import segment_format, wire
 
@@ -60,7 +61,7 @@ class Actor:
     def __hash__(self) -> int:
         return int.from_bytes(self._identity[:7])
 
-    def __reduce__(self) -> tuple[Any, ...]:
+    def __reduce__(self) -> Reduced:
         return Actor, (self._identity, self._name, self._methods)
 
 
@@ -84,16 +85,16 @@ class Method:
     def __repr__(self) -> str:
         return f"<method {self.__name__} of {self._actor!r}>"
 
-    def __reduce__(self) -> tuple[Any, ...]:
+    def __reduce__(self) -> Reduced:
         return getattr, (self._actor, self.__name__)
 
 
 def create(
     options: wire.Options,
     stateless: bool,
-    factory: Callable[..., Any],
-    args: tuple[Any, ...],
-    kwargs: dict[str, Any],
+    factory: Function,
+    args: Args,
+    kwargs: Kwargs,
 ) -> Actor:
     """Make an actor as `grid.api.calls.Options.actor` describes, and return its handle."""
     if not callable(factory):
@@ -139,7 +140,7 @@ def create(
     return Actor(bytes.fromhex(reply.text), name, methods)
 
 
-def _call(actor: bytes, method: str, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Future[Any]:
+def _call(actor: bytes, method: str, args: Args, kwargs: Kwargs) -> Future[Any]:
     session = current()
     calls: ActorCalls | None = session.actor_calls
     if calls is not None and not kwargs and (future := calls.repeat(actor, (*args, method))):
@@ -157,7 +158,7 @@ def _call(actor: bytes, method: str, args: tuple[Any, ...], kwargs: dict[str, An
     return calls_of(session).call(actor, digest, arguments)
 
 
-def _methods_of(factory: Callable[..., Any]) -> tuple[str, ...] | None:
+def _methods_of(factory: Function) -> tuple[str, ...] | None:
     """Return the names of the object's public methods, or None if only the object knows them."""
     if not isinstance(factory, type) or hasattr(factory, "__getattr__"):
         return None

@@ -17,6 +17,7 @@ from grid.api.errors import TaskError, UnpicklableResult
 from grid.api.pickling import placeholders
 from grid.api.pickling.unsendable import unpicklable
 from grid.api.session.in_process import DoneFuture
+from grid.api.stages.call_types import Function
 from grid.ipc import wire
 
 _objects: list[Future[Any]] = []
@@ -25,7 +26,7 @@ _running: dict[bytes, None] = {}
 _lock = threading.RLock()
 
 
-def create(factory: Callable[..., Any], arguments: wire.Parcel) -> bytes:
+def create(factory: Function, arguments: wire.Parcel) -> bytes:
     """Make an actor, and return its identity."""
     _, args, kwargs = parcels.unpack_call(arguments)()
     made = _outcome(lambda: factory(*args, **kwargs))

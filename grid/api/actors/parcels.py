@@ -22,6 +22,7 @@ from grid.api.pickling.class_table import ClassTable
 from grid.api.pickling.definitions import SCALARS
 from grid.api.pickling.paths import relocatable
 from grid.api.pickling.values import BlobRead, Pickled, pickle_call, pickle_value
+from grid.api.stages.call_types import Args, Kwargs
 from grid.api.stages.outcomes import Failure
 from grid.ipc import segment_format, wire
 
@@ -58,9 +59,7 @@ def pack(value: Any, inline_bytes_max: int) -> wire.Parcel:
     return _wrap(pickle_value(value, table), table, inline_bytes_max)
 
 
-def pack_call(
-    actor: bytes, method: str, args: tuple[Any, ...], kwargs: dict[str, Any]
-) -> tuple[bytes, wire.Parcel]:
+def pack_call(actor: bytes, method: str, args: Args, kwargs: Kwargs) -> tuple[bytes, wire.Parcel]:
     """Return the digest of a call, and a parcel that `unpack_call` reads.
 
     This waits for the futures among the arguments, and raises DependencyError if one fails. The
@@ -81,7 +80,7 @@ def pack_call(
     return digest.digest(), _wrap(item, table, ARGUMENT_BYTES_MAX)
 
 
-def scalar_digest(actor: bytes, args: tuple[Any, ...]) -> bytes:
+def scalar_digest(actor: bytes, args: Args) -> bytes:
     """Return the digest that `pack_call` gives a small call, in half of its time, or b"".
 
     `args` ends with the method's name. This works only if all arguments are scalars.
@@ -181,7 +180,7 @@ def error_of(parcel: wire.Parcel) -> BaseException | None:
     return Failure(wire.Failure(0, 0, *parcel.error), bytes(fetch(parcel))).load(0)[1]
 
 
-def unpack_call(parcel: wire.Parcel) -> Callable[[], tuple[str, list[Any], dict[str, Any]]]:
+def unpack_call(parcel: wire.Parcel) -> Callable[[], tuple[str, list[Any], Kwargs]]:
     """Fetch a call, and return a function that unpickles its method's name and its arguments.
 
     The steps are apart because a failure of the first is the machine's, and one of the second is
@@ -191,7 +190,7 @@ def unpack_call(parcel: wire.Parcel) -> Callable[[], tuple[str, list[Any], dict[
     for blob, size in parcel.blobs:
         requests.current().fetch(blob.hex(), size)
 
-    def unpickle() -> tuple[str, list[Any], dict[str, Any]]:
+    def unpickle() -> tuple[str, list[Any], Kwargs]:
         (*args, method), kwargs = load(data)
         if parcel.blobs:
             args = [refs.resolve(value, copy=True) for value in args]

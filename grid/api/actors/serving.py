@@ -29,6 +29,7 @@ from grid.api.session import interruptions, task_output
 from grid.api.session.attempts import generator_states, restore_generators
 from grid.api.session.current import current
 from grid.api.session.session import Session
+from grid.api.stages.call_types import Function, Kwargs
 from grid.ipc import wire
 
 SAVE_AFTER_S: Final = 1.0
@@ -54,7 +55,7 @@ _REPLAYED: Final = wire.Parcel(b"")
 
 
 def serve(
-    factory: Callable[..., Any],
+    factory: Function,
     data: bytes,
     blobs: tuple[tuple[bytes, int], ...],
     stateless: bool,
@@ -139,9 +140,7 @@ class _Server(open_stages.Stage):
             pass
         return start
 
-    def build(
-        self, start: wire.ActorStart, factory: Callable[..., Any], arguments: wire.Parcel
-    ) -> None:
+    def build(self, start: wire.ActorStart, factory: Function, arguments: wire.Parcel) -> None:
         """Make the object from its snapshot, or else with its constructor."""
         self._number = start.first
         if start.snapshot is None:
@@ -181,9 +180,7 @@ class _Server(open_stages.Stage):
             if work.save:
                 self._save()
 
-    def _as_caller(
-        self, number: int, function: Callable[..., Any], args: list[Any], kwargs: dict[str, Any]
-    ) -> Any:
+    def _as_caller(self, number: int, function: Function, args: list[Any], kwargs: Kwargs) -> Any:
         """Run the method of call `number`, and wait for the calls that it makes itself."""
         session = self._session
         session.caller.begin(number)

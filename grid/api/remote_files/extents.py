@@ -21,7 +21,7 @@ import hashlib
 import io
 import os
 from collections.abc import Iterator, Sequence
-from typing import IO, Any, NamedTuple
+from typing import IO, Any, NamedTuple, TypeAlias
 
 from grid.api.errors import GridError
 from grid.api.remote_files import fs_link
@@ -44,6 +44,8 @@ The filesystem's catalogue (its table of files) knows which peers really hold th
 doesn't list those peers, because they change over time. An extent may be part of a task's
 arguments, and a restarted script reuses a task's earlier result only if the arguments are the same.
 """
+Holders: TypeAlias = tuple[str, ...]
+"""The hex ids of the peers that hold a blob."""
 
 
 class External(abc.ABC):
@@ -67,7 +69,7 @@ class Extent(NamedTuple):
     size: int
     offset: int
     length: int
-    holders: tuple[str, ...] = ()
+    holders: Holders = ()
     """The hex ids of peers that held the blob, or `IN_CATALOGUE`. Peers are listed only if the job
     has no record of where the blob is.
     """

@@ -218,8 +218,9 @@ class Pairing:
                 if is_seeded or not self._tasks.get(key):
                     continue
                 source = self._tasks[key].popleft()
-            if runs and runs[-1][1] == task and runs[-1][2] - runs[-1][0] == source - task:
-                runs[-1] = (runs[-1][0], task + 1, runs[-1][2])
+            lo, hi, earlier = runs[-1] if runs else (0, -1, 0)
+            if hi == task and earlier - lo == source - task:
+                runs[-1] = (lo, task + 1, earlier)
             else:
                 runs.append((task, task + 1, source))
         return tuple(runs)

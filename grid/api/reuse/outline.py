@@ -22,6 +22,7 @@ import types
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
+from grid.api.stages.call_types import Args
 from grid.ipc.wire import Buffer
 
 DIGEST_BYTES: Final = 16
@@ -79,7 +80,7 @@ class Outline:
         self._steps.append(step)
         return len(self._steps)
 
-    def call(self, callee: Any, arguments: tuple[Any, ...]) -> Any:
+    def call(self, callee: Any, arguments: Args) -> Any:
         """Record a call, and return the stand-in for its result."""
         module, name = getattr(callee, "origin", ("", ""))
         if (module, name) == ("builtins", "getattr") and len(arguments) == 2:
@@ -97,7 +98,7 @@ class Outline:
         result.number = self.record(callee, arguments)
         return result
 
-    def _without_positions(self, name: str, arguments: tuple[Any, ...]) -> tuple[Any, ...]:
+    def _without_positions(self, name: str, arguments: Args) -> Args:
         """Return the arguments to record for a call of one of the picklers' own functions."""
         if name == "CodeType":
             fields = (*arguments[:_FILE], "", *arguments[_FILE + 1 : _FIRST_LINE], 1, b"")

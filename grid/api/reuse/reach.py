@@ -196,6 +196,10 @@ class Reach:
         """True if the call gets a stored object, as from `grid.put`, which may be of any class."""
         return _STORED in self.imports
 
+    def _mentions(self, names: frozenset[str]) -> bool:
+        """Return True if one of `names` is used as an attribute or as a package."""
+        return not names.isdisjoint(self.attributes | self.packages)
+
     def _uses(self, packages: str) -> bool:
         """Return True if the call uses an attribute of `_DYNAMIC_ATTRIBUTES[packages]`."""
         return not (
@@ -212,13 +216,12 @@ class Reach:
 
     @property
     def reads_source(self) -> bool:
-        names = self.attributes | self.packages
-        return self.names_source or not _SOURCE.isdisjoint(names) or self._uses("os posix")
+        return self.names_source or self._mentions(_SOURCE) or self._uses("os posix")
 
     @property
     def is_seeded(self) -> bool:
         """True if a confined call may use its seed. Any other call may, through a library."""
-        return not _SEEDED.isdisjoint(self.attributes | self.packages)
+        return self._mentions(_SEEDED)
 
     def is_opaque(self, own: set[str]) -> bool:
         """Return True if the call is opaque. `own` has the names of the job's own packages."""
@@ -229,7 +232,7 @@ class Reach:
     @property
     def looks_for_files(self) -> bool:
         """True if the call's own code looks for files. An opaque call may do so anyway."""
-        return self.catches or not _LOOKING.isdisjoint(self.attributes | self.packages)
+        return self.catches or self._mentions(_LOOKING)
 
     @property
     def reads_argv(self) -> bool:

@@ -10,12 +10,14 @@ import concurrent.futures
 import contextlib
 import time
 from collections import deque
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from concurrent.futures import Future
 from typing import Any
 
+from grid.api.stages.call_types import Deadline, Iterables
 
-def has_futures(iterables: tuple[Iterable[Any], ...]) -> bool:
+
+def has_futures(iterables: Iterables) -> bool:
     """Return True if an input of a map is a list or tuple that begins with a future."""
     for items in iterables:
         if (type(items) is list or type(items) is tuple) and items and isinstance(items[0], Future):
@@ -32,7 +34,7 @@ class DependentMap:
         self._ordered = ordered
         self._return_exceptions = return_exceptions
 
-    def results(self, deadline: float | None = None) -> Iterator[Any]:
+    def results(self, deadline: Deadline = None) -> Iterator[Any]:
         """Yield the results. If this ends early, the remaining calls are cancelled."""
         calls = _drain(deque(self._calls))
         try:

@@ -35,7 +35,7 @@ from grid.api.refs import Ref
 from grid.api.session.session import Session
 from grid.api.stages import inherited_files
 from grid.api.stages.futures import OrderedFuture
-from grid.api.stages.outcomes import CANCELLED, Outcome, Unloaded
+from grid.api.stages.outcomes import CANCELLED, Outcome, Refs, Unloaded
 from grid.ipc import wire
 
 FUTURES = "futures"
@@ -237,7 +237,7 @@ def _fill(call: _Call) -> Pickled:
     GridError.
     """
     future = call.future
-    refs: list[Ref[Any]] = []
+    refs: Refs = []
     segments = [each.kept.passed_on(each.index, refs) for each in call.dependencies]
     if layers := inherited_files.inherit(call.unread, future.stage.seen_until):
         future.layers = layers

@@ -18,10 +18,12 @@ from __future__ import annotations
 import contextvars
 import time
 from collections import deque
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
+from functools import partial
 from typing import Any
 
 from grid.api.errors import GridError
+from grid.api.stages.call_types import Deadline, Iterables
 from grid.api.stages.map_stage import SEGMENT_TASKS_MAX, MapStage
 from grid.api.stages.stage import SEGMENT_BYTES
 
@@ -44,16 +46,14 @@ _SIZED: tuple[type, ...] = (set, frozenset, dict, str, bytes, bytearray, deque, 
 _COPY_ITEMS_MAX = 100_000
 
 
-def start(stage: MapStage, iterables: tuple[Iterable[Any], ...]) -> None:
+def start(stage: MapStage, iterables: Iterables) -> None:
     """Begin to feed `stage` from `iterables`, and leave what remains to a background thread.
 
     If `iter()` fails for an input, the stage is cancelled and the error is raised. Later errors of
     the input are raised to the caller after the results of the preceding items.
     """
-    sources = [_as_sequence(iterable) for iterable in iterables]
-    rest = 0
-    if all(source is not None for source in sources):
-        sequences: list[Sequence[Any]] = [source for source in sources if source is not None]
+    sequences = [each for each in map(_as_sequence, iterables) if each is not None]
+    if len(sequences) == len(iterables):
         stage.expected = min(map(len, sequences))
         try:
             rest = _feed_sequences(stage, sequences, 0, time.monotonic() + CALLER_S)
@@ -67,17 +67,14 @@ def start(stage: MapStage, iterables: tuple[Iterable[Any], ...]) -> None:
         work: Any = lambda: _feed_sequences(stage, sequences, rest, None)  # noqa: E731
     else:
         try:
-            iterator = (
-                iter(iterables[0]) if len(iterables) == 1 else iter(zip(*iterables, strict=False))
-            )
+            iterator = iter(iterables[0]) if len(iterables) == 1 else zip(*iterables, strict=False)
         except BaseException:
             stage.cancel("its input can't be iterated")
             raise
         work = lambda: _feed_iterator(stage, iterator)  # noqa: E731
-    context = contextvars.copy_context()
-    name = f"grid-feed-{stage.number}"
-    if stage.session.start_thread(name, lambda: context.run(_run, stage, work)) is None:
-        context.run(_run, stage, work)
+    feed = partial(contextvars.copy_context().run, _run, stage, work)
+    if stage.session.start_thread(f"grid-feed-{stage.number}", feed) is None:
+        feed()
 
 
 def _run(stage: MapStage, work: Any) -> None:
@@ -118,7 +115,7 @@ def _as_sequence(iterable: Any) -> Sequence[Any] | None:
 
 
 def _feed_sequences(
-    stage: MapStage, sequences: list[Sequence[Any]], position: int, deadline: float | None
+    stage: MapStage, sequences: list[Sequence[Any]], position: int, deadline: Deadline
 ) -> int:
     """Feed the items from `position` on. Return the position to continue at, or -1 if none is left.
 
@@ -158,9 +155,7 @@ def _feed_sequences(
     return -1
 
 
-def _feed_chunk(
-    stage: MapStage, chunk: Sequence[Any], position: int, deadline: float | None
-) -> int:
+def _feed_chunk(stage: MapStage, chunk: Sequence[Any], position: int, deadline: Deadline) -> int:
     for item in chunk:
         stage.add(item)
         position += 1

@@ -18,15 +18,18 @@ import itertools
 import threading
 from collections.abc import Callable
 from concurrent.futures._base import CANCELLED_AND_NOTIFIED, FINISHED, LOGGER, PENDING, RUNNING
-from typing import Any
+from typing import Any, TypeAlias
 
 from grid.api.channel.condition import Condition
 from grid.api.errors import TaskError
 from grid.api.pickling import exceptions, placeholders
 from grid.api.session import task_output
+from grid.api.stages.call_types import Reduced
 from grid.api.stages.outcomes import CANCELLED, Outcome
 
 _settled = itertools.count()
+OnDone: TypeAlias = Callable[[concurrent.futures.Future[Any]], None]
+"""A callback that gets a future when it is done."""
 
 
 def next_settled() -> int:
@@ -82,7 +85,7 @@ class OrderedFuture(concurrent.futures.Future[Any]):
         self.load()
         return super().__repr__()
 
-    def __reduce__(self) -> tuple[Any, ...]:
+    def __reduce__(self) -> Reduced:
         return placeholders.reduce_future(self)
 
     def was_read(self) -> bool:

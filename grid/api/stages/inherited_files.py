@@ -16,13 +16,14 @@ from __future__ import annotations
 
 import stat
 from collections.abc import Iterable
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from grid.api.channel import requests
 from grid.api.folders import effects, folder
 from grid.api.folders.changes import APPENDED, EDIT, FOLDER, WHOLE, Change
 from grid.api.pickling import serialize
 from grid.api.refs import Ref
+from grid.api.stages.call_types import Reduced
 from grid.api.stages.futures import OrderedFuture
 
 
@@ -90,6 +91,6 @@ class WithLayers(NamedTuple):
     layers: tuple[Layer, ...]
     segment: bytes
 
-    def __reduce__(self) -> tuple[Any, ...]:
+    def __reduce__(self) -> Reduced:
         blobs = [(layer.stored.name, layer.stored.size) for layer in self.layers]
         return folder.load_with_layers, (blobs, self.segment)

@@ -22,7 +22,7 @@ import contextlib
 import os
 import time
 from collections import deque
-from collections.abc import Callable, Generator, Iterable, Sequence
+from collections.abc import Generator, Iterable, Sequence
 from itertools import chain, repeat
 from typing import Any, NamedTuple
 
@@ -33,6 +33,7 @@ from grid.api.folders.merging import siblings
 from grid.api.pickling import exceptions, serialize, unsendable
 from grid.api.session import refusals, task_output
 from grid.api.session.session import Session
+from grid.api.stages.call_types import Body, Deadline, Function, Iterables
 from grid.api.stages.outcomes import Failure, Outcome, open_results
 from grid.api.stages.previews import Preview
 from grid.api.stages.stage import PAGE_INPUT_READS_MAX, SEGMENT_BYTES, Stage
@@ -74,7 +75,7 @@ class Arrived(NamedTuple):
 
     lo: int
     tasks: int
-    body: bytes | bytearray = b""
+    body: Body = b""
     path: str = ""
     """The file that holds the results, if they are not in `body`."""
     size: int = 0
@@ -90,8 +91,8 @@ class MapStage(Stage):
     def __init__(
         self,
         session: Session,
-        function: Callable[..., Any],
-        iterables: tuple[Any, ...],
+        function: Function,
+        iterables: Iterables,
         name: str,
         ordered: bool,
         options: wire.Options,
@@ -265,9 +266,7 @@ class MapStage(Stage):
 
     # ---- what arrives ----
 
-    def on_result(
-        self, lo: int, hi: int, body: bytes | bytearray, path: str, skip: int = 0
-    ) -> None:
+    def on_result(self, lo: int, hi: int, body: Body, path: str, skip: int = 0) -> None:
         size = len(body)
         if path:
             with contextlib.suppress(OSError), open(path, "rb") as file:
@@ -277,7 +276,7 @@ class MapStage(Stage):
             self._has_files = serialize.has_files(body)
         self._arrive(Arrived(lo, hi - lo, body, path, size, skip))
 
-    def on_failure(self, failure: wire.Failure, body: bytes | bytearray) -> None:
+    def on_failure(self, failure: wire.Failure, body: Body) -> None:
         error = Failure(failure, body)
         self._first_failure = self._first_failure or error
         self._arrive(
@@ -375,7 +374,7 @@ class MapStage(Stage):
         with self.changed:
             return self._settled - self._failures_arrived, self._failures_arrived
 
-    def results(self, deadline: float | None = None) -> Results:
+    def results(self, deadline: Deadline = None) -> Results:
         """Return the iterator of the results.
 
         It raises TimeoutError if it is still waiting for a result at the monotonic time `deadline`.
@@ -385,7 +384,7 @@ class MapStage(Stage):
         results.batches = batches
         return results  # type: ignore[no-any-return]
 
-    def _batches(self, deadline: float | None) -> Generator[Iterable[Any], None, None]:
+    def _batches(self, deadline: Deadline) -> Generator[Iterable[Any], None, None]:
         """Yield one iterable for each batch of results. `Results` chains them together."""
         with self.changed:
             self.reading = True
@@ -433,7 +432,7 @@ class MapStage(Stage):
             self.cancel("an error was raised, so the remaining results are not wanted")
             raise
 
-    def _take(self, deadline: float | None) -> Arrived | None:
+    def _take(self, deadline: Deadline) -> Arrived | None:
         """Wait for the next batch of results and return it. Return None if there are no more."""
         # No sorting is needed, because the peer sends the results in the order in which the caller
         # should get them.
@@ -520,7 +519,7 @@ class MapStage(Stage):
             self.fail(concurrent.futures.CancelledError(f"{self.name} was cancelled: {reason}"))
             self._drop_all()
         with contextlib.suppress(GridError):
-            self.session.send(wire.Cancel(self.number, 0, -1, reason))
+            self._send_cancel(reason)
 
     def absorb(self) -> None:
         """Wait for all tasks and write their files and printed text, but keep the results."""

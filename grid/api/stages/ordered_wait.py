@@ -20,6 +20,7 @@ from concurrent.futures import _base as _standard
 from typing import Any
 
 from grid.api import patches
+from grid.api.stages.call_types import deadline_after
 from grid.api.stages.futures import OrderedFuture
 from grid.api.stages.submit_stage import GridFuture
 
@@ -96,7 +97,7 @@ class _Waiter(queue.SimpleQueue[Any]):
 
 
 def _taken(done: queue.SimpleQueue[Any], total: int, timeout: float | None) -> Iterator[Any]:
-    deadline = None if timeout is None else time.monotonic() + timeout
+    deadline = deadline_after(timeout)
     for left in range(total, 0, -1):
         try:
             found = [

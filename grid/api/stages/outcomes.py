@@ -17,7 +17,7 @@ import os
 import pickle
 import weakref
 from _thread import RLock
-from typing import Any
+from typing import Any, TypeAlias
 
 from grid.api.channel import open_stages
 from grid.api.channel.requests import Requests
@@ -27,6 +27,7 @@ from grid.api.pickling import placeholders, serialize
 from grid.api.pickling.values import OUT_OF_BAND_BYTES
 from grid.api.refs import Ref
 from grid.api.session.session import Session
+from grid.api.stages.call_types import Body
 from grid.api.stages.setup_hints import add_hint
 from grid.ipc import wire
 from grid.ipc.segment_format import CHUNK, HEAD
@@ -45,6 +46,10 @@ files, so that a script that keeps many futures doesn't hold each result twice.
 MOVED_BYTES_MIN = 8 << 10
 """A smaller segment always stays in memory, because a file would save little."""
 _loaded: weakref.WeakSet[Unloaded] = weakref.WeakSet()
+Loaded: TypeAlias = tuple[Any, BaseException | None]
+"""A call's value and its error. At least one of them is None."""
+Refs: TypeAlias = list[Ref[Any]]
+"""The stored objects that a dependent call needs."""
 
 
 class Outcome:
@@ -62,7 +67,7 @@ class Outcome:
         self._value = value
         self._error = error
 
-    def load(self, index: int) -> tuple[Any, BaseException | None]:
+    def load(self, index: int) -> Loaded:
         """Return the pair (value, None) or (None, error) for the task with this index."""
         return self._value, self._error
 
@@ -73,7 +78,7 @@ class Outcome:
         """Return the file changes that have arrived with a task's value. Raises GridError."""
         return []
 
-    def passed_on(self, index: int, refs: list[Ref[Any]]) -> bytes:
+    def passed_on(self, index: int, refs: Refs) -> bytes:
         """Return a task's value for a dependent call, as `placeholders.filled` takes it.
 
         A Ref for each blob that the call will need is added to `refs`. Raises GridError if the
@@ -94,13 +99,13 @@ class Failure(Outcome):
     It loads as the task's own exception if that can be unpickled, and as a TaskError otherwise.
     """
 
-    def __init__(self, failure: wire.Failure, body: bytes | bytearray) -> None:
+    def __init__(self, failure: wire.Failure, body: Body) -> None:
         super().__init__()
         self.failed = True
         self._failure = failure
         self._body = body
 
-    def load(self, index: int) -> tuple[Any, BaseException | None]:
+    def load(self, index: int) -> Loaded:
         if self._error is None:
             self._error, self._body = _exception_of(self._failure, self._body), b""
         return None, self._error
@@ -116,7 +121,7 @@ class Unloaded(Outcome):
     _splitter: placeholders.Splitter | None = None
     _stored: Ref[Any] | None = None
 
-    def __init__(self, session: Session, body: bytes | bytearray, path: str, offset: int) -> None:
+    def __init__(self, session: Session, body: Body, path: str, offset: int) -> None:
         self.failed = False
         self.offset = offset
         self._session = session
@@ -159,7 +164,7 @@ class Unloaded(Outcome):
     def files(self, index: int) -> list[Any]:
         return effects.in_segment(self._view())[index + self.offset].files
 
-    def passed_on(self, index: int, refs: list[Ref[Any]]) -> bytes:
+    def passed_on(self, index: int, refs: Refs) -> bytes:
         splitter = self._splitter or placeholders.Splitter(self._view())
         if not self._path:
             self._splitter = splitter
@@ -183,7 +188,7 @@ class Unloaded(Outcome):
 class _RefFinder(pickle.Unpickler):
     """Collects the Refs in a pickle, and stops at the first object of any other class."""
 
-    def __init__(self, data: bytes, found: list[Ref[Any]]) -> None:
+    def __init__(self, data: bytes, found: Refs) -> None:
         super().__init__(io.BytesIO(data))
         self._found = found
 
@@ -193,12 +198,12 @@ class _RefFinder(pickle.Unpickler):
         return lambda *fields: self._found.append(Ref(*fields))
 
 
-def _refs_in(segment: bytes) -> list[Ref[Any]]:
+def _refs_in(segment: bytes) -> Refs:
     """Return the Refs in a segment from `Splitter.small`, so that its call can run near them.
 
     None of the user's code runs, so a Ref is missed if it follows an object that is not built in.
     """
-    found: list[Ref[Any]] = []
+    found: Refs = []
     if Ref.__module__.encode() in segment:
         start = HEAD.size + CHUNK.size + HEAD.unpack_from(segment)[-1]
         with contextlib.suppress(pickle.UnpicklingError):
@@ -236,7 +241,7 @@ class Values(Outcome):
         self._values: list[Any] | None = None
         self._singly = False
 
-    def load(self, index: int) -> tuple[Any, BaseException | None]:
+    def load(self, index: int) -> Loaded:
         if self._data is None:
             try:
                 self._data = self.kept.open()
@@ -244,12 +249,11 @@ class Values(Outcome):
                 return None, GridError(f"a future's result can't be read: {error}")
             except GridError as error:
                 return None, error
+        offset = self.kept.offset
         if self._values is None and not self._singly:
             try:
                 self._values = list(
-                    serialize.load_results(
-                        self._data, self._lo + self.kept.offset, self._hi + self.kept.offset
-                    )
+                    serialize.load_results(self._data, self._lo + offset, self._hi + offset)
                 )
                 self._data = b""
                 self.kept.loaded()
@@ -260,9 +264,7 @@ class Values(Outcome):
         if self._values is not None:
             return self._values[index - self._lo], None
         try:
-            return serialize.load_results(
-                self._data, index + self.kept.offset, index + self.kept.offset + 1
-            )[0], None
+            return serialize.load_results(self._data, index + offset, index + offset + 1)[0], None
         except Exception as error:
             return None, error
 
@@ -271,7 +273,7 @@ class Values(Outcome):
             self._values[index - self._lo] = None
 
 
-def _exception_of(failure: wire.Failure, body: bytes | bytearray) -> BaseException:
+def _exception_of(failure: wire.Failure, body: Body) -> BaseException:
     error = serialize.load_exception(body)
     if error is not None:
         add_hint(error)
@@ -291,7 +293,7 @@ def _exception_of(failure: wire.Failure, body: bytes | bytearray) -> BaseExcepti
     return error
 
 
-def open_results(requests: Requests, body: bytes | bytearray, path: str) -> wire.Buffer:
+def open_results(requests: Requests, body: Body, path: str) -> wire.Buffer:
     """Return the bytes of a segment of results, which is in `body` or else in the file `path`.
 
     The file is removed afterwards. Raises OSError if it can't be read.

@@ -37,6 +37,7 @@ from grid.api.needs import GPUS, need
 from grid.api.pickling import serialize
 from grid.api.pickling.class_table import ClassTable
 from grid.api.session.session import Session
+from grid.api.stages.call_types import Function, Iterables
 from grid.ipc import wire
 
 PAGE_READS_MAX = 2048
@@ -66,8 +67,8 @@ class Stage(open_stages.Stage):
     def __init__(
         self,
         session: Session,
-        function: Callable[..., Any],
-        given: tuple[Any, ...],
+        function: Function,
+        given: Iterables,
         name: str,
         ordered: bool,
         options: wire.Options,
@@ -187,6 +188,7 @@ class Stage(open_stages.Stage):
             self.session.send(wire.Reusable(self.number), verdict)
         self.flushed += sum(counts)
         self._flushed_at = time.monotonic()
+        path, shared = "", False
         if size > wire.INLINE_BYTES_MAX:
             path = self.session.shared_memory.write(parts, size)
             shared = bool(path)
@@ -196,18 +198,17 @@ class Stage(open_stages.Stage):
             except GridError as error:
                 self.fail(error)
                 self.session.stages.remove(self)
-                self.session.send(wire.Cancel(self.number, 0, -1, str(error)))
+                self._send_cancel(str(error))
                 raise
-            self.session.send(
-                wire.Page(self.number, first, counts, lengths, refs, path, final, shared, reads)
-            )
-        else:
-            self.session.send(
-                wire.Page(self.number, first, counts, lengths, refs, "", final, False, reads),
-                *parts,
-            )
+            parts = []
+        page = wire.Page(self.number, first, counts, lengths, refs, path, final, shared, reads)
+        self.session.send(page, *parts)
         if final:
             self.total = self.flushed
+
+    def _send_cancel(self, reason: str) -> None:
+        """Ask the peer to cancel all tasks of the stage."""
+        self.session.send(wire.Cancel(self.number, 0, -1, reason))
 
     def flush(self) -> None:
         """Send the buffered calls, unless the peer has asked for a pause."""

@@ -20,7 +20,8 @@ from grid.api.channel import open_stages
 from grid.api.pickling import placeholders, serialize
 from grid.api.refs import Ref
 from grid.api.session.session import Session
-from grid.api.stages.outcomes import Unloaded, open_file
+from grid.api.stages.call_types import Body
+from grid.api.stages.outcomes import Refs, Unloaded, open_file
 from grid.ipc import wire
 
 SPENT_BYTES_MAX = 512 << 20
@@ -32,7 +33,7 @@ class StoredResult(Unloaded):
 
     _stored: Ref[Any]
 
-    def __init__(self, session: Session, body: bytes | bytearray, path: str, offset: int) -> None:
+    def __init__(self, session: Session, body: Body, path: str, offset: int) -> None:
         super().__init__(session, body, path, offset)
         name, size, self._is_cheap = serialize.load_results(self._view())[0]
         self._stored = Ref(name, size)
@@ -47,7 +48,7 @@ class StoredResult(Unloaded):
             self._release.detach()
         return open_file(self._session.requests.fetch(self._stored.name, self._stored.size))
 
-    def passed_on(self, index: int, refs: list[Ref[Any]]) -> bytes:
+    def passed_on(self, index: int, refs: Refs) -> bytes:
         refs.append(self._stored)
         return placeholders.segment_of(placeholders.Stored(self._stored.name, self._stored.size, 0))
 

@@ -37,6 +37,7 @@ from grid.api.pickling import placeholders, serialize
 from grid.api.pickling.values import Pickled, pickle_call
 from grid.api.session import refusals, task_output
 from grid.api.session.session import Session
+from grid.api.stages.call_types import Args, Body, Function, Kwargs
 from grid.api.stages.dependents import Dependents
 from grid.api.stages.futures import OrderedFuture, next_settled
 from grid.api.stages.outcomes import CANCELLED, Failure, Outcome, Unloaded, Values, can_map
@@ -57,8 +58,8 @@ class SubmitStage(Stage):
     def __init__(
         self,
         session: Session,
-        function: Callable[..., Any],
-        args: tuple[Any, ...],
+        function: Function,
+        args: Args,
         name: str,
         options: wire.Options,
     ) -> None:
@@ -89,7 +90,7 @@ class SubmitStage(Stage):
         """True if all calls so far are done."""
         return not self._futures
 
-    def submit(self, future: GridFuture, args: tuple[Any, ...], kwargs: dict[str, Any]) -> bool:
+    def submit(self, future: GridFuture, args: Args, kwargs: Kwargs) -> bool:
         """Copy the arguments, and send or buffer the call that belongs to `future`.
 
         Return False if the stage is closed. Raises GridError if the session has failed.
@@ -108,7 +109,7 @@ class SubmitStage(Stage):
         # This may wait for the peer, so it runs without the lock, before the task has its number.
         reads = self._inputs.of(0, (args, kwargs)) if self._inputs is not None else ()
         if self.held and self._segment_bytes > PENDING_BYTES_MAX:
-            self.session.wait(self.changed, lambda: not self.held or self.over)
+            self._wait_while_held()
         with self._lock:
             if self.session.error is not None:
                 raise self.session.error
@@ -159,7 +160,7 @@ class SubmitStage(Stage):
         item.freeze()
         # Buffered calls must be sent before their stage can skip a number.
         if self.held and (self._writer.count or self._segments):
-            session.wait(self.changed, lambda: not self.held or self.over)
+            self._wait_while_held()
         with self._lock:
             if session.error is not None:
                 raise session.error
@@ -226,9 +227,7 @@ class SubmitStage(Stage):
 
     # ---- what arrives ----
 
-    def on_result(
-        self, lo: int, hi: int, body: bytes | bytearray, path: str, skip: int = 0
-    ) -> None:
+    def on_result(self, lo: int, hi: int, body: Body, path: str, skip: int = 0) -> None:
         data = serialize.map_file(path) if path else body
         is_stored = data[len(segment_format.MAGIC)] == segment_format.IN_BLOB
         kept = (StoredResult if is_stored else Unloaded)(self.session, body, path, skip - lo)
@@ -246,7 +245,7 @@ class SubmitStage(Stage):
             with dependents.hurrying():
                 self._complete((lo,), outcome)
 
-    def on_failure(self, failure: wire.Failure, body: bytes | bytearray) -> None:
+    def on_failure(self, failure: wire.Failure, body: Body) -> None:
         index = failure.index
         self._complete(
             (index,), self._arrive_files(index, index + 1, body, 0) or Failure(failure, body)
@@ -309,7 +308,7 @@ class SubmitStage(Stage):
         if not self.over:
             self._end(CANCELLED)
             self.session.stages.remove(self)
-            self.session.send(wire.Cancel(self.number, 0, -1, reason))
+            self._send_cancel(reason)
 
     def _end(self, outcome: Outcome) -> None:
         with self._lock:
@@ -327,12 +326,15 @@ class SubmitStage(Stage):
         self.session.until_quiet(self._wait_for_calls)
         self.close()
 
+    def _wait_while_held(self) -> None:
+        self.session.wait(self.changed, lambda: not self.held or self.over)
+
     def _wait_for_calls(self) -> None:
         self.flush()
         # `flush` sends nothing while the peer has asked for a pause, so repeat it until the buffers
         # are empty.
         while (self._writer.count or self._segments) and not self.over:
-            self.session.wait(self.changed, lambda: not self.held or self.over)
+            self._wait_while_held()
             self.flush()
         self.session.wait(self.changed, lambda: not self._futures)
 

@@ -23,7 +23,7 @@ import stat
 from collections.abc import Callable, Container, Iterator, Sequence
 from itertools import groupby, islice
 from pathlib import Path
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import TYPE_CHECKING, BinaryIO, Final, NamedTuple
 
 import trio
 
@@ -38,6 +38,7 @@ from grid.scheduler.output.origins import Origins
 from grid.scheduler.output.output_search import (
     Found,
     Tally,
+    folder_of,
     left_in,
     link_target,
     removed_from,
@@ -180,14 +181,12 @@ def _stubs(place: Workspace, top: int, found: list[Found]) -> dict[str, Content]
     contents: dict[str, Content] = {}
     if place.stubs is None:
         return contents
-    for parent, files in groupby(found, lambda file: file[0].rpartition("/")[0]):
+    for parent, files in groupby(found, folder_of):
         with trees.opened(top, parent) as folder:
             for name, mode, size, _ in files:
                 if not (stat.S_ISREG(mode) and size):
                     continue
-                if not mode & stat.S_IRUSR:
-                    trees.make_readable(folder, os.path.basename(name))
-                with trees.open_file(folder, os.path.basename(name)) as file:
+                with _open(folder, name, mode) as file:
                     content = place.stubs.content_of(file.fileno())
                 if content is None:
                     continue
@@ -202,9 +201,9 @@ async def _store(
     batch: list[Found], place: Workspace, top: int, root: Path, store: BlobStore, owner: str
 ) -> BlobRef:
     """Store the files of a batch in one durable blob. Raises one of `_TROUBLES`."""
-    exchange = place.spool.exchange
+    exchange, first = place.spool.exchange, batch[0][0]
     if alone := _alone(batch[0]):
-        folder, name = os.path.split(batch[0][0])
+        folder, name = os.path.split(first)
         with trees.opened(top, folder, stat.S_IRWXU) as inner:
             path = exchange.take_from(inner, name)
     else:
@@ -213,7 +212,7 @@ async def _store(
     stored = await store.adopt_file(path, True, owner, guard=alone and exchange.hostile)
     blob = BlobRef(bytes(stored), sum(file[2] for file in batch))
     if store.size(stored) != blob.size:
-        raise PeerError(f"{batch[0][0]} was still being written after the script had ended")
+        raise PeerError(f"{first} was still being written after the script had ended")
     return blob
 
 
@@ -292,16 +291,17 @@ def _batches(found: list[Found], elsewhere: Container[str]) -> Iterator[list[Fou
     batch: list[Found] = []
     size, has_folder = 0, False
     for file in found:
-        alone = _alone(file) or file[0] in elsewhere
-        if has_folder if alone else len(batch) == PACKED_FILES_MAX or size + file[2] > PACK_BYTES:
+        name, mode, length, _ = file
+        alone = _alone(file) or name in elsewhere
+        if has_folder if alone else len(batch) == PACKED_FILES_MAX or size + length > PACK_BYTES:
             yield batch
             batch, size, has_folder = [], 0, False
         if alone:
             yield [file]
         else:
             batch.append(file)
-            size += file[2]
-            has_folder |= stat.S_ISDIR(file[1])
+            size += length
+            has_folder |= stat.S_ISDIR(mode)
     if batch:
         yield batch
 
@@ -312,7 +312,7 @@ def _pack(top: int, root: Path, batch: list[Found], path: Path) -> None:
     For a symbolic link, the path of its target is written. For a folder, nothing is written.
     """
     with path.open("wb") as pack:
-        for parent, files in groupby(batch, lambda file: file[0].rpartition("/")[0]):
+        for parent, files in groupby(batch, folder_of):
             with trees.opened(top, parent) as folder:
                 for name, mode, length, _ in files:
                     if (
@@ -327,7 +327,13 @@ def _pack(top: int, root: Path, batch: list[Found], path: Path) -> None:
 def _content(folder: int, root: Path, name: str, mode: int, bytes_max: int) -> bytes:
     if stat.S_ISLNK(mode):
         return link_target(folder, root, name)
-    if not mode & stat.S_IRUSR:
-        trees.make_readable(folder, os.path.basename(name))
-    with trees.open_file(folder, os.path.basename(name)) as file:
+    with _open(folder, name, mode) as file:
         return file.read(bytes_max)
+
+
+def _open(folder: int, name: str, mode: int) -> BinaryIO:
+    """Open the regular file `name`, which lies in `folder`, even if its mode forbids reading."""
+    base = os.path.basename(name)
+    if not mode & stat.S_IRUSR:
+        trees.make_readable(folder, base)
+    return trees.open_file(folder, base)

@@ -82,6 +82,11 @@ class Tally:
         return ""
 
 
+def folder_of(file: Found) -> str:
+    """Return the path of the folder that contains a file, or "" for the job's root."""
+    return file[0].rpartition("/")[0]
+
+
 def left_in(
     top: int,
     root: Path,
@@ -103,7 +108,7 @@ def left_in(
     in_folder: Counter[str] = Counter()
     for file in _changed(top, root, before, mask, edited):
         tally.add(file)
-        folder = file[0].rpartition("/")[0]
+        folder = folder_of(file)
         has_room = (
             listed.files < 2 * limits.OUTPUT_FILES_MAX
             and listed.name_chars < 2 * limits.OUTPUT_NAME_CHARS_MAX
@@ -123,12 +128,12 @@ def within_limits(found: list[Found]) -> list[Found]:
     If there are too many files, those in the fullest folder are dropped first. A small report thus
     survives next to a mass of data files.
     """
-    in_folder = Counter(file[0].rpartition("/")[0] for file in found)
+    in_folder = Counter(map(folder_of, found))
     found = _cut(
         found,
         limits.OUTPUT_FILES_MAX,
         cost=lambda _: 1,
-        rank=lambda file: in_folder[file[0].rpartition("/")[0]],
+        rank=lambda file: in_folder[folder_of(file)],
     )
     return _cut(
         found,

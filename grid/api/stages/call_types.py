@@ -1,0 +1,25 @@
+"""The types in which stages, executors, pools and actors pass calls and their results on."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterable
+from typing import Any, TypeAlias
+
+Function: TypeAlias = Callable[..., Any]
+"""Any callable of the user's."""
+Args: TypeAlias = tuple[Any, ...]
+Kwargs: TypeAlias = dict[str, Any]
+Iterables: TypeAlias = tuple[Iterable[Any], ...]
+"""The inputs of a map, one for each argument of its function."""
+Body: TypeAlias = bytes | bytearray
+"""The pickled results or error in a message from the peer."""
+Deadline: TypeAlias = float | None
+"""The time on the monotonic clock at which a wait ends, or None if it has no limit."""
+Reduced: TypeAlias = tuple[Any, ...]
+"""The result of `__reduce__`."""
+
+
+def deadline_after(timeout: float | None) -> Deadline:
+    """Return the deadline that lies `timeout` seconds from now."""
+    return None if timeout is None else time.monotonic() + timeout
