@@ -18,7 +18,7 @@ from grid.ipc.phrases import series
 
 
 def forget(
-    jobs: list[str] = argument(metavar="JOB...", help=JOB_HELP),  # noqa: B008
+    jobs: list[str] = argument(metavar="JOB...", help=JOB_HELP),
     json: bool = JSON,
 ) -> None:
     """Remove your ended jobs, with their output and files, from all machines."""

@@ -175,7 +175,7 @@ def rm(
 
 
 def mv(
-    urls: list[str] = argument(  # noqa: B008
+    urls: list[str] = argument(
         metavar="grid://FROM... grid://TO",
         help="The sources and the new name. If TO ends with /, move the sources into that folder.",
     ),

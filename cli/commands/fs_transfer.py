@@ -82,7 +82,7 @@ class _Progress:
 
 
 def put(
-    paths: list[str] = argument(  # noqa: B008
+    paths: list[str] = argument(
         metavar="PATH... grid://DIR/",
         help="Local files or folders (- for stdin), followed by the destination.",
     ),
@@ -253,7 +253,7 @@ def _walk(local: str, path: str, above: tuple[str, ...]) -> Iterator[tuple[str, 
 
 
 def get(
-    paths: list[str] = argument(  # noqa: B008
+    paths: list[str] = argument(
         metavar="grid://PATH... [DEST]",
         help="Paths or patterns on the grid, followed by the local destination.",
     ),

@@ -38,7 +38,7 @@ class Action(enum.StrEnum):
 
 
 def keys(
-    action: Action = argument(  # noqa: B008
+    action: Action = argument(
         metavar="export|import", help="Create a recovery key, or use an existing one."
     ),
     file: str = argument(

@@ -56,7 +56,7 @@ def invite(
     expires: str = option(
         default=EXPIRES, metavar="TIME", help="How long the invite is valid (at most 30d)."
     ),
-    role: RoleName = option(  # noqa: B008
+    role: RoleName = option(
         default=RoleName.member, help="The role of the machines that join with this invite."
     ),
     same_owner: bool = option(help="Treat the machines that join, and their jobs, as your own."),
@@ -218,7 +218,7 @@ def _revoke_invite(text: str) -> None:
 def revoke(
     peer: str = argument(metavar="PEER", help="A machine's name, or its id."),
     with_invited: bool = option(help="Also revoke all machines that joined through PEER."),
-    keep: Repeated = option(  # noqa: B008
+    keep: Repeated = option(
         metavar="PEER",
         help="Keep the named machine, although it joined through a revoked one. Repeatable.",
     ),

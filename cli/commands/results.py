@@ -151,7 +151,7 @@ def wait(
 
 def result(
     job: str = LAST_JOB,
-    output: Path | None = option(  # noqa: B008
+    output: Path | None = option(
         "--output", "-o", metavar="DIR", help="Download the job's files into DIR."
     ),
     overwrite: bool = OVERWRITE,

@@ -38,13 +38,13 @@ if TYPE_CHECKING:
 
 
 def run(
-    script: Path = argument(metavar="JOB.py", help="The script."),  # noqa: B008
-    arguments: Repeated = argument(metavar="ARGS", help="Arguments for the script."),  # noqa: B008
+    script: Path = argument(metavar="JOB.py", help="The script."),
+    arguments: Repeated = argument(metavar="ARGS", help="Arguments for the script."),
     module: bool = MODULE,
-    requirement: Repeated = option(  # noqa: B008
+    requirement: Repeated = option(
         "--with", metavar="REQUIREMENT", help="Install this package for the script. Repeatable."
     ),
-    requirements: Repeated = requirements_option(),  # noqa: B008
+    requirements: Repeated = requirements_option(),
 ) -> None:
     """Run a script on this machine only, with the packages that it declares."""
     from grid.packing.own_code import runnable

@@ -73,7 +73,7 @@ class Format(enum.StrEnum):
 def sql(
     query: str = argument(metavar="QUERY", help=QUERY),
     table: Repeated = NAMED_TABLES,
-    form: Format | None = option("--format", metavar="FORMAT", help=FORMAT),  # noqa: B008
+    form: Format | None = option("--format", metavar="FORMAT", help=FORMAT),
     output: str | None = option(
         "--output", "-o", metavar="FILE", help="Write the result to this file."
     ),

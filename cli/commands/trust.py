@@ -19,7 +19,7 @@ PEERS = (
 
 
 def trust(
-    peers: Repeated = argument(metavar="[PEER]...", help=PEERS),  # noqa: B008
+    peers: Repeated = argument(metavar="[PEER]...", help=PEERS),
     drop: bool = option(help="Stop trusting these machines. With 'all', clear the list."),
     json: bool = JSON,
 ) -> None:

@@ -10,6 +10,7 @@ position, so it is the same for every attempt, on every machine and after a take
 
 from __future__ import annotations
 
+import builtins
 import contextlib
 import os
 import shlex
@@ -149,4 +150,6 @@ def _open(batch: Batch, pattern: str, variables: dict[str, str]) -> IO[bytes]:
     """Open an output file, and create its folder if that is missing."""
     path = _path(batch, pattern, variables)
     os.makedirs(os.path.dirname(path) or ".", exist_ok=True)
-    return open(path, "ab" if batch.appends else "wb")
+    # In the grid's own modules, a plain `open` is not observed. The file would then be taken for
+    # the work of a program, which may have looked for an earlier version.
+    return builtins.open(path, "ab" if batch.appends else "wb")
