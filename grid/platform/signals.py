@@ -36,6 +36,15 @@ def delayed() -> Iterator[None]:
         pthread_sigmask(SIG_SETMASK, mask)
 
 
+def refuse() -> None:
+    """Block all signals for good in a thread of the grid that runs none of the user's code.
+
+    The kernel would otherwise give that thread a signal that the main thread has delayed. Python
+    might then learn of it only after the program has removed its handler, and print an error.
+    """
+    pthread_sigmask(SIG_BLOCK, _ALL)
+
+
 def open_raw(path: str, mode: str = "r") -> FileIO:
     """Open one of the grid's own files, unseen by patches and undisturbed by signals."""
     if not has_filter:

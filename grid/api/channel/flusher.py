@@ -16,6 +16,7 @@ import time
 from grid.api.channel.callbacks import StartThread
 from grid.api.channel.open_stages import Stage
 from grid.api.errors import GridError
+from grid.platform import signals
 
 FLUSH_S = 0.002
 """The time for which a call may stay buffered while no thread waits for its result."""
@@ -55,6 +56,7 @@ class Flusher:
         self._wake.put(None)
 
     def _run(self) -> None:
+        signals.refuse()
         while True:
             self._wake.get()
             if self._stopped:

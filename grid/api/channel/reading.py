@@ -55,6 +55,7 @@ from grid.api.channel.task_slot import TaskSlot
 from grid.api.errors import GridError
 from grid.ipc import frames, wire
 from grid.ipc.channel import Channel, ChannelClosed
+from grid.platform import signals
 
 PUMP_STEP_S = 0.05
 """The interval at which a pumping thread checks its wait condition. Another thread may have made
@@ -117,6 +118,7 @@ class Reading:
                 self.thread = self._session.start_thread("grid-reader", self._read)
 
     def _read(self) -> None:
+        signals.refuse()
         # A pumping thread releases this lock as soon as it sees that `self.thread` is set.
         with self._lock:
             self._reader = threading.get_ident()

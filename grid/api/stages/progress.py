@@ -28,6 +28,7 @@ from typing import TYPE_CHECKING, Any
 from grid.api.errors import GridError
 from grid.ipc import wire
 from grid.ipc.phrases import bar, format_duration, plural, progress_words
+from grid.platform import signals
 
 if TYPE_CHECKING:
     from grid.api.stages.map_stage import MapStage
@@ -197,6 +198,7 @@ class Bars:
                 del self._live[display]
 
     def _run(self) -> None:
+        signals.refuse()
         while True:
             time.sleep(INTERVAL_S)
             with self._lock:

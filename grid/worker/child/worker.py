@@ -25,6 +25,7 @@ from grid.api.folders import folder
 from grid.api.session import interruptions
 from grid.ipc import frames, wire
 from grid.ipc.channel import Channel, ChannelClosed
+from grid.platform import signals
 from grid.platform.processes import limit_allocations
 from grid.worker.child import stacks
 from grid.worker.child.start import start_child
@@ -136,6 +137,7 @@ class Worker:
         """Run the clock thread, which does the periodic work that a long task would otherwise
         delay.
         """
+        signals.refuse()
         slot, reporter, reading = self._session.slot, self._tasks.reporter, self._session.reading
         assert slot is not None, "a worker's session has no slot"
         checked_s = time.monotonic()

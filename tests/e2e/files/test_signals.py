@@ -135,3 +135,20 @@ def wait():
 print(grid.submit(wait).result())
 """
     runs(peer.job(script), "ended\n")
+
+
+def test_a_delayed_signal_goes_to_no_thread_of_the_grid(peer):
+    script = """
+import signal, threading, time, grid
+def takes_alarms(thread):
+    with open(f"/proc/self/task/{thread}/status") as file:
+        (mask,) = [line.split()[1] for line in file if line.startswith("SigBlk")]
+    return not int(mask, 16) & 1 << signal.SIGALRM - 1
+def task():
+    (clock,) = [each for each in threading.enumerate() if each.name == "grid-clock"]
+    while takes_alarms(clock.native_id):
+        time.sleep(0.01)
+    return takes_alarms(threading.get_native_id())
+print(grid.submit(task).result())
+"""
+    runs(peer.job(script), "True\n")
