@@ -8,6 +8,9 @@ from tests.e2e.survival.jobs import ask, see_each_other
 from tests.program import until
 from tests.upgrade.releases import Machine
 
+WAIT = 'until [ "$(cat "$GATE")" -gt 0 ]; do sleep 0.05; done'
+"""A line of a shell script that waits until the test opens the gate."""
+
 
 def sealed_tasks(home):
     """Return the number of tasks in the volumes in a machine's home."""
@@ -27,6 +30,21 @@ def replicas(machine, job):
 def trace_is_stored(machine, job):
     """Wait until a machine has stored an ended job's trace, which it does after the job's end."""
     until((machine.home / "jobs" / job / "trace").exists, "the trace is stored")
+
+
+def has_printed(machine, job, text):
+    """Wait until the job's stdout contains `text`."""
+    until(lambda: text in machine("logs", job).out, f"the job prints {text!r}")
+
+
+def last_job(machine):
+    """Return the id of the job that this machine submitted last."""
+    return (machine.home / "last").read_text().strip()
+
+
+def peers_of(diary, task):
+    """Return the peers that have noted this task, in the order of their notes."""
+    return [note.peer for note in diary.notes() if note.task == task]
 
 
 def start(grid, *pythons, same_owner=False):

@@ -10,9 +10,8 @@ import pytest
 from grid.platform import open_filter
 from grid.protocol.features import COMMAND_OPTIONS, CONDA, HISTORY, OUTPUTS
 from grid.worker.sandbox.probe import probe
-from tests.e2e.gates import Gate
-from tests.e2e.grids import Grid, runs
-from tests.e2e.survival.jobs import Diary, can_come_back, see_each_other
+from tests.e2e.grids import runs
+from tests.e2e.survival.jobs import can_come_back, see_each_other
 from tests.program import until
 from tests.upgrade.jobs import large_files
 from tests.upgrade.jobs.long_job import (
@@ -21,7 +20,17 @@ from tests.upgrade.jobs.long_job import (
     check_typo_is_reused,
     long_output,
 )
-from tests.upgrade.jobs.machines import replicas, sealed_tasks, start, trace_is_stored, upgrade
+from tests.upgrade.jobs.machines import (
+    WAIT,
+    has_printed,
+    last_job,
+    peers_of,
+    replicas,
+    sealed_tasks,
+    start,
+    trace_is_stored,
+    upgrade,
+)
 from tests.upgrade.releases import FOURTH
 
 pytestmark = [pytest.mark.real, pytest.mark.full, pytest.mark.clocks("failures")]
@@ -31,48 +40,9 @@ with_large_files = pytest.mark.skipif(
 
 
 @pytest.fixture
-def grid(tmp_path):
-    """An empty grid, none of whose peers may log a traceback."""
-    with Grid(tmp_path) as grid:
-        yield grid
-        for log in tmp_path.glob("peer*.log"):
-            assert "Traceback" not in log.read_text()
-
-
-@pytest.fixture
-def gate(tmp_path):
-    return Gate(tmp_path / "gate")
-
-
-@pytest.fixture
-def diary(tmp_path):
-    return Diary(tmp_path / "diary")
-
-
-@pytest.fixture
 def old(release):
     """The Python of ca4354ad."""
     return release(FOURTH)
-
-
-@pytest.fixture(params=["old-leads", "new-leads"])
-def pair(request, grid, old):
-    """A machine that submits jobs and one that helps it. One of the two runs ca4354ad."""
-    pythons = (old, None) if request.param == "old-leads" else (None, old)
-    return start(grid, *pythons, same_owner=True)
-
-
-def has_printed(machine, job, text):
-    until(lambda: text in machine("logs", job).out, f"the job prints {text!r}")
-
-
-def last_job(machine):
-    return (machine.home / "last").read_text().strip()
-
-
-def peers_of(diary, task):
-    """Return the peers that have noted this task, in the order of their notes."""
-    return [note.peer for note in diary.notes() if note.task == task]
 
 
 def check_long_job(machine, job, diary):
@@ -200,8 +170,6 @@ def test_large_files_of_an_ended_job_are_downloaded_after_the_upgrade(grid, old,
 
 # ---- commands ----
 
-WAIT = 'until [ "$(cat "$GATE")" -gt 0 ]; do sleep 0.05; done'
-"""A line of a shell script that waits until the test opens the gate."""
 ARRAY = f"""#!/bin/bash
 #SBATCH --job-name=sweep --array=1-6%2
 #SBATCH --output=logs/%x_%A_%a.out
