@@ -14,6 +14,7 @@ the date or the Python version:
 - The running job is submitted once for each of PYTHONS, and the peer treats each of these versions
   as its own. Until the peer stops, the job only calls a built-in function, so its log holds no
   bytecode. When the project supports another Python, add it to PYTHONS and run this again.
+  The step that waits for the running job is also submitted once for each version.
 """
 
 from __future__ import annotations
@@ -37,7 +38,7 @@ from tests import PATIENCE_S
 from tests.program import until
 from tests.upgrade.jobs.machines import sealed_tasks
 from tests.upgrade.old_homes import ARCHIVES, LARGE_FILES, SET_ASIDE, STORED_FILES
-from tests.upgrade.releases import FIRST, FOURTH, SECOND, python_of
+from tests.upgrade.releases import FIFTH, FIRST, FOURTH, SECOND, python_of
 
 PYTHONS = ("3.11", "3.12", "3.13", "3.14")
 WORK = Path("/tmp/peergrid-old-homes")
@@ -91,6 +92,16 @@ for _ in range({CALLS}):
 def digest(name):
     return hashlib.sha256(pathlib.Path(name).read_bytes()).hexdigest()
 assert list(grid.map(digest, {list(READ)})) == {DIGESTS}
+""",
+}
+SCRIPTS_OF_FIFTH = SCRIPTS | {
+    "running.py": f"""\
+{SCRIPTS["running.py"]}grid.output("late.txt").write_text("late\\n")
+""",
+    "waiting.py": """\
+import pathlib
+for path in sorted(pathlib.Path("output").iterdir()):
+    print(path.name, path.read_text().split())
 """,
 }
 
@@ -157,7 +168,7 @@ class Release:
         upgrade.
         """
         words = ["join", "--json", "--listen", "127.0.0.1:0", "--slots", "1", "--name", "old"]
-        words += ["--keep", "10950d"] if self.commit == FOURTH else []
+        words += ["--keep", "10950d"] if self.commit in (FOURTH, FIFTH) else []
         with subprocess.Popen(
             [*self._program, *words], cwd=WORK, env=self._environment, stdout=subprocess.PIPE
         ) as peer:
@@ -186,7 +197,8 @@ def has_volume(grid: Release, job: str) -> bool:
 def fill(grid: Release) -> dict[str, Any]:
     """Found a grid and run the jobs. Return the ids that `old_homes.OldHome` holds."""
     is_fourth = grid.commit == FOURTH
-    for name, text in (SCRIPTS_OF_FOURTH if is_fourth else SCRIPTS).items():
+    scripts = {FOURTH: SCRIPTS_OF_FOURTH, FIFTH: SCRIPTS_OF_FIFTH}.get(grid.commit, SCRIPTS)
+    for name, text in scripts.items():
         (WORK / "project" / name).write_text(text)
     inputs = write_large_inputs() if is_fourth else ()
     with grid.serving() as ready:
@@ -208,6 +220,10 @@ def fill(grid: Release) -> dict[str, Any]:
             until(lambda job=job: "before" in grid("logs", job), "the running job's first line")
             if is_fourth:
                 until(lambda job=job: has_volume(grid, job), "the job's history moves to disk")
+            if grid.commit == FIFTH:
+                after = "--after", ids["finished"], "--after", job
+                step = submit(*after, "waiting.py", AS_PYTHON=python)
+                ids.setdefault("waiting", {})[python] = step
     return ids
 
 
@@ -259,4 +275,4 @@ def main(commits: Sequence[str]) -> None:
 
 
 if __name__ == "__main__":
-    main(sys.argv[1:] or (FIRST, SECOND, FOURTH))
+    main(sys.argv[1:] or (FIRST, SECOND, FOURTH, FIFTH))

@@ -7,6 +7,9 @@ stopped. The running job has printed its first line, and ends by itself as soon 
 In the home of ca4354ad, the finished job has also left a large file. The running job also has large
 inputs, a checkpoint that names a task's large file, and volumes. It fails if one of them is lost.
 
+The home of 46965b84 has a fourth job, which waits for the finished and the running one, and then
+prints their files.
+
     old = unpack(SECOND, peer.home)
     peer.start()
     assert peer("wait", old.running).status == 0
@@ -23,18 +26,19 @@ from pathlib import Path
 
 from grid.platform.host import machine_id
 from tests.e2e.grids import Peer, runs
-from tests.upgrade.releases import FIRST, FOURTH, SECOND
+from tests.upgrade.releases import FIFTH, FIRST, FOURTH, SECOND
 
 ARCHIVES = Path(__file__).with_name("homes")
 SET_ASIDE = f"{FIRST}-then-{SECOND}"
 """A home that the first release created. The second release then moved its jobs to aside/."""
-HOMES = (FIRST, SECOND, SET_ASIDE, FOURTH)
+HOMES = (FIRST, SECOND, SET_ASIDE, FOURTH, FIFTH)
 
 FINISHED_OUT = "[1, 1, 2, 6, 24]\n"
 FINISHED_FILE = ("output/table.txt", "1\n1\n2\n6\n24\n")
 FAILED_OUT = "about to fail\n"
 FAILED_ERROR = "ValueError: the failed job's error"
 RUNNING_OUT = "before: 409114\nafter: 328350\n"
+WAITING_OUT = "late.txt ['late']\ntable.txt ['1', '1', '2', '6', '24']\n"
 STORED_FILES = {
     "grid://notes/small.txt": b"a small file\n",
     "grid://large.bin": bytes(range(256)) * 1024,
@@ -54,6 +58,7 @@ class OldHome:
     finished: str
     failed: str
     running: str
+    waiting: str | None = None
 
 
 def unpack(name: str, path: Path) -> OldHome:
@@ -73,15 +78,16 @@ def unpack(name: str, path: Path) -> OldHome:
     ids = json.loads((ARCHIVES / "ids.json").read_text())[name]
     # A job's signed spec names its Python, so the archive has one running job for each version.
     python = f"{sys.version_info.major}.{sys.version_info.minor}"
-    others = ids.pop("running")
-    assert python in others, (
+    assert python in ids["running"], (
         f"the homes have no job for Python {python}: see tests/upgrade/make_homes.py"
     )
-    running = others.pop(python)
-    for job in others.values():
-        for folder in path.glob(f"*/{job}"):
-            shutil.rmtree(folder)
-    return OldHome(path, running=running, **ids)
+    for kind in ids.keys() & {"running", "waiting"}:
+        others = ids[kind]
+        ids[kind] = others.pop(python)
+        for job in others.values():
+            for folder in path.glob(f"*/{job}"):
+                shutil.rmtree(folder)
+    return OldHome(path, **ids)
 
 
 def check_whole(peer: Peer, old: OldHome) -> None:
@@ -93,8 +99,12 @@ def check_whole(peer: Peer, old: OldHome) -> None:
 
     assert peer("wait", old.running).status == 0, peer("logs", old.running).err
     runs(peer("logs", old.running), RUNNING_OUT)
+    expected = {old.finished: "finished", old.failed: "failed", old.running: "finished"}
+    if old.waiting:
+        runs(peer("result", old.waiting), WAITING_OUT)
+        expected[old.waiting] = "finished"
     states = {job["id"]: job["state"] for job in peer("jobs", "--json").json["jobs"]}
-    assert states == {old.finished: "finished", old.failed: "failed", old.running: "finished"}
+    assert states == expected
 
     runs(peer("result", "--output", ".", old.finished), FINISHED_OUT)
     name, text = FINISHED_FILE

@@ -27,6 +27,8 @@ THIRD = "b095fa27"
 """The release 0.8.0, which has actors, checkpoints in tasks, `--reuse` and traces."""
 FOURTH = "ca4354ad"
 """The release 0.9.0, which has volumes, large files, Slurm scripts and conda packages."""
+FIFTH = "46965b84"
+"""The release 0.10.0, which has steps that wait for other jobs, jobs in place and pools."""
 ENV = shutil.which("env") or "env"
 """The full path of `env`, because a test may give a command another PATH."""
 

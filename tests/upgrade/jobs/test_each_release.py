@@ -9,7 +9,7 @@ from tests.e2e.survival.jobs import NOTE, Diary, can_come_back, see_each_other
 from tests.e2e.survival.test_long_tasks import has_logged
 from tests.program import until
 from tests.upgrade.jobs.machines import start, trace_is_stored, upgrade
-from tests.upgrade.releases import FOURTH, THIRD, probe
+from tests.upgrade.releases import FIFTH, FOURTH, THIRD, probe
 
 pytestmark = [pytest.mark.real, pytest.mark.long, pytest.mark.clocks("failures")]
 
@@ -68,7 +68,9 @@ grid.submit(cube, "typo").result()
 """
 
 
-@pytest.fixture(params=[THIRD, pytest.param(FOURTH, marks=pytest.mark.full)])
+@pytest.fixture(
+    params=[THIRD, *(pytest.param(each, marks=pytest.mark.full) for each in (FOURTH, FIFTH))]
+)
 def python(request, release):
     """The Python of an earlier release. CI has time for only one of them."""
     return release(request.param)

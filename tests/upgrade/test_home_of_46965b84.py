@@ -1,0 +1,18 @@
+"""Tests that a home from release 46965b84 opens with nothing lost, a waiting step included."""
+
+import pytest
+
+from grid.protocol.features import AFTER
+from tests.e2e.grids import Grid
+from tests.upgrade import old_homes
+from tests.upgrade.releases import FIFTH
+
+pytestmark = pytest.mark.real
+
+
+def test_waiting_step_starts_with_the_files_of_a_finished_and_a_running_job(tmp_path):
+    with Grid(tmp_path) as grid:
+        peer = grid.home()
+        old = old_homes.unpack(FIFTH, peer.home)
+        old_homes.check_whole(peer.start(), old)
+        assert AFTER in peer.show(old.waiting)["needs"]
