@@ -30,6 +30,7 @@ from collections.abc import Callable, Iterable, Iterator
 from typing import Any, Protocol
 
 from grid.api.channel.condition import Condition
+from grid.platform import signals
 
 StartThread = Callable[[str, Callable[[], None]], threading.Thread | None]
 
@@ -160,7 +161,9 @@ class Callbacks:
                     if self._stopped:
                         self._thread = None
                         return
-                    self._arrived.wait()
+                    # Signals belong to the user's threads, but a callback's programs need them too.
+                    with signals.delayed():
+                        self._arrived.wait()
             self._run_next()
 
     def _run_next(self) -> None:

@@ -144,11 +144,18 @@ def takes_alarms(thread):
     with open(f"/proc/self/task/{thread}/status") as file:
         (mask,) = [line.split()[1] for line in file if line.startswith("SigBlk")]
     return not int(mask, 16) & 1 << signal.SIGALRM - 1
-def task():
-    (clock,) = [each for each in threading.enumerate() if each.name == "grid-clock"]
-    while takes_alarms(clock.native_id):
+def check():
+    ours = [each.native_id for each in threading.enumerate() if each.name.startswith("grid-")]
+    while any(map(takes_alarms, ours)):
         time.sleep(0.01)
-    return takes_alarms(threading.get_native_id())
-print(grid.submit(task).result())
+    return bool(ours) and takes_alarms(threading.get_native_id())
+def callback(_):
+    print(takes_alarms(threading.get_native_id()))
+    done.set()
+done = threading.Event()
+future = grid.submit(check)
+future.add_done_callback(callback)
+done.wait()
+print(future.result(), check())
 """
-    runs(peer.job(script), "True\n")
+    runs(peer.job(script), "True\nTrue True\n")
