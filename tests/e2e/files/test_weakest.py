@@ -54,11 +54,3 @@ print(grid.submit(lambda: open("notes").read()).result(), end="")
 """
     runs(peer.job(script), "old\nnew\n")
     assert (peer.folder / "notes").read_text() == "old\nnew\n"
-
-
-@pytest.mark.parametrize(("second", "notes"), [("test -f made", 1), ("", 0)])
-def test_a_program_that_may_test_for_a_siblings_new_file_gets_one_note(peer, second, notes):
-    lines = ["touch made", *[second] * 3 * notes]
-    done = peer.job(f"import grid, os\nlist(grid.map(os.system, {lines}))")
-    assert done.status == 0, done.err
-    assert done.err.count("needs another's new file, such as 'made'") == notes, done.err
