@@ -13,10 +13,11 @@ from _signal import (  # type: ignore[import-not-found]
     pthread_sigmask,
     valid_signals,
 )
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from io import FileIO
-from typing import Final
+from typing import Final, TypeVar
 
+_File = TypeVar("_File")
 _ALL: Final = valid_signals()
 """The module `signal` is avoided, because it takes a microsecond to wrap each of these numbers."""
 
@@ -45,9 +46,17 @@ def refuse() -> None:
     pthread_sigmask(SIG_BLOCK, _ALL)
 
 
-def open_raw(path: str, mode: str = "r") -> FileIO:
-    """Open one of the grid's own files, unseen by patches and undisturbed by signals."""
-    if not has_filter:
-        return FileIO(path, mode)
-    with delayed():
-        return FileIO(path, mode)
+def undisturbed(opener: Callable[..., _File]) -> Callable[..., _File]:
+    """Return a version of a function that opens files, which no signal can interrupt."""
+
+    def call(*args: object, **kwargs: object) -> _File:
+        if not has_filter:
+            return opener(*args, **kwargs)
+        with delayed():
+            return opener(*args, **kwargs)
+
+    return call
+
+
+open_raw = undisturbed(FileIO)
+"""Opens one of the grid's own files, unseen by patches and undisturbed by signals."""

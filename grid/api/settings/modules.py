@@ -34,6 +34,7 @@ from grid.api.pickling.module_origin import is_own
 from grid.api.settings import compiled
 from grid.api.settings.prototypes import PROTOTYPES
 from grid.api.settings.sources import SOURCES, is_outdated, on_cell_end
+from grid.platform import signals
 
 QUICK_BYTES_MAX = 16 << 10
 """Values that pickle to at most this size are checked at every submit. A check takes about 50 µs.
@@ -372,7 +373,7 @@ def watch(imported: Callable[[types.ModuleType], None]) -> None:
     monkeypatching doesn't affect the grid.
     """
     execute = SourceFileLoader.exec_module
-    functions = dict(vars(builtins))
+    functions = vars(builtins) | {"open": signals.undisturbed(builtins.open)}
     copies: dict[str, types.ModuleType] = {}
 
     def ended(module: types.ModuleType, is_fresh: bool = True, source: bytes | None = None) -> None:
