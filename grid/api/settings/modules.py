@@ -34,7 +34,6 @@ from grid.api.pickling.module_origin import is_own
 from grid.api.settings import compiled
 from grid.api.settings.prototypes import PROTOTYPES
 from grid.api.settings.sources import SOURCES, is_outdated, on_cell_end
-from grid.platform import signals
 
 QUICK_BYTES_MAX = 16 << 10
 """Values that pickle to at most this size are checked at every submit. A check takes about 50 µs.
@@ -359,6 +358,8 @@ def _left_behind(imported: dict[str, _Imported]) -> Changes:
 MODULES = Modules()
 SOURCES.on_run = MODULES.note
 
+OWN_BUILTINS: Final = dict(vars(builtins))
+"""The builtins of the grid's own modules, which no patch and no script changes."""
 _USED: Final = ("hashlib", "json", "pickle", "platform", "subprocess", "time")
 """The grid needs these modules, but scripts often replace functions in them. An example is
 `time.time = lambda: 0`.
@@ -373,7 +374,6 @@ def watch(imported: Callable[[types.ModuleType], None]) -> None:
     monkeypatching doesn't affect the grid.
     """
     execute = SourceFileLoader.exec_module
-    functions = vars(builtins) | {"open": signals.undisturbed(builtins.open)}
     copies: dict[str, types.ModuleType] = {}
 
     def ended(module: types.ModuleType, is_fresh: bool = True, source: bytes | None = None) -> None:
@@ -388,7 +388,7 @@ def watch(imported: Callable[[types.ModuleType], None]) -> None:
             ("grid.api.", "grid.ipc.", "grid.platform.", "grid.worker.")
         )
         if own:
-            vars(module)["__builtins__"] = functions
+            vars(module)["__builtins__"] = OWN_BUILTINS
         if (source := SOURCES.source_for(module)) is None:
             execute(self, module)
         else:

@@ -19,9 +19,10 @@ from grid.api.folders import folder, opens, outside_writes, unsent_hooks
 from grid.api.folders.private import Journal, Private
 from grid.api.pickling import exceptions, paths
 from grid.api.settings import process, standard
+from grid.api.settings.modules import OWN_BUILTINS
 from grid.ipc import umask, wire
 from grid.ipc.channel import Channel
-from grid.platform import proxies
+from grid.platform import proxies, signals
 from grid.worker.child import import_path
 
 
@@ -45,6 +46,7 @@ def start_child(channel: Channel) -> wire.Setup:
     # job.
     with contextlib.suppress(_locale.Error):  # type: ignore[attr-defined]
         _locale.setlocale(_locale.LC_CTYPE, "")
+    OWN_BUILTINS["open"] = signals.undisturbed(OWN_BUILTINS["open"])
     room_bytes = opens.watch(setup)
     if setup.base_snapshot:
         folder.begin(setup.code, setup.base_snapshot, setup.role == "worker", room_bytes)
