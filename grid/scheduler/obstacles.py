@@ -30,7 +30,7 @@ LINES_MAX: Final = 8
 NOTHING: Final = Resources()
 
 _Holders: TypeAlias = Mapping[bytes, Mapping[PeerId, Holder]]
-"""What each job holds on each machine."""
+"""The resources that are in use, by job id and then by peer."""
 
 
 @dataclass(frozen=True)

@@ -41,7 +41,7 @@ thousands of times a second.
 """
 
 _Print: TypeAlias = tuple[PeerId, int, int, int, bytes]
-"""What a task has printed, as (peer, stage, index, fd, data)."""
+"""A piece of a task's output, as its peer, stage, task index, file descriptor and bytes."""
 
 
 class JobLog:
