@@ -128,14 +128,14 @@ class InputTree:
         """
 
         def put() -> None:
-            for file in self.manifest.files.values():
-                path = place(file.name)
+            for name in self.manifest.files:
+                path = place(name)
                 if path is not None and replaces:
                     path.unlink(missing_ok=True)
                 if path is None or os.path.lexists(path):
                     continue
                 path.parent.mkdir(parents=True, exist_ok=True)
-                self.placed[str(path)] = file
+                self.placed[str(path)] = file = self.manifest.files[name]
                 if self._stubs is not None:
                     self._stubs.copy(str(self.folder / file.name), str(path))
                 else:
@@ -170,16 +170,16 @@ class InputTree:
 
     def _own_files(self) -> Iterator[InputFile]:
         """Yield the input files that a process may open without asking. Models are lent instead."""
-        for file in self.manifest.files.values():
-            if not file.name.startswith(patterns.MODELS) and not self._is_asked_for(file):
-                yield file
+        for name in self.manifest.files:
+            if not name.startswith(patterns.MODELS) and not self._is_asked_for(name):
+                yield self.manifest.files[name]
 
-    def _is_asked_for(self, file: InputFile) -> bool:
-        return self.has_commands and file.name.startswith(patterns.COMMAND_FILES)
+    def _is_asked_for(self, name: str) -> bool:
+        return self.has_commands and name.startswith(patterns.COMMAND_FILES)
 
     def _is_evictable(self, blob: BlobId) -> bool:
         """Return True if a process would get the pack's files again after their eviction."""
-        return self.is_deferred or all(map(self._is_asked_for, self.manifest.packs[blob].files))
+        return self.is_deferred or all(map(self._is_asked_for, self.manifest.packs[blob].names))
 
     @property
     def is_large(self) -> bool:
@@ -192,7 +192,8 @@ class InputTree:
             if pack.blob in self._done and self._present(file):
                 return
             self._used_bytes -= self._done.pop(pack.blob, 0)
-            size = sum(each.size for each in pack.files)
+            files = pack.files
+            size = sum(each.size for each in files)
             is_evictable = self._is_evictable(pack.blob)
             while is_evictable and size <= self.room_bytes and self._lacks(size):
                 if (oldest := next(filter(self._is_evictable, self._done), None)) is None:
@@ -208,7 +209,8 @@ class InputTree:
             self._used_bytes += size
             try:
                 path = await self._blobs.path(pack.blob, pack.size)
-                files = self._link(path, pack) if self.links and may_link else pack.files
+                if self.links and may_link and self._link(path, pack, files[0]):
+                    del files[0]
                 if files:
                     await self._store.disk.run(self._extract, path, files)
             except BaseException as error:
@@ -242,29 +244,29 @@ class InputTree:
     def _defer(self, files: Iterable[InputFile]) -> None:
         with closing(Extractor(self.folder)) as extractor:
             for file in files:
-                if self._stubs is None or self._is_asked_for(file):
+                if self._stubs is None or self._is_asked_for(file.name):
                     extractor.remove(file)
                 else:
                     extractor.defer(file, self.manifest.packs[file.pack].size, self._stubs)
 
-    def _link(self, path: Path, pack: Pack) -> list[InputFile]:
-        """Link the first file if it is the whole pack, and return the files that need a copy.
+    def _link(self, path: Path, pack: Pack, file: InputFile) -> bool:
+        """Link a file if it is the whole pack at `path`, and return False if it needs a copy.
 
         This runs on the event loop, so that no other job changes the blob's time before the link
         exists.
         """
-        file = pack.files[0]
+        if file.size != pack.size or file.size < patterns.PACK_BYTES:
+            return False
         with suppress(OSError), closing(Extractor(self.folder)) as extractor:
-            is_whole = file.size == pack.size >= patterns.PACK_BYTES
-            if is_whole and self._store.restamp(pack.blob, mode_of(file), time_of(file)):
+            if self._store.restamp(pack.blob, mode_of(file), time_of(file)):
                 extractor.link(path, file)
-                return pack.files[1:]
-        return pack.files
+                return True
+        return False
 
     def _extract(self, path: Path, files: Sequence[InputFile]) -> None:
         with closing(Extractor(self.folder)) as extractor:
             for file in files:
-                if self._stubs is not None and not self._is_asked_for(file):
+                if self._stubs is not None and not self._is_asked_for(file.name):
                     fill(self.folder / file.name, path, self._stubs)
                 else:
                     extractor.extract(path, file)

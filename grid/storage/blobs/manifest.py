@@ -101,6 +101,10 @@ class Pack:
         files = map(self.unpack, self.records)
         return sorted(files, key=lambda file: (file.offset, file.size, file.name))
 
+    @property
+    def names(self) -> Iterator[str]:
+        return map(_name_in, self.records)
+
     def unpack(self, record: bytes) -> InputFile:
         """Return the file that one of `records` describes."""
         _, size, offset, *rest = _FIELDS.unpack(record[-_FIELDS.size :])
