@@ -16,7 +16,7 @@ from typing import Final
 from grid.platform.features import c_function
 
 READ, MODIFY, ATTRIB, CLOSE_WRITE, MOVED, CREATE, DELETE = 0x1, 0x2, 0x4, 0x8, 0xC0, 0x100, 0x200
-OPEN, OVERFLOW, WATCH_ENDED, IS_FOLDER = 0x20, 0x4000, 0x8000, 0x40000000
+CLOSE_UNWRITTEN, OPEN, OVERFLOW, WATCH_ENDED, IS_FOLDER = 0x10, 0x20, 0x4000, 0x8000, 0x40000000
 WALK_MARKERS: Final = ".measuring", ".counting"
 """The files, beside a job's copies of its folder, by which the peer announces a walk that measures
 their size or counts the output. inotify doesn't say which process has listed a folder. The peer

@@ -135,7 +135,7 @@ class Folder:
         Also return True if a task has looked for a file, or has written outside the job's folder,
         and that has yet to be reported.
         """
-        if self.copy.since_task or outside_writes.current.new:
+        if self.copy.since_task or self.copy.watch.listings.found or outside_writes.current.new:
             return True
         return not self.copy.quiet() or opens.has_news()
 
@@ -257,8 +257,10 @@ class Folder:
         """Warn of what the tasks have missed, and return the reads that their caller must check."""
         review_lookups()
         start = len(self.copy.root) + 1
-        # inotify doesn't report an attempt to read an empty file.
         read = self._read_first(events, events) | {path[start:] for path in opens.read_first}
+        # inotify reports no read of an empty file, but it shows that a reader has closed the file.
+        closed, self.copy.watch.closed = self.copy.watch.closed, set()
+        read.update(name for name in closed if name in self._base and not self._base[name].size)
         files = {name for name in read if name in self._base and not self._base[name].is_folder}
         # A task that reads a file to which it appends would see the rows of earlier tasks.
         for kind, path in opens.seen:

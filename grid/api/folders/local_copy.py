@@ -117,6 +117,7 @@ class LocalCopy:
     def settle(self) -> None:
         """Discard all pending events, so that later changes are measured from the current state."""
         self.watch.take()
+        self.watch.closed.clear()
         opens.forget()
         self.since_task, self.since_call = {}, {}
         self._private: set[str] = set()

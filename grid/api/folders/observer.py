@@ -190,11 +190,6 @@ def has_run_programs() -> bool:
     return has_children or reaped != _reaped
 
 
-def has_reports(log: str) -> bool:
-    """Return True if `reports` may have something new."""
-    return bool(_watch and _watch.listings.found) or os.access(log, os.F_OK)
-
-
 def reports(log: str, remove: bool) -> Iterator[Entry]:
     """Yield the entries of this process's log, and one for each folder that a program listed."""
     yield from open_log.read(log, remove)

@@ -234,7 +234,7 @@ def note_missing(path: str) -> None:
 
 def has_news() -> bool:
     """Return True if a lookup may have been recorded since the last `forget`."""
-    return bool(seen) or observer.has_reports(_log if sees_programs else "")
+    return bool(seen) or (sees_programs and os.access(_log, os.F_OK))
 
 
 def complete() -> None:

@@ -20,6 +20,7 @@ from typing import Final
 
 from grid.platform.notifications import (
     ATTRIB,
+    CLOSE_UNWRITTEN,
     CLOSE_WRITE,
     CREATE,
     DELETE,
@@ -42,7 +43,7 @@ changed, usually because events were missed.
 """
 FINISHED: Final = ATTRIB | CLOSE_WRITE | MOVED | CREATE | DELETE
 """The events of completed changes. Writes to a file that is still open are not included."""
-ALL: Final = FINISHED | MODIFY | READ
+ALL: Final = FINISHED | MODIFY | READ | CLOSE_UNWRITTEN
 UNWATCHED_CALLS: Final = 200
 """`Watch.opened` watches only after this many calls. A second queue of events delays the process's
 exit by about 10 ms, which only a long loop of calls wins back.
@@ -64,6 +65,8 @@ class Watch:
         """The changed paths in the folders that were passed to `notice`. A value of True means that
         anything below the path may have changed too.
         """
+        self.closed: set[str] = set()
+        """The names that were open only for reading. The owner of the watcher clears this set."""
         self.listings = Listings(root)
         self._markers: set[int | None] = set()
         self._extra_kinds = 0
@@ -165,7 +168,9 @@ class Watch:
                 path = os.path.join(self._folders[number], name).rstrip("/")
                 if mask & READ:
                     self.listings.note_read(path, is_folder=bool(mask & IS_FOLDER))
-                if name and mask & self._kinds and mask != READ | IS_FOLDER:
+                if mask & CLOSE_UNWRITTEN:
+                    self.closed.add(path)
+                elif name and mask & self._kinds and mask != READ | IS_FOLDER:
                     found[path] = found.get(path, READ_FIRST if mask & READ else 0) | mask
         self.listings.conclude()
         self.elsewhere |= self._unwatched

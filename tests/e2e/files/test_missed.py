@@ -276,6 +276,13 @@ def test_a_task_that_reads_through_its_appending_descriptor_is_told(peer, use, c
     assert "'ids' while other tasks changed that file" in done.err
 
 
+@pytest.mark.parametrize("read", ["cat ids", "wc -c < ids", "grep -q 1 ids"])
+def test_a_program_that_reads_an_empty_file_to_which_others_append_is_told(peer, read):
+    lines = ["echo 1 >> ids", f"{read}; true"]
+    done = peer.job(f"import os, grid\nopen('ids', 'w').close()\n[*grid.map(os.system, {lines})]")
+    assert "'ids' while other tasks changed that file" in done.err
+
+
 def test_a_listing_is_not_blamed_for_missing_the_logs_of_slurm(peer):
     (peer.folder / "job.sh").write_text(
         "#!/bin/bash\n#SBATCH --array=1-3 -o run-%a.log -e run-%a.err\necho case_* $$ $RANDOM\n"
@@ -308,12 +315,17 @@ with tempfile.TemporaryDirectory() as folder:
     assert ("their own copy of the temporary" in done.err) == (done.out == "[]\n"), done.err
 
 
-@pytest.mark.parametrize("writer", ["Python", pytest.param("a program", marks=sees_programs)])
+@pytest.mark.parametrize(
+    "write",
+    [
+        "print(1, file=open('link', 'a'))",
+        pytest.param("os.system('echo 1 >> link')", marks=sees_programs),
+        "os.system('(echo old; echo 1) > link')",
+    ],
+    ids=["Python", "a program appends", "a program overwrites"],
+)
 @pytest.mark.parametrize("caller", ["edit()", "grid.submit(edit).result()"])
-def test_a_write_through_a_hard_link_that_is_removed_again_is_kept(peer, writer, caller):
-    write = (
-        "print(1, file=open('link', 'a'))" if writer == "Python" else "os.system('echo 1 >> link')"
-    )
+def test_a_write_through_a_hard_link_that_is_removed_again_is_kept(peer, write, caller):
     script = f"""
 import os, grid
 def edit():
